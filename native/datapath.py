@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import ipaddress
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import msgspec
@@ -185,6 +186,15 @@ class Datapath:
         if handle == ffi.NULL:
             raise MemoryError("no memory for a datapath")
         self.c: Any = ffi.gc(handle, lib.wn_datapath_free)
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Let frames of the direct path wait in the kernel, so that none meets half a change."""
+        lib.wn_direct_hold(self.c)
+        try:
+            yield
+        finally:
+            lib.wn_direct_release(self.c)
 
     def swap(self, tables: Tables) -> None:
         """Put new tables in force; the caller must not use them afterwards."""

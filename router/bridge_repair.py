@@ -8,7 +8,6 @@ to the pipelines.
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import logging
 import os
@@ -64,8 +63,6 @@ _FILTER: Final = (
 _SETTLE_S: Final = 0.02
 _RETRY_S: Final = 1.0
 _CHECK_INTERVAL_S: Final = 30.0
-#: Another thread may still be writing to the descriptor of a replaced port.
-_CLOSE_DELAY_S: Final = 1.0
 
 
 def open_port(layout: BridgeLayout, buffer_bytes: int) -> FramePort:
@@ -185,7 +182,7 @@ class BridgeRepair:
 
     def _replaced(self, old: FramePort) -> None:
         self._rewatch()
-        asyncio.get_running_loop().call_later(_CLOSE_DELAY_S, old.close)
+        old.close()
 
 
 def _index_of(interface: str) -> int:

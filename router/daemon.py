@@ -64,7 +64,6 @@ from weftnet.router.paths.connections import SleeveConnections
 from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.paths.underlay import overlay_mtu, underlay_mtu
 from weftnet.router.peer_table import PeerTable
-from weftnet.router.pipeline.loops import BACKEND
 from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.pipeline.stages import PortHolder
 from weftnet.router.pipeline.udp import SleeveSocket, path_mtu
@@ -192,22 +191,21 @@ class Router:
             holder,
             self._buffer_bytes,
             self._repaired,
-            forwarding.reader.rewatch,
+            forwarding.follow_port,
             self._fast.kernel.repair,
         )
         async with anyio.create_task_group() as tasks:
-            forwarding.start(tasks)
-            tasks.start_soon(self._bridge.run)
-            self._fast.start()
-            tasks.start_soon(self._fast.run)
-            self._announce()
-            if self._handover is not None:
-                await self._handover.done()
             try:
+                forwarding.start(tasks)
+                tasks.start_soon(self._bridge.run)
+                self._fast.start()
+                tasks.start_soon(self._fast.run)
+                self._announce()
+                if self._handover is not None:
+                    await self._handover.done()
                 await anyio.sleep_forever()
             finally:
-                if not forwarding.stop() and self._successor is not None:
-                    self._successor.fits = False  # the ingress thread may still send with our keys
+                forwarding.stop()
                 if not self._hands_over:
                     with anyio.CancelScope(shield=True):
                         await anyio.to_thread.run_sync(self._fast.close)
@@ -378,7 +376,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         settings = parse(sys.argv[1:] if argv is None else argv)
         setup(settings.log_level, settings.log_format)
         succeeds = wait_for_turn()
-        anyio.run(partial(_serve, settings, succeeds=succeeds), **BACKEND)
+        anyio.run(
+            partial(_serve, settings, succeeds=succeeds), backend_options={"use_uvloop": True}
+        )
     except WeftError as err:
         return _refuse(err)
     except BaseExceptionGroup as group:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 from weftnet.base.log import kv
@@ -16,7 +15,7 @@ log = logging.getLogger(__name__)
 
 
 class DatapathEvents:
-    """The handler of all pipelines' events. Create it on the main loop, where they are handled."""
+    """The handler of all pipelines' events."""
 
     def __init__(
         self, table: PeerTable, static_links: StaticLinks, connections: SleeveConnections
@@ -24,17 +23,10 @@ class DatapathEvents:
         self._table = table
         self._static_links = static_links
         self._connections = connections
-        self._loop = asyncio.get_running_loop()
 
-    def of_egress(self, batch: Batch) -> None:
-        """Handle the events of a batch, on the main loop."""
-        self._handle(batch.events())
-
-    def of_ingress(self, batch: Batch) -> None:
-        """Have the main loop handle the events of a batch; may run on the ingress thread."""
-        self._loop.call_soon_threadsafe(self._handle, batch.events())
-
-    def _handle(self, events: list[Event]) -> None:
+    def handle(self, batch: Batch) -> None:
+        """Handle the events of a batch."""
+        events = batch.events()
         refused = {event.forwarder for event in events if event.kind == lib.WN_EVENT_PATH_MTU}
         for forwarder in refused:
             if not self._connections.refused(forwarder):

@@ -258,7 +258,8 @@ class PeerTable:
         for name in state.known:
             self._peers.assign(name)
         for name in changed:
-            self._set_forwarder(name, state.connections[name])
+            with self._datapath.held():
+                self._set_forwarder(name, state.connections[name])
         self._datapath.swap(self._build(state))
         # release numbers only now that no table in force uses them
         for name in gone_peers:

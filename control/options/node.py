@@ -143,7 +143,7 @@ class RouterOptions(NodeOptions):
             show_default="auto",
             metavar="auto|one|two",
             autocompletion=_offer(["auto", "one", "two"]),
-            help="Event loops: one for both directions (latency) or one each (throughput).",
+            help="Threads for frames: one for both directions (latency) or one each (throughput).",
         ),
     ] = None
     bufsz: Annotated[

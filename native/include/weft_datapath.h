@@ -199,4 +199,31 @@ int wn_express_out(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, int 
 int wn_express_in(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, int fd_df, int fd_frag,
                   uint32_t now_s, uint32_t most);
 
+/* ---- the direct path: threads that make these two calls whenever there is something to read ------------ */
+typedef struct wn_direct wn_direct;
+enum { WN_DIRECT_OUT = 0, WN_DIRECT_IN = 1 };
+/* One thread for both directions, one for each, or one until it is busy. */
+enum { WN_THREADS_AUTO = 0, WN_THREADS_ONE = 1, WN_THREADS_TWO = 2 };
+typedef struct wn_direct_settings {
+    int port_fd;
+    int kind;       /* WN_PORT_ */
+    uint32_t joins; /* WN_JOIN_ */
+    int fd_df, fd_frag;
+    int threads;    /* WN_THREADS_ */
+} wn_direct_settings;
+/* Start the threads, which read nothing yet. NULL: errno has the reason. */
+wn_direct *wn_direct_start(wn_datapath *dp, const wn_direct_settings *settings);
+/* Let the threads read a WN_DIRECT_ direction. They own the batch until there is a result, or they are stopped. */
+void wn_direct_give(wn_direct *direct, int direction, wn_batch *batch);
+/* Return an eventfd that is readable when there is a result. */
+int wn_direct_fd(const wn_direct *direct);
+/* Take the result with which a direction stopped: as of wn_express_out, but never DONE. 0: there is none. */
+int wn_direct_result(wn_direct *direct, int direction);
+/* Wait until the threads have ended. Their results can still be taken. */
+void wn_direct_stop(wn_direct *direct);
+void wn_direct_free(wn_direct *direct);
+/* Keep the threads between two batches until the release, for a change that takes several calls. */
+void wn_direct_hold(wn_datapath *dp);
+void wn_direct_release(wn_datapath *dp);
+
 #endif

@@ -68,6 +68,7 @@ typedef struct wn_forwarder {
 
 struct wn_datapath {
     pthread_rwlock_t lock;       /* tables and forwarder settings */
+    pthread_rwlock_t gate;       /* read-locked for each batch of the direct path; see wn_direct_hold */
     pthread_mutex_t fdb_lock;
     wn_tables *tables;
     wn_fdb *fdb;

@@ -1,10 +1,7 @@
 /* express.c - takes a batch through all stages in one call, for times when every stage is idle.
  *
- * Without the Python interpreter between the stages, TCP throughput on two cores was 8 % higher than with
- * one call per stage, and the latency that the router adds to a single frame was a third lower: by the time
- * such a frame arrives, the Python code for it is no longer in the cache. A batch that needs more (a full
- * socket, work left over, events for Python) continues in the pipeline, at the stage that the return value
- * names.
+ * The threads of direct.c make these calls. A batch that needs more (a full socket, work left over, events for
+ * Python) continues in the pipeline, at the stage that the return value names.
  */
 #include "datapath.h"
 

@@ -11,6 +11,7 @@ One channel belongs to one event loop.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 import anyio
@@ -87,6 +88,7 @@ class Pool:
         self.size = size
         #: Called when a batch comes back to an empty pool.
         self.on_refill = _nothing
+        self._on_idle: Callable[[], object] = _nothing
 
     def take(self) -> Batch | None:
         """Return a free batch, which the caller then owns; None if capture must wait."""
@@ -97,6 +99,13 @@ class Pool:
         self._free.append(batch)
         if len(self._free) == 1:
             self.on_refill()
+        if len(self._free) == self.size:
+            on_idle, self._on_idle = self._on_idle, _nothing
+            on_idle()
+
+    def when_idle(self, call: Callable[[], object]) -> None:
+        """Call ``call`` once, when the last batch in use comes back."""
+        self._on_idle = call
 
     @property
     def free(self) -> int:
@@ -105,4 +114,4 @@ class Pool:
 
 
 def _nothing() -> None:
-    """Do nothing, as the default of :attr:`Pool.on_refill`."""
+    """Do nothing, as the default of a pool's callbacks."""

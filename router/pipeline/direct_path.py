@@ -1,90 +1,156 @@
-"""The direct path through an idle pipeline: all stages of a batch in one C call.
+"""The direct path through an idle pipeline: threads in C take each batch through all stages.
 
-The channels of :mod:`router.pipeline.channel` call the next stage at once when it is idle. Here the
-same stages run in the same order, without a return to Python in between. A batch takes this path
-only while no other batch waits in the pipeline. If the call stops early, because the socket is
-full, work is left over or an event must be handled, :meth:`DirectPath.finish` puts the batch into
-the channel of the stage where it stopped. Reason and gain: ``native/src/express.c``.
+The threads (``native/src/direct.c``) run the stages of :mod:`router.pipeline.stages` in the same
+order, without Python. They hand a batch back if the socket is full, work is left over or an event
+must be handled. The batch then goes into the channel of the stage where it stopped. While it waits
+there, the event loop reads its source, so that no frame overtakes it.
 """
 
 from __future__ import annotations
 
-import time
-from typing import Final
+import asyncio
+import os
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
 
-from weftnet.native import lib
+from weftnet.base.errors import PlatformError
+from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath
+from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake, Turn
 from weftnet.router.pipeline.pipeline import Pipeline
+from weftnet.router.pipeline.reader import REST_S, Reader
 from weftnet.router.pipeline.stages import PortHolder
 from weftnet.router.pipeline.udp import SleeveSocket
 
-_DONE: Final = lib.WN_EXPRESS_DONE
-_FRAMES_MAX: Final = 1024
-_DATAGRAMS_MAX: Final = 64
 _KINDS: Final = {"tap": lib.WN_PORT_TAP, "packet": lib.WN_PORT_PACKET}
+_THREADS: Final = {
+    "auto": lib.WN_THREADS_AUTO,
+    "one": lib.WN_THREADS_ONE,
+    "two": lib.WN_THREADS_TWO,
+}
+
+
+@dataclass(slots=True)
+class _Direction:
+    """One direction of the path. ``batch`` is set while a thread owns it and reads the source."""
+
+    number: int
+    intake: CaptureIntake | DatagramIntake
+    batch: Batch | None = None
+    rest: asyncio.TimerHandle | None = None
 
 
 class DirectPath:
-    """The direct path of one direction. ``out`` and ``into`` return 0 if nothing was read."""
+    """The threads that read two intakes in the place of ``reader``. ``loops`` is ``--loops``."""
 
     def __init__(
-        self, datapath: Datapath, holder: PortHolder, udp: SleeveSocket, pipeline: Pipeline
+        self,
+        datapath: Datapath,
+        holder: PortHolder,
+        udp: SleeveSocket,
+        capture: CaptureIntake,
+        datagrams: DatagramIntake,
+        reader: Reader,
+        loops: str,
     ) -> None:
-        self._datapath = datapath.c
+        self._datapath = datapath
         self._holder = holder
-        self._fds = udp.descriptors
-        self._pipeline = pipeline
+        self._port = holder.port
+        self._udp = udp
+        self._reader = reader
+        self._threads = _THREADS[loops]
+        self._loop = asyncio.get_running_loop()
+        self._c: Any = None
+        self._directions = (
+            _Direction(lib.WN_DIRECT_OUT, capture),
+            _Direction(lib.WN_DIRECT_IN, datagrams),
+        )
 
-    @property
-    def open(self) -> bool:
-        """True while no batch waits in a channel, so that none can be overtaken."""
-        return not self._pipeline.send.waiting
+    def start(self) -> None:
+        """Start the threads on the present descriptors of port and sockets.
 
-    def out(self, batch: Batch, *, burst: bool) -> int:
-        """Send captured frames to their peers; return the result of ``wn_express_out``.
-
-        Without ``burst`` only one frame is read: a second read would delay it by a system call.
+        Raises:
+            PlatformError: the process may have no more threads or descriptors.
         """
-        port = self._holder.port
-        df, frag = self._fds
-        got: int = lib.wn_express_out(
-            self._datapath,
-            batch.c,
-            port.fileno(),
-            _KINDS[port.kind],
-            df,
-            frag,
-            int(time.monotonic()),
-            _FRAMES_MAX if burst else 1,
-        )
-        return got
+        port = self._port = self._holder.port
+        fields = [port.fileno(), _KINDS[port.kind], port.joins, *self._udp.descriptors]
+        settings = ffi.new("wn_direct_settings *", [*fields, self._threads])
+        started = lib.wn_direct_start(self._datapath.c, settings)
+        if started == ffi.NULL:
+            code = ffi.errno
+            raise PlatformError("start", "the router's threads", os.strerror(code), code)
+        self._c = started
+        self._loop.add_reader(lib.wn_direct_fd(started), self._on_results)
+        for direction in self._directions:
+            self._resume(direction)
 
-    def into(self, batch: Batch, *, burst: bool) -> int:
-        """Deliver received datagrams to the bridge; return the result of ``wn_express_in``."""
-        port = self._holder.port
-        df, frag = self._fds
-        got: int = lib.wn_express_in(
-            self._datapath,
-            batch.c,
-            port.fileno(),
-            port.joins,
-            df,
-            frag,
-            int(time.monotonic()),
-            _DATAGRAMS_MAX if burst else 1,
-        )
-        return got
-
-    def finish(self, batch: Batch, got: int) -> None:
-        """Free a batch or pass it on, after ``out`` or ``into`` returned ``got`` > 0."""
-        if got == _DONE:
-            self._pipeline.pool.give(batch)
+    def stop(self) -> None:
+        """End the threads, and pass on the batches that they left unfinished."""
+        if self._c is None:
             return
-        batch.more_relay = got == lib.WN_EXPRESS_SEND_MORE
-        batch.more_frames = got == lib.WN_EXPRESS_DELIVER_MORE
-        if got in (lib.WN_EXPRESS_SEND, lib.WN_EXPRESS_SEND_MORE):
-            self._pipeline.send.send(batch)
-        elif self._pipeline.deliver is not None:
-            if lib.wn_batch_events(batch.c):
-                self._pipeline.on_events(batch)
-            self._pipeline.deliver.send(batch)
+        lib.wn_direct_stop(self._c)
+        self._loop.remove_reader(lib.wn_direct_fd(self._c))
+        results = [lib.wn_direct_result(self._c, each.number) for each in self._directions]
+        lib.wn_direct_free(self._c)
+        self._c = None
+        for direction, result in zip(self._directions, results, strict=True):
+            batch, direction.batch = direction.batch, None
+            if direction.rest is not None:
+                direction.rest.cancel()
+            if batch is not None and result > 0:
+                _pass_on(direction.intake.pipeline, batch, result)
+            elif batch is not None:
+                direction.intake.pool.give(batch)
+
+    def follow_port(self) -> None:
+        """Read the port again if it was replaced or had an error; raises as :meth:`start`."""
+        if self._port is not self._holder.port or self._directions[0].batch is None:
+            self.restart()
+
+    def restart(self) -> None:
+        """Follow descriptors that were opened again; raises as :meth:`start`."""
+        if self._c is not None:
+            self.stop()
+            self.start()
+
+    def _resume(self, direction: _Direction) -> None:
+        """Let the threads read a source; while batches wait in its channels, let the reader."""
+        if self._c is None or direction.batch is not None:
+            return
+        pool = direction.intake.pool
+        if pool.free < pool.size:
+            self._reader.resume(direction.intake)
+            # not at once: the reader may be in the middle of its turns
+            pool.when_idle(partial(self._loop.call_soon, self._resume, direction))
+            return
+        self._reader.pause(direction.intake)
+        direction.batch = pool.take()
+        assert direction.batch is not None
+        lib.wn_direct_give(self._c, direction.number, direction.batch.c)
+
+    def _on_results(self) -> None:
+        os.eventfd_read(lib.wn_direct_fd(self._c))
+        for direction in self._directions:
+            batch, result = direction.batch, lib.wn_direct_result(self._c, direction.number)
+            if batch is None or result == 0:
+                continue
+            direction.batch = None
+            if result > 0:
+                _pass_on(direction.intake.pipeline, batch, result)
+            elif direction.intake.failed(batch) is Turn.FAILED:
+                direction.rest = self._loop.call_later(REST_S, self._resume, direction)
+                continue
+            self._resume(direction)
+
+
+def _pass_on(pipeline: Pipeline, batch: Batch, result: int) -> None:
+    """Put a batch into the channel that a ``WN_EXPRESS_`` result names."""
+    batch.more_relay = result == lib.WN_EXPRESS_SEND_MORE
+    batch.more_frames = result == lib.WN_EXPRESS_DELIVER_MORE
+    if result in (lib.WN_EXPRESS_SEND, lib.WN_EXPRESS_SEND_MORE):
+        pipeline.send.send(batch)
+    elif pipeline.deliver is not None:
+        if lib.wn_batch_events(batch.c):
+            pipeline.on_events(batch)
+        pipeline.deliver.send(batch)

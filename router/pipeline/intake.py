@@ -15,7 +15,6 @@ from weftnet.base.errors import CaptureError
 from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.native.fast import FastMaps
 from weftnet.router.pipeline.channel import Pool
-from weftnet.router.pipeline.direct_path import DirectPath
 from weftnet.router.pipeline.pipeline import Pipeline
 from weftnet.router.pipeline.stages import DatagramSocket, PortHolder
 
@@ -57,13 +56,11 @@ class CaptureIntake:
         holder: PortHolder,
         pipeline: Pipeline,
         on_error: Callable[[CaptureError], None],
-        direct_path: DirectPath | None = None,
     ) -> None:
-        self._direct_path = direct_path
+        self.pipeline = pipeline
         self.pool = pipeline.pool
         self._datapath = datapath
         self._holder = holder
-        self._entry = pipeline.entry
         self._on_error = on_error
 
     def fileno(self) -> int:
@@ -75,15 +72,6 @@ class CaptureIntake:
         batch = self.pool.take()
         if batch is None:
             return Turn.EMPTY
-        if self._direct_path is not None and self._direct_path.open:
-            got = self._direct_path.out(batch, burst=burst)
-            if got > 0:
-                self._direct_path.finish(batch, got)
-                return Turn.LAST  # if there is more, the event loop calls again
-            if got == 0:
-                self.pool.give(batch)
-                return Turn.EMPTY
-            # the port has an error: a read through the channels raises it
         try:
             count = self._holder.port.read(self._datapath, batch, burst=burst)
         except CaptureError as err:
@@ -93,8 +81,13 @@ class CaptureIntake:
         if count == 0:
             self.pool.give(batch)
             return Turn.EMPTY
-        self._entry.send(batch)
+        self.pipeline.entry.send(batch)
         return Turn.MORE if count >= FULL_FRAMES else Turn.LAST
+
+    def failed(self, batch: Batch) -> Turn:
+        """Free a batch whose read failed, and read again: only an error that lasts is reported."""
+        self.pool.give(batch)
+        return self.turn(burst=False)
 
 
 class DatagramIntake:
@@ -106,42 +99,35 @@ class DatagramIntake:
         udp: DatagramSocket,
         pipeline: Pipeline,
         on_error: Callable[[int], None],
-        direct_path: DirectPath | None = None,
     ) -> None:
         self._on_error = on_error
-        self._direct_path = direct_path
+        self.pipeline = pipeline
         self.pool = pipeline.pool
         self._datapath = datapath
         self._udp = udp
-        self._entry = pipeline.entry
 
     def fileno(self) -> int:
         """Return the descriptor of the receiving socket."""
         return self._udp.fileno()
 
-    def turn(self, *, burst: bool) -> Turn:
-        """Receive a batch of datagrams, without ``burst`` one datagram, and pass it on."""
+    def turn(self, *, burst: bool) -> Turn:  # noqa: ARG002
+        """Receive a batch of datagrams, and pass it on."""
         batch = self.pool.take()
         if batch is None:
             return Turn.EMPTY
-        if self._direct_path is not None and self._direct_path.open:
-            got = self._direct_path.into(batch, burst=burst)
-            if got > 0:
-                self._direct_path.finish(batch, got)
-                return Turn.LAST
-            return self._empty(batch, got)
         count = self._udp.receive(self._datapath, batch)
-        if count <= 0:
-            return self._empty(batch, count)
-        self._entry.send(batch)
+        if count < 0:
+            return self.failed(batch)
+        if count == 0:
+            self.pool.give(batch)
+            return Turn.EMPTY
+        self.pipeline.entry.send(batch)
         return Turn.LAST if count < BULK_VLEN else Turn.MORE
 
-    def _empty(self, batch: Batch, got: int) -> Turn:
-        """Free a batch that stayed empty, and report the error if ``got`` is below 0."""
+    def failed(self, batch: Batch) -> Turn:
+        """Free a batch whose read failed, and report the error."""
         code = batch.errno
         self.pool.give(batch)
-        if got == 0:
-            return Turn.EMPTY
         self._on_error(code)
         return Turn.FAILED
 
@@ -158,12 +144,10 @@ class UpcallIntake:
         on_heartbeat: Callable[[Event], None],
     ) -> None:
         self.pool = pipeline.pool
-        #: Retries what the kernel refused; runs until cancelled.
-        self.serve = pipeline.serve
+        self.pipeline = pipeline
         self._datapath = datapath
         self._maps = maps
         self._fd = fd
-        self._entry = pipeline.entry
         self._on_heartbeat = on_heartbeat
 
     def fileno(self) -> int:
@@ -178,7 +162,7 @@ class UpcallIntake:
         got = self._maps.read(self._datapath, batch, self._fd, int(time.monotonic()))
         heartbeats = batch.events() if got > 0 else []
         if got > len(heartbeats):
-            self._entry.send(batch)
+            self.pipeline.entry.send(batch)
         else:
             self.pool.give(batch)
         for event in heartbeats:

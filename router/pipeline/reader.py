@@ -6,16 +6,13 @@ read. Without traffic nothing runs.
 
 An intake reads a descriptor's error like a frame, and then pauses. The code that repairs the
 descriptor calls :meth:`Reader.rewatch`.
-
-The reader does not spin after a turn to catch an answer without a wake-up. Spins of 40 to 150 µs
-made round trips longer whenever both ends shared two cores, even if used only where they had paid.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from weftnet.base.readiness import Readiness
@@ -27,16 +24,10 @@ TURNS_MAX: Final = 64
 BUSY_S: Final = 100e-6
 #: Pause of an intake after an error, unless its descriptor is repaired earlier.
 REST_S: Final = 1.0
-#: Weight of one callback in the load average.
-LOAD_WEIGHT: Final = 1 / 64
 
 
 class Reader:
-    """The reader of intakes on the event loop that calls :meth:`start`.
-
-    ``on_turns(intake, gap_s)`` is called after each callback. ``gap_s`` is the time since the end
-    of the previous callback.
-    """
+    """The reader of intakes on the event loop that calls :meth:`start`."""
 
     def __init__(self, intakes: Sequence[Intake]) -> None:
         self._intakes = tuple(intakes)
@@ -44,9 +35,6 @@ class Reader:
         self._watched: dict[Intake, Readiness] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._last_s = 0.0
-        #: Share of recent time spent at work, 0 to 1.
-        self.load = 0.0
-        self.on_turns: Callable[[Intake, float], None] | None = None
 
     def start(self) -> None:
         """Begin to watch all descriptors that are not paused."""
@@ -66,15 +54,11 @@ class Reader:
             self._unwatch(intake)
         self._watch()
 
-    def rewatch_soon(self) -> None:
-        """Schedule :meth:`rewatch` on the reader's own loop. Safe from any thread."""
-        if self._loop is not None:
-            self._loop.call_soon_threadsafe(self.rewatch)
-
     def pause(self, intake: Intake) -> None:
         """Stop reading an intake until :meth:`resume`."""
         self._paused.add(intake)
-        self.rewatch()
+        if intake in self._watched:
+            self._unwatch(intake)
 
     def resume(self, intake: Intake) -> None:
         """Read a paused intake again."""
@@ -111,9 +95,7 @@ class Reader:
         if it shares this core. An intake that is readable again at once is busy, and then reads
         whole batches.
         """
-        start_s = time.monotonic()
-        gap_s = start_s - self._last_s
-        burst = gap_s < BUSY_S
+        burst = time.monotonic() - self._last_s < BUSY_S
         turn = Turn.EMPTY
         for _ in range(TURNS_MAX):
             turn = intake.turn(burst=burst)
@@ -121,11 +103,6 @@ class Reader:
                 break
         if turn is Turn.FAILED:
             self._rest(intake)
-        end_s = time.monotonic()
-        busy_s = end_s - start_s
-        self.load += (busy_s / (busy_s + gap_s) - self.load) * LOAD_WEIGHT
-        self._last_s = end_s
+        self._last_s = time.monotonic()
         if not intake.pool.free and intake in self._watched:
             self._unwatch(intake)  # back-pressure: the kernel's queue holds the rest
-        if self.on_turns is not None:
-            self.on_turns(intake, gap_s)

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from typing import Final
 
 import anyio
-import anyio.from_thread
 
 from weftnet.base.counters import COUNTER_NAMES, Counter
 from weftnet.base.log import kv
@@ -42,7 +41,7 @@ class SocketRepair:
         self._reason = ""
 
     def failed(self, code: int) -> None:
-        """Request a repair after an error of the receiving socket, on the loop of :meth:`run`."""
+        """Request a repair after an error of the receiving socket."""
         self._reason = os.strerror(code)
         self._failed.set()
 

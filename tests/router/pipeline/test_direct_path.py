@@ -7,9 +7,12 @@ its far end plays the bridge.
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
+import time
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 
+import anyio
 import pytest
 
 from weftnet.base.errors import CaptureError
@@ -17,10 +20,13 @@ from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Tables
 from weftnet.router.pipeline.direct_path import DirectPath
-from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake, Turn
+from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
+from weftnet.router.pipeline.reader import Reader
 from weftnet.router.pipeline.stages import PortHolder
 from weftnet.router.pipeline.udp import SleeveSocket
+
+pytestmark = pytest.mark.anyio
 
 NAMES = (bytes.fromhex("ce0100000001"), bytes.fromhex("ce0200000002"))
 MACS = (bytes.fromhex("02000000000a"), bytes.fromhex("02000000000b"))
@@ -56,6 +62,14 @@ class PairPort:
         self._ours.close()
         self.bridge.close()
 
+    def next_frame(self) -> bytes:
+        """Wait for a frame, and keep the event loop from running meanwhile."""
+        self.bridge.settimeout(10)
+        try:
+            return self.bridge.recv(70000)[len(VNET) :]
+        finally:
+            self.bridge.setblocking(False)
+
     def delivered(self) -> list[bytes]:
         out = []
         while True:
@@ -73,13 +87,16 @@ class Node:
     sock: SleeveSocket
     port: PairPort
     datapath: Datapath
+    holder: PortHolder
     capture: CaptureIntake
     datagrams: DatagramIntake
+    reader: Reader
+    path: DirectPath
     specials: list[int] = field(default_factory=list)
     troubles: list[CaptureError] = field(default_factory=list)
 
 
-def make_node(index: int, ports: tuple[int, int]) -> Node:
+def make_node(index: int, ports: tuple[int, int], loops: str) -> Node:
     datapath, other = Datapath(), 1 - index
     datapath.set_forwarder(0, other, NAMES[other], "127.0.0.1", ports[other])
     datapath.set_mtu(0, 1438)
@@ -102,20 +119,14 @@ def make_node(index: int, ports: tuple[int, int]) -> Node:
 
     egress = build_egress(datapath, holder, sock, SealedBox(datapath), on_events)
     ingress = build_ingress(datapath, holder, sock, SealedBox(datapath), on_events)
-    return Node(
-        index,
-        sock,
-        port,
-        datapath,
-        CaptureIntake(
-            datapath, holder, egress, troubles.append, DirectPath(datapath, holder, sock, egress)
-        ),
-        DatagramIntake(
-            datapath, sock, ingress, errors.append, DirectPath(datapath, holder, sock, ingress)
-        ),
-        specials=specials,
-        troubles=troubles,
-    )
+    capture = CaptureIntake(datapath, holder, egress, troubles.append)
+    datagrams = DatagramIntake(datapath, sock, ingress, errors.append)
+    reader = Reader([capture, datagrams])
+    path = DirectPath(datapath, holder, sock, capture, datagrams, reader, loops)
+    reader.start()
+    path.start()
+    parts = (datapath, holder, capture, datagrams, reader, path)
+    return Node(index, sock, port, *parts, specials, troubles)
 
 
 def free_ports() -> tuple[int, int]:
@@ -128,79 +139,124 @@ def free_ports() -> tuple[int, int]:
         return one.getsockname()[1], two.getsockname()[1]
 
 
+@pytest.fixture(params=["auto", "one", "two"])
+def loops(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
 @pytest.fixture
-def nodes() -> Iterator[tuple[Node, Node]]:
+async def nodes(loops: str) -> AsyncIterator[tuple[Node, Node]]:
     ports = free_ports()
-    pair = make_node(0, ports), make_node(1, ports)
+    pair = make_node(0, ports, loops), make_node(1, ports, loops)
     yield pair
     for node in pair:
+        node.path.stop()
+        node.reader.stop()
         node.sock.close()
         node.port.close()
+    for pool in (intake.pool for node in pair for intake in (node.capture, node.datagrams)):
+        assert pool.free == pool.size
 
 
-def frame(src: bytes, dst: bytes, payload: bytes) -> bytes:
-    return dst + src + b"\x88\xb5" + payload
+def frame(payload: bytes, sender: int = 0) -> bytes:
+    return MACS[1 - sender] + MACS[sender] + b"\x88\xb5" + payload
 
 
-@pytest.mark.parametrize("burst", [False, True])
-def test_a_frame_goes_all_the_way_in_two_calls(nodes: tuple[Node, Node], burst: bool) -> None:
+def datagram(*frames: bytes) -> bytes:
+    records = (NAMES[0] + NAMES[1] + len(each).to_bytes(2, "big") + each for each in frames)
+    return NAMES[0] + b"".join(records)
+
+
+def send_to(node: Node, data: bytes, times: int = 1) -> None:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outside:
+        for _ in range(times):
+            outside.sendto(data, ("127.0.0.1", node.sock.port))
+
+
+async def until(holds: Callable[[], object]) -> None:
+    with anyio.fail_after(10):
+        while not holds():  # noqa: ASYNC110
+            await anyio.sleep(0.001)
+
+
+def passes_without_python(sender: Node, receiver: Node) -> bool:
+    sent = frame(b"hello", sender.index)
+    sender.port.bridge.send(VNET + sent)
+    return receiver.port.next_frame() == sent
+
+
+def cpu_ns(name: str) -> int:
+    """Return the processor time of this process's threads of a name."""
+    tasks = Path("/proc/self/task").iterdir()
+    named = (task for task in tasks if (task / "comm").read_text().strip() == name)
+    return sum(int((task / "schedstat").read_text().split()[0]) for task in named)
+
+
+async def second_thread_reads(nodes: tuple[Node, Node]) -> bool:
+    await anyio.sleep(0.1)
+    before = cpu_ns("weft-ingress")
+    assert passes_without_python(*nodes)
+    await anyio.sleep(0.1)
+    return cpu_ns("weft-ingress") > before
+
+
+async def test_a_frame_and_its_answer_need_no_python(nodes: tuple[Node, Node]) -> None:
     a, b = nodes
-    sent = frame(MACS[0], MACS[1], b"hello")
-    a.port.bridge.send(VNET + sent)
-    assert a.capture.turn(burst=burst) is Turn.LAST
-    assert b.datagrams.turn(burst=burst) is Turn.LAST
-    assert b.port.delivered() == [sent]
-    answer = frame(MACS[1], MACS[0], b"hello yourself")
-    b.port.bridge.send(VNET + answer)
-    b.capture.turn(burst=burst)
-    a.datagrams.turn(burst=burst)
-    assert a.port.delivered() == [answer]
-    assert a.capture.pool.free == a.capture.pool.size
-    assert b.datagrams.pool.free == b.datagrams.pool.size
+    assert passes_without_python(a, b)
+    assert passes_without_python(b, a)
 
 
-def test_without_burst_one_frame_is_taken_and_the_rest_stays(nodes: tuple[Node, Node]) -> None:
+async def test_frames_keep_their_order(nodes: tuple[Node, Node]) -> None:
     a, b = nodes
-    for number in range(3):
-        a.port.bridge.send(VNET + frame(MACS[0], MACS[1], bytes([number])))
-    a.capture.turn(burst=False)
-    b.datagrams.turn(burst=True)
-    assert len(b.port.delivered()) == 1
-    a.capture.turn(burst=True)
-    b.datagrams.turn(burst=True)
-    assert len(b.port.delivered()) == 2
+    for first in range(0, 4000, 8):
+        frames = [frame(b"%d" % number) for number in range(first, first + 8)]
+        for each in frames:
+            a.port.bridge.send(VNET + each)
+        assert [b.port.next_frame() for _ in frames] == frames
 
 
-def test_nothing_there_is_dry_and_frees_the_batch(nodes: tuple[Node, Node]) -> None:
-    a, _ = nodes
-    assert a.capture.turn(burst=True) is Turn.EMPTY
-    assert a.datagrams.turn(burst=False) is Turn.EMPTY
-    assert a.capture.pool.free == a.capture.pool.size
-    assert a.datagrams.pool.free == a.datagrams.pool.size
+async def test_without_traffic_the_threads_sleep(nodes: tuple[Node, Node]) -> None:
+    assert passes_without_python(*nodes)
+    await anyio.sleep(0.2)
+    before = cpu_ns("weft-frames") + cpu_ns("weft-ingress")
+    await anyio.sleep(0.1)
+    assert cpu_ns("weft-frames") + cpu_ns("weft-ingress") == before > 0
 
 
-def test_a_special_frame_reaches_the_event_handler_and_the_others_the_bridge(
+async def test_the_option_chooses_the_thread(nodes: tuple[Node, Node], loops: str) -> None:
+    assert await second_thread_reads(nodes) == (loops == "two")
+
+
+@pytest.mark.parametrize("loops", ["auto"])
+async def test_the_second_thread_helps_only_under_load(nodes: tuple[Node, Node]) -> None:
+    _, b = nodes
+    assert not await second_thread_reads(nodes)
+    before, limit = cpu_ns("weft-ingress"), time.monotonic() + 10
+    while cpu_ns("weft-ingress") == before:
+        assert time.monotonic() < limit
+        send_to(b, datagram(*[frame(b"x")] * 10), times=2000)
+    await anyio.sleep(0.5)
+    b.port.delivered()
+    assert passes_without_python(*nodes)  # the first frame after a pause ends the help
+    assert not await second_thread_reads(nodes)
+
+
+async def test_a_special_frame_reaches_the_event_handler_and_the_others_the_bridge(
     nodes: tuple[Node, Node],
 ) -> None:
     a, b = nodes
-    heartbeat = bytes(14) + bytes(8)
-    plain = frame(MACS[0], MACS[1], b"beside it")
-    records = b"".join(
-        NAMES[0] + NAMES[1] + len(data).to_bytes(2, "big") + data for data in (heartbeat, plain)
-    )
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outside:
-        outside.sendto(NAMES[0] + records, ("127.0.0.1", b.sock.port))
-    b.datagrams.turn(burst=True)
-    assert b.specials == [22]
-    assert b.port.delivered() == [plain]
-    assert b.datagrams.pool.free == b.datagrams.pool.size
-    assert a.specials == []
+    heartbeat, plain, later = bytes(14) + bytes(8), frame(b"next to it"), frame(b"later")
+    send_to(b, datagram(heartbeat, plain))
+    send_to(b, datagram(later))
+    await until(lambda: b.specials)
+    assert [b.port.next_frame(), b.port.next_frame()] == [plain, later]
+    assert (a.specials, b.specials) == ([], [22])
+    assert passes_without_python(a, b)
 
 
-def test_more_records_than_a_batch_holds_all_arrive(nodes: tuple[Node, Node]) -> None:
+async def test_more_records_than_a_batch_holds_all_arrive(nodes: tuple[Node, Node]) -> None:
     _, b = nodes
-    frames = [frame(MACS[0], MACS[1], number.to_bytes(2, "big")) for number in range(2100)]
-    records = b"".join(NAMES[0] + NAMES[1] + len(f).to_bytes(2, "big") + f for f in frames)
+    frames = [frame(number.to_bytes(2, "big")) for number in range(2100)]
     delivered: list[bytes] = []
     write = b.port.write
 
@@ -209,16 +265,53 @@ def test_more_records_than_a_batch_holds_all_arrive(nodes: tuple[Node, Node]) ->
         return write(datapath, batch)
 
     b.port.write = write_and_drain  # type: ignore[method-assign]  # the pair holds a few hundred
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outside:
-        outside.sendto(NAMES[0] + records, ("127.0.0.1", b.sock.port))
-    b.datagrams.turn(burst=True)
+    send_to(b, datagram(*frames))
+    await until(lambda: delivered)
     assert delivered == frames
-    assert b.datagrams.pool.free == b.datagrams.pool.size
 
 
-def test_a_gone_port_is_reported_by_the_long_way(nodes: tuple[Node, Node]) -> None:
-    a, _ = nodes
+async def test_the_channels_carry_frames_while_a_batch_waits(nodes: tuple[Node, Node]) -> None:
+    a, b = nodes
+    waiting = a.capture.pool.take()
+    assert waiting is not None
+    a.path.restart()
+    a.port.bridge.send(VNET + frame(b"by the channels"))
+    time.sleep(0.05)  # noqa: ASYNC251
+    assert b.port.delivered() == []
+    await until(b.port.delivered)
+    a.capture.pool.give(waiting)
+    await anyio.sleep(0.01)
+    assert passes_without_python(a, b)
+
+
+async def test_frames_wait_while_the_datapath_is_held(nodes: tuple[Node, Node]) -> None:
+    a, b = nodes
+    with a.datapath.held():
+        a.datapath.set_forwarder(0, 1, NAMES[1], "", 0)
+        a.port.bridge.send(VNET + frame(b"patient"))
+        await anyio.sleep(0.05)
+        a.datapath.set_forwarder(0, 1, NAMES[1], "127.0.0.1", b.sock.port)
+    assert b.port.next_frame() == frame(b"patient")
+
+
+async def test_after_the_stop_frames_stay_in_the_port(nodes: tuple[Node, Node]) -> None:
+    a, b = nodes
+    a.path.stop()
+    a.path.restart()
+    a.port.bridge.send(VNET + frame(b"late"))
+    await anyio.sleep(0.05)
+    assert b.port.delivered() == []
+    a.path.start()
+    assert b.port.next_frame() == frame(b"late")
+
+
+async def test_a_gone_port_is_reported_once_and_a_new_one_is_read(nodes: tuple[Node, Node]) -> None:
+    a, b = nodes
     a.port.close()
-    assert a.capture.turn(burst=True) is Turn.FAILED
+    a.path.restart()
+    await until(lambda: a.troubles)
+    await anyio.sleep(0.02)
     assert [str(err) for err in a.troubles] == ["read from pair: gone"]
-    assert a.capture.pool.free == a.capture.pool.size
+    a.port = a.holder.port = PairPort()
+    a.path.follow_port()
+    assert passes_without_python(a, b)

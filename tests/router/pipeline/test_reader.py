@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
-import time
 from collections.abc import Iterator
 
 import anyio
@@ -249,32 +249,6 @@ async def test_a_new_descriptor_is_watched_instead(ends: Ends) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.anyio
-async def test_the_load_is_the_share_of_time_at_work(ends: Ends) -> None:
-    near, far = ends
-    intake = FakeIntake(near)
-    original = intake.turn
-
-    def slow(*, burst: bool) -> Turn:
-        time.sleep(0.0005)
-        return original(burst=burst)
-
-    reader = Reader([intake])
-    reader.start()
-    for _ in range(20):
-        far.send(b"x")
-        await anyio.sleep(0.001)
-    assert reader.load < 0.3
-    intake.turn = slow  # type: ignore[method-assign]
-    for count in range(21, 221):
-        far.send(b"x")
-        while len(intake.got) < count:
-            await anyio.lowlevel.checkpoint()
-    assert 0.4 < reader.load <= 1
-    reader.stop()
-
-
-@pytest.mark.anyio
 async def test_an_error_on_the_descriptor_is_fetched_and_reading_goes_on() -> None:
     """A descriptor with an error is not dropped, which is what libuv does."""
     errors: list[OSError] = []
@@ -286,7 +260,7 @@ async def test_an_error_on_the_descriptor_is_fetched_and_reading_goes_on() -> No
             except ConnectionRefusedError as err:
                 errors.append(err)
                 self.pool = Pool(2)
-                reader.rewatch_soon()
+                asyncio.get_running_loop().call_soon(reader.rewatch)
                 return Turn.FAILED
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as near:
