@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
-from weftnet.host.firewall import bridge_table, direct_access, foreign, ruleset
+from weftnet.host.firewall import bridge_table, direct_access, foreign, ruleset, tracking
 from weftnet.host.firewall.owned import Delta
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import HostRules
@@ -71,6 +71,7 @@ class Firewall:
         #: Family → fingerprint of the table after the last transaction; None for no table.
         self._seen: dict[str, str | None] = {}
         self._installed = False
+        self._tracking_due_s = 0.0
         self._restored_at: deque[float] = deque(maxlen=_REPAIRS_MAX)
         self.statistics = FirewallStatistics()
         #: Delay before the next check while something is wrong.
@@ -140,13 +141,14 @@ class Firewall:
             return False
         async with self._lock:
             self.statistics.reconciles += 1
-            was_strict = self._rules.strict
+            before = self._rules
+            await self._choose_tracking()
             refused: list[str] = []
             try:
                 refused = await self._open_foreign()
             except NftError as err:  # the node's own rules are still installed
                 refused = [str(err)]
-            known = self._installed and was_strict == self._rules.strict
+            known = self._installed and before == self._rules
             restored = known and not await self._is_intact()
             if restored or not known:
                 await self._install()
@@ -261,6 +263,13 @@ class Firewall:
         return pause_s
 
     # Under the lock ------------------------------------------------------------------------------
+
+    async def _choose_tracking(self) -> None:
+        """Decide about tracking, but not after each change: kube-proxy makes many."""
+        if time.monotonic() >= self._tracking_due_s:
+            self._tracking_due_s = time.monotonic() + RECONCILE_S
+            needed = await tracking.is_needed(self._rules.bridge)
+            self._rules = replace(self._rules, untracked=not needed)
 
     async def _open_foreign(self) -> list[str]:
         """Open foreign chains for the bridge; return the reasons why some stay closed."""

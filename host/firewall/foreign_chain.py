@@ -74,7 +74,8 @@ class Chain(msgspec.Struct, frozen=True, order=True):
     @property
     def is_iptables(self) -> bool:
         """True if the chain has the name of iptables' own; another program may have made it."""
-        return self.family in ("ip", "ip6") and (self.table, self.name) == ("filter", "FORWARD")
+        is_named = self.table == "filter" and self.name in ("INPUT", "FORWARD", "OUTPUT")
+        return self.family in ("ip", "ip6") and is_named
 
     @property
     def is_firewalld(self) -> bool:
@@ -115,15 +116,15 @@ class Chain(msgspec.Struct, frozen=True, order=True):
         return {key: (each,) for key, each in found.items()}
 
 
-def foreign_chains(listing: nft.Listing) -> list[Chain]:
-    """Find the foreign chains that may drop traffic of the network."""
+def foreign_chains(listing: nft.Listing, hooks: tuple[str, ...] = _BETWEEN) -> list[Chain]:
+    """Find the foreign chains that may drop frames, or packets at one of ``hooks``."""
     return sorted(
         Chain(chain["family"], chain["table"], chain["name"], chain["hook"])
         for each in listing
         if (chain := each.get("chain")) is not None
         and chain.get("type", "filter") == "filter"
         and chain["family"] in _NEEDED
-        and chain.get("hook") in (_HOOKS if chain["family"] == BRIDGE else _BETWEEN)
+        and chain.get("hook") in (_HOOKS if chain["family"] == BRIDGE else hooks)
         and not _is_ours(chain["table"])
     )
 

@@ -35,6 +35,8 @@ PLAIN_SET: Final = "exposed-without-masquerade"
 MULTICAST: Final = IPv4Network("224.0.0.0/4")
 _SRCNAT: Final = 100
 _FILTER: Final = 0
+#: The priority before connection tracking.
+_RAW: Final = -300
 
 
 class Exposed(msgspec.Struct, frozen=True):
@@ -60,6 +62,7 @@ class HostRules(msgspec.Struct, frozen=True):
     - ``foreign_ports``: ports of the bridge that the node has not made.
     - ``uplinks``: those foreign ports that lead to hosts.
     - ``port_security``: see :mod:`host.firewall.port_security`.
+    - ``untracked``: true if VXLAN datagrams are not tracked; see :mod:`host.firewall.tracking`.
     """
 
     bridge: str = "weave"
@@ -75,6 +78,7 @@ class HostRules(msgspec.Struct, frozen=True):
     foreign_ports: tuple[str, ...] = ()
     uplinks: tuple[str, ...] = ()
     port_security: bool = False
+    untracked: bool = False
 
     @property
     def table(self) -> str:
@@ -104,6 +108,9 @@ def replace_table(rules: HostRules) -> list[Command]:
     commands += _chain(rules, "postrouting", "postrouting", "nat", _SRCNAT, _postrouting(rules))
     commands += _chain(rules, "forward", "forward", "filter", _FILTER, _forward(rules))
     commands += _chain(rules, "input", "input", "filter", _FILTER, _input(rules))
+    if rules.untracked:
+        commands += _chain(rules, "arriving", "prerouting", "filter", _RAW, _arriving(rules))
+        commands += _chain(rules, "leaving", "output", "filter", _RAW, _leaving(rules))
     return commands
 
 
@@ -209,6 +216,22 @@ def _input(rules: HostRules) -> Iterator[_Rule]:
             )
 
 
+def _arriving(rules: HostRules) -> Iterator[_Rule]:
+    # policies and NAT need the state of packets from containers, and of forwarded ones
+    here = match({"fib": {"result": "type", "flags": ["daddr"]}}, "local")
+    outside = _meta("iifname", rules.bridge, "!=")
+    yield "VXLAN from routers", [*_vxlan(rules), outside, here, _NOTRACK]
+
+
+def _leaving(rules: HostRules) -> Iterator[_Rule]:
+    yield "VXLAN to routers", [*_vxlan(rules), _NOTRACK]
+
+
+def _vxlan(rules: HostRules) -> list[Command]:
+    """Return the conditions for routers' VXLAN, which unlike most datagrams has no checksum."""
+    return [_port("udp", rules.router_port + 1), match(payload("udp", "checksum"), 0)]
+
+
 def _networks(exposed: Iterable[Exposed]) -> list[IPv4Network]:
     """Return the exposed subnets, each once, in the order of exposure."""
     return list(dict.fromkeys(each.address.network for each in exposed))
@@ -216,6 +239,7 @@ def _networks(exposed: Iterable[Exposed]) -> list[IPv4Network]:
 
 # Expressions -------------------------------------------------------------------------------------
 
+_NOTRACK: Final[Command] = {"notrack": None}
 _MASQUERADE: Final[Command] = {"masquerade": {"flags": "fully-random"}}
 _ESTABLISHED: Final[Command] = {
     "match": {
