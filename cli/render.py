@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from weftnet.base.counters import Counter
-from weftnet.control.api.printable import printable
+from weftnet.control.api.views.printable import printable
 
 
 def print_report(report: dict[str, Any], console: Console | None = None) -> None:

@@ -22,7 +22,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp
 
-from weftnet.control.api import absent, metrics, report, status, ui
+from weftnet.control.api import absent, ui
 from weftnet.control.api import attach as attach_routes
 from weftnet.control.api import host as host_routes
 from weftnet.control.api import ipam as ipam_routes
@@ -32,9 +32,10 @@ from weftnet.control.api.commands import Commands
 from weftnet.control.api.express import Express
 from weftnet.control.api.forms import PeersForm, parse_peers
 from weftnet.control.api.guard import Guard, read_body
-from weftnet.control.api.printable import json_text, printable
 from weftnet.control.api.routing import ERROR_HANDLERS, Endpoint, route
-from weftnet.control.api.template import RenderError, Template
+from weftnet.control.api.views import metrics, report, status
+from weftnet.control.api.views.printable import json_text, printable
+from weftnet.control.api.views.template import RenderError, Template
 from weftnet.control.node import NodeView, Observe
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService

@@ -33,8 +33,8 @@ from weftnet.containers.interfaces import Attacher, read_addresses
 from weftnet.containers.records import Attachment
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.guard import RefusedError, read_body
-from weftnet.control.api.printable import json_text
 from weftnet.control.api.routing import Endpoint, route
+from weftnet.control.api.views.printable import json_text
 from weftnet.host.address_spec import parse_specs
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import DEFAULT_IFNAME

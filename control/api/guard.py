@@ -29,7 +29,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from weftnet.control.api.caller import caller_in
-from weftnet.control.api.printable import printable
+from weftnet.control.api.views.printable import printable
 
 BODY_LEN_MAX: Final = 64 * 1024
 BODY_TIMEOUT_S: Final = 10.0

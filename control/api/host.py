@@ -32,8 +32,8 @@ from weftnet.base.go_bool import parse_bool
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.forms import FIELDS_MAX, FormError
 from weftnet.control.api.guard import read_body
-from weftnet.control.api.printable import json_text
 from weftnet.control.api.routing import route
+from weftnet.control.api.views.printable import json_text
 from weftnet.host.address_spec import parse_cidr, parse_specs
 from weftnet.host.service import HostService
 from weftnet.host.status import HostView

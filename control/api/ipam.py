@@ -35,8 +35,8 @@ from weftnet.base.errors import (
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.forms import FormError, fields_of
 from weftnet.control.api.guard import read_body
-from weftnet.control.api.printable import json_text, printable
 from weftnet.control.api.routing import Endpoint, route
+from weftnet.control.api.views.printable import json_text, printable
 from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.service import IpamService
 

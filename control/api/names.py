@@ -27,8 +27,8 @@ from starlette.routing import Route
 from weftnet.base.names import PeerName
 from weftnet.control.api.forms import fields_of
 from weftnet.control.api.guard import read_body
-from weftnet.control.api.printable import NIL, json_text, printable
 from weftnet.control.api.routing import route
+from weftnet.control.api.views.printable import NIL, json_text, printable
 from weftnet.control.node import NodeView
 from weftnet.mesh.gossip.dns_wire import Name, State
 from weftnet.nameserver.service import NameService

@@ -24,8 +24,8 @@ from weftnet.base.errors import (
 )
 from weftnet.control.api.forms import FormError
 from weftnet.control.api.guard import RefusedError
-from weftnet.control.api.printable import printable
-from weftnet.control.api.template import RenderError, TemplateError
+from weftnet.control.api.views.printable import printable
+from weftnet.control.api.views.template import RenderError, TemplateError
 from weftnet.linux.errors import InterfaceExistsError
 
 Endpoint = Callable[[Request], Awaitable[Response]]

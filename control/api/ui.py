@@ -19,8 +19,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from weftnet.control.api.attach import ContainerHost
-from weftnet.control.api.overview import counts, overview
 from weftnet.control.api.routing import route
+from weftnet.control.api.views.overview import counts, overview
 from weftnet.control.node import Observe
 from weftnet.linux.traffic import read_bytes
 from weftnet.ui.findings import changes

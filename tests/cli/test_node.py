@@ -18,7 +18,7 @@ from tests.control.api.views import forwarder, live, member, node, target
 from tests.control.processes import ROOT, weft
 from tests.control.router_link.fake_router import READY
 from weftnet.cli.commands.own_bridge import own_bridge
-from weftnet.control.api import status
+from weftnet.control.api.views import status
 from weftnet.control.options import common as options
 from weftnet.control.options import node as node_options
 from weftnet.control.run_lock import LOCK_NAME

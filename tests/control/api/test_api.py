@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from tests.control.processes import PEER_3, PEERS
 from tests.control.router_link.fake_router import READY, report
 from weftnet.base.ipc import PathMtuChanged
-from weftnet.control.api import report as report_page
-from weftnet.control.api import status
-from weftnet.control.api.printable import json_text
+from weftnet.control.api.views import report as report_page
+from weftnet.control.api.views import status
+from weftnet.control.api.views.printable import json_text
 from weftnet.control.membership.peers_file import parse, snapshot_of
 from weftnet.control.membership.static_membership import membership
 from weftnet.control.node import NodeView

@@ -15,8 +15,8 @@ from rich.console import Console
 from tests.control.api.views import THEM, US, node, sample
 from weftnet.base.names import PeerName
 from weftnet.cli.render import print_report
-from weftnet.control.api import metrics, report, status
-from weftnet.control.api.printable import json_text
+from weftnet.control.api.views import metrics, report, status
+from weftnet.control.api.views.printable import json_text
 from weftnet.control.node import NodeView
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PaxosStatus, PeerShare, State

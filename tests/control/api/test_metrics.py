@@ -7,7 +7,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.control.api.views import THEM, forwarder, live, member, node, sample, target
 from weftnet.base.counters import DROP_REASONS, Counter
 from weftnet.containers.attachments import AttachmentsView, Durations
-from weftnet.control.api.metrics import CONTENT_TYPE, exposition
+from weftnet.control.api.views.metrics import CONTENT_TYPE, exposition
 from weftnet.control.node import NodeView
 
 _PEER = (("nickname", "host2"), ("peer", str(THEM)))

@@ -15,10 +15,10 @@ import msgspec
 
 from tests.control.api.views import US, node, sample, samples
 from tests.host.netns_host import in_netns, until
-from weftnet.control.api import metrics, report, status
 from weftnet.control.api import names as pages
 from weftnet.control.api.app import Tenants, build_app
-from weftnet.control.api.printable import json_text
+from weftnet.control.api.views import metrics, report, status
+from weftnet.control.api.views.printable import json_text
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.nameserver.domain import Domain

@@ -13,9 +13,9 @@ from tests.control.router_link.fake_router import READY
 from weftnet.base.ipc import PathMtuChanged
 from weftnet.base.names import PeerName
 from weftnet.containers.attachments import AttachmentsView, Durations
-from weftnet.control.api import report, status
-from weftnet.control.api.printable import json_text, printable
-from weftnet.control.api.template import Template
+from weftnet.control.api.views import report, status
+from weftnet.control.api.views.printable import json_text, printable
+from weftnet.control.api.views.template import Template
 from weftnet.control.node import ConnectionView, LinkView, PeerView
 from weftnet.host.status import HostView
 

@@ -10,9 +10,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.control.api.views import node, samples
-from weftnet.control.api import report
-from weftnet.control.api.printable import ABSENT, json_text
-from weftnet.control.api.template import OpenMap, RenderError, Template, TemplateError
+from weftnet.control.api.views import report
+from weftnet.control.api.views.printable import ABSENT, json_text
+from weftnet.control.api.views.template import OpenMap, RenderError, Template, TemplateError
 
 DATA: dict[str, Any] = {
     "Name": "n\x1bm",

@@ -13,7 +13,7 @@ from tests.control.api.served import Served
 from tests.control.api.test_ipam_pages import READY, seen
 from tests.control.api.views import THEM, US, forwarder, live, member, node, target
 from tests.ui.network import container
-from weftnet.control.api.overview import counts, overview
+from weftnet.control.api.views.overview import counts, overview
 from weftnet.ipam.status import PeerShare
 from weftnet.ui.overview import Host, State, Traffic
 

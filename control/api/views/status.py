@@ -13,14 +13,14 @@ from typing import Final
 from weftnet.base import offloads
 from weftnet.base.names import format_peer
 from weftnet.base.overlays import FAST
-from weftnet.control.api.connections import (
+from weftnet.control.api.views.connections import (
     OwnConnection,
     count_states,
     forwarders_by_peer,
     own_connections,
     peer_states,
 )
-from weftnet.control.api.printable import printable
+from weftnet.control.api.views.printable import printable
 from weftnet.control.node import NodeView, PeerView
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, PeerShare

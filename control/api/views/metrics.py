@@ -27,7 +27,7 @@ from weftnet.base.counters import DROP_REASONS, Counter
 from weftnet.base.ipc import RouterReport
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
 from weftnet.control.api import host, names, policy
-from weftnet.control.api.connections import own_connections
+from weftnet.control.api.views.connections import own_connections
 from weftnet.control.node import NodeView
 from weftnet.ipam.status import IpamView
 

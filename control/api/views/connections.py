@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from weftnet.base.ipc import Connection, ForwarderReport, RouterReport
 from weftnet.base.names import format_peer
 from weftnet.base.offloads import worse
-from weftnet.control.api.template import OpenMap
+from weftnet.control.api.views.template import OpenMap
 from weftnet.control.node import ConnectionView, NodeView
 
 #: All states in the order of the summary; Weave Net does not count the last.

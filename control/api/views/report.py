@@ -17,10 +17,10 @@ from typing import Any, Final
 from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.offloads import worse
 from weftnet.control.api import names
-from weftnet.control.api.connections import own_connections, peer_states, record, rfc3339
-from weftnet.control.api.printable import ABSENT, NIL
-from weftnet.control.api.status import warnings
-from weftnet.control.api.template import OpenMap, Partial, Titled
+from weftnet.control.api.views.connections import own_connections, peer_states, record, rfc3339
+from weftnet.control.api.views.printable import ABSENT, NIL
+from weftnet.control.api.views.status import warnings
+from weftnet.control.api.views.template import OpenMap, Partial, Titled
 from weftnet.control.node import NodeView
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, State

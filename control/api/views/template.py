@@ -5,7 +5,7 @@
 
 The data consist of what JSON has: dicts, lists, str, numbers, bool, None. A field that a dict does
 not have is an error. In an :class:`OpenMap` (a map in Weave Net) such a field is None, and so is
-any field of None. A field of a part that is :class:`~control.api.printable.Absent` is an error.
+any field of None. A field of a part that is ``printable.Absent`` is an error.
 None, false, 0 and what is empty are false; None has length 0. Values print as Go prints them:
 lists ``[a b]``, dicts as its structs ``{value …}``, an OpenMap ``map[key:value …]``, None
 ``<no value>`` and inside of others ``<nil>``. Characters that do not print are escaped in values,
@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.control.api.printable import ABSENT, Absent, Nil, json_text, printable
+from weftnet.control.api.views.printable import ABSENT, Absent, Nil, json_text, printable
 
 DEPTH_MAX: Final = 50
 STEPS_MAX: Final = 1_000_000

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
-from weftnet.control.api.connections import OwnConnection, own_connections
-from weftnet.control.api.printable import printable
-from weftnet.control.api.status import warnings
+from weftnet.control.api.views.connections import OwnConnection, own_connections
+from weftnet.control.api.views.printable import printable
+from weftnet.control.api.views.status import warnings
 from weftnet.control.node import NodeView, PeerView
 from weftnet.ipam.status import IpamStatus
 from weftnet.ui.layout import DETAILED_MAX
