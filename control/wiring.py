@@ -45,7 +45,12 @@ from weftnet.control.identity import (
     weave_name,
 )
 from weftnet.control.kube.policy import enforces
-from weftnet.control.membership.mesh_service import MeshService, MeshSettings, parse_subnets
+from weftnet.control.membership.mesh_service import (
+    MeshObserver,
+    MeshService,
+    MeshSettings,
+    parse_subnets,
+)
 from weftnet.control.membership.service import Service
 from weftnet.control.membership.static_service import StaticService
 from weftnet.control.names import make_names
@@ -90,6 +95,7 @@ class Parts(msgspec.Struct, frozen=True):
     disk_trouble: Callable[[], str | None] = lambda: None
     runtimes: RuntimeContainers | None = None
     names: NameService | None = None
+    announcer: MacAnnouncer | None = None
 
     @classmethod
     def of(cls, options: ControlOptions, held: contextlib.ExitStack) -> Parts:
@@ -102,6 +108,34 @@ class Parts(msgspec.Struct, frozen=True):
         """
         if options.static is not None:
             return cls(StaticService(options.static, options.name, options.nickname, options.port))
+        return _Wiring(options, held).parts
+
+    async def start(self, tasks: TaskGroup) -> None:
+        """Start the allocator, then the parts that need addresses: host and containers."""
+        if self.ipam is not None:
+            await tasks.start(self.ipam.run)
+            tasks.start_soon(self.ipam.gateways.run)
+        if self.runtimes is not None:
+            tasks.start_soon(self.runtimes.run)
+        if self.host is not None:
+            await tasks.start(self.host.run)
+        if self.announcer is not None:
+            tasks.start_soon(self.announcer.run)
+        if self.containers is not None:
+            attachments = self.containers.attachments
+            if self.host is not None:
+                attachments.watch(self.host.set_ports)
+            await tasks.start(self.containers.run)
+            if (names := self.names) is not None:
+                await tasks.start(names.run)
+                attachments.watch(lambda _: names.look_soon())
+
+
+class _Wiring(MeshObserver):
+    """The parts of a node in a mesh. A part calls those that are made after it by this object."""
+
+    def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+        self._bridge = options.bridge
         # the cluster's API says who divides the range, unless the user does
         usual_init = "observer" if options.kubernetes and options.ipalloc_range else ""
         allocation = parse_ipam(
@@ -112,7 +146,7 @@ class Parts(msgspec.Struct, frozen=True):
         files = HostFiles.of(options.host_root, options.proc_path)
         settings = _host_settings(options)
         universe = None if allocation is None else allocation.universe.range
-        mesh, store, name = _mesh(options, files, universe, held)
+        mesh, store, name = _mesh(options, files, universe, held, self)
         handed_out = IpamStore(store)
         remember_bridge(store, options.bridge)
         attacher = Attacher()
@@ -129,9 +163,12 @@ class Parts(msgspec.Struct, frozen=True):
                 handed_out,
                 found.holdings(),
                 on_bridge,
+                disk_trouble=store.trouble,
+                on_ranges=self._ranges_changed,
+                is_gateway=self._is_gateway,
             )
         addresses = None if ipam is None else IpamAddresses(ipam)
-        host = HostService(settings, addresses, unknown)
+        host = HostService(settings, addresses, unknown, self._links_changed)
         exposure = HostExposure(host, options.bridge)
         records = AddressRecords(store.path.parent)
         attachments = Attachments(
@@ -144,71 +181,53 @@ class Parts(msgspec.Struct, frozen=True):
         )
         containers = Upkeep(attachments, found, store, options.bridge, exposure.look_soon)
         names = make_names(options, mesh.node, store, lambda: attachments.records, files)
-        if names is not None:
-            mesh.on_topology = lambda _: names.topology_changed()
-            mesh.on_silent = names.fell_silent
+        self._announcer = MacAnnouncer(exposure.own, lambda: attachments.macs(exposure.own))
+        self._channel: MeshChannel | None = None
         runtimes = None
         if ipam is not None:
-            ipam.disk_trouble = store.trouble
-            _join(ipam, mesh, host, attachments, options.bridge, names)
+            self._channel = MeshChannel(mesh.node, ipam.allocator, ipam.wake)
+            ipam.attach(self._channel)
+            attachments.watch(lambda _: ipam.gateways.look_soon())
             runtimes = RuntimeContainers(
                 ipam, handed_out.containers, attachments.has_ident, sockets_of(files)
             )
-        return cls(mesh, ipam, containers, host, exposure, records, store.trouble, runtimes, names)
+        self._host, self._containers, self._names = host, containers, names
+        self.parts = Parts(
+            *(mesh, ipam, containers, host, exposure, records),
+            *(store.trouble, runtimes, names, self._announcer),
+        )
 
-    async def start(self, tasks: TaskGroup) -> None:
-        """Start the allocator, then the parts that need addresses: host and containers."""
-        if self.ipam is not None:
-            await tasks.start(self.ipam.run)
-            tasks.start_soon(self.ipam.gateways.run)
-        if self.runtimes is not None:
-            tasks.start_soon(self.runtimes.run)
-        if self.host is not None:
-            await tasks.start(self.host.run)
-        if self.containers is not None:
-            attachments = self.containers.attachments
-            if isinstance(self.service, MeshService) and self.exposure is not None:
-                bridge = self.exposure.own
-                announcer = MacAnnouncer(bridge, lambda: attachments.macs(bridge))
-                self.service.on_reachable = announcer.peers_changed
-                tasks.start_soon(announcer.run)
-            if self.host is not None:
-                attachments.watch(self.host.set_ports)
-                self.host.on_links = self.containers.look_at_bridges
-            await tasks.start(self.containers.run)
-            if (names := self.names) is not None:
-                await tasks.start(names.run)
-                attachments.watch(lambda _: names.look_soon())
+    def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
+        """Tell the allocator and the names."""
+        if self._channel is not None:
+            self._channel.topology_changed(gone)
+        if self._names is not None:
+            self._names.topology_changed()
 
+    def name_judged(self, *, duplicate: bool) -> None:
+        """Tell the allocator, which gives out nothing under a duplicate name."""
+        if self._channel is not None:
+            self._channel.set_duplicate_name(duplicate)
 
-def _join(
-    ipam: IpamService,
-    mesh: MeshService,
-    host: HostService,
-    attachments: Attachments,
-    bridge: str,
-    names: NameService | None,
-) -> None:
-    """Connect the allocator with the mesh, and with those who know which addresses are in use."""
-    channel = MeshChannel(mesh.node, ipam.allocator, ipam.wake)
-    ipam.attach(channel)
+    def reachable(self, peers: frozenset[bytes]) -> None:
+        """Have the containers announced to new peers."""
+        self._announcer.peers_changed(peers)
 
-    def topology_changed(gone: tuple[PeerName, ...]) -> None:
-        channel.topology_changed(gone)
-        if names is not None:
-            names.topology_changed()
+    def fell_silent(self, peer: PeerName) -> None:
+        """Tell the names."""
+        if self._names is not None:
+            self._names.fell_silent(peer)
 
-    mesh.on_topology = topology_changed
-    mesh.on_namesake = channel.set_namesake
-    ipam.on_ranges = host.set_local_ranges
+    def _ranges_changed(self, ranges: list[Range]) -> None:
+        self._host.set_local_ranges(ranges)
 
-    async def is_used(addr: int) -> bool:
+    def _links_changed(self) -> None:
+        self._containers.look_at_bridges()
+
+    async def _is_gateway(self, addr: int) -> bool:
         address = IPv4Address(addr)
-        on_bridge = any(each.address.ip == address for each in host.exposed)
-        return on_bridge or await is_gateway(attachments, bridge, address)
-
-    ipam.gateways.is_used = is_used
-    attachments.watch(lambda _: ipam.gateways.look_soon())
+        on_bridge = any(each.address.ip == address for each in self._host.exposed)
+        return on_bridge or await is_gateway(self._containers.attachments, self._bridge, address)
 
 
 def _mesh(
@@ -216,6 +235,7 @@ def _mesh(
     files: HostFiles,
     universe: Range | None,
     held: contextlib.ExitStack,
+    observer: MeshObserver,
 ) -> tuple[MeshService, StateStore, PeerName]:
     password = take_password(options.password_file, os.environ, options.old_password_file)
     subnets = parse_subnets(options.trusted_subnets)
@@ -250,7 +270,7 @@ def _mesh(
         ciphers=os.environ.get(CIPHERS_VARIABLE) or offer(),
         fastdp=not options.no_fastdp,
     )
-    return MeshService(settings, password, store), store, name
+    return MeshService(settings, password, store, observer), store, name
 
 
 def _on_bridge(bridge: str) -> list[Holding]:

@@ -109,6 +109,7 @@ class HostService:
 
     ``addresses`` is None if allocation is off; only fixed addresses can then be exposed.
     ``unknown`` are addresses of the bridge that are outside of the range and have no record.
+    ``on_links`` is called at the start, and when links of the host have changed.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class HostService:
         settings: HostSettings,
         addresses: Addresses | None = None,
         unknown: Iterable[IPv4Interface] = (),
+        on_links: Callable[[], None] = lambda: None,
     ) -> None:
         self._settings = settings
         firewall = Firewall if settings.packet_filter else IdleFirewall
@@ -133,8 +135,7 @@ class HostService:
         self._stacked: tuple[str, ...] = ()
         self._lans = JoinedLans(settings.bridge, self._ports_changed)
         self._wishes = anyio.Event()
-        #: Function to call at the start, and when links of the host have changed.
-        self.on_links: Callable[[], None] = _nobody
+        self._on_links = on_links
         #: Number of settings of the bridge that had to be corrected.
         self.bridge_changes = 0
 
@@ -262,7 +263,7 @@ class HostService:
             try:
                 found = await anyio.to_thread.run_sync(self._settle)
                 if has_news:
-                    self.on_links()
+                    self._on_links()
                     has_news = False
                 if found is not None and not started:
                     await self._exposer.restore()
@@ -365,7 +366,3 @@ def _around(ports: BridgePorts) -> dict[str, Any]:
         "foreign_ports": tuple(port.name for port in found if port.role is not Role.CABLE),
         "uplinks": tuple(port.name for port in found if port.role is Role.UPLINK),
     }
-
-
-def _nobody() -> None:
-    """Do nothing, as the default of ``on_links``."""

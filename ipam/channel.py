@@ -149,7 +149,7 @@ class MeshChannel:
         """Return our whole state."""
         return self._state
 
-    def set_namesake(self, exists: bool) -> None:
+    def set_duplicate_name(self, exists: bool) -> None:
         """Note whether peers refuse this node because another host has the same name."""
         self._allocator.set_duplicate_name(self._node.now(), exists=exists)
         self._wake()

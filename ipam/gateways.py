@@ -46,10 +46,11 @@ class _Holdings(Protocol):
 class KeptGateways:
     """The former addresses of the bridge that containers need; for the event loop's thread only."""
 
-    def __init__(self, holdings: _Holdings) -> None:
+    def __init__(
+        self, holdings: _Holdings, is_used: Callable[[int], Awaitable[bool]] | None
+    ) -> None:
         self._holdings = holdings
-        #: Returns whether any container has the address as its gateway.
-        self.is_used: Callable[[int], Awaitable[bool]] = _unused
+        self._is_used = is_used or _unused
         self._changed = anyio.Event()
 
     async def keep(self, ident: str, addr: int) -> bool:
@@ -58,7 +59,7 @@ class KeptGateways:
         Raises:
             AllocationError: the disk refuses the write.
         """
-        if ident != EXPOSE_IDENT or not self._holdings.owns(addr) or not await self.is_used(addr):
+        if ident != EXPOSE_IDENT or not self._holdings.owns(addr) or not await self._is_used(addr):
             return False
         await self._holdings.change_holder(ident, addr, GATEWAY_IDENT)
         reason = "containers have it as their gateway"
@@ -101,7 +102,7 @@ class KeptGateways:
             AllocationError: the disk refuses the write.
         """
         for one in await self._kept():
-            if not await self.is_used(one.addr):
+            if not await self._is_used(one.addr):
                 with suppress(NotHeldError):  # the bridge has the address again
                     await self._holdings.free(GATEWAY_IDENT, one.addr)
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -85,6 +85,9 @@ class IpamService:
         in_use: Iterable[Holding] = (),
         on_bridge: Iterable[Holding] = (),
         *,
+        disk_trouble: Callable[[], str | None] = lambda: None,
+        on_ranges: Callable[[list[Range]], None] = lambda _: None,
+        is_gateway: Callable[[int], Awaitable[bool]] | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
@@ -92,6 +95,10 @@ class IpamService:
 
         ``in_use`` are addresses found on this host, ``on_bridge`` those found on the bridge. An
         address on the bridge may have another holder in the store; then the store is right.
+
+        ``disk_trouble`` returns the reason why nothing can be recorded now, or None. ``on_ranges``
+        receives the ranges that this peer owns, at the start and after every change of them.
+        ``is_gateway`` returns whether any container has an address as its gateway.
 
         Raises:
             ConfigError: the store cannot be read, or contradicts itself.
@@ -112,12 +119,10 @@ class IpamService:
         #: The number of changes made durable, and of changes that failed.
         self.commits = self.failures = 0
         self._trouble: str | None = None
-        #: Returns the reason why nothing can be recorded now; None if the disk answers.
-        self.disk_trouble: Callable[[], str | None] = lambda: None
-        #: Receives the ranges that this peer owns, at the start and after every change of them.
-        self.on_ranges: Callable[[list[Range]], None] = _nobody
+        self._disk_trouble = disk_trouble
+        self._on_ranges = on_ranges
         #: Former addresses of the bridge that containers need; see :mod:`ipam.gateways`.
-        self.gateways = KeptGateways(self)
+        self.gateways = KeptGateways(self, is_gateway)
         self._channel: Channel | None = None
         self._tickets: dict[int, _Ticket] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
@@ -303,7 +308,7 @@ class IpamService:
                 await self._asked.wait()
             before = set(self._tickets)
             await anyio.sleep(EXPLAIN_AFTER_S)
-            trouble = self.disk_trouble()
+            trouble = self._disk_trouble()
             for number in before & self._tickets.keys():
                 ticket = self._tickets[number]
                 if not ticket.cause:
@@ -344,7 +349,7 @@ class IpamService:
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; report the start once the restored state is durable."""
         await self._settle()
-        self.on_ranges(self._owned.ranges())
+        self._on_ranges(self._owned.ranges())
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._watch_waits)
             task_status.started()
@@ -379,7 +384,7 @@ class IpamService:
                 self._trouble = None
                 self.allocator.committed()
                 if self._owned.apply(change):
-                    self.on_ranges(self._owned.ranges())
+                    self._on_ranges(self._owned.ranges())
         self._release()
 
     def _not_stored(self, reason: str) -> None:
@@ -418,10 +423,6 @@ class IpamService:
         if self._channel is None or not self._channel.send(peer, data):
             self.allocator.send_failed(peer, self._clock.now())
             self._work.set()
-
-
-def _nobody(_: list[Range]) -> None:
-    """Ignore the ranges: nothing on this host needs them."""
 
 
 def check_ident(ident: str) -> str:

@@ -86,7 +86,7 @@ class Router:
         self._buffer_bytes = settings.buffer_mb * 1024 * 1024
         self._datapath = Datapath()
         self._box = SealedBox(self._datapath)
-        self._table = PeerTable(self._datapath)
+        self._table = PeerTable(self._datapath, lambda coming: self._fast.leave(coming))
         self._packets = PacketLog() if settings.packet_debug else None
         self._udp = SleeveSocket(
             settings.host,
@@ -110,8 +110,9 @@ class Router:
             self._link.emit,
             self._kernel_mtu,
             self._udp.port,
+            on_change=lambda name: self._fast.follow(name),
         )
-        self._fast = FastPath(
+        self._fast: FastPath = FastPath(
             self._datapath, self._table, self._connections, self._link.emit, self._udp.port
         )
         self._state = ControlState(

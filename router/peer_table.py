@@ -83,7 +83,11 @@ class Neighbour(msgspec.Struct, frozen=True):
 class PeerTable:
     """The peers, connections and routes behind the data path's tables."""
 
-    def __init__(self, datapath: Datapath) -> None:
+    def __init__(
+        self,
+        datapath: Datapath,
+        before_change: Callable[[Mapping[bytes, Connection]], None] = lambda _: None,
+    ) -> None:
         self._datapath = datapath
         self._peers = _Indices(lib.WN_PEERS_MAX, "peers")
         self._forwarders = _Indices(lib.WN_FORWARDERS_MAX, "neighbours")
@@ -101,7 +105,7 @@ class PeerTable:
         #: During a handover: how far the old router has used each key, by connection number.
         self._used: Mapping[int, Progress] | None = None
         #: Called with all connections, by peer name, before they come into force.
-        self.before_change: Callable[[Mapping[bytes, Connection]], None] = _ignore
+        self._before_change = before_change
 
     @property
     def name(self) -> bytes:
@@ -246,7 +250,7 @@ class PeerTable:
         self._forwarders.check_room(state.connections)
 
     def _install(self, state: State) -> set[bytes]:
-        self.before_change(state.connections)
+        self._before_change(state.connections)
         before = self._in_force
         gone_peers = [name for name in before.known if name not in state.known]
         gone_forwarders = [name for name in before.connections if name not in state.connections]
@@ -321,10 +325,6 @@ class PeerTable:
         for route in state.broadcast:
             tables.set_broadcast(peers[route.src], [forwarders[via] for via in route.via])
         return tables
-
-
-def _ignore(_: Mapping[bytes, Connection]) -> None:
-    """Do nothing, as the default of :attr:`PeerTable.before_change`."""
 
 
 def _check(state: State) -> None:

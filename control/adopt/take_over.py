@@ -165,7 +165,7 @@ def _import(
     """
     state = left.state
 
-    def beside(connection: sqlite3.Connection) -> None:
+    def also_write(connection: sqlite3.Connection) -> None:
         if state.name is not None:
             put_name(connection, state.name)
         if peers:
@@ -187,7 +187,7 @@ def _import(
             adoption.has_pods
         ):  # before the transaction: after a crash here, the next start does this again
             follow_pods(store.path.parent, state.holdings)
-    IpamStore(store).commit(change, beside)
+    IpamStore(store).commit(change, also_write)
     log.warning(
         "state of Weave Net taken over",
         extra=kv(

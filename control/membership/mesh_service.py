@@ -18,7 +18,6 @@ import logging
 import random
 import time
 import zlib
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -91,13 +90,35 @@ class MeshSettings(msgspec.Struct, frozen=True):
     fastdp: bool = False
 
 
+class MeshObserver:
+    """The receiver of the mesh's news; this one ignores them."""
+
+    def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
+        """Handle a change of peers, routes or targets; ``gone`` are the forgotten peers."""
+
+    def name_judged(self, *, duplicate: bool) -> None:
+        """Handle a peer that accepted this node, or refused it since another has its name."""
+
+    def reachable(self, peers: frozenset[bytes]) -> None:
+        """Take the names of all peers that frames reach, at each new state for the router."""
+
+    def fell_silent(self, peer: PeerName) -> None:
+        """Handle a neighbour that does not answer any more."""
+
+
 class MeshService:
     """The membership of one node, from start to stop.
 
     :meth:`attach` it to the router's link before :meth:`run`.
     """
 
-    def __init__(self, settings: MeshSettings, password: Password, store: StateStore) -> None:
+    def __init__(
+        self,
+        settings: MeshSettings,
+        password: Password,
+        store: StateStore,
+        observer: MeshObserver | None = None,
+    ) -> None:
         if settings.resume and settings.peers:
             raise ConfigError(
                 "--resume: takes the peers of the last run; give none, or leave --resume out"
@@ -118,15 +139,7 @@ class MeshService:
         self._router_seen = False
         self._dirty = anyio.Event()
         self._link: LinkServer | None = None
-        #: Called when peers, routes or targets have changed, with the peers that were forgotten.
-        self.on_topology: Callable[[tuple[PeerName, ...]], None] = _nobody
-        #: Called with True when peers refuse this node because another router has its name, with
-        #: False when a peer accepts it.
-        self.on_namesake: Callable[[bool], None] = _no_namesake
-        #: Called with the names of all peers that frames reach, at each new state for the router.
-        self.on_reachable: Callable[[frozenset[bytes]], None] = _ignored
-        #: Called with a neighbour that does not answer any more.
-        self.on_silent: Callable[[PeerName], None] = _unheard
+        self._observer = observer or MeshObserver()
         self._peers_known = False
         options = MeshOptions(
             name=settings.name,
@@ -341,7 +354,7 @@ class MeshService:
             case events.ConnectionEstablished():
                 self._established.set()
                 log.info("connection established", extra=_of(event.conn, event.peer))
-                self.on_namesake(False)
+                self._observer.name_judged(duplicate=False)
             case events.OverlayControl():
                 if (message := self._links.said(event)) is None:
                     self._dirty.set()
@@ -375,13 +388,13 @@ class MeshService:
         log.info("connection gone", extra=kv(peer=event.peer, reason=event.reason))
         self._links.gone(event)
         if event.reason == READ_TIMEOUT:
-            self.on_silent(event.peer)
+            self._observer.fell_silent(event.peer)
         self._dirty.set()
 
     def _tell_topology(self, gone: tuple[PeerName, ...] = ()) -> None:
         # before the peers are added a count of them would be wrong
         if self._peers_known:
-            self.on_topology(gone)
+            self._observer.topology_changed(gone)
 
     def _collided(self, event: events.NameCollision) -> None:
         who = format_peer(event.peer, event.nick)
@@ -390,7 +403,7 @@ class MeshService:
         if (event.told_by or event.addr) in self.node.core.dialer.targets:
             self._refused_name = f"--name: {text}; give this host another name"
         if event.told_by:
-            self.on_namesake(True)
+            self._observer.name_judged(duplicate=True)
         self._warn(f"{text}; give one of them another --name")
         log.error("name collision", extra=kv(peer=who, addr=event.addr or None))
 
@@ -435,23 +448,7 @@ class MeshService:
             if self._link is not None:
                 snapshot = self._links.take_snapshot()
                 self._link.publish(snapshot)
-                self.on_reachable(frozenset(route.dst for route in snapshot.unicast))
-
-
-def _no_namesake(_: bool) -> None:
-    """Ignore the call, while nothing else is assigned to ``on_namesake``."""
-
-
-def _ignored(_: frozenset[bytes]) -> None:
-    """Ignore the call, while nothing else is assigned to ``on_reachable``."""
-
-
-def _unheard(_: PeerName) -> None:
-    """Ignore the call, while nothing else is assigned to ``on_silent``."""
-
-
-def _nobody(_: tuple[PeerName, ...]) -> None:
-    """Ignore the call, while nothing else is assigned to ``on_topology``."""
+                self._observer.reachable(frozenset(route.dst for route in snapshot.unicast))
 
 
 def _of(conn: int, peer: PeerName, addr: str | None = None) -> dict[str, object]:

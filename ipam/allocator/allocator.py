@@ -62,7 +62,9 @@ class Allocator:
         self._out = Outbox(lambda: wire.encode_ring_update(self.encode_state()))
         state = LocalState(options.name, universe, options.reuse_delay_s)
         #: Addresses in use, here and elsewhere, that the ring does not show.
-        self.outside = Outside(state, peers, self._out, rng, self.counters, options.uid)
+        self.outside = Outside(
+            state, peers, self._out, rng, self.counters, options.uid, self._lists_changed
+        )
         self._context = Context(
             options,
             rng,
@@ -455,6 +457,9 @@ class Allocator:
             yield ident, tuple(map(cidr_of, held))
 
     # --- inside ----------------------------------------------------------------------------------
+
+    def _lists_changed(self) -> None:
+        self._context.contest.withhold()
 
     def _gossip_changed(self) -> None:
         self._encoded = None

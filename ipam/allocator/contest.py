@@ -46,7 +46,6 @@ class Contest:
     def __init__(self, state: LocalState, outside: Outside) -> None:
         self._state = state
         self._outside = outside
-        outside.on_lists = self._withhold
         self._open: list[_Open] = []
         #: True while another host has our name, and so the same space: then nothing is given out.
         self.has_duplicate_name = False
@@ -65,12 +64,12 @@ class Contest:
         """
         until = max([until, *(one.until for one in self._open if one.stale)])
         self._open += [_Open(until, one, stale) for one in ranges]
-        self._withhold()
+        self.withhold()
 
     def set_duplicate_name(self, *, exists: bool) -> None:
         """Withhold all addresses while another host has our name."""
         self.has_duplicate_name = exists
-        self._withhold()
+        self.withhold()
 
     def heard(self, now: float) -> None:
         """Shorten the contest of stale ranges, because a peer has sent its ring."""
@@ -109,7 +108,7 @@ class Contest:
         if len(still) == len(self._open):
             return None
         self._open = still
-        self._withhold()
+        self.withhold()
         if still:
             return []
         requests, self._requests = list(self._requests), {}
@@ -118,7 +117,8 @@ class Contest:
             requests, key=lambda one: (one[1].size > 1, one[0] not in users(one[1].start))
         )
 
-    def _withhold(self) -> None:
+    def withhold(self) -> None:
+        """Keep contested addresses, and those on the lists of peers, out of the free space."""
         withheld = RangeSet(one.where for one in self._open)
         if self.has_duplicate_name:
             withheld.add(*self._state.universe)

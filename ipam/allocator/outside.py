@@ -126,6 +126,7 @@ class Outside:
         rng: random.Random,
         counters: Counter[str],
         run: int,
+        on_lists: Callable[[], None],
     ) -> None:
         self._state, self._peers, self._out, self._rng = state, peers, out, rng
         self._counters = counters
@@ -141,7 +142,7 @@ class Outside:
         #: True if this node is about to leave; then it sends this news instead of a list.
         self.leaving = False
         #: Called when the set of valid lists has changed.
-        self.on_lists: Callable[[], None] = _nothing
+        self._on_lists = on_lists
 
     # --- telling ---------------------------------------------------------------------------------
 
@@ -222,7 +223,7 @@ class Outside:
         if self._sweep_at is None:
             self._sweep_at = now + KEEP_S
         if inside != (before.inside if before is not None else frozenset()):
-            self.on_lists()
+            self._on_lists()
         self._notice_doubles()
 
     def listed_inside(self) -> Iterator[int]:
@@ -236,7 +237,7 @@ class Outside:
     def forget(self, peer: int) -> None:
         """Drop the list of a peer that is gone for good."""
         if self._lists.pop(peer, None) is not None:
-            self.on_lists()
+            self._on_lists()
 
     def _has_room(self, peer: int, count: int) -> bool:
         """Return whether a peer's list of so many addresses can be kept."""
@@ -291,9 +292,5 @@ class Outside:
             self._tell(now)
         if self._sweep_at is not None and self._sweep_at <= now:
             self._lists = {peer: one for peer, one in self._lists.items() if one.until > now}
-            self.on_lists()
+            self._on_lists()
             self._sweep_at = min((one.until for one in self._lists.values()), default=None)
-
-
-def _nothing() -> None:
-    """Ignore the change: nobody uses the lists."""

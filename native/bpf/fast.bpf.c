@@ -90,7 +90,7 @@ INLINE struct wn_fast_settings *find_settings(void)
 }
 
 /* Length of the longest IP packet that a frame becomes on the way, with its VLAN tag; 0 if that is for the router to
- * say. Stores in *small whether it is a small UDP datagram. The kernel keeps one tag beside the frame. */
+ * say. Stores in *small whether it is a small UDP datagram. The kernel keeps one tag next to the frame. */
 INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, int *small)
 {
     const __u32 tag = skb->vlan_present ? WN_FAST_TAG_LEN : 0;

@@ -180,7 +180,7 @@ def _peers(
 def _peer(given: PolicyPeer, namespace: str, path: str, doubts: Doubts) -> Peer | None:
     if given.ip_block is not None:
         if given.pod_selector is not None or given.namespace_selector is not None:
-            doubts.add(path, "ipBlock stands beside a selector; give each an entry of its own")
+            doubts.add(path, "ipBlock stands next to a selector; give each an entry of its own")
             return None
         return _block(given.ip_block, f"{path}.ipBlock", doubts)
     if given.pod_selector is None and given.namespace_selector is None:

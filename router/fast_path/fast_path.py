@@ -79,8 +79,6 @@ class FastPath:
         self._rearm = anyio.Event()
         self._heartbeats: HeartbeatSender | None = None
         self.kernel = KernelPath(datapath, table, port + VXLAN_PORT_STEP)
-        table.before_change = self._leave
-        connections.on_change = self._follow
 
     def start(self) -> None:
         """Begin to carry frames. Call it after :meth:`KernelPath.open`."""
@@ -101,7 +99,7 @@ class FastPath:
 
     # --- links begin and end ---------------------------------------------------------------------
 
-    def _leave(self, connections: Mapping[bytes, Connection]) -> None:
+    def leave(self, connections: Mapping[bytes, Connection]) -> None:
         """End the links that are not allowed by the connections about to come into force."""
         for name, carried in list(self._links.items()):
             after = connections.get(name)
@@ -136,9 +134,9 @@ class FastPath:
             return
         self._update_short_ids()
         for name in dict.fromkeys((*self._links, *self._table.neighbours)):
-            self._follow(name)
+            self.follow(name)
 
-    def _follow(self, name: bytes) -> None:
+    def follow(self, name: bytes) -> None:
         """Begin, change or end one neighbour's link, by the state of its connection."""
         if self.kernel.maps is None:
             return

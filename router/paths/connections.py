@@ -87,6 +87,8 @@ class SleeveConnections:
         emit: Callable[[ToControl], None],
         kernel_mtu: Callable[[str, int], int],
         port: int = 6783,
+        *,
+        on_change: Callable[[bytes], None],
     ) -> None:
         self._datapath = datapath
         self._table = table
@@ -101,7 +103,7 @@ class SleeveConnections:
         self._connections: dict[bytes, SleeveConnection] = {}
         self._rearm = anyio.Event()
         #: Called with each neighbour whose forwarder has another state, address or MTU.
-        self.on_change: Callable[[bytes], None] = _ignore
+        self._on_change = on_change
 
     def get(self, name: bytes) -> SleeveConnection | None:
         """Return the datagram side of the connection to a neighbour; None for a static link."""
@@ -272,7 +274,7 @@ class SleeveConnections:
                 changed |= isinstance(action, SetAddress | SetMtu | Established | Failed)
         self._rearm.set()
         if changed:
-            self.on_change(name)
+            self._on_change(name)
 
     def _do(self, name: bytes, sleeve: SleeveConnection, action: Action, now: float) -> None:
         match action:
@@ -323,10 +325,6 @@ class SleeveConnections:
         except UnderlayError as err:
             log.debug("path MTU unknown", extra=kv(peer=PeerName(name), err=str(err)))
             return None
-
-
-def _ignore(_: bytes) -> None:
-    """Do nothing, as the default of :attr:`SleeveConnections.on_change`."""
 
 
 def _same(sleeve: SleeveConnection, neighbour: Neighbour | None) -> bool:

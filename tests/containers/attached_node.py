@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import anyio
@@ -21,6 +22,7 @@ from weftnet.cni.records import AddressRecords
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Audit, audit
+from weftnet.containers.gateways import is_gateway
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare
@@ -134,11 +136,15 @@ async def running(
         store = AttachmentStore(state)
         found = prepare(store, attacher, "weave")
         service: IpamService | None = None
+
+        async def is_used(addr: int) -> bool:
+            return await is_gateway(containers.attachments, "weave", IPv4Address(addr))
+
         if ipam:
             settings = parse_ipam(RANGE, DEFAULT_SUBNET, init)
             assert settings is not None
             options = settings.options(PeerName.parse("ce:01:00:00:00:01"), "host1", 1)
-            service = IpamService(options, IpamStore(state), found.holdings())
+            service = IpamService(options, IpamStore(state), found.holdings(), is_gateway=is_used)
             service.allocator.set_targets(0, 0.0)
         addresses = None if service is None else IpamAddresses(service)
         records = AddressRecords(folder)

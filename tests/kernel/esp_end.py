@@ -76,7 +76,7 @@ class End:
             key=b"an example of a session key: 32b",
         )
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath)
+        self.table = PeerTable(self.datapath, lambda coming: self.fast.leave(coming))
         self.said: list[ToControl] = []
         self.connections = SleeveConnections(
             self.datapath,
@@ -85,8 +85,11 @@ class End:
             SealedBox(self.datapath),
             self.said.append,
             lambda *_: 1500,
+            on_change=lambda name: self.fast.follow(name),
         )
-        self.fast = FastPath(self.datapath, self.table, self.connections, self.said.append, 6783)
+        self.fast: FastPath = FastPath(
+            self.datapath, self.table, self.connections, self.said.append, 6783
+        )
         peers = (Peer(ours, "us", side), Peer(theirs, "they", 3 - side))
         snapshot = Snapshot(1, ours, "us", peers, (self.connection,), sealed=True, clear=False)
         self.table.apply_snapshot(snapshot, time.monotonic())

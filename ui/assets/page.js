@@ -91,7 +91,7 @@ function patchChildren(old, fresh) {
   }
 }
 
-/** Go to another view of the page without loading it anew. */
+/** Go to another view of the page without loading it again. */
 function visit(address, { replace = false } = {}) {
   history[replace ? "replaceState" : "pushState"](null, "", address);
   look();

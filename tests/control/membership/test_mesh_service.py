@@ -34,7 +34,12 @@ from weftnet.base.ipc import (
 )
 from weftnet.base.names import PeerName
 from weftnet.control.membership import mesh_service
-from weftnet.control.membership.mesh_service import MeshService, MeshSettings, parse_subnets
+from weftnet.control.membership.mesh_service import (
+    MeshObserver,
+    MeshService,
+    MeshSettings,
+    parse_subnets,
+)
 from weftnet.control.password import Password
 from weftnet.control.router_link.link import LinkServer
 from weftnet.control.router_link.link_core import (
@@ -118,7 +123,7 @@ class Router(LinkServer):
                 self.told.append(message)
 
 
-class Member:
+class Member(MeshObserver):
     """A service with its state file and its router."""
 
     def __init__(
@@ -140,9 +145,14 @@ class Member:
             ciphers=ciphers,
             **more,  # type: ignore[arg-type]
         )
-        self.service = MeshService(settings, Password(password), self.store)
+        self.service = MeshService(settings, Password(password), self.store, self)
+        #: The number of targets at each change of the topology.
+        self.targets: list[int] = []
         self.router = Router(self.service)
         self.service.attach(self.router)
+
+    def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
+        self.targets.append(count_targets(self.service.node.core))
 
     def to(self, other: Member) -> Connection | None:
         return self.router.connections.get(other.name.octets)
@@ -356,8 +366,8 @@ async def test_peers_are_remembered_as_the_original_does(tmp_path: Path) -> None
 async def test_its_own_address_is_no_peer_to_wait_for(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
-        counts: list[int] = []
-        one.service.on_topology = lambda _: counts.append(count_targets(one.service.node.core))
+        counts = one.targets
+        counts.clear()
         assert await one.service.connect([HOST.format(1)], replace=False) == []
         assert counts == [1]
         await _until(lambda: not counts[-1], 30)

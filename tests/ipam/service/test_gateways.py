@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import subprocess
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 
 import anyio
@@ -13,7 +13,6 @@ from tests.containers.attached_node import Node, on_a_host, running, until
 from tests.containers.wires import new_netns
 from weftnet.base.errors import ClaimConflictError
 from weftnet.containers.attaching import AttachRequest
-from weftnet.containers.gateways import is_gateway
 from weftnet.host.address_spec import FromSubnet
 from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
 from weftnet.ipam.node_addresses import IpamAddresses
@@ -39,8 +38,6 @@ async def test_a_gateway_is_kept_for_the_bridge_while_containers_need_it(tmp_pat
     async with running(tmp_path) as node, anyio.create_task_group() as tasks:
         assert node.ipam is not None
         gateways, addresses = node.ipam.gateways, IpamAddresses(node.ipam)
-        attached = node.attachments
-        gateways.is_used = lambda addr: is_gateway(attached, "weave", IPv4Address(addr))
         node.attachments.watch(lambda _: gateways.look_soon())
         tasks.start_soon(gateways.run)
         assert await addresses.allocate(EXPOSE_IDENT) == GATEWAY

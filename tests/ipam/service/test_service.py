@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
@@ -46,12 +46,17 @@ async def serving(
     init: str = f"seed={NAME}",
     name: PeerName = NAME,
     in_use: tuple[Holding, ...] = (),
+    disk_trouble: Callable[[], str | None] = lambda: None,
 ) -> AsyncIterator[tuple[IpamService, StateStore]]:
     settings = parse_ipam(universe, "", init)
     assert settings is not None
     with StateStore.open(f"{folder}/weft-") as state:
         service = IpamService(
-            settings.options(name, "host1", 1), IpamStore(state), in_use, rng=random.Random(1)
+            settings.options(name, "host1", 1),
+            IpamStore(state),
+            in_use,
+            disk_trouble=disk_trouble,
+            rng=random.Random(1),
         )
         async with anyio.create_task_group() as tasks:
             await tasks.start(service.run)
@@ -186,8 +191,10 @@ async def test_who_waits_for_a_disk_that_hangs_is_told(
         answers.wait(30)
         commit(store, change)
 
-    async with serving(tmp_path) as (service, state):
-        service.disk_trouble = lambda: None if answers.is_set() else "the disk does not answer"
+    def trouble() -> str | None:
+        return None if answers.is_set() else "the disk does not answer"
+
+    async with serving(tmp_path, disk_trouble=trouble) as (service, state):
         monkeypatch.setattr(IpamStore, "commit", hang)
         try:
             for _ in range(2):
@@ -233,9 +240,12 @@ async def test_ranges_of_ours_are_told_when_they_change(tmp_path: Path) -> None:
     settings = parse_ipam("10.32.0.0/16", "", "consensus=1")
     assert settings is not None
     with StateStore.open(f"{tmp_path}/weft-") as state:
-        service = IpamService(settings.options(NAME, "host1", 1), IpamStore(state))
+        service = IpamService(
+            settings.options(NAME, "host1", 1),
+            IpamStore(state),
+            on_ranges=lambda ranges: told.append([str(each) for each in ranges]),
+        )
         service.allocator.set_targets(0, 0.0)
-        service.on_ranges = lambda ranges: told.append([str(each) for each in ranges])
         async with anyio.create_task_group() as tasks:
             await tasks.start(service.run)
             await service.prime()

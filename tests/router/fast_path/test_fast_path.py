@@ -92,13 +92,21 @@ class Node:
 
     def __init__(self, snapshot: Snapshot = SNAPSHOT) -> None:
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath)
+        self.table = PeerTable(self.datapath, lambda coming: self.fast.leave(coming))
         self.said: list[ToControl] = []
         box = SealedBox(self.datapath)
         self.connections = SleeveConnections(
-            self.datapath, self.table, FakeSocket(), box, self.said.append, lambda *_: 1500
+            self.datapath,
+            self.table,
+            FakeSocket(),
+            box,
+            self.said.append,
+            lambda *_: 1500,
+            on_change=lambda name: self.fast.follow(name),
         )
-        self.fast = FastPath(self.datapath, self.table, self.connections, self.said.append, 6783)
+        self.fast: FastPath = FastPath(
+            self.datapath, self.table, self.connections, self.said.append, 6783
+        )
         self.kernel = self.fast.kernel.maps = RecordedMaps(self.datapath)
         self.fast.kernel.refused = ""
         self.table.apply_snapshot(snapshot, time.monotonic())
