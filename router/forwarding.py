@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import anyio
@@ -13,6 +14,7 @@ from weftnet.base.errors import CaptureError, LocalProtocolError
 from weftnet.native.datapath import Datapath
 from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.fast_path.fast_path import FastPath
+from weftnet.router.moved_macs import follow_moves
 from weftnet.router.pipeline.direct_path import DirectPath
 from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake, UpcallIntake
 from weftnet.router.pipeline.packet_log import PacketLog
@@ -54,6 +56,7 @@ class Forwarding:
             self._intakes.append(
                 UpcallIntake(datapath, maps, fd, build_ingress(*parts), fast.heard)
             )
+        self._follow_moves = partial(follow_moves, datapath, capture.pipeline)
         self._reader = Reader(self._intakes)
         self._direct_path: DirectPath | None = None
         if packets is None:  # only the channels can log each frame
@@ -67,6 +70,7 @@ class Forwarding:
         self._scope = tasks.cancel_scope
         self._loop.set_exception_handler(self._callback_failed)
         tasks.start_soon(self._sockets.run)
+        tasks.start_soon(self._follow_moves)
         for intake in self._intakes:
             tasks.start_soon(intake.pipeline.serve)
         self._reader.start()

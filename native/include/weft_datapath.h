@@ -156,6 +156,14 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s);
  * that the port refused lately are left out. Returns the number of injects now ready. */
 int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds);
 
+/* ---- MAC addresses that have moved here; see tables/moves.c ------------------------------------------- */
+/* Keep their first frames from now on, and write to this eventfd when there are some. -1: keep none. */
+void wn_moves_watch(wn_datapath *dp, int fd);
+/* Make the kept frames the content of a batch, as captured ones. */
+void wn_moves_take(wn_datapath *dp, wn_batch *batch);
+/* Remove the frames of that batch that the overlay has brought since, and make the sources of the others ours. */
+void wn_moves_confirm(wn_datapath *dp, wn_batch *batch, uint32_t taken_s, uint32_t now_s);
+
 /* ---- input and output ---------------------------------------------------------------------------------- */
 enum { WN_PORT_TAP = 1, WN_PORT_PACKET = 2 };
 /* Read captured frames until the kernel has no more, the batch is full, or `most` are read. Returns the number of

@@ -49,6 +49,20 @@ typedef struct wn_lanes {
     } lane[WN_LANES];
 } wn_lanes;
 
+/* First frames of MAC addresses that may have moved here; tables/moves.c. */
+#define WN_MOVES 64u
+#define WN_MOVE_LEN 128u
+#define WN_MOVE_COPIES 8192u
+typedef struct wn_moves {
+    int fd;                 /* eventfd, written when the first frame is kept; -1: none is kept */
+    uint32_t n;
+    struct {
+        uint32_t len;
+        uint8_t data[WN_MOVE_LEN];
+    } kept[WN_MOVES];
+    uint32_t copy_until_s[WN_MOVE_COPIES]; /* by the hash of a frame that the overlay brought */
+} wn_moves;
+
 typedef struct wn_forwarder {
     uint16_t in_use;
     uint16_t peer;
@@ -84,6 +98,7 @@ struct wn_datapath {
     uint32_t special_epoch_s;    /* atomics: budget of special-frame events per second */
     int32_t special_budget;
     uint64_t counters[WN_C__COUNT];
+    wn_moves moves;              /* under fdb_lock */
 };
 
 static inline void wn_count(wn_datapath *dp, int counter, uint64_t n)

@@ -151,7 +151,7 @@ class Pinging:
         self._source = source
         self._target = target
         self._process: Process
-        self.sent = 0
+        self.sent = self.duplicates = 0
         #: Numbers without an answer, the last two sent (perhaps still on their way) left out.
         self.missing: list[int] = []
         #: Longest time between two answers.
@@ -177,6 +177,7 @@ class Pinging:
         found = [(float(stamp), int(number)) for stamp, number in _ANSWER.findall(said)]
         summary = _SENT.search(said)
         assert summary is not None, said[-300:]
+        self.duplicates = said.count("DUP!")
         self.sent = int(summary[1])
         self.missing = sorted(set(range(1, self.sent - 1)) - {number for _, number in found})
         self.longest_gap_s = max(

@@ -87,6 +87,8 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
  * unless the destination is known to be here. */
 static void settle(decoder *d, wn_frame *frame)
 {
+    if (frame->data[0] & 1)
+        wn_moves_received(&d->dp->moves, frame, d->now_s);
     if (d->last && d->last->src_peer == frame->src_peer &&
         memcmp(d->last->data, frame->data, 2 * WN_MAC_LEN) == 0) {
         frame->flood = d->last->flood;

@@ -90,6 +90,8 @@ int wn_lookup(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
             if (last == frame)
                 last = NULL; /* the fault is this frame's alone, so the next one must not copy its result */
         }
+        if (frame->drop == WN_C_DROP_REMOTE_SOURCE)
+            wn_moves_refused(&dp->moves, frame, now_s);
         if (frame->drop != WN_DROP_NONE)
             wn_count(dp, frame->drop, 1);
         else

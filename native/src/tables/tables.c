@@ -127,6 +127,7 @@ wn_datapath *wn_datapath_new(void)
         free(dp);
         return NULL;
     }
+    dp->moves.fd = -1;
     pthread_rwlock_init(&dp->lock, NULL);
     pthread_rwlockattr_t writer_first; /* under load one of two threads always holds the gate */
     pthread_rwlockattr_init(&writer_first);

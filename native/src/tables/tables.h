@@ -21,5 +21,8 @@ uint16_t wn_tables_find(const wn_tables *tables, const uint8_t name[WN_NAME_LEN]
 void wn_forwarder_overhead(wn_forwarder *forwarder, uint32_t overhead); /* under the write lock */
 /* Copy all entries to the kernel, and each change from now on; NULL: stop copying. */
 void wn_fdb_set_fast(wn_fdb *fdb, const wn_fast *fast);
+/* Note a frame from the overlay, and a captured one whose source is known elsewhere; with the FDB's lock. */
+void wn_moves_received(wn_moves *moves, const wn_frame *frame, uint32_t now_s);
+void wn_moves_refused(wn_moves *moves, const wn_frame *frame, uint32_t now_s);
 
 #endif

@@ -30,6 +30,7 @@ from tests.netns.support import (
 )
 from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
+from weftnet.native import lib
 
 pytestmark = netns(90)
 
@@ -147,12 +148,29 @@ async def test_a_container_that_moves_is_found(lab: Lab) -> None:
     watcher = new_container(lab, lab.hosts[0], 5)
     assert (await watcher.ping(other)).ok
     other.host.ip(f"link del {other.port}")
-    await anyio.sleep(6.0)  # a MAC is taken over from another host after five seconds of silence
     moved = new_container(lab, lab.hosts[0], 1, home=other.host.index)
     assert moved.ipv4 == other.ipv4
     await moved.run("ping", "-c1", "-W1", watcher.ipv4, check=False)
     assert (await one.ping(moved, count=3)).ok
     assert (await watcher.ping(moved, count=3)).ok
+
+
+@pytest.mark.parametrize("options", [(), ("--no-fastdp",)], ids=["fastdp", "sleeve"])
+async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[str]) -> None:
+    """Its new host has heard from it until the last moment, which a loop would look like."""
+    async with Lab(3) as lab:
+        await lab.start_weft(*options, mesh=True)
+        await carried_by(lab, "sleeve" if options else "fastdp")
+        far, mover, near = lab.containers
+        async with Pinging(near, mover), Pinging(far, mover) as ping:
+            mover.host.ip(f"link del {mover.port}")
+            moved = new_container(lab, near.host, 1, home=mover.host.index)
+            # not the request that it has just sent from its old host
+            await moved.run("ping", "-c1", "-W0.1", "10.32.0.250", check=False)
+            await ping.back(10.0)
+        print(f"longest gap {ping.longest_gap_s:.2f} s")
+        assert ping.longest_gap_s < lib.WN_FDB_TAKEOVER_S / 2
+        assert ping.duplicates == 0
 
 
 async def test_it_is_refused_where_the_port_is_taken() -> None:

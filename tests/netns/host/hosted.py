@@ -125,7 +125,7 @@ class World:
         self, where: Namespace, address: str, port: int, patience_s: float = PATIENCE_S
     ) -> bool:
         """Return True if a TCP connection can be made."""
-        with self.spaces.call(where, lambda: socket.socket()) as client:  # noqa: PLW0108
+        with self.spaces.call(where, lambda: socket.socket()) as client:
             client.settimeout(patience_s)
             try:
                 client.connect((address, port))
