@@ -23,6 +23,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import NetlinkError
+from weftnet.linux.rtnetlink import attribute
 from weftnet.native import lib
 
 _XFRM: Final = 6
@@ -125,11 +126,11 @@ class Ipsec:
             + struct.pack("=IIHBBB7x", 0, self._reqid, socket.AF_INET, 0, 0, _FLAG_ESN)
         )
         window = struct.pack("=6I", _WINDOW // 32, 0, 0, 0, 0, _WINDOW) + bytes(_WINDOW // 8)
-        body = bytearray(info) + _attribute(_ESN, window)
+        body = bytearray(info) + attribute(_ESN, window)
         if inbound:
             mark = struct.pack("=I", lib.WN_FAST_BY_ESP)
-            body += _attribute(_SET_MARK, mark) + _attribute(_SET_MARK_MASK, mark)
-        body += _attribute(_AEAD, aead)
+            body += attribute(_SET_MARK, mark) + attribute(_SET_MARK_MASK, mark)
+        body += attribute(_AEAD, aead)
         try:
             self._ask("add association", direction, _NEWSA, _CREATE | _EXCL, body)
         finally:
@@ -154,7 +155,7 @@ class Ipsec:
             + _address(direction.source)
             + struct.pack("=IBBBxIII", self._reqid, 0, 0, 0, *[2**32 - 1] * 3)
         )
-        body = bytearray(info) + _attribute(_TMPL, template)
+        body = bytearray(info) + attribute(_TMPL, template)
         self._ask("require ESP", direction, _UPDPOLICY, _CREATE, body)
 
     def remove(self, direction: Direction, spi: int) -> None:
@@ -274,7 +275,7 @@ def route(target: str) -> tuple[str, int]:
         NetlinkError: there is no route.
     """
     head = struct.pack("=BBBBBBBBI", socket.AF_INET, 32, 0, 0, 0, 0, 0, 0, 0)
-    body = head + _attribute(_RTA_DST, socket.inet_aton(target))
+    body = head + attribute(_RTA_DST, socket.inet_aton(target))
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as asked:
         asked.send(_HEADER.pack(_HEADER.size + len(body), _ROUTE_GET, _REQUEST, 1, 0) + body)
         data = asked.recv(4096)
@@ -347,8 +348,3 @@ def _selector(direction: Direction | None = None, port: int = 0) -> bytes:
         + struct.pack("!HHHH", port, 0xFFFF, 0, 0)
         + struct.pack("=HBBB3xiI", socket.AF_INET, 32, 32, socket.IPPROTO_UDP, 0, 0)
     )
-
-
-def _attribute(kind: int, value: bytes | bytearray) -> bytearray:
-    made = bytearray(struct.pack("=HH", 4 + len(value), kind)) + value
-    return made + bytes(-len(value) % 4)

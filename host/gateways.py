@@ -42,9 +42,8 @@ def give_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> bool
     there = _read(host.one(req.list_addresses(link.index)).found)
     if (link.index, address, True) in there:
         return False
-    add = req.add_address(link.index, address)
     label = bridge[: _LABEL_LEN_MAX - len(_MARK)] + _MARK
-    add.body["attrs"] = [*add.body["attrs"], ("IFA_LABEL", label)]
+    add = req.add_address(link.index, address, label)
     if (link.index, address, False) in there:
         # with the first address of a subnet the kernel would remove the others, too
         if sum(each.network == address.network for _, each, _ in there) > 1:

@@ -1,21 +1,22 @@
-"""Netlink requests for attaching a container, to be carried out by :mod:`linux.rtnetlink`."""
+"""Netlink requests for attaching a container, to be carried out by :mod:`linux.rtnetlink`.
+
+They are packed here, since pyroute2 takes longer to encode most of them than the kernel to answer.
+
+Source of truth: Linux include/uapi/linux/rtnetlink.h, if_link.h, if_addr.h, veth.h.
+"""
 
 from __future__ import annotations
 
 import ipaddress
 import socket
+import struct
 from collections.abc import Collection, Iterable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
-from pyroute2.netlink import nlmsg
-from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
-from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
-from pyroute2.netlink.rtnl.nsidmsg import nsidmsg
-from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.rtnetlink import Request
+from weftnet.linux.rtnetlink import Request, attribute
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -31,6 +32,24 @@ _TABLE_MAIN: Final = 254
 #: The origin that routes have which people or Weave Net add with ``ip route``.
 _PROTO_BOOT: Final = 3
 _UNICAST: Final = 1
+_FAMILIES: Final = {4: socket.AF_INET, 6: socket.AF_INET6}
+
+#: ifinfomsg: index, flags, and the mask of the flags to change.
+_LINK: Final = struct.Struct("=4xiII")
+_IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_MASTER, _IFLA_LINKINFO = 1, 3, 4, 10, 18
+_IFLA_IFALIAS, _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_TARGET_NETNSID = 20, 28, 29, 46
+_INFO_KIND, _INFO_DATA, _INFO_SLAVE_KIND, _INFO_SLAVE_DATA = 1, 2, 4, 5
+_VETH_INFO_PEER, _BRPORT_MODE = 1, 4
+#: ifaddrmsg: family, prefix length, flags, index.
+_ADDRESS: Final = struct.Struct("=BBBxI")
+_IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_BROADCAST, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 10
+#: rtmsg: family, prefix length, table, origin, scope, type.
+_ROUTE: Final = struct.Struct("=BB2xBBBB4x")
+_RTA_DST, _RTA_OIF, _RTA_GATEWAY = 1, 4, 5
+_NETNSA_FD = 3
+
+#: Values of attributes by their types; those that are None are left out.
+_Values = dict[int, bytes | str | int | None]
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -47,46 +66,35 @@ def host_network(address: Address) -> Network:
     return ipaddress.IPv6Network(address)
 
 
-class _AddressesOf(nlmsg):  # type: ignore[misc]
-    """A request for addresses in another namespace.
-
-    pyroute2 0.9 encodes the namespace's number as text; here it is an integer.
-    """
-
-    fields = ifaddrmsg.fields
-    nla_map = ((10, "IFA_TARGET_NETNSID", "int32"),)
+def _pack(values: _Values) -> bytes:
+    return b"".join(attribute(kind, value) for kind, value in values.items() if value is not None)
 
 
-def _link(attributes: list[tuple[str, Any]], **fields: int) -> Any:
-    body = ifinfmsg()
-    for name, value in fields.items():
-        body[name] = value
-    body["attrs"] = attributes
-    return body
+def _link(values: _Values, index: int = 0, *, up: bool | None = None) -> bytes:
+    return _LINK.pack(index, _IFF_UP if up else 0, 0 if up is None else _IFF_UP) + _pack(values)
+
+
+def _veth(near: _Values, far: _Values) -> bytes:
+    info = _pack({_INFO_KIND: "veth", _INFO_DATA: attribute(_VETH_INFO_PEER, _link(far))})
+    return _link(near | {_IFLA_LINKINFO: info})
 
 
 def get_link(name: str) -> Request:
     """Request a link by its name."""
-    return Request(rt.GETLINK, _link([("IFLA_IFNAME", name), ("IFLA_EXT_MASK", _SKIP_STATS)]), name)
+    return Request(rt.GETLINK, _link({_IFLA_IFNAME: name, _IFLA_EXT_MASK: _SKIP_STATS}), name)
 
 
 def get_link_of(index: int, *, netnsid: int | None = None) -> Request:
     """Request a link by its index, in this namespace or in the one with the number ``netnsid``."""
-    attributes: list[tuple[str, Any]] = [("IFLA_EXT_MASK", _SKIP_STATS)]
-    if netnsid is not None:
-        attributes.append(("IFLA_IF_NETNSID", netnsid))
-    return Request(rt.GETLINK, _link(attributes, index=index), f"device {index}")
+    body = _link({_IFLA_EXT_MASK: _SKIP_STATS, _IFLA_TARGET_NETNSID: netnsid}, index)
+    return Request(rt.GETLINK, body, f"device {index}")
 
 
 def list_links(*, master: int | None = None) -> Request:
     """Request a list of all veth links, or of those on the bridge with the index ``master``."""
-    attributes: list[tuple[str, Any]] = [
-        ("IFLA_EXT_MASK", _SKIP_STATS),
-        ("IFLA_LINKINFO", {"attrs": [("IFLA_INFO_KIND", "veth")]}),
-    ]
-    if master is not None:
-        attributes.append(("IFLA_MASTER", master))
-    return Request(rt.GETLINK, _link(attributes), "links", rt.DUMP)
+    kind = attribute(_INFO_KIND, "veth")
+    body = _link({_IFLA_EXT_MASK: _SKIP_STATS, _IFLA_LINKINFO: kind, _IFLA_MASTER: master})
+    return Request(rt.GETLINK, body, "links", rt.DUMP)
 
 
 class Pair(msgspec.Struct, frozen=True):
@@ -105,92 +113,70 @@ def make_pair(pair: Pair) -> Request:
 
     The container's end is made in its namespace at once, under its final name.
     """
-    far: list[tuple[str, Any]] = [
-        ("IFLA_IFNAME", pair.ifname),
-        ("IFLA_MTU", pair.mtu),
-        ("IFLA_NET_NS_FD", pair.netns_fd),
-    ]
-    if pair.mac is not None:
-        far.append(("IFLA_ADDRESS", pair.mac))
-    info = [
-        ("IFLA_INFO_KIND", "veth"),
-        ("IFLA_INFO_DATA", {"attrs": [("VETH_INFO_PEER", {"attrs": far})]}),
-    ]
-    attributes = [
-        ("IFLA_IFNAME", pair.host_ifname),
-        ("IFLA_MTU", pair.mtu),
-        ("IFLA_MASTER", pair.bridge),
-        ("IFLA_LINKINFO", {"attrs": info}),
-    ]
-    return Request(rt.NEWLINK, _link(attributes), pair.host_ifname, rt.MAKE)
+    mac = None if pair.mac is None else bytes(int(each, 16) for each in pair.mac.split(":"))
+    body = _veth(
+        {_IFLA_IFNAME: pair.host_ifname, _IFLA_MTU: pair.mtu, _IFLA_MASTER: pair.bridge},
+        {
+            _IFLA_IFNAME: pair.ifname,
+            _IFLA_MTU: pair.mtu,
+            _IFLA_NET_NS_FD: pair.netns_fd,
+            _IFLA_ADDRESS: mac,
+        },
+    )
+    return Request(rt.NEWLINK, body, pair.host_ifname, rt.MAKE)
 
 
 def make_cable(name: str, other: str, *, mtu: int) -> Request:
     """Request a pair with both ends in this namespace, both down."""
-    far = [("IFLA_IFNAME", other), ("IFLA_MTU", mtu)]
-    info = [
-        ("IFLA_INFO_KIND", "veth"),
-        ("IFLA_INFO_DATA", {"attrs": [("VETH_INFO_PEER", {"attrs": far})]}),
-    ]
-    attributes = [("IFLA_IFNAME", name), ("IFLA_MTU", mtu), ("IFLA_LINKINFO", {"attrs": info})]
-    return Request(rt.NEWLINK, _link(attributes), name, rt.MAKE)
+    body = _veth({_IFLA_IFNAME: name, _IFLA_MTU: mtu}, {_IFLA_IFNAME: other, _IFLA_MTU: mtu})
+    return Request(rt.NEWLINK, body, name, rt.MAKE)
 
 
 def finish_host_end(index: int, name: str, alias: str, *, hairpin: bool) -> Request:
     """Request alias, hairpin mode and state "up" for a host end that is already on its bridge."""
-    port = {"attrs": [("IFLA_BRPORT_MODE", int(hairpin))]}
-    info = [("IFLA_INFO_SLAVE_KIND", "bridge"), ("IFLA_INFO_SLAVE_DATA", port)]
-    attributes: list[tuple[str, Any]] = [
-        ("IFLA_IFALIAS", alias),
-        ("IFLA_LINKINFO", {"attrs": info}),
-    ]
-    return Request(rt.NEWLINK, _link(attributes, index=index, flags=_IFF_UP, change=_IFF_UP), name)
+    port = attribute(_BRPORT_MODE, bytes([hairpin]))
+    info = _pack({_INFO_SLAVE_KIND: "bridge", _INFO_SLAVE_DATA: port})
+    body = _link({_IFLA_IFALIAS: alias, _IFLA_LINKINFO: info}, index, up=True)
+    return Request(rt.NEWLINK, body, name)
 
 
 def join(index: int, name: str, bridge: int) -> Request:
     """Request that a link becomes a port of a bridge; ``bridge`` 0 takes it off its bridge."""
-    return Request(rt.NEWLINK, _link([("IFLA_MASTER", bridge)], index=index), name)
+    return Request(rt.NEWLINK, _link({_IFLA_MASTER: bridge}, index), name)
 
 
 def set_up(index: int, name: str) -> Request:
     """Request the state "up" for a link."""
-    return Request(rt.NEWLINK, _link([], index=index, flags=_IFF_UP, change=_IFF_UP), name)
+    return Request(rt.NEWLINK, _link({}, index, up=True), name)
 
 
 def rename(index: int, name: str) -> list[Request]:
     """Request a new name for a link; it goes down meanwhile, since older kernels insist on that."""
-    down = Request(rt.NEWLINK, _link([], index=index, flags=0, change=_IFF_UP), name)
-    named = Request(rt.NEWLINK, _link([("IFLA_IFNAME", name)], index=index), name)
+    down = Request(rt.NEWLINK, _link({}, index, up=False), name)
+    named = Request(rt.NEWLINK, _link({_IFLA_IFNAME: name}, index), name)
     return [down, named, set_up(index, name)]
 
 
 def delete_link(index: int, name: str) -> Request:
     """Request the deletion of a link; with one end of a pair goes the other."""
-    return Request(rt.DELLINK, _link([], index=index), name)
+    return Request(rt.DELLINK, _link({}, index), name)
 
 
-def _address(index: int, address: Interface) -> Any:
-    body = ifaddrmsg()
-    body["index"] = index
-    body["family"] = socket.AF_INET if address.version == 4 else socket.AF_INET6
-    body["prefixlen"] = address.network.prefixlen
-    body["attrs"] = [("IFA_LOCAL", str(address.ip)), ("IFA_ADDRESS", str(address.ip))]
-    return body
+def _address(index: int, address: Interface, flags: int = 0) -> bytes:
+    head = _ADDRESS.pack(_FAMILIES[address.version], address.network.prefixlen, flags, index)
+    return head + _pack({_IFA_LOCAL: address.packed, _IFA_ADDRESS: address.packed})
 
 
-def add_address(index: int, address: Interface) -> Request:
+def add_address(index: int, address: Interface, label: str | None = None) -> Request:
     """Request another address for a link.
 
     An IPv6 address is valid at once, without a search for duplicates, since no two peers give out
     the same address.
     """
-    body = _address(index, address)
-    if address.version == 6:
-        body["flags"] = _NODAD
-    elif address.network.prefixlen < 31:
-        broadcast = ("IFA_BROADCAST", str(address.network.broadcast_address))
-        body["attrs"] = [*body["attrs"], broadcast]
-    return Request(rt.NEWADDR, body, str(address), rt.MAKE)
+    body = _address(index, address, _NODAD if address.version == 6 else 0)
+    if address.version == 4 and address.network.prefixlen < 31:
+        body += attribute(_IFA_BROADCAST, address.network.broadcast_address.packed)
+    return Request(rt.NEWADDR, body + _pack({_IFA_LABEL: label}), str(address), rt.MAKE)
 
 
 def delete_address(index: int, address: Interface) -> Request:
@@ -200,9 +186,7 @@ def delete_address(index: int, address: Interface) -> Request:
 
 def list_addresses(index: int, *, netnsid: int | None = None) -> Request:
     """Request the addresses of a link, here or in the namespace with the number ``netnsid``."""
-    body = ifaddrmsg() if netnsid is None else _AddressesOf()
-    body["index"] = index
-    body["attrs"] = [] if netnsid is None else [("IFA_TARGET_NETNSID", netnsid)]
+    body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, index) + _pack({_IFA_TARGET_NETNSID: netnsid})
     return Request(rt.GETADDR, body, f"addresses of device {index}", rt.DUMP)
 
 
@@ -211,21 +195,17 @@ def add_route(index: int, route: Route, *, on_link: bool = False) -> Request:
 
     ``on_link``: the destination is on the link itself, not behind a gateway.
     """
-    body = rtmsg()
-    body["family"] = socket.AF_INET if route.destination.version == 4 else socket.AF_INET6
-    body["dst_len"] = route.destination.prefixlen
-    body["table"] = _TABLE_MAIN
-    body["proto"] = _PROTO_BOOT
-    body["type"] = _UNICAST
-    attributes: list[tuple[str, Any]] = [("RTA_OIF", index)]
-    if route.destination.prefixlen:
-        attributes.append(("RTA_DST", str(route.destination.network_address)))
-    if route.gateway is not None:
-        attributes.append(("RTA_GATEWAY", str(route.gateway)))
-    if on_link or route.gateway is None:
-        body["scope"] = _SCOPE_LINK
-    body["attrs"] = attributes
-    return Request(rt.NEWROUTE, body, f"route {route.destination}", rt.MAKE)
+    to, gateway = route.destination, route.gateway
+    scope = _SCOPE_LINK if on_link or gateway is None else 0
+    head = _ROUTE.pack(
+        _FAMILIES[to.version], to.prefixlen, _TABLE_MAIN, _PROTO_BOOT, scope, _UNICAST
+    )
+    values: _Values = {
+        _RTA_OIF: index,
+        _RTA_DST: to.network_address.packed if to.prefixlen else None,
+        _RTA_GATEWAY: None if gateway is None else gateway.packed,
+    }
+    return Request(rt.NEWROUTE, head + _pack(values), f"route {to}", rt.MAKE)
 
 
 def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network]) -> list[Request]:
@@ -250,16 +230,10 @@ def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network
 
 def list_routes(index: int, version: int) -> Request:
     """Request the routes of the main table that go through a link; ``version`` is 4 or 6."""
-    body = rtmsg()
-    body["family"] = socket.AF_INET if version == 4 else socket.AF_INET6
-    body["table"] = _TABLE_MAIN
-    body["attrs"] = [("RTA_OIF", index)]
+    body = _ROUTE.pack(_FAMILIES[version], 0, _TABLE_MAIN, 0, 0, 0) + attribute(_RTA_OIF, index)
     return Request(rt.GETROUTE, body, f"routes of device {index}", rt.DUMP)
 
 
 def get_nsid(netns_fd: int) -> Request:
     """Request the number of another namespace in this one; the answer is -1 if it has none."""
-    body = nsidmsg()
-    body["rtgen_family"] = socket.AF_UNSPEC
-    body["attrs"] = [("NETNSA_FD", netns_fd)]
-    return Request(rt.GETNSID, body, "the namespace's number")
+    return Request(rt.GETNSID, bytes(4) + attribute(_NETNSA_FD, netns_fd), "the namespace's number")

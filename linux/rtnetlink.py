@@ -1,6 +1,6 @@
 """Routing netlink in batches: many requests in one system call, each with its own answer.
 
-pyroute2 encodes and decodes the messages, but its sockets are too slow here: each takes 5 ms to
+pyroute2 encodes and decodes the rare messages, but its sockets are too slow: each takes 5 ms to
 open, and a system call and a turn of an event loop (0.7 ms) for each request. An attachment needs a
 new socket inside each container.
 
@@ -75,7 +75,7 @@ _CODECS: Final[dict[int, type[nlmsg]]] = {
 
 
 class Request(msgspec.Struct):
-    """A netlink request. ``body`` is a pyroute2 message without header.
+    """A netlink request. ``body`` is a message without header: bytes, or one of pyroute2.
 
     ``what`` names the object of the request in error messages.
     """
@@ -235,12 +235,12 @@ def _encode(request: Request, sequence: int) -> bytes:
     body = request.body
     # a list ends with NLMSG_DONE; there is no separate acknowledgement
     wanted = 0 if request.flags & DUMP == DUMP and request.kind in _LISTS else _ACK
-    body["header"]["type"] = request.kind
-    body["header"]["flags"] = _REQUEST | wanted | request.flags
-    body["header"]["sequence_number"] = sequence
-    body.encode()
-    octets = bytes(body.data)
-    return octets + bytes(-len(octets) % 4)
+    if not isinstance(body, bytes):
+        body.encode()
+        body = bytes(body.data[_HEADER.size :])
+    flags = _REQUEST | wanted | request.flags
+    head = _HEADER.pack(_HEADER.size + len(body), request.kind, flags, sequence, 0)
+    return head + body + bytes(-len(body) % 4)
 
 
 _LISTS: Final = (GETLINK, GETADDR, GETROUTE)
@@ -255,6 +255,15 @@ def split(datagram: bytes) -> Iterator[tuple[int, int, int, bytes]]:
             return
         yield kind, flags, sequence, datagram[offset : offset + length]
         offset += (length + 3) & ~3
+
+
+def attribute(kind: int, value: bytes | bytearray | str | int) -> bytes:
+    """Encode an attribute with its padding; a number takes 32 bits."""
+    if isinstance(value, int):
+        value = struct.pack("=i", value)
+    elif isinstance(value, str):
+        value = value.encode() + b"\0"
+    return ATTRIBUTE.pack(ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
 
 
 def read_attributes(data: bytes) -> dict[int, bytes]:

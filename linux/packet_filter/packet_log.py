@@ -22,7 +22,7 @@ from typing import Final, Self
 import msgspec
 
 from weftnet.base.readiness import wait_readable
-from weftnet.linux.rtnetlink import ATTRIBUTE, read_attributes, text_of
+from weftnet.linux.rtnetlink import attribute, read_attributes, text_of
 
 _NETLINK_NETFILTER: Final = 12
 _SUBSYSTEM: Final = 4
@@ -105,12 +105,9 @@ class PacketLog:
         self._socket.close()
 
     def _configure(self, group: int, kind: int, content: bytes) -> None:
-        attribute = ATTRIBUTE.pack(ATTRIBUTE.size + len(content), kind) + content
-        attribute += bytes(-len(attribute) % 4)
-        generic = struct.pack(">BBH", 0, 0, group)
-        length = _HEADER.size + len(generic) + len(attribute)
-        head = _HEADER.pack(length, _SUBSYSTEM << 8 | _CONFIG, _REQUEST_ACK, 0, 0)
-        self._socket.send(head + generic + attribute)
+        body = struct.pack(">BBH", 0, 0, group) + attribute(kind, content)
+        head = _HEADER.pack(_HEADER.size + len(body), _SUBSYSTEM << 8 | _CONFIG, _REQUEST_ACK, 0, 0)
+        self._socket.send(head + body)
         while True:
             answer = self._socket.recv(_RECEIVE_LEN)
             if _HEADER.unpack_from(answer)[1] == _ERROR:
