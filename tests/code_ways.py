@@ -26,7 +26,7 @@ class Trace:
 
     def __call__(self, frame: FrameType, event: str, _: object) -> None:
         if self.on and event == "call":
-            file = frame.f_code.co_filename.rpartition("/weftnet/")[2]
+            file = frame.f_code.co_filename.removeprefix(f"{ROOT}/weftnet/")
             if not file.startswith(self._others):
                 self.files[file] = None
 

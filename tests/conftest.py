@@ -10,7 +10,9 @@ marked ``optional`` and may be skipped unless ``CI`` is set.
 
 from __future__ import annotations
 
+import gc
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -33,6 +35,13 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, object
     """Choose the event loop for an async test."""
     backend: tuple[str, dict[str, object]] = request.param
     return backend
+
+
+@pytest.fixture
+def _collected() -> Iterator[None]:
+    """Collect a test's garbage at its end, so that warnings about it do not hit a later test."""
+    yield
+    gc.collect()
 
 
 def in_ci() -> bool:

@@ -47,6 +47,7 @@ def churn(node: Daemon, number: int, netns: Netns, rng: random.Random) -> None:
 
 
 # the client's library forgets to close a socket that could not be connected
+@pytest.mark.usefixtures("_collected")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 @in_new_netns

@@ -144,6 +144,7 @@ def test_a_refusal_is_not_an_unknown_container(host: Path) -> None:
         look_up("web1")
 
 
+@pytest.mark.usefixtures("_collected")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # the HTTP library's
 def test_sockets_that_nobody_serves(host: Path) -> None:

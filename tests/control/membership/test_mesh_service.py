@@ -374,8 +374,9 @@ async def test_its_own_address_is_no_peer_to_wait_for(tmp_path: Path) -> None:
 
 
 async def test_resume_takes_no_peers(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="--resume: "):
-        Member(1, 1, tmp_path, None, "", peers=("x",), resume=True)
+    settings = MeshSettings(nickname="n", name=PeerName.from_int(1), peers=("x",), resume=True)
+    with StateStore.open(f"{tmp_path}/") as store, pytest.raises(ConfigError, match="--resume: "):
+        MeshService(settings, Password(None), store)
 
 
 async def test_a_nickname_that_others_refuse_is_refused_here(tmp_path: Path) -> None:

@@ -48,9 +48,11 @@ def test_an_announcement_without_a_copy_moves_the_address(world: World, ethertyp
 
 @pytest.mark.parametrize("overlay_first", [True, False])
 def test_a_frame_that_came_by_a_loop_moves_nothing(world: World, overlay_first: bool) -> None:
-    steps = [lambda: world.capture(ARP), lambda: from_overlay(world, ARP[:42])]
-    for step in reversed(steps) if overlay_first else steps:
-        step()
+    if overlay_first:
+        from_overlay(world, ARP[:42])
+    world.capture(ARP)
+    if not overlay_first:
+        from_overlay(world, ARP[:42])
     assert sent_later(world) == 0
     assert world.fdb()[mac_of(MOVER)] == 1
 
