@@ -48,7 +48,7 @@ from weftnet.cni.request import (
     patience,
 )
 from weftnet.cni.result import Ip, Result, Route
-from weftnet.containers.interfaces import index_of, read_addresses
+from weftnet.containers.interfaces import read_addresses
 from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.foreign import Backend
@@ -58,6 +58,7 @@ from weftnet.host.reset import remove_rules
 from weftnet.host.service import HostService
 from weftnet.ipam.addresses import Addresses, expose_ident
 from weftnet.linux import link_requests as req
+from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.rtnetlink import RouteSocket

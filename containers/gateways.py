@@ -22,11 +22,11 @@ import anyio
 from weftnet.base.errors import ConfigError, NetlinkError, WeftError
 from weftnet.base.log import kv
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.interfaces import index_of
 from weftnet.containers.records import Attachment
 from weftnet.host.gateways import give_gateway, given_gateways
 from weftnet.ipam.addresses import expose_ident
 from weftnet.linux import link_requests as req
+from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import SET_SETTING, StateStore

@@ -28,7 +28,6 @@ import contextlib
 import errno
 import ipaddress
 import logging
-import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -590,14 +589,6 @@ def is_other_end_in(host: RouteSocket, link: Link, netns: Netns) -> bool:
     (found,) = host.one(req.get_nsid(netns.fileno())).found
     number = found.get_attr("NETNSA_NSID")
     return number is not None and link.peer_nsid is not None and number == link.peer_nsid
-
-
-def index_of(link: str) -> int:
-    """Return the index of the link with this name, 0 if there is none."""
-    try:
-        return socket.if_nametoindex(link)
-    except OSError:
-        return 0
 
 
 def read_addresses(messages: list[Any], index: int) -> tuple[Interface, ...]:

@@ -37,7 +37,6 @@ from weftnet.containers.interfaces import (
     HostEnd,
     container_end,
     host_ends,
-    index_of,
     read_addresses,
     restore_names,
 )
@@ -46,6 +45,7 @@ from weftnet.containers.weave_net import Holder, recognise
 from weftnet.ipam.addresses import expose_ident
 from weftnet.ipam.store import Holding
 from weftnet.linux import link_requests as req
+from weftnet.linux.devices import index_of
 from weftnet.linux.link_requests import Interface
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket

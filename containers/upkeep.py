@@ -10,9 +10,9 @@ from anyio.abc import TaskStatus
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.ended import EndedContainers
 from weftnet.containers.gateways import GatewayKeeper
-from weftnet.containers.interfaces import index_of
 from weftnet.containers.recovery import Found, release_leftovers, settle
 from weftnet.containers.watch import PortWatch
+from weftnet.linux.devices import index_of
 from weftnet.state.store import StateStore
 
 

@@ -20,10 +20,10 @@ import anyio
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.interfaces import index_of
 from weftnet.containers.ports import PortEvents, list_ports
 from weftnet.containers.records import Attachment
 from weftnet.containers.verify import guard_port, is_in_order, mend_host_end
+from weftnet.linux.devices import index_of
 from weftnet.linux.links import Link
 
 log = logging.getLogger(__name__)

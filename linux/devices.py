@@ -1,7 +1,8 @@
-"""Names of the devices that this router, or Weave Net before it, makes on a host."""
+"""Names of the devices that this router or Weave Net makes on a host, and their indices."""
 
 from __future__ import annotations
 
+import socket
 from typing import Final
 
 PORT: Final = "vethwe-bridge"
@@ -13,3 +14,11 @@ VXLAN: Final = "vethwe-vx{}"
 FAST_DATAPATH: Final = "datapath"
 #: Prefix in a device's alias. The device's usual name follows, so that a renamed device is found.
 USUAL_NAME: Final = "weft:"
+
+
+def index_of(link: str) -> int:
+    """Return the index of the link with this name, 0 if there is none."""
+    try:
+        return socket.if_nametoindex(link)
+    except OSError:
+        return 0

@@ -35,7 +35,7 @@ from weftnet.capture.packet import open_packet
 from weftnet.capture.renamed import restore_name
 from weftnet.capture.tap import open_tap
 from weftnet.linux import socket_filter
-from weftnet.linux.devices import PACKET_END, PORT
+from weftnet.linux.devices import PACKET_END, PORT, index_of
 from weftnet.linux.event_socket import EventSocket
 from weftnet.router.pipeline.stages import PortHolder
 
@@ -111,8 +111,8 @@ class BridgeRepair:
         self._rewatch = rewatch
         #: Repairs the fast path's devices in the worker thread; returns what it changed.
         self._repair_more = repair_more
-        self._index = _index_of(layout.port)
-        self._bridge_index = _index_of(layout.bridge)
+        self._index = index_of(layout.port)
+        self._bridge_index = index_of(layout.bridge)
         self._check = anyio.Event()
         #: Number of checks that had to repair something.
         self.repairs = 0
@@ -167,27 +167,19 @@ class BridgeRepair:
             (self.layout.bridge, self._bridge_index),
             (self.layout.port, self._index),
         ):
-            if index and not _index_of(name):
+            if index and not index_of(name):
                 changed += restore_name(name, index)
         changed += ensure_bridge(self.layout)
-        self._bridge_index = _index_of(self.layout.bridge)
+        self._bridge_index = index_of(self.layout.bridge)
         # compare indices, since another device may have taken the name
-        if self._index and _index_of(self.layout.port) == self._index:
+        if self._index and index_of(self.layout.port) == self._index:
             return changed + ensure_port(self.layout)
         old = self._holder.port
         self._holder.port = open_port(self.layout, self._buffer_bytes)
-        self._index = _index_of(self.layout.port)
+        self._index = index_of(self.layout.port)
         anyio.from_thread.run_sync(self._replaced, old)
         return [*changed, f"{PORT} created again"]
 
     def _replaced(self, old: FramePort) -> None:
         self._rewatch()
         old.close()
-
-
-def _index_of(interface: str) -> int:
-    """Return the index of an interface, 0 if no interface has that name."""
-    try:
-        return socket.if_nametoindex(interface)
-    except OSError:
-        return 0

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 #: Pauses between attempts to connect; the last one repeats.
 RETRY_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
 #: Longest pause while nothing listens: neighbours change to new keys as soon as control is back.
-ABSENT_S: Final = 0.2
+ABSENT_S: Final = 0.05
 
 
 class ControlLink:

@@ -44,7 +44,7 @@ from weftnet.capture.renamed import restore_names
 from weftnet.capture.tap import HandedTap, TapPort
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import SealedBox
-from weftnet.linux.devices import PORT
+from weftnet.linux.devices import PORT, index_of
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath
 from weftnet.router.bridge_repair import BridgeRepair, open_port
@@ -68,6 +68,7 @@ from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.pipeline.stages import PortHolder
 from weftnet.router.pipeline.udp import SleeveSocket, path_mtu
 from weftnet.router.reports import count_all, forwarder_reports, join_names, mac_reports
+from weftnet.router.retention import Retention
 from weftnet.router.settings import RouterSettings, parse
 
 log = logging.getLogger(__name__)
@@ -86,7 +87,9 @@ class Router:
         self._buffer_bytes = settings.buffer_mb * 1024 * 1024
         self._datapath = Datapath()
         self._box = SealedBox(self._datapath)
-        self._table = PeerTable(self._datapath, lambda coming: self._fast.leave(coming))
+        # the port outlives its router
+        retention = Retention(time.monotonic()) if index_of(PORT) else None
+        self._table = PeerTable(self._datapath, lambda coming: self._fast.leave(coming), retention)
         self._packets = PacketLog() if settings.packet_debug else None
         self._udp = SleeveSocket(
             settings.host,

@@ -87,11 +87,12 @@ class PeerTable:
         self,
         datapath: Datapath,
         before_change: Callable[[Mapping[bytes, Connection]], None] = lambda _: None,
+        retention: Retention | None = None,
     ) -> None:
         self._datapath = datapath
         self._peers = _Indices(lib.WN_PEERS_MAX, "peers")
         self._forwarders = _Indices(lib.WN_FORWARDERS_MAX, "neighbours")
-        self._retention = Retention()
+        self._retention = retention or Retention()
         self._wanted = self._in_force = State(b"", {}, {})
         self.nick = ""
         #: Reason why the kernel may not carry frames; "" if it may.

@@ -18,11 +18,15 @@ A new connection that is closed for a reason is not kept.
 A restart of this node's own control is handled alike: the new process names no connections at
 first, and those of the old process are kept.
 
+A router that starts again has nothing to keep, but its neighbours have. For RETENTION_S it uses
+each established connection at once, a second before control has the routes.
+
 Ref: docs/mesh.md#when-a-nodes-control-is-away.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Final
 
@@ -64,7 +68,8 @@ class _Kept(msgspec.Struct, frozen=True):
 class Retention:
     """The kept connections. :meth:`apply` adds them to the state that control sends."""
 
-    def __init__(self) -> None:
+    def __init__(self, restarted_at: float = -math.inf) -> None:
+        self._restarted_at = restarted_at
         self._kept: dict[bytes, _Kept] = {}
         self._applied_at = 0.0
 
@@ -104,6 +109,10 @@ class Retention:
 
     def apply(self, wanted: State, now: float) -> State:
         """Return the state that control wants, with the kept connections and routes added."""
+        state = self._with_kept(wanted, now)
+        return _with_direct_routes(state) if now < self._restarted_at + RETENTION_S else state
+
+    def _with_kept(self, wanted: State, now: float) -> State:
         self._applied_at = now
         via = {route.dst: route.via for route in wanted.unicast}
         for name, kept in list(self._kept.items()):
@@ -150,6 +159,23 @@ class Retention:
                 if source in known and name not in before:
                     before.append(name)
         return tuple(BroadcastRoute(src, tuple(to)) for src, to in hops.items() if src in known)
+
+
+def _with_direct_routes(state: State) -> State:
+    """Return the state with a route to each established neighbour that has none."""
+    routed = {route.dst for route in state.unicast}
+    new = [
+        name for name, each in state.connections.items() if each.established and name not in routed
+    ]
+    if not new:
+        return state
+    hops = {route.src: route.via for route in state.broadcast}
+    hops[state.name] = tuple(dict.fromkeys((*hops.get(state.name, ()), *new)))
+    return msgspec.structs.replace(
+        state,
+        unicast=(*state.unicast, *(UnicastRoute(name, name) for name in new)),
+        broadcast=tuple(BroadcastRoute(source, via) for source, via in hops.items()),
+    )
 
 
 def _kept(connection: Connection, in_force: State, now: float) -> _Kept:

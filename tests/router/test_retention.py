@@ -281,3 +281,17 @@ def test_deltas_carry_what_was_cut() -> None:
     delta = diff(SNAPSHOT, after)
     assert delta == Delta(8, connections_gone=(P1,), cut=(P1,))
     assert diff(SNAPSHOT, msgspec.structs.replace(SNAPSHOT, young=True, cut=(P4,))) is None
+
+
+def test_a_restarted_router_uses_established_connections_without_routes() -> None:
+    us, near, pending, routed = (bytes([0xCE, 0, 0, 0, 0, number]) for number in range(4))
+    connections = {
+        name: Connection(name, "192.0.2.1", 6783, established=name != pending)
+        for name in (near, pending, routed)
+    }
+    wanted = State(us, {}, connections, (UnicastRoute(routed, near),))
+    state = Retention(restarted_at=100).apply(wanted, 101)
+    assert state.unicast == (*wanted.unicast, UnicastRoute(near, near))
+    assert state.broadcast == (BroadcastRoute(us, (near,)),)
+    assert Retention(restarted_at=100).apply(wanted, 100 + RETENTION_S) == wanted
+    assert Retention().apply(wanted, 101) == wanted
