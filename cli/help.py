@@ -16,7 +16,7 @@ _GROUPS: Final = {
     "Host": ("expose", "hide", "setup-cni"),
     "Diagnosis": ("doctor", "audit", "demo", "version", "help"),
     "Parts of a node, for service managers and Kubernetes": (
-        *("control", "router", "kube-init", "kube-node"),
+        *("control", "router", "kube-init", "kube-node", "kube-spare"),
     ),
 }
 

@@ -3,7 +3,7 @@
 These are ``weft version``, and ``weft status``, ``weft ps`` and ``weft attach`` for a node that
 answers on its usual socket. Everything else goes to :mod:`cli.main`. So does a command that fails
 here, since its second try there succeeds or gives the reason. The name of an unknown command is
-refused here.
+refused here. ``weft kube-spare`` starts here to save memory.
 
 The imports are few on purpose: those of the whole command line take three times as long.
 """
@@ -27,7 +27,8 @@ PARTS: Final = ("targets", "connections", "peers", "ipam", "dns")
 COMMANDS: Final = (
     *("attach", "attach-bridge", "audit", "bridge-type", "connect", "control", "demo", "detach"),
     *("dns-add", "dns-args", "dns-lookup", "dns-remove"),
-    *("doctor", "drain", "expose", "forget", "help", "hide", "kube-init", "kube-node", "launch"),
+    *("doctor", "drain", "expose", "forget", "help", "hide", "kube-init", "kube-node"),
+    *("kube-spare", "launch"),
     *("policy", "prime", "ps", "report", "reset", "rmpeer", "router", "setup-cni", "status"),
     *("stop", "ui", "version"),
 )
@@ -62,6 +63,10 @@ def run(words: list[str]) -> int | None:
         from weftnet.cli.quick_attach import attach
 
         return attach(words[1:])
+    if words == ["kube-spare"]:
+        from weftnet.cli.launch import spare
+
+        return spare.main()
     shown = _version(words) or _status(words) or _attached(words)
     if shown is None:
         return None

@@ -47,7 +47,11 @@ class Place:
 
     def is_taken(self) -> bool:
         """Return whether this node stands by and another one still runs here."""
-        return self._standby and (self._lock.holder() is not None or not self._port_is_free())
+        return self._standby and (self.is_held() or not self._port_is_free())
+
+    def is_held(self) -> bool:
+        """Return whether another node has the right. The node that has it must not ask."""
+        return self._lock.holder() is not None
 
     async def wait(self) -> None:
         """Wait until this node may run; no other node can stand by meanwhile."""

@@ -20,5 +20,5 @@ def test_the_image_is_the_one_that_is_built() -> None:
 
 def test_the_pods_run_commands_of_ours() -> None:
     commands = re.findall(r"args: \[([\w-]+)", MANIFEST)
-    assert len(commands) == 2
+    assert len(commands) == 3
     assert set(commands) <= set(typer.main.get_command(app).commands)  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""The commands of the DaemonSet's pods: ``weft kube-init`` and ``weft kube-node``.
+"""The commands of the DaemonSet's pods: ``weft kube-init``, ``kube-node`` and ``kube-spare``.
 
 A pod is set up by its environment, with Weave Net's variable names, so that existing manifests go
 on working. This module turns the variables into options of ``weft launch``. Control reads some of
@@ -58,6 +58,17 @@ Examples:
   weft kube-init --plugin-dir /home/kubernetes/bin
 """
 
+_SPARE = """
+Wait in a second container of the node's pod, and run the node while its own container is down.
+
+The node passes its options and its environment by the socket that WEFT_SPARE_SOCKET names in both
+containers. It needs --standby to take over again.
+
+Examples:
+
+  WEFT_SPARE_SOCKET=/run/pod/spare.sock weft kube-spare
+"""
+
 #: Variable → switch, and its value when the variable is not set.
 _SWITCHES: Final = {
     "NO_MASQ_LOCAL": ("--no-masq-local", True),
@@ -111,6 +122,14 @@ def _words(environ: Mapping[str, str], variable: str) -> list[str]:
         return shlex.split(environ.get(variable, ""))
     except ValueError as err:
         raise ConfigError(f"{variable}: {err}; quote it as for a shell") from err
+
+
+@app.command("kube-spare", help=_SPARE)
+def kube_spare() -> None:
+    """Run the node while its own container is down."""
+    from weftnet.cli.launch import spare
+
+    raise typer.Exit(spare.main())
 
 
 @app.command("kube-init", help=_INIT)

@@ -2,7 +2,7 @@
 
 Start: control comes first, and the router only when control is ready. So a wrong option or peers
 file ends everything before the host is changed. The service manager gets READY when control reports
-that the router forwards.
+that the router forwards. The node of a spare starts both at once: its options have worked before.
 
 Deaths: if a child exits with status 1 before the node was ever ready, it has printed the reason.
 The supervisor then stops and exits with 1. After any other death the child is started again with
@@ -41,14 +41,17 @@ from weftnet.base.importing import code_folder
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
 from weftnet.base.standby import PREPARED
+from weftnet.cli.launch import spare
 from weftnet.cli.launch.backoff import FIRST_DELAY_S, Backoff
 from weftnet.cli.launch.child import Child
+from weftnet.cli.launch.spare_link import keep_link
 
 EXIT_USER_ERROR: Final = 1
 STOP_GRACE_S: Final = 5.0
 #: Longest time between the end of control and of the router when another node takes over. In that
 #: time the other control has to start, and neighbours have to connect.
 HANDOVER_S: Final = 40.0
+_LOOK_S: Final = 0.1
 _ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
 _CONTROL_ONLY: Final = ("WEAVE_PASSWORD", "CREDENTIALS_DIRECTORY")
 _MANAGER_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
@@ -78,6 +81,9 @@ class Place(Protocol):
 
     def is_wanted(self) -> bool:
         """Return True if another node stands by to take over."""
+
+    def is_held(self) -> bool:
+        """Return True if, after :meth:`leave`, another node has the right."""
 
     def leave(self) -> None:
         """Let the other node begin."""
@@ -109,6 +115,7 @@ class Supervisor:
         self._notifier = Notifier(self._environ)
         self._watchdog_s = watchdog_interval_s(self._environ)
         self._control_ready = anyio.Event()
+        self._first_ready = anyio.Event()
         self._node_was_ready = False
         self._reload_wanted = False
         self._exit_code = 0
@@ -130,6 +137,7 @@ class Supervisor:
                     async with anyio.create_task_group() as tasks:
                         tasks.start_soon(self._listen, receiver)
                         tasks.start_soon(self._keep_alive)
+                        tasks.start_soon(self._tell_spare)
                         tasks.start_soon(self._run_children, environ)
                         async for signum in signals:
                             if signum != signal.SIGHUP:
@@ -153,7 +161,8 @@ class Supervisor:
             await self._place.wait()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._keep, self._control, environ)
-            await self._control_ready.wait()
+            if spare.STANDS_IN not in environ or self._router.prepared is not None:
+                await self._control_ready.wait()
             await self._keep(self._router, public)
 
     async def _keep(self, slot: _Slot, environ: Mapping[str, str]) -> None:
@@ -212,11 +221,21 @@ class Supervisor:
         await control.stop(STOP_GRACE_S)
         place.leave()
         with anyio.move_on_after(HANDOVER_S) as waiting:
-            await router.wait()
+            # the other node may be killed meanwhile; it releases one lock after it has the other
+            while router.alive and (place.is_wanted() or place.is_held()):
+                with anyio.move_on_after(_LOOK_S):
+                    await router.wait()
         if waiting.cancelled_caught:
             log.warning("the other node did not take over in time")
 
+    async def _tell_spare(self) -> None:
+        if path := self._environ.get(spare.VARIABLE):
+            await self._first_ready.wait()
+            await keep_link(path)
+
     def _mark_ready(self, ready: bool) -> None:
+        if ready:
+            self._first_ready.set()
         if self._ready_file is None:
             return
         if ready:

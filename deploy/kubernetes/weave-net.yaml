@@ -38,6 +38,10 @@ rules:
 - apiGroups: [policy.networking.k8s.io]
   resources: [clusternetworkpolicies/status]
   verbs: [patch]
+- apiGroups: [apiextensions.k8s.io] # to enforce the first of them without a delay
+  resources: [customresourcedefinitions]
+  resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
+  verbs: [watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -101,16 +105,21 @@ spec:
   minReadySeconds: 5
   updateStrategy:
     type: RollingUpdate
+    rollingUpdate: # the new pod stands by next to the old one, and takes over when that is stopped
+      maxSurge: 1
+      maxUnavailable: 0
   template:
     metadata:
       labels:
         name: weave-net
+      annotations:
+        kubectl.kubernetes.io/default-container: weave
     spec:
       serviceAccountName: weave-net
       priorityClassName: system-node-critical
       hostNetwork: true
       dnsPolicy: Default # the cluster's DNS needs this network first
-      terminationGracePeriodSeconds: 5
+      terminationGracePeriodSeconds: 60 # needed only while another pod takes over
       nodeSelector:
         kubernetes.io/os: linux
       tolerations:
@@ -136,8 +145,10 @@ spec:
       containers:
       - name: weave
         image: localhost/weftnet:0.1.0
-        args: [kube-node]
+        args: [kube-node, --standby, --ready-file=/run/weft.ready]
         env:
+        - name: WEFT_SPARE_SOCKET
+          value: /run/pod/spare.sock
         - name: NODE_NAME
           valueFrom:
             fieldRef:
@@ -159,20 +170,20 @@ spec:
             optional: true
         # No ports: with hostNetwork each would be one of the host. No liveness probe: `weft` starts
         # its two processes again by itself, and a restart of the container would stop traffic.
-        readinessProbe:
-          httpGet:
-            host: 127.0.0.1
-            path: /status
-            port: 6784
+        readinessProbe: # a file of this container; by HTTP the old pod of an update would answer
+          exec:
+            command: [test, -e, /run/weft.ready]
           periodSeconds: 5
-          timeoutSeconds: 5
-        resources: # and no limits: who is killed for memory takes the node's network along
+          timeoutSeconds: 10
+        resources: # no limits: a node that is killed for its memory interrupts the traffic
           requests:
             cpu: 50m
             memory: 100Mi
         securityContext:
           privileged: true
-        volumeMounts:
+        volumeMounts: &mounts
+        - name: pod
+          mountPath: /run/pod
         - name: run-weave
           mountPath: /run/weave
         - name: state
@@ -189,7 +200,22 @@ spec:
           readOnly: true
         - name: xtables-lock
           mountPath: /run/xtables.lock
+      - name: weave-spare # runs the node while the kubelet starts a killed `weave` again
+        image: localhost/weftnet:0.1.0
+        args: [kube-spare]
+        env: # all settings come from `weave`
+        - name: WEFT_SPARE_SOCKET
+          value: /run/pod/spare.sock
+        resources:
+          requests:
+            cpu: 10m
+            memory: 10Mi
+        securityContext:
+          privileged: true
+        volumeMounts: *mounts
       volumes:
+      - name: pod
+        emptyDir: {}
       - name: run-weave
         hostPath:
           path: /run/weave

@@ -70,7 +70,7 @@ def _python(code: str, *arguments: object) -> list[str]:
     return [sys.executable, "-c", code, *map(str, arguments)]
 
 
-def _scripted(folder: Path, *, slow_s: float = 0, stop_s: float = 0, **env: str) -> Supervised:
+def scripted(folder: Path, *, slow_s: float = 0, stop_s: float = 0, **env: str) -> Supervised:
     notes = folder / "notes"
     return Supervised(
         folder, _python(CONTROL, notes, slow_s), _python(ROUTER, notes, stop_s), **env
@@ -91,7 +91,7 @@ def _gone(pid: int) -> bool:
 
 
 def test_control_first_then_router_and_the_reverse_on_stop(tmp_path: Path) -> None:
-    with _scripted(tmp_path, slow_s=0.3, stop_s=0.2) as weft:
+    with scripted(tmp_path, slow_s=0.3, stop_s=0.2) as weft:
         weft.until_told("READY=1")
         until(lambda: "router start" in weft.notes, "router started")
         weft.signal(signal.SIGTERM)
@@ -101,7 +101,7 @@ def test_control_first_then_router_and_the_reverse_on_stop(tmp_path: Path) -> No
 
 
 def test_a_killed_router_is_back_at_once_and_control_is_left_alone(tmp_path: Path) -> None:
-    with _scripted(tmp_path) as weft:
+    with scripted(tmp_path) as weft:
         weft.until_told("READY=1")
         until(lambda: weft.notes.count("router start") == 1, "router started")
         control = weft.child("control")
@@ -117,7 +117,7 @@ def test_a_killed_router_is_back_at_once_and_control_is_left_alone(tmp_path: Pat
 
 
 def test_a_killed_control_is_back(tmp_path: Path) -> None:
-    with _scripted(tmp_path) as weft:
+    with scripted(tmp_path) as weft:
         weft.until_told("READY=1")
         router_starts = weft.notes.count("router start")
         os.kill(weft.child("control"), signal.SIGKILL)
@@ -126,7 +126,7 @@ def test_a_killed_control_is_back(tmp_path: Path) -> None:
 
 
 def test_sighup_goes_to_control_even_before_it_listens(tmp_path: Path) -> None:
-    with _scripted(tmp_path, slow_s=0.5) as weft:
+    with scripted(tmp_path, slow_s=0.5) as weft:
         until(lambda: "child started child=control" in weft.stderr, "control started")
         weft.signal(signal.SIGHUP)
         until(lambda: "control hup" in weft.notes, "SIGHUP passed on")
@@ -167,7 +167,7 @@ def test_status_one_after_readiness_is_a_death_like_any_other(tmp_path: Path) ->
 
 
 def test_children_do_not_survive_a_killed_supervisor(tmp_path: Path) -> None:
-    with _scripted(tmp_path) as weft:
+    with scripted(tmp_path) as weft:
         weft.until_told("READY=1")
         until(lambda: "router start" in weft.notes, "router started")
         children = [weft.child("control"), weft.child("router")]

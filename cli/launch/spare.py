@@ -1,0 +1,82 @@
+"""The spare: a small process in a container of its own, which starts the node if that is killed.
+
+A kubelet takes seconds to start a container again, and up to five minutes after repeated deaths.
+So the node's supervisor connects to the spare once it is ready, and sends its command line and
+environment. If the connection ends without a farewell, the spare runs that command. When the node's
+own container stands by again, the spare stops its node, which hands over as in an update.
+
+The spare has no settings of its own, so it cannot differ from the node. The imports are few on
+purpose: it waits on every node, for months.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import socket
+import sys
+from contextlib import suppress
+from typing import Final
+
+#: Variable with the path of the spare's socket, in a folder that only the pod's containers have.
+VARIABLE: Final = "WEFT_SPARE_SOCKET"
+#: Variable that is set for a node which the spare starts.
+STANDS_IN: Final = "WEFT_STANDS_IN"
+FAREWELL: Final = b"bye\n"
+#: Pause before the spare starts its node again, if that has ended by itself.
+_AGAIN_S: Final = 1.0
+
+
+def greeting() -> bytes:
+    """Return the line by which a spare can start this process again."""
+    environment = {name: value for name, value in os.environ.items() if name != VARIABLE}
+    return json.dumps([[sys.executable, *sys.orig_argv[1:]], environment]).encode() + b"\n"
+
+
+def main() -> int:
+    """Serve as the spare until SIGTERM; return the exit code."""
+    path = os.environ.get(VARIABLE, "")
+    if not path:
+        _say(f"{VARIABLE} is not set; give the same path to this container and the node's")
+        return 1
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    with socket.socket(socket.AF_UNIX) as listener:
+        try:
+            with suppress(FileNotFoundError):
+                os.unlink(path)  # noqa: PTH108
+            os.fchmod(listener.fileno(), 0o600)  # the mode of the file that bind makes
+            listener.bind(path)
+        except OSError as err:
+            _say(f"{VARIABLE}: cannot listen at {path}: {err}; mount an emptyDir there")
+            return 1
+        listener.listen()
+        _say("waiting; this container runs the node only while the node's container is down")
+        while True:
+            with listener.accept()[0] as link, link.makefile("rb") as lines:
+                first = lines.readline()
+                _say("the node is ready in its own container")
+                rest = lines.read()
+            if first.endswith(b"\n") and rest != FAREWELL:
+                _stand_in(listener, *json.loads(first))
+
+
+def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, str]) -> None:
+    """Keep a node running until another one connects."""
+    _say("the node's container was killed; starting the node here")
+    while True:
+        pid = os.posix_spawn(argv[0], argv, environment | {STANDS_IN: "1"})
+        ended = os.pidfd_open(pid)
+        try:
+            select.select([listener.fileno(), ended], [], [])
+        finally:
+            os.kill(pid, signal.SIGTERM)
+            os.waitpid(pid, 0)
+            os.close(ended)
+        if select.select([listener], [], [], _AGAIN_S)[0]:
+            return
+
+
+def _say(text: str) -> None:
+    print(f"weft: kube-spare: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,59 @@
+"""The spare and a supervisor, as real processes."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cli.launch.test_supervisor import Supervised, scripted
+from tests.control.processes import Running, until, weft
+
+
+@pytest.fixture
+def spare(tmp_path: Path) -> Iterator[Running]:
+    argv = ["-m", "weftnet.cli", "kube-spare"]
+    with Running(tmp_path, argv, WEFT_SPARE_SOCKET=str(tmp_path / "spare")) as running:
+        yield running
+        running.signal(signal.SIGTERM)
+        assert running.wait() == 0
+
+
+def node(folder: Path) -> Supervised:
+    return scripted(folder, WEFT_SPARE_SOCKET=str(folder / "spare"), WEAVE_PASSWORD="hush-hush")
+
+
+def until_known(spare: Running, times: int = 1) -> None:
+    until(lambda: spare.stderr.count("the node is ready") == times, "the spare knows the node", 30)
+
+
+def test_it_runs_a_killed_node_until_that_is_back(spare: Running, tmp_path: Path) -> None:
+    with node(tmp_path) as first:
+        until_known(spare)
+        first.signal(signal.SIGKILL)
+        until(lambda: "child started child=router" in spare.stderr, "the spare runs the node", 30)
+        until(lambda: first.notes.count("control start") == 2, "its control runs", 30)
+        control = spare.stderr.partition("child=control pid=")[2].split()[0]
+        assert b"WEAVE_PASSWORD=hush-hush" in Path("/proc", control, "environ").read_bytes()
+    with node(tmp_path) as second:
+        until_known(spare, 2)
+        assert second.notes.count("control stop") == 1
+    assert "hush" not in spare.stderr
+    assert (tmp_path / "spare").stat().st_mode & 0o077 == 0
+
+
+def test_a_stopped_node_stays_stopped(spare: Running, tmp_path: Path) -> None:
+    for number in (1, 2):
+        with node(tmp_path) as running:
+            until_known(spare, number)
+            running.signal(signal.SIGTERM)
+            assert running.wait() == 0
+    assert "killed" not in spare.stderr
+
+
+def test_it_needs_its_socket() -> None:
+    done = weft("kube-spare")
+    assert done.returncode == 1
+    assert "WEFT_SPARE_SOCKET is not set" in done.stderr
