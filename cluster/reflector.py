@@ -214,7 +214,7 @@ class Reflector(Generic[T]):
         ``status`` is the HTTP status, 0 without an answer.
         """
         if status == _MISSING and self._optional:
-            return self._is_missing(now)
+            return self._note_missing(now)
         began, self._watch_began = self._watch_began, None
         if status == _GONE:
             self._paged = self._paged and not self._token
@@ -230,7 +230,15 @@ class Reflector(Generic[T]):
         self._not_before = now + self._backoff.failed(retry_after_s)
         return False
 
-    def _is_missing(self, now: float) -> bool:
+    def is_missing(self, now: float) -> bool:
+        """Return whether the next request waits because the cluster lacks the collection."""
+        return self._optional and not self._version and not self.problem and now < self._not_before
+
+    def look_again(self) -> None:
+        """End that wait, since the collection may have been defined."""
+        self._not_before = 0.0
+
+    def _note_missing(self, now: float) -> bool:
         """Note that the cluster lacks the collection; look again later."""
         changed = bool(self.items) or not self.synced
         self.items, self.synced, self.problem = {}, True, ""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TypeVar
+from contextlib import suppress
+from typing import Final, TypeVar
 
 import anyio
 
@@ -17,13 +18,22 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+_DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+#: Time that the API server needs to serve a collection after its definition has changed.
+_SERVED_S: Final = 0.3
+
 
 async def reflect(
     api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
 ) -> None:
     """Keep a copy of the collection at ``path`` until cancelled; call ``on_change`` on changes."""
-    told = ""
+    told, definition = "", b""
     while True:
+        if reflector.is_missing(now := anyio.current_time()):
+            with anyio.move_on_after(reflector.wait_s(now)), suppress(ApiError):
+                definition = await _new_definition(api, path, definition)
+                await anyio.sleep(_SERVED_S)
+                reflector.look_again()
         await anyio.sleep(reflector.wait_s(anyio.current_time()))
         try:
             await _ask(api, path, reflector, on_change)
@@ -37,6 +47,17 @@ async def reflect(
                 log.warning("changes in the cluster not followed", extra=kv(path=path, reason=told))
             else:
                 log.info("changes in the cluster followed again", extra=kv(path=path))
+
+
+async def _new_definition(api: Api, path: str, known: bytes) -> bytes:
+    """Wait for an event other than ``known`` about the definition of a custom resource."""
+    group, _, plural = path.split("/")[-3:]
+    query = {"watch": "true", "fieldSelector": f"metadata.name={plural}.{group}"}
+    async with api.watch(_DEFINITIONS, query) as lines:
+        async for line in lines:
+            if line != known:
+                return line
+    raise ApiError("the API server ended the watch")
 
 
 async def _ask(api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]) -> None:

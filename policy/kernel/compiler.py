@@ -263,16 +263,14 @@ def _bridged_table(
     content: _Content, population: Population, pods: list[LocalPod], *, filtered: bool
 ) -> Table:
     kind = payload("ether", "type")
-    passing = ["arp", "ip"] if filtered else ["arp"]
+    # comparisons first, which spare IPv4 the look-ups
+    others = [match(kind, each, "!=") for each in (("ip", "arp") if filtered else ("arp",))]
     own = {"concat": [_OIFNAME, payload("ip", "daddr")]}
     ports = frozenset(port for pod in pods for port in pod.ports)
     addresses = frozenset(
         (port, address) for pod in pods for port in pod.ports for address in pod.addresses
     )
-    rules = [
-        _rule([match(end, f"@{PORTS_SET}"), match(kind, {"set": passing}, "!="), *_DROP])
-        for end in (_IIFNAME, _OIFNAME)
-    ]
+    rules = [_rule([*others, match(end, f"@{PORTS_SET}"), *_DROP]) for end in (_IIFNAME, _OIFNAME)]
     rules += [
         _rule([match(kind, "arp"), _ACCEPT]),
         _rule([match(own, f"@{OWN_SET}"), _ACCEPT]),
