@@ -5,10 +5,12 @@ A test begins with hosts on which nothing was launched yet, and resets what it h
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -176,6 +178,35 @@ def test_two_units(hosts: tuple[Machine, Machine]) -> None:
     ends(host)
     assert not host.is_active("weft-router")
     assert host.ask("systemctl", "is-enabled", "weft-control").returncode != 0
+
+
+def test_files_of_the_first_release(hosts: tuple[Machine, Machine]) -> None:
+    """Its unit, peers file and network list work as they are; tests/state has its state file."""
+    released = {
+        path.name: path.read_text() for path in Path(__file__).with_name("released").iterdir()
+    }
+    one, two = hosts
+    for number, host in enumerate(hosts, 1):
+        host.write("/etc/systemd/system/weft.service", released["weft.service"])
+        host.write("/etc/weft/peers.toml", released["peers.toml"])
+        host.write("/etc/weft/weft.env", 'WEFT_ARGS="--static /etc/weft/peers.toml"\n')
+        host.shell(
+            f"ip address add 10.99.0.{number}/24 dev host0; ln -s /usr/bin/weft /usr/local/bin"
+        )
+        host.shell("systemctl daemon-reload; systemctl start weft")
+        host.shell(f"ip address add 10.32.9.{number}/24 dev weave")
+    one.run("ping", "-c", "1", "-w", "10", "10.32.9.2")
+
+    two.shell("weft reset --yes; systemctl start weft; weft setup-cni --wait 30; ip netns add old")
+    network = json.loads(released["10-weave.conflist"])
+    two.write("/run/plugin.json", json.dumps(network.pop("plugins")[0] | network))
+    call = "CNI_COMMAND=ADD CNI_CONTAINERID=old CNI_NETNS=/run/netns/old CNI_IFNAME=eth0"
+    (added,) = json.loads(two.shell(f"{call} /opt/cni/bin/weave-net </run/plugin.json"))["ips"]
+    two.run("ping", "-c", "1", "-w", "10", added["address"].partition("/")[0])
+    for host in hosts:
+        ends(host)
+        host.shell("rm /etc/systemd/system/weft.service /etc/weft/peers.toml /usr/local/bin/weft")
+        host.run("systemctl", "daemon-reload")
 
 
 def test_purging_leaves_nothing(hosts: tuple[Machine, Machine]) -> None:
