@@ -1,5 +1,5 @@
 # Every target does all of its own set-up; see tools/setup.sh. The second run is quick.
-.PHONY: help demo demo-kubernetes image deb wheel install uninstall test test-kubernetes test-package check bench lint clean
+.PHONY: help demo demo-kubernetes image deb wheel install uninstall test test-kubernetes test-upstream test-package check bench lint clean
 .NOTPARALLEL:
 
 PYTHON := .venv/bin/python
@@ -16,7 +16,8 @@ help:
 	@echo "make lint   ruff and mypy"
 	@echo "make clean  remove everything that the others made"
 	@echo "make demo-kubernetes  three nodes of a real Kubernetes, with Weftnet as their network (root)"
-	@echo "make test-kubernetes  the tests that need one (root)"
+	@echo "make test-kubernetes  the tests that need one, which make test includes (root)"
+	@echo "make test-upstream    Kubernetes' own suites for networks and policies (root)"
 	@echo "make test-package  the Debian package on bare hosts that boot (root)"
 
 demo:
@@ -41,6 +42,12 @@ test-kubernetes: image
 	@tools/kubernetes.sh
 	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/kubernetes)
 
+test-upstream: image
+	@tools/setup.sh test
+	@tools/kubernetes.sh
+	@tools/kubernetes.sh suites
+	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/upstream)
+
 test-package:
 	@tools/setup.sh test
 	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/systemd)
@@ -64,8 +71,9 @@ install:
 uninstall:
 	@tools/install.sh uninstall
 
-bench:
+bench: image
 	@tools/setup.sh bench
+	@tools/kubernetes.sh
 	@$(PYTHON) -m bench
 
 check:

@@ -1,8 +1,9 @@
 """The command ``python -m bench [PART]...``, which runs benchmarks and prints their results.
 
-Parts: stages, mesh, ciphers, ipam, attach, commands, dns, cluster, policy, startup, system. Without
-a name all of them run. For a part that does not run, the report uses its last result, if there is
-one. Exit codes: 0 if everything was measured, even if goals are missed; 1 if a measurement failed.
+``PARTS`` lists the parts. Without a name all of them run. For a part that does not run, the report
+uses its last result, if there is one.
+
+Exit codes: 0 if everything was measured, even if goals are missed; 1 if a measurement failed.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from bench.figures import (
     add_commands,
     add_dns,
     add_ipam,
+    add_kubernetes,
     add_mesh,
     add_policy,
     add_stages,
@@ -44,6 +46,8 @@ from bench.figures import (
 )
 from bench.ipam.run import IpamResult
 from bench.ipam.run import run as run_ipam
+from bench.kubernetes.run import KubernetesResult
+from bench.kubernetes.run import run as run_kubernetes
 from bench.mesh import scale
 from bench.mesh.node_cost import measure_all
 from bench.mesh.result import MeshResult
@@ -182,6 +186,13 @@ PARTS: Final = {
             ClusterResult,
             lambda: anyio.run(run_cluster),
             add_cluster,
+        ),
+        Part(
+            "kubernetes",
+            "installation, pod starts and an update on a real Kubernetes",
+            KubernetesResult,
+            lambda: anyio.run(run_kubernetes),
+            add_kubernetes,
         ),
         Part(
             "policy",

@@ -17,6 +17,7 @@ from bench.cluster.run import ClusterResult
 from bench.commands.run import CommandResult
 from bench.dns.run import DnsResult
 from bench.ipam.run import IpamResult
+from bench.kubernetes.run import KubernetesResult
 from bench.mesh.result import MeshResult
 from bench.policy.run import PolicyResult
 from bench.startup.run import StartupResult
@@ -64,6 +65,7 @@ GOALS = (
         digits=0,
         unit="µs",
     ),
+    Goal("rtt_over_socat", "ping RTT without fast path ÷ socat's", 1.0, 0.7, at_least=False),
     Goal(
         "router_cores_per_gbps",
         "routers' CPU during TCP, cores per Gbit/s",
@@ -150,7 +152,7 @@ GOALS = (
     Goal("fdb_100k_pps_over_10", "packets/s, 100,000 ÷ 10 FDB entries", 0.8, None, at_least=True),
     Goal("peers_1000_pps_over_10", "packets/s, 1,000 ÷ 10 peers", 0.8, None, at_least=True),
     Goal("tcp1_secretbox_over_plain", "TCP, secretbox ÷ plain", 0.33, 0.55, at_least=True),
-    Goal("tcp1_gcm_over_plain", "TCP, AES-256-GCM ÷ plain", 0.7, 0.9, at_least=True),
+    Goal("tcp1_gcm_over_plain", "TCP, AES-256-GCM ÷ plain", 0.8, 0.9, at_least=True),
     Goal("udp64_gcm_over_plain", "UDP 64 B, AES-256-GCM ÷ plain", 0.7, 0.85, at_least=True),
     Goal("handshakes_per_s", "handshakes/s, both sides", 200, 500, at_least=True, digits=0),
     Goal(
@@ -180,6 +182,18 @@ GOALS = (
         at_least=False,
         unit="MB",
     ),
+    Goal("apply_to_ready_s", "kubectl apply to 3 Ready nodes", 20, 8, at_least=False, unit="s"),
+    Goal("pod_start_over_bridge", "a pod's sandbox ÷ bridge plugin", 1.5, 1.1, at_least=False),
+    Goal(
+        *("update_gap_ms", "longest silence in an update", 300, 0),
+        at_least=False,
+        digits=0,
+        unit="ms",
+        aim_key="update_lost_pings",
+        aim_unit="lost",
+    ),
+    Goal("kill_gap_ms", "the same, container killed", 2000, None, False, digits=0, unit="ms"),
+    Goal("pod_rss_mb", "memory of a node's pod", 140, 90, at_least=False, digits=0, unit="MB"),
     Goal("policy_tcp1_over_none", "TCP, 1,000 policies ÷ none", 0.95, None, at_least=True),
     Goal("policy_cps_over_none", "new connections/s, the same", 0.9, None, at_least=True),
     Goal("policy_change_ms", "a pod's new label enforced", 100, None, at_least=False, unit="ms"),
@@ -257,6 +271,7 @@ def add_system(figures: Figures, result: SystemResult) -> None:
         ours - its for ours, its in zip(result.rtt_us["weft"], result.rtt_us["vxlan"], strict=True)
     ]
     figures.put("rtt_over_vxlan_us", medians["weft"] - medians["vxlan"], over)
+    _ratio(figures, "rtt_over_socat", result.lone_rtt_us["sleeve"], result.lone_rtt_us["socat"])
     busiest = max(result.idle, key=lambda idle: idle.cpu_percent)
     figures.put("idle_cpu_percent", busiest.cpu_percent, [one.cpu_percent for one in result.idle])
     figures.put("idle_wakeups_per_s", max(idle.wakeups_per_s for idle in result.idle))
@@ -268,6 +283,7 @@ def add_system(figures: Figures, result: SystemResult) -> None:
         (result.tcp4_gbps, "gbps", "tcp4"),
         (small, "pps", "udp64"),
         (result.rtt_us, "us", "rtt"),
+        (result.lone_rtt_us, "us", "lone_rtt"),
         (result.loss_gbps, "gbps", "loss1_tcp1"),
     ):
         for variant, values in measured.items():
@@ -388,6 +404,18 @@ def add_cluster(figures: Figures, result: ClusterResult) -> None:
     """Add the figures of a large cluster: control's cost in addition to that of a single node."""
     figures.put("nodes_1000_cpu_percent", result.nodes_cpu_percent - result.alone_cpu_percent)
     figures.put("nodes_1000_rss_mb", result.nodes_rss_mb - result.alone_rss_mb)
+
+
+def add_kubernetes(figures: Figures, result: KubernetesResult) -> None:
+    """Add the figures of a real Kubernetes; of silence and memory the worst node's."""
+    figures.put("apply_to_ready_s", result.apply_to_ready_s)
+    _ratio(figures, "pod_start_over_bridge", result.sandbox_ms["weft"], result.sandbox_ms["bridge"])
+    for plugin, times in result.sandbox_ms.items():
+        figures.put(f"pod_start_{plugin}_ms", statistics.median(times), times)
+    figures.put("update_gap_ms", result.update_gap_ms)
+    figures.put("update_lost_pings", result.update_lost_pings)
+    figures.put("kill_gap_ms", max(result.kill_gap_ms), result.kill_gap_ms)
+    figures.put("pod_rss_mb", max(result.pod_rss_mb), result.pod_rss_mb)
 
 
 def add_policy(figures: Figures, result: PolicyResult) -> None:

@@ -23,7 +23,7 @@ from weftnet.lab.namespaces import Namespace, Namespaces
 from weftnet.lab.node import Node
 from weftnet.lab.process import CommandError, Process
 
-Role = Literal["launch", "control", "router"]
+Role = Literal["launch", "control", "router", "kube-node", "kube-spare"]
 
 READY_TIMEOUT_S = 45.0
 BRIDGE = "weave"

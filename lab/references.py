@@ -1,7 +1,9 @@
-"""The two references for measurements between a lab's first hosts: raw veth, and kernel VXLAN."""
+"""The references for measurements between a lab's first hosts: raw veth, kernel VXLAN, socat."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, closing
 from typing import TYPE_CHECKING
 
 from weftnet.base.errors import ConfigError
@@ -13,6 +15,7 @@ if TYPE_CHECKING:
 
 VXLAN_OVERHEAD = 50
 VXLAN_PORT = 4789
+SOCAT_PORT = 4790
 _BRIDGE_OPTIONS = "type bridge mcast_snooping 0"
 
 
@@ -71,3 +74,24 @@ def vxlan_pair(lab: Lab, underlay_mtu: int) -> tuple[Container, Container]:
         )
         containers.append(_container(lab, host, "vxlan", 2, mtu))
     return containers[0], containers[1]
+
+
+@asynccontextmanager
+async def socat_pair(lab: Lab, mtu: int) -> AsyncIterator[tuple[Container, Container]]:
+    """Create two containers on bridges that socat connects, by a UDP datagram for each frame."""
+    one, other = _ends(lab)
+    containers = []
+    with ExitStack() as running:
+        for host, far in ((one, other), (other, one)):
+            host.ip(
+                f"link add socat {_BRIDGE_OPTIONS}",
+                "tuntap add socat0 mode tap",
+                "link set socat0 master socat up",
+                "link set socat up",
+            )
+            tap = "TUN,tun-name=socat0,tun-type=tap,iff-no-pi,iff-up"
+            udp = f"UDP4-DATAGRAM:{far.address}:{SOCAT_PORT},bind={host.address}:{SOCAT_PORT}"
+            running.enter_context(closing(host.spawn("socat", tap, udp)))
+            containers.append(_container(lab, host, "socat", 3, mtu))
+        await containers[0].run("ping", "-c", "1", "-w", "8", containers[1].ipv4)
+        yield containers[0], containers[1]

@@ -29,10 +29,11 @@ flock 9
 packages=(python3 python3-venv python3-dev gcc libc6-dev make libsodium-dev libssl-dev)
 case $target in
 demo) packages+=(iproute2 iputils-ping iperf3 ethtool nftables) ;;
-bench) packages+=(iproute2 iputils-ping iperf3 ethtool nftables containernetworking-plugins dnsmasq-base) ;;
+bench) packages+=(iproute2 iputils-ping iperf3 ethtool nftables containernetworking-plugins dnsmasq-base socat
+    iptables kmod openssl runc) ;;
 test) packages+=(git curl iproute2 iputils-ping iperf3 ethtool iptables nftables tcpdump procps clang
     containernetworking-plugins containerd kmod podman runc binutils debootstrap dpkg-dev systemd-container
-    bind9-dnsutils dnsmasq-base musl-tools) ;;
+    bind9-dnsutils dnsmasq-base musl-tools openssl socat) ;;
 kubernetes) packages+=(iproute2 iputils-ping ethtool nftables iptables kmod openssl runc) ;;
 image) packages=(ca-certificates debootstrap podman runc) ;;
 install) packages+=(binutils) ;;

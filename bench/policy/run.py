@@ -35,10 +35,11 @@ POD_COUNT: Final = 5000
 SPACES: Final = 100
 #: Pods on the receiving host.
 LOCAL: Final = 50
-ROUNDS: Final = 5
-SECONDS: Final = 3
+ROUNDS: Final = 9
+SECONDS: Final = 2
 CHANGES: Final = 30
 _PORT: Final = "5298"
+_SETTLE_S: Final = 1.5
 _PATIENCE_S: Final = 120.0
 
 NONE: Final = "none"
@@ -91,12 +92,12 @@ class _Bench:
         result = PolicyResult({NONE: [], ALL: []}, {NONE: [], ALL: []}, [], 0.0, 0.0)
         for number in range(ROUNDS):
             for variant in (NONE, ALL) if number % 2 else (ALL, NONE):
-                await self._apply(receiver, _policies() if variant == ALL else ())
+                await self._apply(_policies() if variant == ALL else ())
                 pair = load.Pair(variant, client, server)
                 gbps = await load.tcp_gbps(pair, streams=1, seconds=SECONDS)
                 result.tcp1_gbps[variant].append(gbps)
                 result.connections_per_s[variant].append(await self._connections(pair))
-        await self._apply(receiver, _policies())
+        await self._apply(_policies())
         result.change_ms = await self._changes(receiver)
         result.full_s = await self._start_again(receiver)
         (control,) = receiver.pids("control")
@@ -123,13 +124,15 @@ class _Bench:
         guest.ipv4 = found["ips"][0]["address"].partition("/")[0]
         return guest
 
-    async def _apply(self, host: Host, policies: Sequence[dict[str, Any]]) -> None:
-        """Replace all policies, and wait until they are in force."""
+    async def _apply(self, policies: Sequence[dict[str, Any]]) -> None:
+        """Replace all policies, and wait until both nodes have finished their work on them."""
         for key in list(self._policies.objects):
             self._policies.remove(key)
         for policy in policies:
             self._policies.put(policy)
-        await self._in_force(host, len(policies))
+        for host in self._lab.hosts:
+            await self._in_force(host, len(policies))
+        await anyio.sleep(_SETTLE_S)
 
     async def _in_force(self, host: Host, count: int) -> float:
         async def done() -> bool:

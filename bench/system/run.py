@@ -20,12 +20,13 @@ from bench import environment
 from bench.system import load, usage
 from bench.system.load import Pair
 from weftnet.base.errors import ConfigError
-from weftnet.lab import preflight
+from weftnet.lab import preflight, references
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 CONTAINER_MTU = 1410
 SETTLE_S = 3.0
+LONE_INTERVAL_S = 0.01
 LOSS = 0.01
 #: Further payloads for the plot, next to 64 bytes. The largest fills the container's MTU.
 UDP_PLOT_PAYLOADS = (512, CONTAINER_MTU - 28)
@@ -82,6 +83,7 @@ class SystemResult(msgspec.Struct):
     udp_pps: dict[str, dict[int, list[float]]]
     udp64_sent_pps: dict[str, list[float]]
     rtt_us: dict[str, list[float]]
+    lone_rtt_us: dict[str, list[float]]
     loss_gbps: dict[str, list[float]]
     tcp1_cut_gbps: dict[str, list[float]]
     router_cores_per_gbps: list[float]
@@ -120,6 +122,7 @@ class SystemBench:
             },
             udp64_sent_pps=_empty(),
             rtt_us=_empty(),
+            lone_rtt_us={"sleeve": [], "socat": []},
             loss_gbps=_empty(),
             tcp1_cut_gbps=_empty(),
             router_cores_per_gbps=[],
@@ -142,6 +145,7 @@ class SystemBench:
             max(usage.rss_peak_mb(pid) for pid in host.pids("router")) for host in self.lab.hosts
         ]
         await self._cut()
+        await self._lone_frames()
         print("  loss", flush=True)
         self.lab.set_loss(LOSS)
         for number in range(self.settings.rounds):
@@ -152,6 +156,20 @@ class SystemBench:
         print("  idle", flush=True)
         self.result.idle = await self._idle()
         return self.result
+
+    async def _lone_frames(self) -> None:
+        """Measure round trips through the routers, and through the simplest tunnel program."""
+        print("  next to socat", flush=True)
+        async with references.socat_pair(self.lab, CONTAINER_MTU) as ends:
+            for end in ends:
+                end.host.ip("link set socat type bridge nf_call_iptables 1")
+            self.pairs["socat"] = Pair("socat", *ends)
+            for number in range(self.settings.rounds):
+                for pair in self._in_turn(number, ("socat", "sleeve")):
+                    us = await load.rtt_us(
+                        pair, count=self.settings.pings, interval_s=LONE_INTERVAL_S
+                    )
+                    self.result.lone_rtt_us[pair.variant].append(us)
 
     async def _cut(self) -> None:
         """Measure TCP while the kernel has to cut the super-frames of VXLAN itself."""
@@ -273,7 +291,7 @@ async def run(build_dir: Path) -> SystemResult:
         WeftError: something in the lab does not work.
     """
     settings = Settings.from_environment()
-    preflight.check((*preflight.ALWAYS, "iperf3", "nft"))
+    preflight.check((*preflight.ALWAYS, "iperf3", "nft", "socat"))
     tool = load.build_tool("udp_blast", build_dir)
     async with Lab(nodes=2 * len(MESHES)) as lab:
         await start(lab)

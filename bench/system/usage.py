@@ -72,6 +72,15 @@ def rss_mb(pid: int) -> float:
     return _number(status, "VmRSS") * 1024 / 1e6
 
 
+def joint_rss_mb(pids: Iterable[int]) -> float:
+    """Return the resident memory of several processes in MB; pages that they share count once.
+
+    Other processes must not use the same files, as is so for those of one container image.
+    """
+    sums = ((_PROC / str(pid) / "smaps_rollup").read_text(encoding="utf-8") for pid in pids)
+    return sum(_number(each, "Pss") for each in sums) * 1024 / 1e6
+
+
 def rss_peak_mb(pid: int) -> float:
     """Return the highest resident memory of a process so far in MB (10^6 bytes)."""
     status = (_PROC / str(pid) / "status").read_text(encoding="utf-8")

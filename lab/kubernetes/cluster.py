@@ -3,8 +3,7 @@
 ::
 
     async with Cluster(nodes=3) as cluster:
-        await cluster.apply(manifest)
-        await cluster.until_ready()
+        await cluster.install()
         print(await cluster.kubectl("get", "nodes"))
 
 The control plane runs on the first host, which is a node like the others, so that the API server
@@ -17,7 +16,7 @@ from __future__ import annotations
 import json
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -33,9 +32,12 @@ from weftnet.lab.process import CommandError, Completed
 
 _PAUSE: Final = Path(__file__).with_name("pause.c")
 _CERTIFICATES: Final = "/run/kubernetes/certificates"
+_KEY: Final = "/run/kubernetes/accounts.key"
 _CONTROL_PLANE: Final = ("kube-controller-manager", "kube-scheduler")
 _KUBECTL_TIMEOUT_S: Final = 60.0
 READY_TIMEOUT_S: Final = 240.0
+#: The arguments by which kubectl finds Weftnet.
+DAEMON_SET: Final = ("--namespace=kube-system", "daemonset/weave-net")
 
 
 class Cluster:
@@ -52,6 +54,7 @@ class Cluster:
         self.lab = Lab(nodes, containers=0)
         self.nodes: list[KubeNode] = []
         self._images = list(images)
+        self._accounts = settings.Accounts(())
 
     async def __aenter__(self) -> Self:
         programs.check()
@@ -77,14 +80,14 @@ class Cluster:
         async with anyio.create_task_group() as group:
             for node in self.nodes:
                 group.start_soon(node.prepare)
-        accounts = settings.Accounts(tuple(node.name for node in self.nodes))
-        await self._start_control_plane(accounts)
+                self._accounts.add_node(node.name)
+        await self._start_control_plane()
         certificate = (self._path(_CERTIFICATES) / "apiserver.crt").read_text()
 
         async def start(node: KubeNode) -> None:
             node.write("/run/kubernetes/ca.crt", certificate)
             for user, name in ((node.name, "kubelet"), ("kube-proxy", "kube-proxy")):
-                node.write(f"/run/kubernetes/{name}.conf", self._kubeconfig(accounts, user))
+                node.write(f"/run/kubernetes/{name}.conf", self._kubeconfig(user))
             await node.start_containerd()
             (node.host.run_path / "kubernetes" / pause.name).write_bytes(pause.read_bytes())
             for image in (Path("/run/kubernetes", pause.name), *self._images):
@@ -99,9 +102,9 @@ class Cluster:
         """Return the path by which this process reaches a file below /run of the first host."""
         return self.nodes[0].host.run_path / Path(inside).relative_to("/run")
 
-    def _kubeconfig(self, accounts: settings.Accounts, user: str) -> str:
+    def _kubeconfig(self, user: str) -> str:
         server = self.nodes[0].host.address
-        return accounts.kubeconfig(user, server, "/run/kubernetes/ca.crt")
+        return self._accounts.kubeconfig(user, server, "/run/kubernetes/ca.crt")
 
     def _pause_image(self) -> Path:
         folder = self.lab.namespaces.run_path
@@ -110,12 +113,33 @@ class Cluster:
         build_image(program, settings.PAUSE_IMAGE, folder / "pause.tar")
         return folder / "pause.tar"
 
-    async def _start_control_plane(self, accounts: settings.Accounts) -> None:
+    async def _start_control_plane(self) -> None:
         first = self.nodes[0]
-        first.write("/run/kubernetes/tokens.csv", accounts.token_file())
-        key = "/run/kubernetes/accounts.key"
-        await first.host.run("openssl", "genrsa", "-out", key, "2048", timeout_s=START_TIMEOUT_S)
+        self._path(_KEY).parent.mkdir()
+        await first.host.run("openssl", "genrsa", "-out", _KEY, "2048", timeout_s=START_TIMEOUT_S)
         first.start("etcd", "--data-dir=/var/lib/etcd", "--unsafe-no-fsync", "--log-level=warn")
+        self._start_api()
+        made = self._path(_CERTIFICATES)
+        # the key is written after the certificate
+        await first.until((made / "apiserver.key").exists, "kube-apiserver")
+        first.write("/run/kubernetes/ca.crt", (made / "apiserver.crt").read_text())
+        for user in (settings.ADMINISTRATOR, *_CONTROL_PLANE):
+            first.write(f"/run/kubernetes/{user}.conf", self._kubeconfig(user))
+        await self._until_api_ready()
+        for name in _CONTROL_PLANE:
+            more = []
+            if name == "kube-controller-manager":
+                more = [
+                    f"--service-account-private-key-file={_KEY}",
+                    "--root-ca-file=/run/kubernetes/ca.crt",
+                    "--use-service-account-credentials=true",
+                ]
+            config = f"--kubeconfig=/run/kubernetes/{name}.conf"
+            first.start(name, config, "--leader-elect=false", *more)
+
+    def _start_api(self) -> None:
+        first = self.nodes[0]
+        first.write("/run/kubernetes/tokens.csv", self._accounts.token_file())
         first.start(
             "kube-apiserver",
             "--etcd-servers=http://127.0.0.1:2379",
@@ -125,30 +149,46 @@ class Cluster:
             f"--cert-dir={_CERTIFICATES}",
             "--token-auth-file=/run/kubernetes/tokens.csv",
             "--service-account-issuer=https://kubernetes.default.svc",
-            f"--service-account-key-file={key}",
-            f"--service-account-signing-key-file={key}",
+            f"--service-account-key-file={_KEY}",
+            f"--service-account-signing-key-file={_KEY}",
             "--authorization-mode=Node,RBAC",
             "--enable-admission-plugins=NodeRestriction",
             "--allow-privileged=true",
             "--kubelet-preferred-address-types=InternalIP",
         )
-        made = self._path(_CERTIFICATES)
-        # the key is written after the certificate
-        await first.until((made / "apiserver.key").exists, "kube-apiserver")
-        first.write("/run/kubernetes/ca.crt", (made / "apiserver.crt").read_text())
-        for user in (settings.ADMINISTRATOR, *_CONTROL_PLANE):
-            first.write(f"/run/kubernetes/{user}.conf", self._kubeconfig(accounts, user))
+
+    def stop_api(self) -> None:
+        """Kill the API server."""
+        self.nodes[0].logs["kube-apiserver"].close()
+
+    async def restart_api(self) -> None:
+        """Start the API server again, and wait until it serves.
+
+        Raises:
+            CommandError: the server does not start.
+        """
+        self._start_api()
         await self._until_api_ready()
-        for name in _CONTROL_PLANE:
-            more = []
-            if name == "kube-controller-manager":
-                more = [
-                    f"--service-account-private-key-file={key}",
-                    "--root-ca-file=/run/kubernetes/ca.crt",
-                    "--use-service-account-credentials=true",
-                ]
-            config = f"--kubeconfig=/run/kubernetes/{name}.conf"
-            first.start(name, config, "--leader-elect=false", *more)
+
+    async def replace(self, names: Mapping[KubeNode, str]) -> None:
+        """Destroy nodes, and start empty ones with the given names on their hosts.
+
+        The API server is restarted in between, since it reads its users only then.
+
+        Raises:
+            CommandError: a step fails.
+        """
+        for node, name in names.items():
+            await node.wipe()
+            await self.kubectl("delete", "node", node.name)
+            there = f"--field-selector=spec.nodeName={node.name}"
+            await self.kubectl("delete", "pods", "--all-namespaces", there, "--force")
+            self._accounts.add_node(name)
+            node.name = name
+            node.write("/run/kubernetes/kubelet.conf", self._kubeconfig(name))
+        await self.restart_api()
+        for node in names:
+            node.start_kubelet()
 
     async def _until_api_ready(self) -> None:
         limit = time.monotonic() + READY_TIMEOUT_S
@@ -163,7 +203,7 @@ class Cluster:
     ) -> Completed:
         """Run ``kubectl`` as administrator; return its result, even after a failure."""
         return await self.nodes[0].host.run(
-            *("kubectl", f"--kubeconfig=/run/kubernetes/{settings.ADMINISTRATOR}.conf"),
+            *("kubectl", f"--kubeconfig={settings.KUBECONFIG}"),
             *arguments,
             stdin=stdin.encode(),
             check=False,
@@ -200,6 +240,61 @@ class Cluster:
             CommandError: the command is refused.
         """
         return await self.kubectl("apply", "--filename=-", stdin=manifest)
+
+    async def install(self) -> None:
+        """Apply Weftnet's manifest and wait until every node is Ready.
+
+        Raises:
+            CommandError: the manifest is refused, or the wait takes too long.
+        """
+        await self.kubectl("apply", f"--filename={programs.MANIFEST}")
+        await self.until_ready()
+
+    async def rolled_out(self) -> None:
+        """Wait until every node has only the newest pod of the pod network.
+
+        Raises:
+            CommandError: the wait takes too long.
+        """
+        limit = time.monotonic() + READY_TIMEOUT_S
+        await self.kubectl("rollout", "status", *DAEMON_SET, timeout_s=READY_TIMEOUT_S)
+        while len(await self.network_pods()) != len(self.nodes):
+            if time.monotonic() > limit:
+                raise CommandError("old pods of the pod network do not end")
+            await anyio.sleep(1)
+
+    async def network_pods(self) -> list[dict[str, Any]]:
+        """Return the pods of the pod network's DaemonSet.
+
+        Raises:
+            CommandError: the API server does not answer.
+        """
+        found = await self.get("pods", "--namespace=kube-system", "--selector=name=weave-net")
+        return list(found["items"])
+
+    async def kill_container(self, node: KubeNode, name: str) -> None:
+        """Kill a container of a node's network pod; wait until it runs and has its work again.
+
+        Raises:
+            CommandError: the wait takes too long.
+        """
+
+        async def status() -> dict[str, Any]:
+            pods = (
+                one for one in await self.network_pods() if one["spec"]["nodeName"] == node.name
+            )
+            statuses: list[dict[str, Any]] = next(pods)["status"]["containerStatuses"]
+            return next(each for each in statuses if each["name"] == name)
+
+        killed = (await status())["containerID"]
+        await node.ctr("tasks", "kill", "--signal=KILL", killed.rpartition("/")[2])
+        with anyio.move_on_after(READY_TIMEOUT_S):
+            while True:
+                await anyio.sleep(2)
+                now, alone = await status(), len(node.host.pids("kube-node")) == 1
+                if now["containerID"] != killed and now["ready"] and alone:
+                    return
+        raise CommandError(f"the container {name} of {node.name} does not come back")
 
     async def until_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until every node is Ready.

@@ -42,8 +42,7 @@ async def _run() -> Findings:
         async with Cluster(NODES) as cluster:
             step("kubectl apply -f weave-net.yaml")
             begun = time.monotonic()
-            await cluster.apply((programs.MANIFESTS / "weave-net.yaml").read_text())
-            await cluster.until_ready()
+            await cluster.install()
             ready_s = time.monotonic() - begun
             step("start pods and a Service")
             servers = await web.start(cluster)

@@ -16,10 +16,15 @@ from weftnet.lab.process import CommandError, Process
 #: Longest start of one program; a busy machine takes long.
 START_TIMEOUT_S: Final = 180.0
 _MACHINE: Final = Path(__file__).with_name("machine.sh")
+_WIPE: Final = """
+for link in /sys/class/net/veth* weave; do ip link delete "${link##*/}"; done
+nft flush ruleset
+rm -rf /var/lib/weave/* /run/weave/* /etc/cni/net.d/*
+"""
 
 
 class KubeNode:
-    """The node on a host, which has the same name. ``logs`` has the running programs by name."""
+    """The node on a host, at first of the same name. ``logs`` has the running programs by name."""
 
     def __init__(self, host: Host) -> None:
         self.host = host
@@ -82,12 +87,28 @@ class KubeNode:
         Raises:
             CommandError: containerd refuses it.
         """
-        await self.host.run(
-            *("ctr", "--address", settings.CRI_SOCKET, "--namespace", "k8s.io"),
-            *("images", "import", str(archive)),
+        await self.ctr("images", "import", str(archive))
+
+    async def ctr(self, *arguments: str, check: bool = True) -> str:
+        """Run containerd's client for the kubelet's containers, and return its output.
+
+        Raises:
+            CommandError: the command fails.
+        """
+        done = await self.host.run(
+            *("ctr", "--address", settings.CRI_SOCKET, "--namespace", "k8s.io", *arguments),
+            check=check,
             env=programs.environment(),
             timeout_s=START_TIMEOUT_S,
         )
+        return done.stdout
+
+    async def wipe(self) -> None:
+        """Kill the kubelet and all containers, and remove what the pod network left on the host."""
+        self.logs.pop("kubelet").close()
+        for task in (await self.ctr("tasks", "list", "--quiet")).split():
+            await self.ctr("tasks", "kill", "--signal=KILL", "--all", task, check=False)
+        await self.host.run("sh", "-c", _WIPE, timeout_s=START_TIMEOUT_S)
 
     def start_kubelet(self) -> None:
         """Start the kubelet and kube-proxy."""

@@ -13,7 +13,7 @@ TREE: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = TREE / "build" / "kubernetes" / "bin"
 #: The product's image, built by tools/image.sh.
 IMAGE: Final = TREE / "build" / "weftnet.tar"
-MANIFESTS: Final = TREE / "deploy" / "kubernetes"
+MANIFEST: Final = TREE / "deploy" / "kubernetes" / "weave-net.yaml"
 _TOOLS: Final = (*preflight.ALWAYS, "iptables", "openssl", "runc", "gcc")
 
 

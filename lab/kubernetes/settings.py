@@ -16,11 +16,15 @@ from typing import Any, Final
 SERVICES: Final = "10.96.0.0/16"
 #: The address range of Weftnet, by which kube-proxy recognises pods.
 PODS: Final = "10.32.0.0/12"
+#: The Service that pods ask for names. The cluster comes without a server behind it.
+DNS: Final = "10.96.0.10"
 API_PORT: Final = 6443
 PAUSE_IMAGE: Final = "localhost/pause:1"
 CRI_SOCKET: Final = "/run/containerd/containerd.sock"
 
 ADMINISTRATOR: Final = "admin"
+#: The administrator's kubeconfig, on the first host.
+KUBECONFIG: Final = f"/run/kubernetes/{ADMINISTRATOR}.conf"
 _USERS: Final = {
     ADMINISTRATOR: ("admin", "system:masters"),
     "kube-controller-manager": ("system:kube-controller-manager", ""),
@@ -51,6 +55,12 @@ class Accounts:
 
     def __post_init__(self) -> None:
         self.tokens = {name: secrets.token_hex(16) for name in (*_USERS, *self.nodes)}
+
+    def add_node(self, name: str) -> None:
+        """Add the user of another node, unless it exists."""
+        if name not in self.nodes:
+            self.nodes += (name,)
+            self.tokens[name] = secrets.token_hex(16)
 
     def token_file(self) -> str:
         """Return the content of the API server's ``--token-auth-file``."""
@@ -100,6 +110,8 @@ def kubelet() -> str:
             "authorization": {"mode": "AlwaysAllow"},
             "cgroupDriver": "cgroupfs",
             "cgroupsPerQOS": False,
+            "clusterDNS": [DNS],
+            "clusterDomain": "cluster.local",
             "containerRuntimeEndpoint": f"unix://{CRI_SOCKET}",
             "enforceNodeAllocatable": [],
             "evictionHard": {"memory.available": "100Mi"},
@@ -107,6 +119,7 @@ def kubelet() -> str:
             "failSwapOn": False,
             "imageGCHighThresholdPercent": 100,
             "nodeStatusUpdateFrequency": "2s",
+            "resolvConf": "",  # the lab does not reach this machine's name servers
         }
     )
 

@@ -52,6 +52,7 @@ def system_result() -> SystemResult:
         },
         udp64_sent_pps=by_variant([1], [1], [1]),
         rtt_us=by_variant([30, 40, 35], [50, 50, 50], [130, 240, 135]),
+        lone_rtt_us={"sleeve": [90, 100, 110], "socat": [200, 200, 200]},
         loss_gbps=by_variant([1, 1, 1], [], [0.4, 0.4, 0.5]),
         tcp1_cut_gbps=by_variant([], [10, 10, 10], [9, 11, 10]),
         router_cores_per_gbps=[0.001, 0.003, 0.002],
@@ -74,6 +75,7 @@ def test_system_figures_are_ratios_of_medians_with_the_spread_of_rounds() -> Non
     assert figures.values["rtt_added_us"] == pytest.approx(100)
     assert list(figures.spread["rtt_added_us"]) == pytest.approx([100, 200])
     assert figures.values["rtt_over_vxlan_us"] == pytest.approx(85)
+    assert figures.values["rtt_over_socat"] == pytest.approx(0.5)
     assert figures.values["tcp1_over_vxlan_cut"] == pytest.approx(1)
     assert figures.values["sleeve_tcp1_over_vxlan"] == pytest.approx(8 / 20)
     assert figures.values["router_cores_per_gbps"] == pytest.approx(0.002)

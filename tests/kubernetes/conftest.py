@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
 
 
@@ -14,3 +15,12 @@ async def cluster(anyio_backend: object) -> AsyncIterator[Cluster]:
     """Three nodes without a pod network."""
     async with Cluster(3) as running:
         yield running
+
+
+@pytest.fixture(scope="session")
+async def servers(cluster: Cluster) -> web.Web:
+    """Web servers on the network that the manifest makes."""
+    await cluster.install()
+    started = await web.start(cluster)
+    await cluster.rolled_out()
+    return started

@@ -10,11 +10,11 @@ import re
 from collections.abc import AsyncIterator
 from typing import Any
 
-import anyio
 import pytest
 
 from tests.control.processes import ROOT
 from tests.kubernetes import weave_net
+from tests.kubernetes.checks import all_answer
 from tests.netns.support import has_interface, until
 from weftnet.cni.install import CONFLIST, MARKER
 from weftnet.lab.kubernetes import programs, settings, web
@@ -47,7 +47,7 @@ class Reader:
         where = node if line.endswith(ON_NODE) else self.cluster.nodes[0]
         command = line.replace("NODE", node.name).replace(" weave-net-2.8", " /run/weave-net-2.8")
         environment = programs.environment()
-        environment["KUBECONFIG"] = f"/run/kubernetes/{settings.ADMINISTRATOR}.conf"
+        environment["KUBECONFIG"] = settings.KUBECONFIG
         shell = ("sh", "-ec", f"cd {ROOT}; {command}")
         await where.host.run(*shell, env=environment, timeout_s=ROLLOUT_S)
 
@@ -61,27 +61,9 @@ async def reader(anyio_backend: object) -> AsyncIterator[Reader]:
         await cluster.apply("\n---\n".join(account))
         await cluster.apply(weave_net.manifest(cluster))
         await cluster.until_ready()
-        await rolled_out(cluster)
+        await cluster.rolled_out()
         await weave_net.register(cluster)
         yield Reader(cluster)
-
-
-async def rolled_out(cluster: Cluster) -> None:
-    """Wait until all nodes run what was applied last."""
-    what = ("--namespace=kube-system", "daemonset/weave-net", f"--timeout={ROLLOUT_S}s")
-    await cluster.kubectl("rollout", "status", *what, timeout_s=ROLLOUT_S + 10.0)
-
-
-async def all_answer(cluster: Cluster, servers: web.Web) -> None:
-    """Wait until every pod and node reaches every pod and the Service."""
-    wrong: list[str] = []
-    with anyio.move_on_after(120):
-        while True:
-            answers = await web.ask_everywhere(cluster, servers)
-            wrong = [line for each in answers for line in web.missing(servers, each)]
-            if not wrong:
-                return
-    raise AssertionError(wrong)
 
 
 async def pods(cluster: Cluster) -> dict[str, str]:
@@ -130,7 +112,7 @@ async def test_there_and_back_and_there_again(reader: Reader) -> None:
     assert await weave_net_may(cluster, "update", "configmaps/weave-net")
     await all_answer(cluster, servers)
     await reader.follow("Replace one node after the other yourself", second, first=3)
-    await rolled_out(cluster)
+    await cluster.rolled_out()
     await until_ours(second)
     assert not await weave_net_may(cluster, "update", "configmaps/weave-net")
     await all_answer(cluster, servers)
@@ -142,7 +124,7 @@ async def test_there_and_back_and_there_again(reader: Reader) -> None:
         await reader.follow("The way back", node, first=1, last=-1)
         assert await is_weaves(node)
     await reader.follow("The way back", first, first=-1)
-    await rolled_out(cluster)
+    await cluster.rolled_out()
     await cluster.until_ready()
     servers = await web.start(cluster)
     await all_answer(cluster, servers)

@@ -13,7 +13,7 @@ from weftnet.lab.kubernetes.cluster import Cluster
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.anyio, pytest.mark.timeout(600)]
 
-MANIFEST = (programs.MANIFESTS / "weave-net.yaml").read_text(encoding="utf-8")
+MANIFEST = programs.MANIFEST.read_text(encoding="utf-8")
 ACCOUNT = "system:serviceaccount:kube-system:weave-net"
 DOCUMENT = (ROOT / "docs" / "kubernetes.md").read_text(encoding="utf-8")
 

@@ -19,7 +19,7 @@ from tests.control.processes import ROOT
 from weftnet.lab.kubernetes import programs, settings
 from weftnet.lab.kubernetes.cluster import Cluster
 
-MANIFEST: Final = (programs.MANIFESTS / "weave-net.yaml").read_text(encoding="utf-8")
+MANIFEST: Final = programs.MANIFEST.read_text(encoding="utf-8")
 (_IMAGE,) = set(re.findall(r"image: (\S+)", MANIFEST))
 #: Below /run of every host.
 _FOLDER: Final = "weave-scripts"

@@ -1,0 +1,1 @@
+"""The benchmark of Weftnet as the pod network of a real Kubernetes."""

@@ -1,0 +1,1 @@
+"""The test suites of Kubernetes itself, against a cluster with the manifest."""
