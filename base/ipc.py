@@ -275,6 +275,9 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     segments_refused: str = ""
     overlay: str = "sleeve"
     not_fast: str = ""
+    #: The part of ``tx_frames`` and ``rx_frames`` that the kernel carried.
+    kernel_tx_frames: int = 0
+    kernel_rx_frames: int = 0
 
 
 class MacReport(msgspec.Struct, frozen=True, tag=False):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from rich.console import Console
 from rich.table import Table
@@ -11,6 +12,8 @@ from rich.text import Text
 
 from weftnet.base.counters import Counter
 from weftnet.control.api.views.printable import printable
+
+_WIDE: Final = 200
 
 
 def print_report(report: dict[str, Any], console: Console | None = None) -> None:
@@ -78,6 +81,23 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
             if value
         ),
     )
+
+
+def print_ways(report: dict[str, Any]) -> None:
+    """Print for each neighbour which frames the kernel and the router carry, and how many."""
+    out = Console(width=None if sys.stdout.isatty() else _WIDE)
+    rows: list[tuple[object, ...]] = []
+    for each in report["Forwarders"]:
+        sent, received = each.get("KernelTxFrames", 0), each.get("KernelRxFrames", 0)
+        by_router = (each["TxFrames"] - sent, each["RxFrames"] - received)
+        kernel, router = "between known MAC addresses", "first, flooded, long and packed ones"
+        if reason := each["NotFast"]:
+            kernel, router = f"none: {reason}", "all"
+        rows.append((_peer(each), "kernel (fastdp)", sent, received, kernel))
+        rows.append(("", "router (sleeve)", *by_router, router))
+    _print_table(out, "Ways of frames", ("peer", "way", "sent", "received", "which frames"), rows)
+    if not rows:
+        _print_line(out, "No frames travel, since the router has no neighbour; see weft status.")
 
 
 def _print_ranges(out: Console, ipam: dict[str, Any] | None) -> None:

@@ -81,6 +81,8 @@ def forwarder_reports(
             rx_frames=stats.rx_frames + carried.rx_frames,
             rx_datagrams=stats.rx_datagrams + carried.rx_frames,
             rx_bytes=stats.rx_bytes + carried.rx_bytes,
+            kernel_tx_frames=carried.tx_frames,
+            kernel_rx_frames=carried.rx_frames,
             cipher=neighbour.connection.cipher,
             overlay="sleeve" if not_fast else FAST,
             not_fast=not_fast,

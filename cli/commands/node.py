@@ -135,9 +135,15 @@ def report(
             help="Print by this Go template, with the JSON's fields and len, json, range, if.",
         ),
     ] = None,
+    ways: Annotated[
+        bool,
+        typer.Option("--pkt-debug", help="Show which frames the kernel and the router carry."),
+    ] = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Show the whole report."""
+    if ways and (as_json or template is not None):
+        raise ConfigError("--pkt-debug: prints a table; leave it out, and read .Forwarders")
     if template is not None:
         if as_json:
             raise ConfigError(
@@ -149,12 +155,12 @@ def report(
     from weftnet.cli.client import report as fetch
 
     text, decoded = fetch(http_addr)
-    if as_json or not sys.stdout.isatty():  # scripts written for Weave Net read JSON
+    if as_json or not (ways or sys.stdout.isatty()):  # scripts written for Weave Net read JSON
         sys.stdout.write(text + "\n")
         return
-    from weftnet.cli.render import print_report
+    from weftnet.cli.render import print_report, print_ways
 
-    print_report(decoded)
+    (print_ways if ways else print_report)(decoded)
 
 
 def _formatted(http_addr: str, template: str) -> str:

@@ -36,11 +36,7 @@ _REASONS: Final = tuple(Counter)
 
 
 class PacketLog:
-    """The frame log of all pipelines. ``clock`` returns seconds.
-
-    Pipelines on two threads use it without a lock. At worst there are a few lines too many, or a
-    count is slightly wrong.
-    """
+    """The frame log of all pipelines. ``clock`` returns seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         log.setLevel(logging.DEBUG)

@@ -287,6 +287,8 @@ def _forwarders(view: NodeView) -> list[dict[str, Any]]:
             "RxFrames": each.rx_frames,
             "RxDatagrams": each.rx_datagrams,
             "RxBytes": each.rx_bytes,
+            "KernelTxFrames": each.kernel_tx_frames,
+            "KernelRxFrames": each.kernel_rx_frames,
         }
         for each in (view.report.forwarders if view.report else ())
     ]

@@ -6,6 +6,7 @@ Ref: docs/datapath.md, "The fast path"; docs/protocol/sleeve.md#fast-datapath.
 from __future__ import annotations
 
 import json
+import re
 import socket
 import sys
 from collections.abc import AsyncIterator
@@ -88,6 +89,9 @@ async def test_bulk_passes_without_the_router(lab: Lab, stream_tool: Path) -> No
     assert sum(map(len, vxlan_frames(packets))) > 2 * BULK_BYTES
     (peer,) = (await lab.hosts[0].report())["Forwarders"]
     assert min(peer["TxBytes"], peer["RxBytes"]) > BULK_BYTES
+    table = await lab.hosts[0].ask_weft("report", "--pkt-debug")
+    kernel, router = map(int, re.findall(r"\((?:fastdp|sleeve)\) +(\d+)", table))
+    assert kernel > BULK_BYTES / 1500 > router > 0
     ids = {
         each["Name"]: each["ShortID"] for each in (await lab.hosts[0].report())["Router"]["Peers"]
     }
