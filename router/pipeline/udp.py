@@ -23,7 +23,7 @@ _IP_PMTUDISC_DO: Final = 2
 
 
 class SleeveSocket:
-    """The two sockets of the sleeve port. Two threads may send, but only one may receive."""
+    """The two sockets of the sleeve port. All threads may send, but only one may receive."""
 
     def __init__(
         self, host: str, port: int, buffer_bytes: int, handed: tuple[int, int] | None = None

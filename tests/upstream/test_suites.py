@@ -25,7 +25,7 @@ FOCUS = {
     "netpol": r"\[sig-network\] Netpol",
 }
 #: docs/kubernetes.md has the reasons.
-LEFT_OUT = r"IPv6DualStack|SCTPConnectivity|\[Disruptive\]"
+LEFT_OUT = r"IPv6DualStack|SCTPConnectivity"
 
 
 @pytest.fixture

@@ -189,6 +189,45 @@ async def test_it_is_refused_where_the_port_is_taken() -> None:
         assert await overlays(lab.hosts[1]) == ["sleeve"]
 
 
+async def test_it_is_refused_without_the_right_to_load_programs() -> None:
+    async with Lab(2) as lab:
+        first, second = lab.hosts
+        await first.start_weft(peers=[])
+        argv = second.launch_argv(peers=[first.address])
+        without = ("setpriv", "--bounding-set=-bpf,-sys_admin", "--inh-caps=-all")
+        second.weft = second.spawn(*without, *argv, env=weft_environment())
+        await first.wait_established(1, 45.0)
+        second.attach()
+        await lab.wait_connected()
+        (peer,) = await second.connections()
+        assert peer["Overlay"] == "sleeve"
+        assert "BPF" in peer["NotFast"]
+
+
+async def test_rules_of_the_host_apply_to_what_the_kernel_carries() -> None:
+    """Port security at the sender, and another controller's policy at the receiver."""
+    async with Lab(2) as lab:
+        await lab.start_weft("--expect-npc", "--port-security", mesh=True)
+        await carried_by(lab, "fastdp")
+        one, other = (lab.new_guest(host, f"pod{host.index}") for host in lab.hosts)
+        for guest in (one, other):
+            await guest.attach()
+        assert (await one.ping(other, count=20)).ok
+        (peer,) = (await one.host.report())["Forwarders"]
+        assert peer["KernelTxFrames"] >= 15
+
+        one.ip(f"address add 10.47.0.9/12 dev {one.interface}")
+        with other.capture(other.interface) as capture:
+            await one.run("ping", "-c3", "-i.1", "-W.5", "-I10.47.0.9", other.ipv4, check=False)
+            assert not any(bytes([10, 47, 0, 9]) in each.data for each in capture.packets())
+
+        chain = "add chain ip npc forward { type filter hook forward priority 10; }"
+        rule = f"add rule ip npc forward ip daddr {other.ipv4} ct state new drop"
+        await other.host.run("nft", f"add table ip npc; {chain}; {rule}")
+        assert not (await one.ping(other, count=3)).ok
+        assert (await other.ping(one, count=3)).ok
+
+
 async def test_no_fastdp_leaves_nothing_of_it() -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--no-fastdp", mesh=True)

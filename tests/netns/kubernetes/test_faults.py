@@ -101,6 +101,21 @@ async def test_services_in_the_range_and_two_network_lists(tmp_path: Path) -> No
             await told(cluster, host, "05-other.conflist", "remove 05-other.conflist")
 
 
+async def test_a_kernel_without_br_netfilter(tmp_path: Path) -> None:
+    """The module cannot be unloaded for one host, so its settings are hidden there."""
+    hide = """
+        mkdir /run/net; mount --bind /proc/sys/net /run/net; mount -t tmpfs tmpfs /proc/sys/net
+        ln -s /run/net/* /proc/sys/net; rm /proc/sys/net/bridge
+    """
+    async with Lab(1) as lab:
+        (host,) = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            await host.run("sh", "-ec", hide)
+            cluster.join(host)
+            cluster.start(host)
+            await told(cluster, host, "so these do not work: services", "modprobe br_netfilter")
+
+
 async def test_a_read_only_folder_of_plugins(tmp_path: Path) -> None:
     async with Lab(1) as lab:
         (host,) = lab.hosts
