@@ -68,11 +68,15 @@ pivot_root . mnt
 exec chroot . /bin/bash -ec 'umount -l /mnt; exec make -C /weftnet "$1"' make "$2"
 SH
 
+# Only Debian 12 has the packages for every test.
+nothing_skipped=false
+[[ $release != bookworm ]] || nothing_skipped=true
+
 status=0
 for make_target in "$@"; do
     echo "bare-check: make $make_target"
     start=$SECONDS
-    env -i "${keep[@]}" HOME=/root TERM=dumb LANG=C.UTF-8 CI=true \
+    env -i "${keep[@]}" HOME=/root TERM=dumb LANG=C.UTF-8 CI="$nothing_skipped" \
         PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
         unshare --mount --propagation private bash -ec "$enter" enter "$root" "$make_target" \
         </dev/null || {

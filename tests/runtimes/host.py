@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.cni.calls.runtime import REFERENCE, inside
 from tests.control.processes import ROOT
 from weftnet.lab.host import Host, weft_argv, weft_environment
@@ -112,17 +114,32 @@ def build_root(folder: Path) -> Path:
     return root
 
 
+def _podman_has_cni() -> bool:
+    if shutil.which("podman") is None:
+        return False
+    version = subprocess.check_output(["podman", "--version"], text=True).split()[-1]
+    return int(version.partition(".")[0]) < 5
+
+
+#: Marks of tests in which podman calls our plugins. Debian 13 has no podman that does.
+PODMAN_WITH_CNI = [
+    pytest.mark.optional,
+    pytest.mark.skipif(not _podman_has_cni(), reason="needs podman 4: later ones have no CNI"),
+]
+
+
 class Podman:
-    """podman with storage of its own and the CNI back end."""
+    """podman with storage of its own, and with the CNI back end if it has one."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._containers: set[str] = set()
         folder = node.folder
+        backend = "cni" if _podman_has_cni() else "netavark"
         configuration = folder / "containers.conf"
         configuration.write_text(
             "[network]\n"
-            'network_backend = "cni"\n'
+            f'network_backend = "{backend}"\n'
             f'cni_plugin_dirs = ["{node.bin}", "{REFERENCE}"]\n'
             f'network_config_dir = "{node.configs}"\n'
             "[engine]\n"

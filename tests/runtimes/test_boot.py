@@ -21,14 +21,14 @@ import pytest
 
 from tests.cni.calls.runtime import inside
 from tests.netns.addresses import clean
-from tests.runtimes.host import Node, Podman, build_root
+from tests.runtimes.host import PODMAN_WITH_CNI, Node, Podman, build_root
 from weftnet.lab.lab import Lab
 
 pytestmark = [
     pytest.mark.netns,
     pytest.mark.slow,
     pytest.mark.timeout(400),
-    pytest.mark.skipif(shutil.which("podman") is None, reason="podman is not installed"),
+    *PODMAN_WITH_CNI,
 ]
 
 BOOTS = 3

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager
@@ -13,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.cni.calls.runtime import REFERENCE, Outcome, run_plugin
-from tests.runtimes.host import DOCUMENT, Node, Podman, build_root
+from tests.runtimes.host import DOCUMENT, PODMAN_WITH_CNI, Node, Podman, build_root
 from weftnet.lab.lab import Lab
 
 pytestmark = [
     pytest.mark.netns,
     pytest.mark.slow,
     pytest.mark.timeout(300),
-    pytest.mark.skipif(shutil.which("podman") is None, reason="podman is not installed"),
+    *PODMAN_WITH_CNI,
 ]
 
 
