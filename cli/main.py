@@ -165,12 +165,13 @@ def control(options: ControlOptions) -> None:
     with importing():
         from weftnet.cli.commands.ranges import settle_range
         from weftnet.control.daemon import run
+        from weftnet.control.kube.updates import update_obstacle
 
     log.setup(options.log_level, options.log_format)
     if _printed(options):
         return
     _check_static(options)
-    wait_for_turn()
+    wait_for_turn(update_obstacle if options.kubernetes else str)
     with contextlib.ExitStack() as held:
         if options.kubernetes:
             from weftnet.control.kube.failures import failures_told

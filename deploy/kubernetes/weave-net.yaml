@@ -102,7 +102,7 @@ spec:
   selector:
     matchLabels:
       name: weave-net
-  minReadySeconds: 5
+  minReadySeconds: 0 # with more, the controller may miss that a pod stands by, and wait for ever
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: # the new pod stands by next to the old one, and takes over when that is stopped

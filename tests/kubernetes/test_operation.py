@@ -88,6 +88,20 @@ async def test_a_wrong_image_leaves_the_old_pods_running(
     assert silence.lost == 0
 
 
+async def test_a_wrong_setting_reaches_only_one_node(cluster: Cluster, servers: web.Web) -> None:
+    async def stopped() -> bool:
+        every = ("--selector=name=weave-net", "--container=weave", "--ignore-errors")
+        return "rollout undo" in (await cluster.ask("logs", DAEMON_SET[0], *every)).stdout
+
+    before = {pod["metadata"]["name"] for pod in await cluster.network_pods()}
+    await cluster.kubectl("set", "env", *DAEMON_SET, "HAIRPIN_MODE=perhaps")
+    await until(stopped, "the second new pod waits", 120, 2)
+    assert len(before - {pod["metadata"]["name"] for pod in await cluster.network_pods()}) <= 1
+    await cluster.kubectl("rollout", "undo", *DAEMON_SET)
+    await cluster.rolled_out()
+    await all_answer(cluster, servers)
+
+
 async def test_the_api_server_is_away(cluster: Cluster, servers: web.Web) -> None:
     """Meanwhile a pod's sandbox is killed, so that its kubelet has to make another."""
     node = cluster.nodes[2]

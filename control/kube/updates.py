@@ -1,0 +1,20 @@
+"""The question of a pod that stands by whether the update may go on (:mod:`cluster.rollout`)."""
+
+from __future__ import annotations
+
+import os
+
+import anyio
+
+from weftnet.cluster.api import Api, Server
+from weftnet.cluster.rollout import find_obstacle
+from weftnet.control.kube.settings import node_name
+
+
+def update_obstacle() -> str:
+    """Return why this pod has to wait; "" if it need not. Starts an event loop.
+
+    Raises:
+        ConfigError: the pod's environment names no API server.
+    """
+    return anyio.run(find_obstacle, Api(Server.of(os.environ)), node_name(os.environ))
