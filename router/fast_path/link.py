@@ -69,7 +69,7 @@ class FastLink:
         self._began_at = now
         self._heard_at: float | None = None
         self._acked_at: float | None = None
-        self._heartbeat_at = now
+        self._heartbeat_at = self._answer_from = now
         self._actions: list[FastAction] = []
 
     def reason(self, now: float) -> str:
@@ -109,7 +109,9 @@ class FastLink:
         if self._acked_at is None or again:
             self._acked_at = now
             self._actions.append(SendMessage(FAST_ACK))
-        if fast and self.state is not FastState.TRYING:
+        if fast and self.state is not FastState.TRYING and now >= self._answer_from:
+            # an answer looks like a fast heartbeat, so two ends would answer each other for ever
+            self._answer_from = now + 2 * FAST_HEARTBEAT_S
             self._send_heartbeat(now)  # the neighbour has restarted and waits for a heartbeat
         self._settle(now)
         return True

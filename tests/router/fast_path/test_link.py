@@ -5,6 +5,8 @@ Ref: docs/protocol/sleeve.md#vxlan-heartbeats.
 
 from __future__ import annotations
 
+import pytest
+
 from weftnet.base.overlays import FAST_ACK, FAST_SILENCE
 from weftnet.router.fast_path.link import (
     ACK_AGAIN_S,
@@ -118,3 +120,18 @@ def test_a_router_that_was_restarted_is_answered_at_once() -> None:
         link.heartbeat(UID, 1452, now)
         found += link.take_actions()
     assert SendHeartbeat() in found
+
+
+@pytest.mark.parametrize("delay_s", [0.0001, 0.2, 0.45])
+def test_two_ends_do_not_answer_each_other_for_ever(delay_s: float) -> None:
+    ends = [FastLink(7, 0.0, heard_us=True) for _ in range(2)]
+    for end in ends:
+        end.heartbeat(7, 1400, 0.0)
+    answers = 0
+    while answers < 100:
+        end = ends[answers % 2]
+        end.heartbeat(7, 1400, (answers + 1) * delay_s)
+        if SendHeartbeat() not in end.take_actions():
+            break
+        answers += 1
+    assert answers == 2
