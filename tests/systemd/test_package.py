@@ -189,11 +189,14 @@ def test_files_of_the_first_release(hosts: tuple[Machine, Machine]) -> None:
     for number, host in enumerate(hosts, 1):
         host.write("/etc/systemd/system/weft.service", released["weft.service"])
         host.write("/etc/weft/peers.toml", released["peers.toml"])
-        host.write("/etc/weft/weft.env", 'WEFT_ARGS="--static /etc/weft/peers.toml"\n')
+        options = f"--static /etc/weft/peers.toml --nickname {host.name}"
+        host.write("/etc/weft/weft.env", f'WEFT_ARGS="{options}"\n')
         host.shell(
             f"ip address add 10.99.0.{number}/24 dev host0; ln -s /usr/bin/weft /usr/local/bin"
         )
-        host.shell("systemctl daemon-reload; systemctl start weft")
+        host.run("systemctl", "daemon-reload")
+        started = host.ask("systemctl", "start", "weft")
+        assert started.returncode == 0, host.run("journalctl", "--unit=weft", "--lines=20")
         host.shell(f"ip address add 10.32.9.{number}/24 dev weave")
     one.run("ping", "-c", "1", "-w", "10", "10.32.9.2")
 
