@@ -16,7 +16,7 @@ import math
 import os
 import random
 import socket
-import sys
+import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -51,8 +51,8 @@ _SOURCES_MAX: Final = 4096
 DIAL_TIMEOUT_S: Final = 5.0
 #: Interval at which a connection that has to answer is checked.
 ANSWER_STEP_S: Final = 0.05
-#: Offset of ``tcpi_bytes_acked`` in the kernel's ``struct tcp_info``.
-_BYTES_ACKED_AT: Final = 120
+#: ``last_data_recv``, ``last_ack_recv`` and ``bytes_acked`` of the kernel's ``struct tcp_info``.
+_TCP_INFO: Final = struct.Struct("=52xII60xQ")
 READ_LEN: Final = 65536
 #: Time limit for the last bytes of a connection. They are few, so that only a peer that does not
 #: read can delay them.
@@ -241,7 +241,7 @@ class MeshNode:
             with link.scope:
                 try:
                     async with anyio.create_task_group() as tasks:
-                        tasks.start_soon(self._write, ident, link)
+                        tasks.start_soon(self._write, ident, link, tasks)
                         reason = await self._read(ident, stream)
                         tasks.cancel_scope.cancel()
                 except* _SOCKET_ERRORS as group:
@@ -266,10 +266,12 @@ class MeshNode:
             self.core.receive(ident, data, self._clock.now())
             self.process_events()
 
-    async def _write(self, ident: int, link: _Link) -> None:
+    async def _write(self, ident: int, link: _Link, tasks: TaskGroup) -> None:
         while True:
             link.wake = anyio.Event()
             if data := self.core.bytes_to_send(ident, self._clock.now()):
+                if _silent_s(link.stream) > KEEP_ALIVE_S[0] + 1:
+                    tasks.start_soon(_end_if_dead, link.stream)
                 link.writing = True
                 await link.stream.send(data)
                 link.writing = False
@@ -311,14 +313,29 @@ async def _connect(ip: str, port: int, local_host: str) -> SocketStream:
     return await _stream(raw)
 
 
-def _acknowledged(stream: SocketStream) -> int:
-    """Return the number of bytes that the other end has acknowledged; 0 for a closed socket."""
+def _tcp_info(stream: SocketStream) -> tuple[int, ...]:
     try:
         raw = stream.extra(SocketAttribute.raw_socket)
-        info = raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED_AT + 8)
+        return _TCP_INFO.unpack(raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
     except OSError:
-        return 0
-    return int.from_bytes(info[_BYTES_ACKED_AT:], sys.byteorder)
+        return 0, 0, 0
+
+
+def _acknowledged(stream: SocketStream) -> int:
+    """Return the number of bytes that the other end has acknowledged; 0 for a closed socket."""
+    return _tcp_info(stream)[2]
+
+
+def _silent_s(stream: SocketStream) -> float:
+    """Return the time since the last segment from the other host; 0 for a closed socket."""
+    return min(_tcp_info(stream)[:2]) / 1000
+
+
+async def _end_if_dead(stream: SocketStream) -> None:
+    """Raise TimeoutError if a host's silence lasts; the kernel counts again from a first write."""
+    await anyio.sleep(max(DEAD_HOST_S - _silent_s(stream), 0) + 1)
+    if _silent_s(stream) > DEAD_HOST_S:
+        raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
 
 async def _stream(raw: socket.socket) -> SocketStream:

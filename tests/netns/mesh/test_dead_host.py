@@ -1,0 +1,27 @@
+"""A host that dies without closing its connections."""
+
+from __future__ import annotations
+
+import anyio
+import pytest
+
+from tests.netns.support import http_get, netns, until
+from weftnet.lab.lab import Lab
+from weftnet.mesh.node import DEAD_HOST_S
+
+pytestmark = [*netns(240), pytest.mark.patient]
+
+
+async def test_status_names_it_and_the_remedy() -> None:
+    """A message for it, just before the kernel gives up, must not start the wait again."""
+    async with Lab(2) as lab:
+        first, second = lab.hosts
+        await lab.start_weft(mesh=True)
+        await second.expose()
+        await anyio.sleep(2)
+        lab.partition(first, second)
+
+        async def named() -> bool:
+            return f"weft rmpeer {second.peer_name}" in await http_get(first, "/status")
+
+        await until(named, "status names the dead owner of addresses", DEAD_HOST_S + 17, 1)
