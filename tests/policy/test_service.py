@@ -209,12 +209,12 @@ async def test_bridged_packets_that_nobody_judges() -> None:
         async with running(api) as node:
             node.pod("a")
             node.policy("p", podSelector={}, policyTypes=["Ingress"], ingress=[{}])
-            await until(lambda: "ether type != { ip, arp }" in ruleset(), "judged")
+            await until(lambda: "ether type != ip ether type != arp" in ruleset(), "judged")
             sh("ip link set weave type bridge nf_call_iptables 0")
-            await until(lambda: "ether type != arp" in ruleset(), "closed")
+            await until(lambda: "\tether type != arp" in ruleset(), "closed")
             assert "cut off" in "".join((await node.service.view()).warnings)
             sh("ip link set weave type bridge nf_call_iptables 1")
-            await until(lambda: "ether type != { ip, arp }" in ruleset(), "judged again")
+            await until(lambda: "ether type != ip ether type != arp" in ruleset(), "judged again")
 
 
 @in_netns

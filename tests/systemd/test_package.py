@@ -181,7 +181,7 @@ def test_two_units(hosts: tuple[Machine, Machine]) -> None:
 
 
 def test_files_of_the_first_release(hosts: tuple[Machine, Machine]) -> None:
-    """Its unit, peers file and network list work as they are; tests/state has its state file."""
+    """Unit, peers file and network list work as they are; tests/state has the state file."""
     released = {
         path.name: path.read_text() for path in Path(__file__).with_name("released").iterdir()
     }

@@ -161,7 +161,7 @@ async def test_a_container_that_moves_is_found(lab: Lab) -> None:
 
 @pytest.mark.parametrize("options", [(), ("--no-fastdp",)], ids=["fastdp", "sleeve"])
 async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[str]) -> None:
-    """Its new host has heard from it until the last moment, which a loop would look like."""
+    """The new host has heard from the container until the last moment, as it would in a loop."""
     async with Lab(3) as lab:
         await lab.start_weft(*options, mesh=True)
         await carried_by(lab, "sleeve" if options else "fastdp")
