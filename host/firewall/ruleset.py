@@ -217,10 +217,10 @@ def _input(rules: HostRules) -> Iterator[_Rule]:
 
 
 def _arriving(rules: HostRules) -> Iterator[_Rule]:
-    # policies and NAT need the state of packets from containers, and of forwarded ones
-    here = match({"fib": {"result": "type", "flags": ["daddr"]}}, "local")
+    # Policies and NAT need the state of packets from containers. To ask whether a datagram is for
+    # this host would take as long as to track it.
     outside = _meta("iifname", rules.bridge, "!=")
-    yield "VXLAN from routers", [*_vxlan(rules), outside, here, _NOTRACK]
+    yield "VXLAN from routers", [*_vxlan(rules), outside, _NOTRACK]
 
 
 def _leaving(rules: HostRules) -> Iterator[_Rule]:

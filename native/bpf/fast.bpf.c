@@ -29,6 +29,7 @@
 /* As linux/bpf.h numbers them. */
 static void *(*const map_lookup)(void *map, const void *key) = (void *)BPF_FUNC_map_lookup_elem;
 static __u64 (*const ktime_get_ns)(void) = (void *)BPF_FUNC_ktime_get_ns;
+static __u64 (*const jiffies64)(void) = (void *)BPF_FUNC_jiffies64;
 static long (*const tail_call)(void *ctx, void *map, __u32 index) = (void *)BPF_FUNC_tail_call;
 static long (*const load_bytes)(const void *skb, __u32 at, void *to, __u32 len) = (void *)BPF_FUNC_skb_load_bytes;
 static long (*const load_bytes_from)(const void *skb, __u32 at, void *to, __u32 len, __u32 start) =
@@ -132,10 +133,14 @@ INLINE int is_flood(struct wn_fast_mac *to, __u32 now_ms)
     return (__s32)(to->flood_until_ms - now_ms) > 0;
 }
 
-INLINE void touch(struct wn_fast_mac *mac, __u32 now_s)
+/* The kernel's tick is a mere variable, so the clock is read only once for each. */
+INLINE void touch(struct wn_fast_mac *mac)
 {
-    if (mac->seen_s != now_s)
-        mac->seen_s = now_s;
+    __u32 tick = (__u32)jiffies64();
+    if (mac->seen_tick != tick) {
+        mac->seen_tick = tick;
+        mac->seen_s = (__u32)(ktime_get_ns() / 1000000000);
+    }
 }
 
 INLINE void count(const __u32 *peer, struct __sk_buff *skb, int in)
@@ -174,13 +179,12 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
     __u32 len = packet_len(skb, type, &small);
     if (!len || len > via->mtu)
         return TC_ACT_UNSPEC;
-    __u64 now_ns = ktime_get_ns();
-    if (small && is_flood(to, (__u32)(now_ns / 1000000)))
+    if (small && is_flood(to, (__u32)(ktime_get_ns() / 1000000)))
         return TC_ACT_UNSPEC;
     struct tunnel_key key = {.id = via->vni_out, .remote = {via->remote}, .ttl = TTL};
     if (set_tunnel_key(skb, &key, sizeof key, BPF_F_ZERO_CSUM_TX | BPF_F_DONT_FRAGMENT))
         return TC_ACT_UNSPEC;
-    touch(from, (__u32)(now_ns / 1000000000));
+    touch(from);
     count(&peer, skb, 0);
     return (int)redirect(set->vxlan, 0);
 }
@@ -208,7 +212,7 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
             if (via && via->mtu && via->remote == key.remote[0] && via->vni_in == key.id && (by_esp || !via->sealed)) {
                 __u32 len = packet_len(skb, type, &small);
                 if (len && len <= set->port_mtu) {
-                    touch(from, (__u32)(ktime_get_ns() / 1000000000));
+                    touch(from);
                     count(&peer, skb, 1);
                     return (int)redirect(set->port, BPF_F_INGRESS);
                 }

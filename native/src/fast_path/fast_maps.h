@@ -21,6 +21,7 @@ struct wn_fast_key {
 struct wn_fast_mac {
     __u32 peer;
     __u32 seen_s;         /* time of the last frame from it that the kernel carried, CLOCK_MONOTONIC */
+    __u32 seen_tick;      /* the same time in ticks of the kernel */
     __u32 window_ms;      /* the millisecond for which in_window counts small datagrams to it */
     __u32 in_window;
     __u32 flood_until_ms;
