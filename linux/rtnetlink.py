@@ -40,6 +40,9 @@ GETADDR: Final = 22
 NEWROUTE: Final = 24
 GETROUTE: Final = 26
 GETNSID: Final = 90
+#: The packet filter's protocol, which has the same form, and its request for tracked flows.
+NETFILTER: Final = 12
+GETFLOW: Final = 0x101
 
 _REQUEST: Final = 0x1
 _ACK: Final = 0x4
@@ -120,12 +123,12 @@ class RouteSocket:
         NetlinkError: the socket cannot be opened.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, protocol: int = socket.NETLINK_ROUTE) -> None:
         self._lock = threading.Lock()
         self._sequence = 0
         try:
             self._socket = socket.socket(
-                socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE
+                socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol
             )
         except OSError as err:
             raise _translated(err, "a netlink socket") from err
@@ -243,7 +246,7 @@ def _encode(request: Request, sequence: int) -> bytes:
     return head + body + bytes(-len(body) % 4)
 
 
-_LISTS: Final = (GETLINK, GETADDR, GETROUTE)
+_LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETFLOW)
 
 
 def split(datagram: bytes) -> Iterator[tuple[int, int, int, bytes]]:

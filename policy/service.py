@@ -108,6 +108,8 @@ class PolicyService:
         self._own_addresses = own_addresses
         self._file = settings.state / memory.FILE
         self._changed = anyio.Event()
+        #: Set when a pod's start waits for the next round.
+        self._urgent = anyio.Event()
         self._copies = Copies(settings.api, memory.load(self._file), self._look)
         self._channel = channel(self._look)
         self._conditions = Conditions(settings.api, lambda: self._copies.cluster_policies)
@@ -152,6 +154,7 @@ class PolicyService:
         """
         self._asked += 1
         wanted = self._asked
+        self._urgent.set()
         self._look()
         with anyio.move_on_after(PATIENCE_S):
             while self._done < wanted:
@@ -242,7 +245,7 @@ class PolicyService:
     async def _follow(self) -> None:
         while True:
             await self._changed.wait()
-            self._changed = anyio.Event()
+            self._changed, self._urgent = anyio.Event(), anyio.Event()
             if self._attached is None or not self._copies.is_known:
                 continue
             number, synced = self._asked, self._copies.synced
@@ -261,7 +264,8 @@ class PolicyService:
                 self.established.set()
             self._finished.set()
             self._finished = anyio.Event()
-            await anyio.sleep(_PAUSE_S)
+            with anyio.move_on_after(_PAUSE_S):
+                await self._urgent.wait()
 
     def _compute(
         self,

@@ -86,12 +86,15 @@ class PolicyPart:
         if _MARK not in request.variables.get("CNI_ARGS", ""):
             return
         try:
+            await self.service.in_force()
+            await self._forget_flows(request.variables.get("CNI_CONTAINERID", ""))
+            # last, because the host has begun with it by itself at the attachment
             if self._host is not None:
                 await self._host.apply_ports(self._attachments.ports())
-            await self.service.in_force()
         except (NftError, NotInForceError) as err:
             raise CniError(Code.TRY_AGAIN, str(err)) from err
-        container = request.variables.get("CNI_CONTAINERID", "")
+
+    async def _forget_flows(self, container: str) -> None:
         for record in self._attachments.records:
             if record.container == container:
                 for address in _attached(record).addresses:

@@ -30,7 +30,8 @@ from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.linux.packet_filter.nft_events import NftEvents
+from weftnet.linux.packet_filter.nft_events import NftEvents, TableChange
+from weftnet.linux.packet_filter.own_changes import OwnChanges
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +71,7 @@ class Firewall:
         self._lock = anyio.Lock()
         #: Family → fingerprint of the table after the last transaction; None for no table.
         self._seen: dict[str, str | None] = {}
+        self._port_changes = OwnChanges()
         self._installed = False
         self._tracking_due_s = 0.0
         self._restored_at: deque[float] = deque(maxlen=_REPAIRS_MAX)
@@ -218,23 +220,28 @@ class Firewall:
 
     async def _news(self, events: NftEvents) -> None:
         """Wait for a change that may concern the node's rules."""
-        table = self._rules.table
         while True:
             changes, lost = await events.wait()
-            if lost or any(
-                (each.table == table and each.family in _OUR_FAMILIES.values())
-                # a foreign chain may drop packets now
-                or (
-                    each.structural
-                    and each.family in _WATCHED_FAMILIES
-                    and each.table != ruleset.POLICY_TABLE
-                )
-                or (each.table, each.chain) in self._read
-                or (self._rules.joined and each.table in direct_access.TABLES)
-                for each in changes
-            ):
+            generations = {each.generation for each in changes if self._matters(each)}
+            # A check starts several programs, and would compete with the new container's start.
+            async with self._lock:  # the number of a running transaction is not known yet
+                suspect = any(each not in self._port_changes for each in generations)
+            if lost or suspect:
                 await anyio.sleep(_SETTLE_S)
                 return
+
+    def _matters(self, change: TableChange) -> bool:
+        return (
+            (change.table == self._rules.table and change.family in _OUR_FAMILIES.values())
+            # a foreign chain may drop packets now
+            or (
+                change.structural
+                and change.family in _WATCHED_FAMILIES
+                and change.table != ruleset.POLICY_TABLE
+            )
+            or (change.table, change.chain) in self._read
+            or (bool(self._rules.joined) and change.table in direct_access.TABLES)
+        )
 
     async def look(self) -> None:
         """Check and repair the packet filter; keep the reason of a failure in ``problem``."""
@@ -296,10 +303,13 @@ class Firewall:
             return
         tables = [self._bridge_table()]
         try:
-            if not only_bridged or not self._installed:
-                tables.append(ruleset.replace_table(self._rules))
-                if self._rules.joined or await self._listed(ruleset.IPV6) is not None:
-                    tables.append(ruleset.replace_ipv6_table(self._rules))
+            if only_bridged and self._installed:
+                await self._port_changes.transact(tables[0])
+                await self._remember_table(bridge_table.FAMILY, tables[0])
+                return
+            tables.append(ruleset.replace_table(self._rules))
+            if self._rules.joined or await self._listed(ruleset.IPV6) is not None:
+                tables.append(ruleset.replace_ipv6_table(self._rules))
             await _replace(tables)
             self._installed = True
             await self._remember()
@@ -317,10 +327,13 @@ class Firewall:
             wanted[ruleset.IPV6] = ruleset.replace_ipv6_table(self._rules)
         self._seen.clear()
         for family, commands in wanted.items():
-            listing = await self._listed(family)
-            same = nft.comments(listing) == nft.wanted_comments(commands)
-            # changed meanwhile: "" equals no fingerprint, so the next check repairs the table
-            self._seen[family] = nft.fingerprint(listing) if same else ""
+            await self._remember_table(family, commands)
+
+    async def _remember_table(self, family: str, commands: list[Command]) -> None:
+        listing = await self._listed(family)
+        same = nft.comments(listing) == nft.wanted_comments(commands)
+        # changed meanwhile: "" equals no fingerprint, so the next check repairs the table
+        self._seen[family] = nft.fingerprint(listing) if same else ""
 
     async def _is_intact(self) -> bool:
         for family, seen in self._seen.items():
@@ -341,10 +354,9 @@ async def _replace(tables: list[list[Command]]) -> None:
     try:
         await nft.transact([command for commands in tables for command in commands])
     except NftError:
-        if len(tables) > 1:
-            for commands in tables:  # a kernel may lack one of the families
-                with suppress(NftError):
-                    await nft.transact(commands)
+        for commands in tables:  # a kernel may lack one of the families
+            with suppress(NftError):
+                await nft.transact(commands)
         raise
 
 

@@ -5,7 +5,10 @@ with the first datagram of a flow, and keeps the decision while datagrams come. 
 become wrong, for example because the host moved to another network, would cut a restarted node off
 from its peers.
 
-Source of truth: docs/protocol/node.md#start-and-stop.
+For each listing the kernel walks its whole hash table, which takes milliseconds even when empty.
+A pod's start waits for that, so there is one listing, searched as bytes before anything is decoded.
+
+Source of truth: docs/protocol/node.md#start-and-stop; linux/netfilter/nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations
@@ -13,67 +16,89 @@ from __future__ import annotations
 import errno
 import logging
 import socket
+from collections.abc import Callable
 from typing import Final
 
-from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
-from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple, NFCTSocket
-
+from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
+from weftnet.linux.rtnetlink import (
+    DUMP,
+    GETFLOW,
+    NETFILTER,
+    Request,
+    RouteSocket,
+    attribute,
+    read_attributes,
+)
 
 log = logging.getLogger(__name__)
 
-_GONE: Final = errno.ENOENT
+_DELETE: Final = GETFLOW + 1
+_WHAT: Final = "connection tracking"
+_IPV4: Final = bytes((socket.AF_INET, 0, 0, 0))
+_HEAD_LEN: Final = 20
+_NESTED: Final = 0x8000
+#: Attributes of an entry, of its two tuples, and of a tuple's transport part.
+_ORIGINAL, _REPLY, _ZONE = 1, 2, 18
+_ADDRESSES, _TRANSPORT = 1, 2
+_PROTOCOL, _TO_PORT = 1, 3
+
+_Attributes = dict[int, bytes]
 
 
 def forget_flows(port: int) -> int:
     """Delete the entries of UDP flows to ``port`` in this network namespace; return their number.
 
-    Blocks; call it in a thread without an event loop. Errors are only logged.
+    Blocks; errors are only logged.
     """
-    # kernels before 5.8 ignore this filter and list all entries
-    wanted = NFCTAttrTuple(proto=socket.IPPROTO_UDP, dport=port)
-    count = 0
-    try:
-        with NFCTSocket() as kernel:
-            for entry in list(kernel.dump(tuple_orig=wanted)):
-                flow = NFCTAttrTuple.from_netlink(socket.AF_INET, entry.get_attr("CTA_TUPLE_ORIG"))
-                if (flow.proto, flow.dport) == (socket.IPPROTO_UDP, port):
-                    count += _delete(kernel, flow)
-    except (KernelRefusal, OSError) as err:
-        log.debug("connection tracking entries not deleted", extra=kv(err=str(err)))
-    return count
+    packed = port.to_bytes(2, "big")
+
+    def is_wanted(entry: _Attributes) -> bool:
+        transport = _part(entry[_ORIGINAL], _TRANSPORT)
+        return transport[_PROTOCOL][0] == socket.IPPROTO_UDP and transport[_TO_PORT] == packed
+
+    return _forget(packed, is_wanted)
 
 
 def forget_address(address: str) -> int:
     """Delete the entries of all flows from and to an address; return their number.
 
     Whoever gets the address next must not inherit the connections of its last holder, which pass
-    the packet filter without being judged again. Blocks as :func:`forget_flows`.
+    the packet filter without being judged again. Blocks; errors are only logged.
     """
+    packed = socket.inet_aton(address)
+
+    def is_wanted(entry: _Attributes) -> bool:
+        # behind a Service only the answers have the address
+        return any(packed in _part(entry[way], _ADDRESSES).values() for way in (_ORIGINAL, _REPLY))
+
+    return _forget(packed, is_wanted)
+
+
+def _part(flow: bytes, kind: int) -> _Attributes:
+    return read_attributes(read_attributes(flow)[kind])
+
+
+def _forget(mark: bytes, is_wanted: Callable[[_Attributes], bool]) -> int:
+    """Delete the wanted entries among those that contain the bytes ``mark``."""
+
+    def read(message: bytes) -> _Attributes | None:
+        return read_attributes(message[_HEAD_LEN:]) if mark in message else None
+
     count = 0
-    ends = (NFCTAttrTuple(saddr=address), NFCTAttrTuple(daddr=address))
     try:
-        with NFCTSocket() as kernel:
-            found = [entry for end in ends for entry in kernel.dump(tuple_orig=end)]
-            # behind a Service only the answers have the address
-            found += kernel.dump(tuple_reply=ends[0])
-            for entry in found:
-                flow, answer = (
-                    NFCTAttrTuple.from_netlink(socket.AF_INET, entry.get_attr(name))
-                    for name in ("CTA_TUPLE_ORIG", "CTA_TUPLE_REPLY")
-                )
-                if address in (flow.saddr, flow.daddr, answer.saddr):
-                    count += _delete(kernel, flow)
-    except (KernelRefusal, OSError) as err:
+        with RouteSocket(NETFILTER) as kernel:
+            for entry in kernel.listed(Request(GETFLOW, _IPV4, _WHAT, DUMP), read):
+                if entry is not None and is_wanted(entry):
+                    # the entry may have expired since it was listed
+                    count += not kernel.one(_deletion(entry), errno.ENOENT).errno
+    except NetlinkError as err:
         log.debug("connection tracking entries not deleted", extra=kv(err=str(err)))
     return count
 
 
-def _delete(kernel: NFCTSocket, flow: NFCTAttrTuple) -> bool:
-    try:
-        kernel.entry("del", tuple_orig=flow)
-    except KernelRefusal as err:
-        if err.code != _GONE:  # the entry may have expired since it was listed
-            raise
-        return False
-    return True
+def _deletion(entry: _Attributes) -> Request:
+    body = _IPV4 + attribute(_ORIGINAL | _NESTED, entry[_ORIGINAL])
+    if _ZONE in entry:
+        body += attribute(_ZONE, entry[_ZONE])
+    return Request(_DELETE, body, _WHAT)

@@ -22,9 +22,8 @@ import msgspec
 
 from weftnet.base.readiness import wait_readable
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.rtnetlink import read_attributes, text_of
+from weftnet.linux.rtnetlink import NETFILTER, read_attributes, text_of
 
-_NETLINK_NETFILTER: Final = 12
 #: NFNLGRP_NFTABLES, the seventh group, as a mask.
 _GROUP_NFTABLES: Final = 1 << 6
 _SUBSYSTEM: Final = 10
@@ -91,7 +90,7 @@ def read_generation() -> int:
     """
     message = _SUBSYSTEM << 8 | _GET_GENERATION
     request = _HEADER.pack(_HEADER.size + _GENERIC_LEN, message, _REQUEST, 1, 0)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as kernel:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETFILTER) as kernel:
         kernel.settimeout(_ANSWER_S)
         kernel.send(request + bytes(_GENERIC_LEN))
         answer = kernel.recv(_RECEIVE_LEN)
@@ -110,7 +109,7 @@ class NftEvents(EventSocket):
     """
 
     def __init__(self) -> None:
-        super().__init__(_NETLINK_NETFILTER, _GROUP_NFTABLES, buffer_bytes=_BUFFER_LEN)
+        super().__init__(NETFILTER, _GROUP_NFTABLES, buffer_bytes=_BUFFER_LEN)
 
     async def wait(self) -> tuple[list[TableChange], bool]:
         """Wait for changes; return them, and True if some were lost."""

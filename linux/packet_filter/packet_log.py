@@ -22,9 +22,8 @@ from typing import Final, Self
 import msgspec
 
 from weftnet.base.readiness import wait_readable
-from weftnet.linux.rtnetlink import attribute, read_attributes, text_of
+from weftnet.linux.rtnetlink import NETFILTER, attribute, read_attributes, text_of
 
-_NETLINK_NETFILTER: Final = 12
 _SUBSYSTEM: Final = 4
 _PACKET, _CONFIG = 0, 1
 _HEADER: Final = struct.Struct("=IHHII")
@@ -87,7 +86,7 @@ class PacketLog:
 
     def __init__(self, group: int) -> None:
         flags = socket.SOCK_RAW | socket.SOCK_CLOEXEC
-        self._socket = socket.socket(socket.AF_NETLINK, flags, _NETLINK_NETFILTER)
+        self._socket = socket.socket(socket.AF_NETLINK, flags, NETFILTER)
         try:
             self._socket.settimeout(5)
             self._configure(group, 1, b"\1")  # bind

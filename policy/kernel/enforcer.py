@@ -19,13 +19,13 @@ from weftnet.base.errors import NftError
 from weftnet.base.log import kv
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft_events import NftEvents, TableChange, read_generation
+from weftnet.linux.packet_filter.own_changes import OwnChanges
 from weftnet.policy.kernel.compiler import NAME, ROUTED, Tables
 
 log = logging.getLogger(__name__)
 
 #: Numbers of the families inet and bridge.
 _FAMILIES: Final = (1, 7)
-_GENERATIONS: Final = 1 << 16
 _RETRY_S: Final = 2.0
 #: So many repairs within a minute mean that another program undoes each of them.
 _REPAIRS_MAX: Final = 20
@@ -41,8 +41,7 @@ class Enforcer:
         self._wanted: Tables | None = None
         #: The tables in the kernel, None if these are not known.
         self._present: Tables | None = None
-        #: Numbers of this process's own transactions.
-        self._own: deque[int] = deque(maxlen=256)
+        self._own = OwnChanges()
         self._repaired_at: deque[float] = deque(maxlen=_REPAIRS_MAX)
         #: How often another program had changed the tables.
         self.repairs = 0
@@ -88,9 +87,10 @@ class Enforcer:
         if not (lost or self.problem or any(map(_is_ours, changes))):
             return
         async with self._lock:  # an own transaction may be under way, whose number is not known yet
-            foreign = {each.generation for each in changes if _is_ours(each)} - {*self._own}
-            if lost and read_generation() % _GENERATIONS not in self._own:
-                foreign.add(0)
+            generations = {each.generation for each in changes if _is_ours(each)}
+            if lost:
+                generations.add(read_generation())
+            foreign = any(each not in self._own for each in generations)
             if self._wanted is None or not (foreign or self.problem):
                 return
             if foreign and self._present is not None:
@@ -129,24 +129,13 @@ class Enforcer:
         assert wanted is not None
         if present is not None:
             try:
-                await self._transact(wanted.changes(present))
+                await self._own.transact(wanted.changes(present))
                 self._present = wanted
                 return
             except NftError as err:  # the kernel has something else than we believe
                 log.debug("tables not changed, they are replaced", extra=kv(err=str(err)))
-        await self._transact(wanted.replace())
+        await self._own.transact(wanted.replace())
         self._present = wanted
-
-    async def _transact(self, commands: list[nft.Command]) -> None:
-        """Carry out a transaction and remember its number."""
-        if not commands:
-            return
-        before = _generation()
-        await nft.transact(commands)
-        # if others have changed something meanwhile, their numbers cannot be told from ours, and a
-        # change of our tables is repaired although it may be our own
-        if _generation() == before + 1:
-            self._own.append((before + 1) % _GENERATIONS)
 
     def _tell(self, problem: str) -> None:
         if problem and problem != self.problem:
@@ -158,10 +147,3 @@ class Enforcer:
 
 def _is_ours(change: TableChange) -> bool:
     return change.table == NAME and change.family in _FAMILIES
-
-
-def _generation() -> int:
-    try:
-        return read_generation()
-    except OSError as err:
-        raise NftError("read", "nftables", err.strerror or str(err), err.errno or 0) from err

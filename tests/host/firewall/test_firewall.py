@@ -185,6 +185,20 @@ async def test_port_security_is_taken_by_the_kernel_and_watched() -> None:
 
 
 @in_netns
+async def test_a_new_container_starts_no_check_and_hides_no_damage() -> None:
+    firewall = Firewall(HostRules(port_security=True, local_ranges=FULL.local_ranges))
+    await firewall.reconcile()
+    async with watched(firewall):
+        checks = firewall.statistics.reconciles
+        await firewall.change_ports(PORTS)
+        await anyio.sleep(0.5)
+        assert firewall.statistics.reconciles == checks
+        sh("nft flush set ip weave weaver-no-masq-local")
+        await firewall.change_ports({})
+        await until(lambda: firewall.statistics.restored == 1, "restored")
+
+
+@in_netns
 async def test_a_refused_transaction_changes_nothing() -> None:
     await Firewall(FULL).reconcile()
     before = text()
