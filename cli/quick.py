@@ -3,7 +3,7 @@
 These are ``weft version``, and ``weft status``, ``weft ps`` and ``weft attach`` for a node that
 answers on its usual socket. Everything else goes to :mod:`cli.main`. So does a command that fails
 here, since its second try there succeeds or gives the reason. The name of an unknown command is
-refused here. ``weft kube-spare`` starts here to save memory.
+refused here. ``weft kube-spare`` starts here to save memory, and ``kube-node`` waits for it here.
 
 The imports are few on purpose: those of the whole command line take three times as long.
 """
@@ -63,10 +63,12 @@ def run(words: list[str]) -> int | None:
         from weftnet.cli.quick_attach import attach
 
         return attach(words[1:])
-    if words == ["kube-spare"]:
+    if words == ["kube-spare"] or words[0] == "kube-node":
         from weftnet.cli.launch import spare
 
-        return spare.main()
+        if words[0] == "kube-spare":
+            return spare.main()
+        spare.give_head_start()
     shown = _version(words) or _status(words) or _attached(words)
     if shown is None:
         return None

@@ -17,6 +17,7 @@ import select
 import signal
 import socket
 import sys
+import time
 from contextlib import suppress
 from typing import Final
 
@@ -27,12 +28,29 @@ STANDS_IN: Final = "WEFT_STANDS_IN"
 FAREWELL: Final = b"bye\n"
 #: Pause before the spare starts its node again, if that has ended by itself.
 _AGAIN_S: Final = 1.0
+_HEAD_START_S: Final = 3.0
+#: Ending of a file next to the socket, whose time says when the spare began to stand in.
+_BEGUN: Final = ".begun"
 
 
 def greeting() -> bytes:
     """Return the line by which a spare can start this process again."""
     environment = {name: value for name, value in os.environ.items() if name != VARIABLE}
     return json.dumps([[sys.executable, *sys.orig_argv[1:]], environment]).encode() + b"\n"
+
+
+def give_head_start() -> None:
+    """Wait if the spare has only just begun to start its node.
+
+    After a first death the kubelet is quick. Two nodes that start together share the pod's
+    processor time, and each takes twice as long.
+    """
+    if path := os.environ.get(VARIABLE):
+        with suppress(OSError):
+            age_s = time.time() - os.stat(path + _BEGUN).st_mtime  # noqa: PTH116
+            if 0 <= age_s < _HEAD_START_S:
+                _say("the spare is starting the node; this container follows in a moment")
+                time.sleep(_HEAD_START_S - age_s)
 
 
 def main() -> int:
@@ -59,6 +77,8 @@ def main() -> int:
                 _say("the node is ready in its own container")
                 rest = lines.read()
             if first.endswith(b"\n") and rest != FAREWELL:
+                with suppress(OSError):
+                    os.close(os.open(path + _BEGUN, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
                 _stand_in(listener, *json.loads(first))
 
 

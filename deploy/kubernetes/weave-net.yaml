@@ -208,7 +208,7 @@ spec:
           value: /run/pod/spare.sock
         resources:
           requests:
-            cpu: 10m
+            cpu: 50m # its share while it runs the node
             memory: 10Mi
         securityContext:
           privileged: true

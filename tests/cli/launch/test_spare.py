@@ -10,6 +10,7 @@ import pytest
 
 from tests.cli.launch.test_supervisor import Supervised, scripted
 from tests.control.processes import Running, until, weft
+from weftnet.cli import quick
 
 
 @pytest.fixture
@@ -42,6 +43,23 @@ def test_it_runs_a_killed_node_until_that_is_back(spare: Running, tmp_path: Path
         assert second.notes.count("control stop") == 1
     assert "hush" not in spare.stderr
     assert (tmp_path / "spare").stat().st_mode & 0o077 == 0
+
+
+def test_a_new_container_lets_the_spare_begin(
+    spare: Running,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("WEFT_SPARE_SOCKET", str(tmp_path / "spare"))
+    with node(tmp_path) as first:
+        until_known(spare)
+        assert quick.run(["kube-node"]) is None
+        assert not capsys.readouterr().err
+        first.signal(signal.SIGKILL)
+        until(lambda: "was killed" in spare.stderr, "the spare begins", 30)
+        assert quick.run(["kube-node"]) is None
+        assert "follows in a moment" in capsys.readouterr().err
 
 
 def test_a_stopped_node_stays_stopped(spare: Running, tmp_path: Path) -> None:
