@@ -11,6 +11,7 @@ Source of truth: docs/protocol/addresses.md#numbers-ranges-and-subnets; vectors 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from ipaddress import IPv6Address
 from typing import Final, NamedTuple, Self
 
@@ -153,15 +154,20 @@ class Cidr(NamedTuple):
     @property
     def range(self) -> Range:
         """Range that starts at the address as written and is as large as the prefix says."""
-        return Range(self.addr, self.addr + self.size)
+        return _range_of(self, 0)
 
     @property
     def host_range(self) -> Range:
         """Range of the subnet without its first and last address, which are never allocated."""
-        return Range(self.addr + 1, self.addr + self.size - 1)
+        return _range_of(self, 1)
 
     def __str__(self) -> str:
         return f"{format_address(self.addr)}/{self.prefix_len}"
+
+
+@lru_cache(maxsize=16)  # all requests ask about the same few subnets
+def _range_of(cidr: Cidr, margin: int) -> Range:
+    return Range(cidr.addr + margin, cidr.addr + cidr.size - margin)
 
 
 def parse_universe(text: str) -> Cidr:

@@ -268,8 +268,9 @@ class IpamService:
     async def _ask(self, begin: Callable[..., None], *values: object) -> events.Value:
         """Give a request to the allocator and wait for the answer; cancellation withdraws it."""
         self._number = number = self._number + 1
+        if not self._tickets:
+            self._asked.set()
         ticket = self._tickets[number] = _Ticket()
-        self._asked.set()
         try:
             begin(number, *values, self._clock.now())
             self._work.set()

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final
 
 from weftnet.ipam.address import Cidr
@@ -28,10 +29,11 @@ _DEAD: Final = 0xFF
 _PREFIX, _CONTAINER, _HEX = 0x3F, 0x40, 0x80
 
 
+@lru_cache(maxsize=1)  # a request looks its ident up, and then adds it
 def _pack(ident: str) -> tuple[bytes, int]:
     """Return the text as bytes, and whether these are packed hex digits."""
     size = len(ident)
-    if size >= 8 and not size & 1 and ident.isascii():
+    if size >= 8 and not size & 1 and ident.isalnum():
         try:
             packed = bytes.fromhex(ident)
         except ValueError:
@@ -84,9 +86,7 @@ class Holdings:
     def of(self, ident: str) -> list[Holding]:
         """List the addresses that ``ident`` holds, oldest first."""
         rows = self._rows_of(ident)
-        if len(rows) > 1:
-            rows.sort()
-        return [self._row(row) for row in rows]
+        return [self._row(row) for row in sorted(rows)] if rows else []
 
     def by_ident(self) -> Iterator[tuple[str, list[Holding]]]:
         """Yield all holdings grouped by ident, oldest first."""
@@ -166,15 +166,15 @@ class Holdings:
         self._count += 1
 
     def _insert(self, row: int, ident_hash: int) -> None:
-        mask = self._mask
-        for table, start in (
-            (self._by_ident, ident_hash & mask),
-            (self._by_addr, _mix(self._addrs[row]) & mask),
-        ):
-            slot = start
-            while table[slot] != _EMPTY:
-                slot = (slot + 1) & mask
-            table[slot] = row
+        mask, by_ident, by_addr = self._mask, self._by_ident, self._by_addr
+        slot = ident_hash & mask
+        while by_ident[slot] != _EMPTY:
+            slot = (slot + 1) & mask
+        by_ident[slot] = row
+        slot = _mix(self._addrs[row]) & mask
+        while by_addr[slot] != _EMPTY:
+            slot = (slot + 1) & mask
+        by_addr[slot] = row
         self._used += 1
 
     def _raw_remove(self, addr: int) -> None:

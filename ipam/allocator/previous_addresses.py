@@ -43,5 +43,5 @@ class PreviousAddresses:
 
     def inside(self, ident: str, where: Range) -> list[int]:
         """List the addresses that ``ident`` had inside ``where``, the preferred one first."""
-        _, addrs = self._known.get(ident, (0.0, ()))
-        return [addr for addr in addrs if where.contains(addr)]
+        known = self._known.get(ident)
+        return [addr for addr in known[1] if where.contains(addr)] if known else []

@@ -106,9 +106,8 @@ class Requests:
 
     def _already(self, one: Pending, subnet: Cidr) -> bool:
         """Answer with the ident's address in the subnet, edges included, if it holds one."""
-        where = subnet.range
         for held in self._context.state.holdings.of(one.ident):
-            if where.contains(held.addr):
+            if subnet.range.contains(held.addr):
                 self.dead.pop(one.ident, None)
                 answer = Cidr(held.addr, subnet.prefix_len)
                 redo = self._redo(one, self.allocates, Answered(one.request, answer), held)
