@@ -179,7 +179,7 @@ def link_twin() -> None:
         if link.is_symlink():
             link.unlink()
     for room in (ROOT / "weftnet").iterdir():
-        if room.name != NATIVE.name:
+        if room.name not in (NATIVE.name, "__pycache__"):
             (package / room.name).symlink_to(room)
     for path in NATIVE.iterdir():
         if path.suffix in (".py", ".pyi"):
