@@ -243,14 +243,23 @@ SECTION("tc_guard") int guard(struct __sk_buff *skb)
     return port == *closed ? TC_ACT_SHOT : TC_ACT_UNSPEC;
 }
 
+/* Without a JIT compiler the called program runs on the stub's stack. Kernel 6.12 makes that only
+ * as deep as the stub needs, and crashes. So a stub touches the last byte that any program may use. */
+INLINE int go_on(struct __sk_buff *skb, __u32 program)
+{
+    volatile __u8 stack[504]; /* the most that clang allows */
+    stack[0] = 0;
+    __asm__ volatile("" : : "r"(stack)); /* keeps the compiler from shrinking it */
+    tail_call(skb, &programs, program);
+    return TC_ACT_UNSPEC;
+}
+
 SECTION("tc_out_stub") int out_stub(struct __sk_buff *skb)
 {
-    tail_call(skb, &programs, WN_FAST_OUT);
-    return TC_ACT_UNSPEC;
+    return go_on(skb, WN_FAST_OUT);
 }
 
 SECTION("tc_in_stub") int in_stub(struct __sk_buff *skb)
 {
-    tail_call(skb, &programs, WN_FAST_IN);
-    return TC_ACT_UNSPEC;
+    return go_on(skb, WN_FAST_IN);
 }

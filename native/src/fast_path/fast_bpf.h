@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 702ea55ca342099ef2f01cfd9a4785acd60e24278dc9cfeed91c4863d83360fa */
+/* SHA-256 of the source: 359b5cdd48103667f5129bc3671720c098a703b38094de86da590dc735c19968 */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 
@@ -130,19 +130,21 @@ static const wn_bpf_use in_maps[] = {
 };
 
 static const uint64_t out_stub_code[] = {
-    0x0000000000000218u, 0x0000000000000000u, 0x00000000000003b7u, 0x0000000c00000085u, 0xffffffff00000018u,
-    0x0000000000000000u, 0x0000000000000095u,
+    0x00000000000002b7u, 0x00000000fe082a73u, 0x000000000000a2bfu, 0xfffffe0800000207u, 0x0000000000000218u,
+    0x0000000000000000u, 0x00000000000003b7u, 0x0000000c00000085u, 0xffffffff00000018u, 0x0000000000000000u,
+    0x0000000000000095u,
 };
 static const wn_bpf_use out_stub_maps[] = {
-    {0, WN_MAP_PROGRAMS},
+    {4, WN_MAP_PROGRAMS},
 };
 
 static const uint64_t in_stub_code[] = {
-    0x0000000000000218u, 0x0000000000000000u, 0x00000001000003b7u, 0x0000000c00000085u, 0xffffffff00000018u,
-    0x0000000000000000u, 0x0000000000000095u,
+    0x00000000000002b7u, 0x00000000fe082a73u, 0x000000000000a2bfu, 0xfffffe0800000207u, 0x0000000000000218u,
+    0x0000000000000000u, 0x00000001000003b7u, 0x0000000c00000085u, 0xffffffff00000018u, 0x0000000000000000u,
+    0x0000000000000095u,
 };
 static const wn_bpf_use in_stub_maps[] = {
-    {0, WN_MAP_PROGRAMS},
+    {4, WN_MAP_PROGRAMS},
 };
 
 static const uint64_t guard_code[] = {

@@ -282,7 +282,7 @@ def test_the_header_is_that_of_the_source(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    if done.returncode and "clang" in done.stderr:
+    if done.returncode and "clang is missing" in done.stderr:
         pytest.skip("no clang here")
     assert done.returncode == 0, done.stderr
     made, kept = ((each).read_text().splitlines() for each in (tmp_path / "fast_bpf.h", header))
