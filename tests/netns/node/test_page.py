@@ -91,8 +91,14 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
             await host.wait_established(4, 60.0)
         await divide(lab)
         guests = [lab.new_guest(host, name) for host, name in ((first, "web1"), (second, "db"))]
-        for guest in guests:
+        # the first division may leave a host out; with a container the victim surely owns a range
+        for guest in (*guests, lab.new_guest(victim, "web2")):
             await guest.attach()
+
+        async def is_owner() -> bool:
+            return victim.name in {each["NickName"] for each in (await first.addresses())["Peers"]}
+
+        await until(is_owner, "the victim's range is known", 60, 0.5)
         await victim.kill_weft()
         await fill(lab.hosts[:4])
         receiver = await guests[1].serve_iperf()
