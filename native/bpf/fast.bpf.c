@@ -91,14 +91,13 @@ INLINE struct wn_fast_settings *find_settings(void)
 }
 
 /* Length of the longest IP packet that a frame becomes on the way, with its VLAN tag; 0 if that is for the router to
- * say. Stores in *small whether it is a small UDP datagram. The kernel keeps one tag next to the frame. */
-INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, int *small)
+ * say. Stores the IP protocol in *carried. The kernel keeps one tag next to the frame. */
+INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, __u8 *carried)
 {
     const __u32 tag = skb->vlan_present ? WN_FAST_TAG_LEN : 0;
     __u32 headers = 0;
     __u8 first = 0;
     __u8 protocol = 0;
-    *small = 0;
     if (type == __builtin_bswap16(ETH_P_IP)) {
         if (load_bytes(skb, ETH_HLEN, &first, 1) || load_bytes(skb, ETH_HLEN + 9, &protocol, 1))
             return 0;
@@ -110,10 +109,9 @@ INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, int *small)
     } else if (type == __builtin_bswap16(ETH_P_8021Q) || type == __builtin_bswap16(ETH_P_8021AD)) {
         return 0;
     }
-    if (skb->gso_size == 0) {
-        *small = protocol == IPPROTO_UDP && skb->len < SMALL_LEN;
+    *carried = protocol;
+    if (skb->gso_size == 0)
         return tag + skb->len - ETH_HLEN;
-    }
     if (protocol == IPPROTO_TCP) {
         if (load_bytes(skb, ETH_HLEN + headers + 12, &first, 1))
             return 0;
@@ -175,10 +173,15 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
     const struct wn_fast_peer *via = map_lookup(&peers, &peer);
     if (!via || !via->mtu)
         return TC_ACT_UNSPEC;
-    int small = 0;
-    __u32 len = packet_len(skb, type, &small);
+    __u8 protocol = 0;
+    __u32 len = packet_len(skb, type, &protocol);
     if (!len || len > via->mtu)
         return TC_ACT_UNSPEC;
+    /* Some kernels drop a tagged super-frame that comes out of VXLAN whole, as malformed. Single
+     * TCP segments take the same way as those, to stay in order. */
+    if (skb->vlan_present && (skb->gso_size || protocol == IPPROTO_TCP))
+        return TC_ACT_UNSPEC;
+    const int small = protocol == IPPROTO_UDP && !skb->gso_size && skb->len < SMALL_LEN;
     if (small && is_flood(to, (__u32)(ktime_get_ns() / 1000000)))
         return TC_ACT_UNSPEC;
     struct tunnel_key key = {.id = via->vni_out, .remote = {via->remote}, .ttl = TTL};
@@ -208,9 +211,9 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
         if (from && to && to->peer == set->ourself) {
             __u32 peer = from->peer;
             const struct wn_fast_peer *via = map_lookup(&peers, &peer);
-            int small = 0;
+            __u8 protocol = 0;
             if (via && via->mtu && via->remote == key.remote[0] && via->vni_in == key.id && (by_esp || !via->sealed)) {
-                __u32 len = packet_len(skb, type, &small);
+                __u32 len = packet_len(skb, type, &protocol);
                 if (len && len <= set->port_mtu) {
                     touch(from);
                     count(&peer, skb, 1);
