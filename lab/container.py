@@ -109,11 +109,13 @@ class Container(Node):
         congestion: str = "cubic",
         ipv6: bool = False,
         address: str | None = None,
+        megabytes: int | None = None,
     ) -> IperfResult:
         """Measure the throughput to ``target`` with iperf3, whose server runs only for this test.
 
         ``seconds`` is a whole number. ``length`` is the number of bytes per write, for UDP per
         datagram. ``bitrate`` is iperf3's ``-b``; without it UDP is sent as fast as possible.
+        With ``megabytes`` the test ends after so many instead.
 
         Raises:
             CommandError: iperf3 fails or does not end in time.
@@ -122,7 +124,8 @@ class Container(Node):
         server = await target.serve_iperf()
         try:
             argv = ["iperf3", "-J", "-c", address or self._address(target, ipv6)]
-            argv += ["-p", str(IPERF_PORT), "-t", str(seconds), "-P", str(streams)]
+            argv += ["-p", str(IPERF_PORT), "-P", str(streams)]
+            argv += ["-t", str(seconds)] if megabytes is None else ["-n", f"{megabytes}M"]
             argv += ["--connect-timeout", "3000"]
             if udp:
                 argv += ["-u", "-b", bitrate or "0"]

@@ -1,8 +1,8 @@
 """The cost of network policy in a cluster with 1,000 policies and 5,000 pods.
 
 Two hosts are nodes of the cluster, whose API server is a thread of this process. One pod sends to
-another on the other host, alternately without any policy and with all of them. The receiving host
-has fifty pods under policies, each under ten of them; the other pods exist only in the API.
+another on the other host. The receiving host has fifty pods under policies, each under ten of them;
+the other pods exist only in the API. A twin cluster without policies is measured in turns with it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 import json
 import random
 import tempfile
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -63,10 +64,16 @@ async def run() -> PolicyResult:
         WeftError: the benchmark cannot run on this machine, or a node failed.
     """
     tool = load.build_tool("tcp_connect", BUILD)
+    async with _bench(tool) as twin, _bench(tool) as bench:
+        return await bench.measure([await twin.build(NONE), await bench.build(ALL)])
+
+
+@asynccontextmanager
+async def _bench(tool: Path) -> AsyncIterator[_Bench]:
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as scratch:
         async with Lab(2) as lab:
             with Cluster(lab, Path(scratch)) as cluster:
-                return await _Bench(cluster, lab, tool).measure()
+                yield _Bench(cluster, lab, tool)
 
 
 class _Bench:
@@ -77,8 +84,8 @@ class _Bench:
         self._pods = cluster.api.collections[PODS]
         self._policies = cluster.api.collections[POLICIES]
 
-    async def measure(self) -> PolicyResult:
-        """Build the cluster and measure."""
+    async def build(self, variant: str) -> load.Pair:
+        """Build the cluster with ALL or NONE of the policies; return the two pods that talk."""
         sender, receiver = self._lab.hosts
         for host in (sender, receiver):
             self._cluster.join(host)
@@ -89,15 +96,19 @@ class _Bench:
             await host.wait_established(1)
         client = self._attach(sender, 0)
         server, *_ = [self._attach(receiver, number) for number in range(1, LOCAL + 1)]
+        await self._apply(_policies() if variant == ALL else ())
+        return load.Pair(variant, client, server)
+
+    async def measure(self, pairs: list[load.Pair]) -> PolicyResult:
+        """Measure the traffic of both pairs, and then this cluster's receiving node."""
         result = PolicyResult({NONE: [], ALL: []}, {NONE: [], ALL: []}, [], 0.0, 0.0)
-        for number in range(ROUNDS):
-            for variant in (NONE, ALL) if number % 2 else (ALL, NONE):
-                await self._apply(_policies() if variant == ALL else ())
-                pair = load.Pair(variant, client, server)
-                gbps = await load.tcp_gbps(pair, streams=1, seconds=SECONDS)
-                result.tcp1_gbps[variant].append(gbps)
-                result.connections_per_s[variant].append(await self._connections(pair))
-        await self._apply(_policies())
+        for _ in range(ROUNDS):
+            gbps = await load.tcp_in_turns(pairs, streams=1, seconds=SECONDS)
+            for variant, each in gbps.items():
+                result.tcp1_gbps[variant].append(each)
+            for pair in (*pairs, *reversed(pairs)):
+                result.connections_per_s[pair.variant].append(await self._connections(pair))
+        receiver = self._lab.hosts[1]
         result.change_ms = await self._changes(receiver)
         result.full_s = await self._start_again(receiver)
         (control,) = receiver.pids("control")
@@ -125,9 +136,7 @@ class _Bench:
         return guest
 
     async def _apply(self, policies: Sequence[dict[str, Any]]) -> None:
-        """Replace all policies, and wait until both nodes have finished their work on them."""
-        for key in list(self._policies.objects):
-            self._policies.remove(key)
+        """Add policies, and wait until both nodes have finished their work on them."""
         for policy in policies:
             self._policies.put(policy)
         for host in self._lab.hosts:
@@ -147,7 +156,7 @@ class _Bench:
         receiver = pair.server.spawn(str(self._tool), "recv", _PORT)
         try:
             await until(lambda: "ready" in receiver.stderr(), "the receiver listens")
-            argv = (str(self._tool), "send", pair.server.ipv4, _PORT, str(SECONDS))
+            argv = (str(self._tool), "send", pair.server.ipv4, _PORT, "1")
             sent = await pair.client.run(*argv, timeout_s=SECONDS + 10)
             return float(json.loads(sent.stdout)["per_second"])
         finally:

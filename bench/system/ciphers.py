@@ -65,14 +65,14 @@ async def run(build_dir: Path) -> CipherResult:
             await load.tcp_gbps(pair, streams=1, seconds=1)
         for number in range(settings.rounds):
             print(f"  ciphers, round {number + 1} of {settings.rounds}", flush=True)
+            gbps = await load.tcp_in_turns([*pairs.values()], streams=1, seconds=settings.tcp_s)
             turn = number % len(names)
             for variant in names[turn:] + names[:turn]:
                 pair = pairs[variant]
-                gbps = await load.tcp_gbps(pair, streams=1, seconds=settings.tcp_s)
                 rate = await load.udp_pps(
                     pair, tool, payload=load.UDP_PAYLOAD_BYTES, seconds=settings.udp_s
                 )
-                result.tcp1_gbps[variant].append(gbps)
+                result.tcp1_gbps[variant].append(gbps[variant])
                 result.udp64_pps[variant].append(rate.received_pps)
     return result
 

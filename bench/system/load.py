@@ -6,7 +6,9 @@ the same time. TCP goodput and UDP packets are counted at the receiver. Units ar
 
 from __future__ import annotations
 
+import statistics
 import subprocess
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +23,7 @@ UDP_PORT = 5299
 UDP_PAYLOAD_BYTES = 64
 UDP_BATCH = 64
 CONGESTION_CONTROL = "cubic"
+TURN_MB = 200
 TOOLS = Path(__file__).resolve().parent.parent / "tools"
 
 
@@ -98,6 +101,22 @@ async def tcp_gbps(pair: Pair, *, streams: int, seconds: int) -> float:
         pair.server, seconds=seconds, streams=streams, congestion=CONGESTION_CONTROL
     )
     return result.gbps
+
+
+async def tcp_in_turns(pairs: Sequence[Pair], *, streams: int, seconds: int) -> dict[str, float]:
+    """Return the goodput of each variant in Gbit/s, from about ``seconds`` of short turns.
+
+    A virtual machine's speed may change by half every few seconds. Short turns share that evenly.
+    """
+    found: dict[str, list[float]] = {pair.variant: [] for pair in pairs}
+    end_s = anyio.current_time() + seconds * len(pairs)
+    while anyio.current_time() < end_s:
+        for pair in (*pairs, *reversed(pairs)):
+            result = await pair.client.iperf(
+                pair.server, streams=streams, congestion=CONGESTION_CONTROL, megabytes=TURN_MB
+            )
+            found[pair.variant].append(result.gbps)
+    return {variant: statistics.harmonic_mean(each) for variant, each in found.items()}
 
 
 async def udp_pps(pair: Pair, tool: Path, *, payload: int, seconds: float) -> UdpRates:

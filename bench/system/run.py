@@ -141,6 +141,8 @@ class SystemBench:
             print(f"  round {number + 1} of {self.settings.rounds}", flush=True)
             for pair in self._in_turn(number, VARIANTS):
                 await self._measure(pair)
+            await self._tcp(self._in_turn(number, VARIANTS), 1, self.result.tcp1_gbps)
+            await self._tcp(self._in_turn(number, VARIANTS), 4, self.result.tcp4_gbps)
         self.result.router_rss_mb = [
             max(usage.rss_peak_mb(pid) for pid in host.pids("router")) for host in self.lab.hosts
         ]
@@ -156,6 +158,11 @@ class SystemBench:
         print("  idle", flush=True)
         self.result.idle = await self._idle()
         return self.result
+
+    async def _tcp(self, pairs: list[Pair], streams: int, into: dict[str, list[float]]) -> None:
+        found = await load.tcp_in_turns(pairs, streams=streams, seconds=self.settings.tcp_s)
+        for variant, gbps in found.items():
+            into[variant].append(gbps)
 
     async def _lone_frames(self) -> None:
         """Measure round trips through the routers, and through the simplest tunnel program."""
@@ -176,9 +183,7 @@ class SystemBench:
         print("  without tunnel offload", flush=True)
         await self._set_tunnel_offload("off")
         for number in range(self.settings.rounds):
-            for pair in self._in_turn(number, ("vxlan", "weft")):
-                gbps = await load.tcp_gbps(pair, streams=1, seconds=self.settings.tcp_s)
-                self.result.tcp1_cut_gbps[pair.variant].append(gbps)
+            await self._tcp(self._in_turn(number, ("vxlan", "weft")), 1, self.result.tcp1_cut_gbps)
         await self._set_tunnel_offload("on")
 
     async def _set_tunnel_offload(self, value: str) -> None:
@@ -196,13 +201,10 @@ class SystemBench:
         result.rtt_us[name].append(
             await load.rtt_us(pair, count=settings.pings, interval_s=settings.ping_interval_s)
         )
-        for streams, into in ((1, result.tcp1_gbps), (4, result.tcp4_gbps)):
+        if name == "weft":
             before = self._router_cpu_ns()
-            gbps = await load.tcp_gbps(pair, streams=streams, seconds=settings.tcp_s)
-            into[name].append(gbps)
-            if name == "weft" and streams == 1:
-                cores = (self._router_cpu_ns() - before) / (settings.tcp_s * 1e9)
-                result.router_cores_per_gbps.append(cores / gbps)
+            gbps = await load.tcp_gbps(pair, streams=1, seconds=1)
+            result.router_cores_per_gbps.append((self._router_cpu_ns() - before) / 1e9 / gbps)
         for payload, rates in result.udp_pps[name].items():
             small = payload == load.UDP_PAYLOAD_BYTES
             seconds = settings.udp_s if small else settings.udp_plot_s
