@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 
 from weftnet.host.firewall.ruleset import POLICY_FAMILIES, POLICY_TABLE, match, payload
+from weftnet.linux.devices import PORT as ROUTER_PORT
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.policy.kernel.chains import SELF_SET, Chains, Translator
 from weftnet.policy.kernel.population import Population
@@ -41,7 +42,6 @@ from weftnet.policy.rules.model import Direction, Pod, Policy
 
 NAME: Final = POLICY_TABLE
 ROUTED, BRIDGED = POLICY_FAMILIES
-JUDGE: Final = "judge"
 GROUPS: Final = "groups"
 PORTS_SET: Final = "ports"
 OWN_SET: Final = "own"
@@ -231,9 +231,12 @@ def _about(pod: Pod | None, candidates: Iterable[Policy]) -> _About:
 
 
 def _routed_table(content: _Content, population: Population, pods: list[LocalPod]) -> Table:
-    established = {"ct": {"key": "state"}}
+    known = _rule([match({"ct": {"key": "state"}}, ["established", "related"], "in"), _ACCEPT])
     is_local = {"fib": {"result": "type", "flags": ["saddr"]}}
-    judge: list[Command] = [{"jump": {"target": JUDGE}}]
+    egress = {"vmap": {"key": payload("ip", "saddr"), "data": "@egress"}}
+    ingress = {"vmap": {"key": payload("ip", "daddr"), "data": "@ingress"}}
+    # the look-up of a route is slow, so VXLAN and all else that leaves the host is spared it
+    to_pod = match({"concat": [payload("ip", "daddr")] * 2}, f"@{SELF_SET}")
     pairs = frozenset((address, address) for pod in pods for address in pod.addresses)
     return Table(
         ROUTED,
@@ -243,17 +246,11 @@ def _routed_table(content: _Content, population: Population, pods: list[LocalPod
         {str(each): (ADDRESSES, verdicts) for each, verdicts in content.verdicts.items()},
         {
             **content.parts.chains,
-            JUDGE: Chain(
-                (
-                    _rule([match(established, ["established", "related"], "in"), _ACCEPT]),
-                    _rule([{"vmap": {"key": payload("ip", "saddr"), "data": "@egress"}}]),
-                    _rule([{"vmap": {"key": payload("ip", "daddr"), "data": "@ingress"}}]),
-                )
-            ),
-            "forward": Chain((_rule(judge),), _hook("forward", _FILTER)),
+            "forward": Chain((known, _rule([egress]), _rule([ingress])), _hook("forward", _FILTER)),
             # the proxy of Services may send packets of pods as if they were the host's own (IPVS)
             "output": Chain(
-                (_rule([match(is_local, "local"), _ACCEPT]), _rule(judge)), _hook("output", _FILTER)
+                (known, _rule([egress]), _rule([to_pod, match(is_local, "local", "!="), ingress])),
+                _hook("output", _FILTER),
             ),
         },
     )
@@ -263,17 +260,18 @@ def _bridged_table(
     content: _Content, population: Population, pods: list[LocalPod], *, filtered: bool
 ) -> Table:
     kind = payload("ether", "type")
-    # comparisons first, which spare IPv4 the look-ups
     others = [match(kind, each, "!=") for each in (("ip", "arp") if filtered else ("arp",))]
     own = {"concat": [_OIFNAME, payload("ip", "daddr")]}
     ports = frozenset(port for pod in pods for port in pod.ports)
     addresses = frozenset(
         (port, address) for pod in pods for port in pod.ports for address in pod.addresses
     )
-    rules = [_rule([*others, match(end, f"@{PORTS_SET}"), *_DROP]) for end in (_IIFNAME, _OIFNAME)]
-    rules += [
+    # nearly all frames end at one of these two
+    usual = (match(_OIFNAME, ROUTER_PORT), match(own, f"@{OWN_SET}")) if filtered else ()
+    rules = [
+        *(_rule([match(kind, "ip"), each, _ACCEPT]) for each in usual),
+        *(_rule([*others, match(end, f"@{PORTS_SET}"), *_DROP]) for end in (_IIFNAME, _OIFNAME)),
         _rule([match(kind, "arp"), _ACCEPT]),
-        _rule([match(own, f"@{OWN_SET}"), _ACCEPT]),
         _rule([{"vmap": {"key": _OIFNAME, "data": f"@{GROUPS}"}}]),
     ]
     return Table(

@@ -20,8 +20,8 @@ OPEN = "podSelector: {}\ningress: [{}]"
 DAMAGE = [
     "nft delete table inet weave_npc",
     "nft flush ruleset",
-    "nft flush chain inet weave_npc judge",
-    "nft insert rule inet weave_npc judge accept",
+    "nft flush chain inet weave_npc forward",
+    "nft insert rule inet weave_npc forward accept",
     "nft flush map inet weave_npc ingress",
     "nft delete table bridge weave_npc",
 ]
