@@ -37,7 +37,7 @@ SPACES: Final = 100
 #: Pods on the receiving host.
 LOCAL: Final = 50
 ROUNDS: Final = 9
-SECONDS: Final = 2
+SECONDS: Final = 4
 CHANGES: Final = 30
 _PORT: Final = "5298"
 _SETTLE_S: Final = 1.5
