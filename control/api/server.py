@@ -9,7 +9,8 @@ from typing import Final
 
 import anyio
 import uvicorn
-from starlette.types import ASGIApp
+from starlette.responses import PlainTextResponse
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from weftnet.control.api.caller import CallerProtocol
 
@@ -31,12 +32,34 @@ class _QuietServer(uvicorn.Server):
         await self.stop_requested.wait()
 
 
+def _telling_of_the_stop(app: ASGIApp) -> ASGIApp:
+    """Answer 503 to requests that the stop cancels; uvicorn would answer a bare 500."""
+
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        answered = False
+
+        async def answer(message: Message) -> None:
+            nonlocal answered
+            answered = True
+            await send(message)
+
+        try:
+            await app(scope, receive, answer)
+        except anyio.get_cancelled_exc_class():  # the request's task ends here in any case
+            if answered:
+                raise
+            refusal = PlainTextResponse("the node stops; try again when it runs\n", 503)
+            await refusal(scope, receive, send)
+
+    return serve
+
+
 class ApiServer:
     """The server of an application on listening sockets; must run on asyncio."""
 
     def __init__(self, app: ASGIApp) -> None:
         config = uvicorn.Config(
-            app,
+            _telling_of_the_stop(app),
             http=CallerProtocol,
             ws="none",
             lifespan="off",
