@@ -317,7 +317,7 @@ def _tcp_info(stream: SocketStream) -> tuple[int, ...]:
     try:
         raw = stream.extra(SocketAttribute.raw_socket)
         return _TCP_INFO.unpack(raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
-    except OSError:
+    except (OSError, ValueError, AttributeError):  # uvloop's closed socket is -1, or None
         return 0, 0, 0
 
 

@@ -63,6 +63,11 @@ class Churn:
                 await self._kill(rng.choice(self._lab.hosts), rng.choice(ROLES))
             self._over = True
 
+    def tracebacks(self) -> str:
+        """Return the log of each running node from its first traceback on."""
+        logs = (host.weft.stderr() for host in self._lab.hosts if host.weft is not None)
+        return "".join(log.partition("Traceback")[2][:10_000] for log in logs)
+
     async def _kill(self, host: Host, role: Role) -> None:
         if role == "launch":
             assert host.weft is not None
@@ -172,5 +177,5 @@ class Churn:
                     return
                 self.counts[f"{method} {answer.status_code}"] += 1
                 refusals += answer.status_code not in _ANSWERS
-                assert not refusals, f"{method} {path}: {answer.text}"
+                assert not refusals, f"{method} {path}: {answer.text}\n{self.tracebacks()}"
                 await anyio.sleep(0.2)
