@@ -76,12 +76,13 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
 def _address(given: Iterable[_Address]) -> str:
     for kind in _TYPES:
         for one in given:
-            if one.type == kind and _is_ipv4(one.address):
+            if one.type == kind and is_ipv4(one.address):
                 return one.address
     return ""
 
 
-def _is_ipv4(text: str) -> bool:
+def is_ipv4(text: str) -> bool:
+    """Return whether a Node's address is one of IPv4, and not 0.0.0.0."""
     try:
         return not IPv4Address(text).is_unspecified
     except ValueError:

@@ -249,7 +249,9 @@ class PolicyService:
             if self._attached is None or not self._copies.is_known:
                 continue
             number, synced = self._asked, self._copies.synced
-            told, aliases = self._channel.heard.pods, self._channel.heard.hosts
+            node, own = self._own_addresses()
+            told = self._channel.heard.pods
+            aliases = {**self._channel.heard.hosts, **dict.fromkeys(own if node else (), node)}
             inputs = self._copies.take(), told, aliases, self._attached, self._filtered
             try:
                 picture = await anyio.to_thread.run_sync(self._compute, *inputs)
@@ -283,10 +285,11 @@ class PolicyService:
             or state.policies != before.policies
             or state.cluster_policies != before.cluster_policies
             or state.namespaces != before.namespaces
+            or state.nodes != before.nodes
             or aliases != rules.aliases
         ):
             policies = (*state.policies.values(), *state.cluster_policies.values())
-            rules = Rules.of(policies, state.namespaces, aliases)
+            rules = Rules.of(policies, state.namespaces, aliases, state.nodes.values())
         self._state, self._rules = state, rules
         known, pods = self._population.pods, occupancy.pods
         changed: dict[str, Pod | None] = {
@@ -323,6 +326,8 @@ class PolicyService:
             now, present = anyio.current_time(), self._own_addresses()
             if all(present) and (present != told or now - told_at >= REPEAT_S):
                 self._channel.tell((), *present)
+                if present != told:
+                    self._look()
                 told_at, told = now, present
             if self._channel.forget_old():
                 self._look()

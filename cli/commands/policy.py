@@ -117,7 +117,7 @@ def _from_files(files: Sequence[Path], asked: Sequence[str]) -> Answer:
     from weftnet.policy.rules.evaluator import Rules
 
     found = read_manifests({str(path): _content(path) for path in files})
-    rules = Rules.of(found.policies, found.namespaces)
+    rules = Rules.of(found.policies, found.namespaces, nodes=found.nodes)
     return Cluster(rules, found.pods, ", ".join(map(str, files))).ask(*asked)
 
 

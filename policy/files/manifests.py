@@ -1,4 +1,4 @@
-"""Policies, pods and namespaces from the manifests that users apply or export. Sans-IO.
+"""Policies, pods, namespaces and Nodes from the manifests that users apply or export. Sans-IO.
 
 The pods of a Deployment and its like count as one pod with the workload's name. Objects of other
 kinds are skipped, so a file may hold a whole application. What the API server would refuse is
@@ -20,9 +20,17 @@ from weftnet.policy.rules import cluster_policy, network_policy
 from weftnet.policy.rules.cluster_policy import ClusterNetworkPolicy
 from weftnet.policy.rules.fields import Meta
 from weftnet.policy.rules.labels import NAME_LABEL, Labels
-from weftnet.policy.rules.model import Pod, Policy
+from weftnet.policy.rules.model import Node, Pod, Policy
 from weftnet.policy.rules.network_policy import NetworkPolicy
-from weftnet.policy.rules.objects import KnownPod, PodObject, PodSpec, convert_pod, named_ports
+from weftnet.policy.rules.objects import (
+    KnownPod,
+    NodeObject,
+    PodObject,
+    PodSpec,
+    convert_node,
+    convert_pod,
+    named_ports,
+)
 
 _DEFAULT: Final = "default"
 _GROUPS: Final = {
@@ -77,6 +85,7 @@ class Manifests(msgspec.Struct):
     policies: list[Policy] = msgspec.field(default_factory=list)
     pods: dict[str, Pod] = msgspec.field(default_factory=dict)
     namespaces: dict[str, Labels] = msgspec.field(default_factory=dict)
+    nodes: list[Node] = msgspec.field(default_factory=list)
 
 
 def read_manifests(files: Mapping[str, bytes]) -> Manifests:
@@ -129,6 +138,8 @@ def _read(found: Manifests, document: Document, path: Path, value: dict[str, Any
     elif kind == "Namespace":
         meta = _convert(document, path, value, _Named).metadata
         found.namespaces[meta.name] = {NAME_LABEL: meta.name} | (meta.labels or {})
+    elif kind == "Node":
+        found.nodes.append(convert_node(_convert(document, path, value, NodeObject)))
     elif kind == "Pod":
         known: KnownPod = convert_pod(_convert(document, path, value, PodObject))
         if known.has_network:

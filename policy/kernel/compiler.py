@@ -3,7 +3,8 @@
 The table of the family inet judges connections, after a Service's address was replaced by that of a
 pod, and before the source is. Two verdict maps lead from a local pod's address to its chains. A pod
 that no policy is about is not in the maps, and costs two look-ups for each new connection. Bridged
-packets get here by the kernel module br_netfilter.
+packets get here by the kernel module br_netfilter. A third map is for connections to the host
+itself, which only rules that name Nodes can deny.
 
 The table of the bridge family closes the other ways between pods of one Ethernet. Pods under a
 policy exchange only ARP and IPv4 with others. Frames to groups, which have no single receiver,
@@ -39,12 +40,14 @@ from weftnet.policy.kernel.tables import (
 )
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Direction, Pod, Policy
+from weftnet.policy.rules.nodes import towards_own_node
 
 NAME: Final = POLICY_TABLE
 ROUTED, BRIDGED = POLICY_FAMILIES
 GROUPS: Final = "groups"
 PORTS_SET: Final = "ports"
 OWN_SET: Final = "own"
+TO_NODE: Final = "to-node"
 _PAIRS: Final = SetOf(("ipv4_addr", "ipv4_addr"))
 _FILTER: Final = -5
 _BRIDGE_FILTER: Final = -200
@@ -109,15 +112,14 @@ class Tables(msgspec.Struct, frozen=True):
 class _Content:
     """The content of one table, as the pods of this host need it."""
 
-    verdicts: dict[Direction, dict[str, str]] = field(
-        default_factory=lambda: {direction: {} for direction in Direction}
-    )
+    verdicts: dict[str, dict[str, str]]
     parts: Chains = field(default_factory=Chains)
 
-    def add(self, direction: Direction, keys: Iterable[str], chains: Chains) -> None:
-        """Lead from each of ``keys`` to the chains, and add these."""
-        self.verdicts[direction].update(dict.fromkeys(keys, chains.entry))
-        self.parts.include(chains)
+    def add(self, name: str, keys: Iterable[str], chains: Chains) -> None:
+        """Lead from each of ``keys`` in the map ``name`` to the chains, if there are any."""
+        if chains.entry:
+            self.verdicts[name].update(dict.fromkeys(keys, chains.entry))
+            self.parts.include(chains)
 
     def sets(self, population: Population) -> dict[str, tuple[SetOf, frozenset[Element]]]:
         """Return the sets to which the chains refer."""
@@ -131,8 +133,8 @@ class _Content:
 
 _About = dict[Direction, tuple[Policy, ...] | None]
 _Results = dict[str, tuple[Pod | None, tuple[Policy, ...], _About]]
-#: Policies by their identities, the direction, and whether the chains are for groups.
-_Key = tuple[Direction, bool, tuple[int, ...]]
+#: The map that leads to some chains, and their policies by their identities.
+_Key = tuple[str, tuple[int, ...]]
 #: The policies are kept with their chains, so that no others get their identities.
 _Translated = dict[_Key, tuple[tuple[Policy, ...], Chains]]
 
@@ -161,15 +163,17 @@ class Compiler:
                 self._known = {}
             self._rules, self._candidates = rules, {}
         before, self._results = self._results, {}
-        routed, bridged, closed = _Content(), _Content(), list[LocalPod]()
+        routed = _Content({name: {} for name in (*map(str, Direction), TO_NODE)})
+        bridged, closed = _Content({GROUPS: {}}), list[LocalPod]()
         for pod in pods:
             about = self._about(pod, before)
             for direction, policies in about.items():
                 if policies is not None:
                     routed.add(direction, pod.addresses, self._chains(direction, policies))
+            if (policies := about[Direction.EGRESS]) is not None:
+                routed.add(TO_NODE, pod.addresses, self._chains(TO_NODE, policies))
             if (policies := about[Direction.INGRESS]) is not None:
-                chains = self._chains(Direction.INGRESS, policies, groups=True)
-                bridged.add(Direction.INGRESS, pod.ports, chains)
+                bridged.add(GROUPS, pod.ports, self._chains(GROUPS, policies))
             if any(policies is not None for policies in about.values()):
                 closed.append(pod)
         self._known, self._used = self._used, {}
@@ -205,17 +209,20 @@ class Compiler:
         self._results[local.key] = known
         return known[2]
 
-    def _chains(
-        self, direction: Direction, policies: tuple[Policy, ...], *, groups: bool = False
-    ) -> Chains:
-        key = (direction, groups, tuple(map(id, policies)))
+    def _chains(self, name: str, policies: tuple[Policy, ...]) -> Chains:
+        """Return the chains to which the map ``name`` leads for pods under these policies."""
+        key = (name, tuple(map(id, policies)))
         if key not in self._used:
-            known = self._known.get(key)
-            if known is None:
-                translator = Translator(self._rules, direction, groups=groups)
-                known = policies, translator.translate(policies)
-            self._used[key] = known
+            self._used[key] = self._known.get(key) or (policies, self._translate(name, policies))
         return self._used[key][1]
+
+    def _translate(self, name: str, policies: tuple[Policy, ...]) -> Chains:
+        if name == GROUPS:
+            return Translator(self._rules, Direction.INGRESS, groups=True).translate(policies)
+        if name != TO_NODE:
+            return Translator(self._rules, Direction(name)).translate(policies)
+        asked = towards_own_node(policies)
+        return Translator(self._rules, Direction.EGRESS).translate(asked) if asked else Chains()
 
 
 def _about(pod: Pod | None, candidates: Iterable[Policy]) -> _About:
@@ -238,14 +245,17 @@ def _routed_table(content: _Content, population: Population, pods: list[LocalPod
     # the look-up of a route is slow, so VXLAN and all else that leaves the host is spared it
     to_pod = match({"concat": [payload("ip", "daddr")] * 2}, f"@{SELF_SET}")
     pairs = frozenset((address, address) for pod in pods for address in pod.addresses)
+    to_node = {"vmap": {"key": payload("ip", "saddr"), "data": f"@{TO_NODE}"}}
+    arriving = Chain((known, _rule([to_node])), _hook("input", _FILTER))
     return Table(
         ROUTED,
         NAME,
         frozenset(content.parts.counters),
         {SELF_SET: (_PAIRS, pairs), **content.sets(population)},
-        {str(each): (ADDRESSES, verdicts) for each, verdicts in content.verdicts.items()},
+        {name: (ADDRESSES, verdicts) for name, verdicts in content.verdicts.items()},
         {
             **content.parts.chains,
+            **({"input": arriving} if content.verdicts[TO_NODE] else {}),
             "forward": Chain((known, _rule([egress]), _rule([ingress])), _hook("forward", _FILTER)),
             # the proxy of Services may send packets of pods as if they were the host's own (IPVS)
             "output": Chain(
@@ -283,7 +293,7 @@ def _bridged_table(
             OWN_SET: (PORT_ADDRESSES, addresses),
             **content.sets(population),
         },
-        {GROUPS: (PORTS, content.verdicts[Direction.INGRESS])},
+        {GROUPS: (PORTS, content.verdicts[GROUPS])},
         {**content.parts.chains, "forward": Chain(tuple(rules), _hook("forward", _BRIDGE_FILTER))},
     )
 

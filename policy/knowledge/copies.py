@@ -8,13 +8,15 @@ from typing import Any
 
 import anyio
 
+from weftnet.cluster import nodes
 from weftnet.cluster.api import Api
 from weftnet.cluster.reflector import Reflector
 from weftnet.cluster.watching import reflect
 from weftnet.policy.knowledge.memory import Remembered
 from weftnet.policy.rules import cluster_policy, network_policy, objects
 from weftnet.policy.rules.labels import Labels
-from weftnet.policy.rules.model import Policy
+from weftnet.policy.rules.model import Node, Policy
+from weftnet.policy.rules.nodes import names_nodes
 from weftnet.policy.rules.objects import KnownPod
 
 
@@ -22,7 +24,7 @@ class Copies:
     """The pods, namespaces and policies of the cluster, kept up to date.
 
     ``on_change`` is called after each change. What the node remembers of its last run serves until
-    the API has answered.
+    the API has answered. Nodes are followed only once a policy names some.
     """
 
     def __init__(
@@ -37,12 +39,17 @@ class Copies:
         self._cluster_policies: Reflector[Policy] = Reflector(
             cluster_policy.read_cluster_policy, rng, optional=True
         )
+        self._nodes: Reflector[Node] = Reflector(objects.read_node, rng)
+        self._nodes_named = anyio.Event()
         self._remembers = remembered is not None
         if remembered is not None:
             self._pods.items = dict(remembered.pods)
             self._namespaces.items = dict(remembered.namespaces)
             self._policies.items = dict(remembered.policies)
             self._cluster_policies.items = dict(remembered.cluster_policies)
+            self._nodes.items = dict(remembered.nodes)
+            if any(map(names_nodes, self.cluster_policies)):
+                self._nodes_named.set()
 
     async def run(self) -> None:
         """Follow the API until cancelled."""
@@ -50,15 +57,31 @@ class Copies:
             (objects.PODS, self._pods),
             (objects.NAMESPACES, self._namespaces),
             (network_policy.PATH, self._policies),
-            (cluster_policy.PATH, self._cluster_policies),
         ]
         async with anyio.create_task_group() as tasks:
             for path, copy in paths:
                 tasks.start_soon(reflect, self._api, path, copy, self._on_change)
+            tasks.start_soon(
+                reflect,
+                self._api,
+                cluster_policy.PATH,
+                self._cluster_policies,
+                self._look_for_nodes,
+            )
+            await self._nodes_named.wait()
+            await reflect(self._api, nodes.PATH, self._nodes, self._on_change)
+
+    def _look_for_nodes(self) -> None:
+        """Handle changed ClusterNetworkPolicies; one that names Nodes waits for their list."""
+        if not self._nodes_named.is_set() and any(map(names_nodes, self.cluster_policies)):
+            self._nodes_named.set()
+            self._remembers = False
+        self._on_change()
 
     @property
     def _all(self) -> tuple[Reflector[Any], ...]:
-        return self._pods, self._namespaces, self._policies, self._cluster_policies
+        always = self._pods, self._namespaces, self._policies, self._cluster_policies
+        return (*always, self._nodes) if self._nodes_named.is_set() else always
 
     @property
     def synced(self) -> bool:
@@ -81,6 +104,7 @@ class Copies:
             namespaces=dict(self._namespaces.items),
             policies=dict(self._policies.items),
             cluster_policies=dict(self._cluster_policies.items),
+            nodes=dict(self._nodes.items),
         )
 
     @property

@@ -15,7 +15,7 @@ import msgspec
 
 from weftnet.base.log import kv
 from weftnet.policy.rules.labels import Labels
-from weftnet.policy.rules.model import Policy
+from weftnet.policy.rules.model import Node, Policy
 from weftnet.policy.rules.objects import KnownPod
 
 log = logging.getLogger(__name__)
@@ -33,6 +33,7 @@ class Remembered(msgspec.Struct, frozen=True):
     policies: Mapping[str, Policy]
     cluster_policies: Mapping[str, Policy]
     form: int = _FORM
+    nodes: Mapping[str, Node] = msgspec.field(default_factory=dict)
 
 
 def load(path: Path) -> Remembered | None:

@@ -3,7 +3,7 @@
 A rule with a part that cannot be understood fails closed, as the API asks: an Accept rule matches
 nothing, and a Deny or Pass rule denies everything.
 
-Not supported are the experimental peers ``nodes`` and ``domainNames``.
+Not supported is the experimental peer ``domainNames``.
 
 Source of truth: kubernetes-sigs/network-policy-api, apis/v1alpha2/clusternetworkpolicy_types.go.
 """
@@ -215,7 +215,7 @@ def _rule(
         for index, each in enumerate(given.peers or ())
     ]
     if name == "from" and any(isinstance(each, Block) for each in peers):
-        doubts.add(f"{path}.from", "networks can only be destinations")
+        doubts.add(f"{path}.from", "networks and nodes can only be destinations")
     ports = None
     if given.protocols:
         ports = tuple(
@@ -231,6 +231,11 @@ def _rule(
 
 
 def _peer(given: ClusterPeer, path: str, doubts: Doubts) -> Peer | None:
+    if given.nodes is not None:
+        chosen = read_selector(given.nodes, f"{path}.nodes", doubts)
+        if chosen is None:
+            return None
+        return Block((), f"nodes {chosen}" if chosen.requirements else "all nodes", chosen)
     if given.networks is None:
         return _pods(given, path, doubts)
     networks = [
@@ -242,11 +247,10 @@ def _peer(given: ClusterPeer, path: str, doubts: Doubts) -> Peer | None:
 
 def _pods(given: ClusterPeer, path: str, doubts: Doubts) -> PodSelector | None:
     if (given.namespaces is None) is (given.pods is None):
-        for name, value in (("nodes", given.nodes), ("domainNames", given.domain_names)):
-            if value is not None:
-                doubts.add(path, f"{name} is not supported")
-                return None
-        doubts.add(path, "it needs one of namespaces, pods and networks")
+        if given.domain_names is not None:
+            doubts.add(path, "domainNames is not supported; name the addresses by networks")
+        else:
+            doubts.add(path, "it needs one of namespaces, pods, networks and nodes")
         return None
     if given.pods is None:
         found = read_selector(given.namespaces, f"{path}.namespaces", doubts)

@@ -4,7 +4,7 @@ A connection needs the consent of both ends: egress of its source, ingress of it
 Replies and errors of an allowed connection always pass; they are no connections of their own. For
 one end the tiers are asked in order:
 
-1. Traffic between a pod and its own node is allowed.
+1. Traffic between a pod and its own node is allowed, but see :mod:`policy.rules.nodes`.
 2. Admin: of the policies that concern the pod, in the order of their priorities, the first rule
    that matches decides. Pass leads to the next tier.
 3. Network: if no policy selects the pod for this direction, the next tier is asked. Otherwise the
@@ -19,7 +19,7 @@ Source of truth: Kubernetes, "Network Policies"; kubernetes-sigs/network-policy-
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 
 import msgspec
@@ -29,6 +29,7 @@ from weftnet.policy.rules.model import (
     Block,
     Direction,
     Namespaces,
+    Node,
     Pod,
     Policy,
     PortRange,
@@ -36,6 +37,7 @@ from weftnet.policy.rules.model import (
     Tier,
     number_of,
 )
+from weftnet.policy.rules.nodes import towards_own_node, with_addresses
 
 
 class End(msgspec.Struct, frozen=True):
@@ -120,9 +122,11 @@ class Rules(msgspec.Struct, frozen=True):
         policies: Iterable[Policy],
         namespaces: Namespaces,
         aliases: Mapping[str, str] | None = None,
+        nodes: Collection[Node] = (),
     ) -> Rules:
-        """Put the policies in order."""
-        return cls(tuple(sorted(policies, key=lambda one: one.order)), namespaces, aliases or {})
+        """Put the policies in order, and give them the addresses of the Nodes that they name."""
+        ordered = sorted(policies, key=lambda one: one.order)
+        return cls(tuple(with_addresses(one, nodes) for one in ordered), namespaces, aliases or {})
 
     def about(self, pod: Pod, direction: Direction) -> tuple[Policy, ...]:
         """Return the policies that are about a pod in this direction."""
@@ -146,9 +150,11 @@ def _consent(rules: Rules, connection: Connection, direction: Direction) -> Cons
     own, other = ends if direction is Direction.EGRESS else reversed(ends)
     if own.pod is None:
         return Consent(direction, allowed=True, reason=Reason.NOT_A_POD)
-    if other.is_node:
-        return Consent(direction, allowed=True, reason=Reason.OWN_NODE)
     policies = rules.about(own.pod, direction)
+    if other.is_node:
+        policies = towards_own_node(policies) if direction is Direction.EGRESS else ()
+        if not policies:
+            return Consent(direction, allowed=True, reason=Reason.OWN_NODE)
     tiers = {tier: [each for each in policies if each.tier is tier] for tier in Tier}
     for tier, found in tiers.items():
         if tier is Tier.NETWORK:

@@ -76,6 +76,13 @@ class Pod(msgspec.Struct, frozen=True):
         return f"{self.namespace}/{self.name}"
 
 
+class Node(msgspec.Struct, frozen=True):
+    """A Node of the cluster with all its IPv4 addresses."""
+
+    labels: Labels
+    addresses: tuple[str, ...]
+
+
 class PodSelector(msgspec.Struct, frozen=True, tag=True):
     """A choice of pods: those of one namespace, or of all whose labels ``namespaces`` matches."""
 
@@ -98,10 +105,14 @@ class PodSelector(msgspec.Struct, frozen=True, tag=True):
 
 
 class Block(msgspec.Struct, frozen=True, tag=True):
-    """A set of IPv4 addresses as ranges (first, last) in order, and the user's text for it."""
+    """A set of IPv4 addresses as ranges (first, last) in order, and the user's text for it.
+
+    With ``nodes`` these are the addresses of the chosen Nodes; :mod:`policy.rules.nodes` adds them.
+    """
 
     ranges: tuple[tuple[int, int], ...]
     text: str = ""
+    nodes: Selector | None = None
 
     def has(self, address: int) -> bool:
         """Return whether the address is in the set."""

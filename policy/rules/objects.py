@@ -1,4 +1,4 @@
-"""Reading of Pods and Namespaces, of which only some fields are kept. Sans-IO."""
+"""Reading of Pods, Namespaces and Nodes, of which only some fields are kept. Sans-IO."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from typing import Final
 
 import msgspec
 
+from weftnet.cluster.nodes import is_ipv4
 from weftnet.policy.rules.fields import Meta
 from weftnet.policy.rules.labels import NAME_LABEL, Labels
-from weftnet.policy.rules.model import TCP, ContainerPort, Pod
+from weftnet.policy.rules.model import TCP, ContainerPort, Node, Pod
 
 PODS: Final = "/api/v1/pods"
 NAMESPACES: Final = "/api/v1/namespaces"
@@ -70,6 +71,22 @@ class _Namespace(msgspec.Struct):
     metadata: Meta
 
 
+class _NodeAddress(msgspec.Struct):
+    address: str = ""
+
+
+class _NodeStatus(msgspec.Struct):
+    addresses: list[_NodeAddress] | None = None
+
+
+class NodeObject(msgspec.Struct):
+    """A Node object."""
+
+    metadata: Meta
+    status: _NodeStatus = msgspec.field(default_factory=_NodeStatus)
+
+
+_nodes: Final = msgspec.json.Decoder(NodeObject)
 _pods: Final = msgspec.json.Decoder(PodObject)
 _namespaces: Final = msgspec.json.Decoder(_Namespace)
 
@@ -137,6 +154,21 @@ def read_namespace(raw: msgspec.Raw | bytes) -> Labels:
     """
     meta = _namespaces.decode(raw).metadata
     return _kept({NAME_LABEL: meta.name} | (meta.labels or {}))
+
+
+def read_node(raw: msgspec.Raw | bytes) -> Node:
+    """Read a Node's JSON.
+
+    Raises:
+        msgspec.DecodeError: ``raw`` is not a Node.
+    """
+    return convert_node(_nodes.decode(raw))
+
+
+def convert_node(found: NodeObject) -> Node:
+    """Convert a Node object to a record."""
+    addresses = (each.address for each in found.status.addresses or ())
+    return Node(_kept(found.metadata.labels or {}), tuple(filter(is_ipv4, addresses)))
 
 
 def _kept(labels: Labels) -> Labels:

@@ -87,7 +87,9 @@ def policies(data: bytes) -> None:
     except ConfigError as err:
         _check_message(err, "f.yaml")
         return
-    cluster = Cluster(Rules.of(found.policies, found.namespaces), found.pods, "f.yaml")
+    cluster = Cluster(
+        Rules.of(found.policies, found.namespaces, nodes=found.nodes), found.pods, "f.yaml"
+    )
     for key, pod in [*found.pods.items()][:3]:
         if "/" not in pod.name and "=" not in pod.name:
             cluster.ask(key).text()

@@ -10,13 +10,16 @@ import msgspec
 
 from weftnet.policy.rules import cluster_policy, network_policy
 from weftnet.policy.rules.labels import NAME_LABEL
-from weftnet.policy.rules.model import PROTOCOLS, TCP, UDP, ContainerPort, Pod, Policy
+from weftnet.policy.rules.model import PROTOCOLS, TCP, UDP, ContainerPort, Node, Pod, Policy
 
 SPACES: Final = ("x", "y", "z")
 PORTS: Final = (53, 80, 81, 443, 8000, 8005, 9000)
 #: A host's address in the pod network, and the address of its Node.
-ALIASES: Final = {"10.40.0.1": "203.0.113.5"}
-OUTSIDE: Final = ("192.0.2.9", "192.0.2.77", "198.51.100.7", *ALIASES)
+ALIASES: Final = {"10.40.0.1": "203.0.113.5", "10.32.255.254": "192.0.2.1"}
+OUTSIDE: Final = ("192.0.2.9", "192.0.2.77", "198.51.100.7", "10.40.0.1")
+#: The addresses of the host under test.
+OWN: Final = ("192.0.2.1", "10.32.255.254")
+_NODES: Final = (("192.0.2.1",), ("203.0.113.5",), ("192.0.2.77", "198.51.100.7"))
 _CIDRS: Final = (
     *("0.0.0.0/0", "10.32.0.0/12", "10.32.0.0/29", "10.32.0.4/30", "10.32.0.3/32", "192.0.2.0/24"),
     *("192.0.2.64/26", "198.51.100.0/24", "203.0.113.0/24", "203.0.113.5/32", "fd00::/8"),
@@ -30,11 +33,13 @@ class Chance:
     rng: random.Random
     pods: dict[str, Pod] = field(default_factory=dict)
     namespaces: dict[str, dict[str, str]] = field(default_factory=dict)
+    nodes: list[Node] = field(default_factory=list)
     policies: list[Policy] = field(default_factory=list)
 
     def start(self, pods: int) -> None:
         """Begin with new namespaces, pods and policies."""
         self.namespaces = {space: self._labels(space) for space in SPACES}
+        self.nodes = self._nodes()
         self.pods = {}
         for number in range(pods):
             pod = Pod(self.rng.choice(SPACES), f"p{number}", addresses=(f"10.32.0.{number + 1}",))
@@ -50,6 +55,7 @@ class Chance:
         elif kind == 2:
             space = self.rng.choice(SPACES)
             self.namespaces = self.namespaces | {space: self._labels(space)}
+            self.nodes = self._nodes()
         elif kind == 3 and self.policies:
             self.policies.pop(self.rng.randrange(len(self.policies)))
         elif kind == 4 and self.policies:
@@ -85,6 +91,9 @@ class Chance:
             if self.rng.random() < 0.7
         )
         return msgspec.structs.replace(pod, labels=labels, ports=ports)
+
+    def _nodes(self) -> list[Node]:
+        return [Node({"role": self.rng.choice("ab")}, addresses) for addresses in _NODES]
 
     def _labels(self, space: str) -> dict[str, str]:
         team = {"team": self.rng.choice("ab")} if self.rng.random() < 0.8 else {}
@@ -159,6 +168,8 @@ class Chance:
         peers = self._some(self._pods, 2, 1)
         if name == "to" and self.rng.random() < 0.4:
             peers.append({"networks": self.rng.choices(_CIDRS, k=2)})
+        if name == "to" and self.rng.random() < 0.3:
+            peers.append({"nodes": self._selector("role")})
         return {
             "action": self.rng.choice(("Accept", "Deny", "Pass")),
             name: peers,

@@ -132,3 +132,53 @@ def test_a_specification_of_another_shape() -> None:
     found = read_cluster_policy(b'{"metadata": {"name": "c"}, "spec": {"tier": 7}}')
     assert (found.name, found.tier, found.rules) == ("c", Tier.ADMIN, {})
     assert "spec.tier" in found.problem
+
+
+NODES = """
+---
+kind: NodeList
+items:
+- metadata: {name: one, labels: {role: control}}
+  status: {addresses: [{address: 192.0.2.1}, {address: one}, {address: "fd00::1"}]}
+- metadata: {name: two}
+  status: {addresses: [{address: 192.0.2.2}, {address: 198.51.100.2}]}
+"""
+
+
+def reaches_own_node(world: World, port: int) -> bool:
+    rules = Rules.of(world.read.policies, world.read.namespaces, nodes=world.read.nodes)
+    own = End("192.0.2.1", is_node=True)
+    return decide(rules, Connection(world.end("x/a"), own, "TCP", port)).allowed
+
+
+def test_nodes_stand_for_all_their_addresses() -> None:
+    api = "protocols: [{tcp: {destinationPort: {number: 6443}}}]"
+    accept = f"{{action: Accept, to: [{{nodes: {{matchLabels: {{role: control}}}}}}], {api}}}"
+    world = World(
+        cluster_policy(f"{X}egress: [{accept}, {{action: Deny, to: [{{nodes: {{}}}}]}}]") + NODES
+    )
+    addresses = ("192.0.2.1", "192.0.2.2", "198.51.100.2", "192.0.2.3")
+    assert [world.allows("x/a", each, 6443) for each in addresses] == [True, False, False, True]
+    assert not world.allows("x/a", "192.0.2.1", 22)
+    assert reaches_own_node(world, 6443)
+    assert not reaches_own_node(world, 22)
+    assert world.allows("node", "x/a")
+
+
+@pytest.mark.parametrize(
+    ("tier", "peers", "isolated", "expected"),
+    [
+        ("Admin", "{networks: [0.0.0.0/0]}", False, True),
+        ("Admin", "{networks: [0.0.0.0/0]}, {nodes: {matchLabels: {role: none}}}", False, True),
+        ("Admin", "{nodes: {}}", True, False),
+        ("Baseline", "{nodes: {}}", False, False),
+        ("Baseline", "{nodes: {}}", True, True),
+    ],
+)
+def test_only_rules_about_nodes_keep_a_pod_from_its_own(
+    tier: str, peers: str, isolated: bool, expected: bool
+) -> None:
+    text = cluster_policy(f"{X}egress: [{{action: Deny, to: [{peers}]}}]", tier=tier) + NODES
+    if isolated:
+        text += policy("podSelector: {}\npolicyTypes: [Egress]")
+    assert reaches_own_node(World(text), 22) is expected

@@ -14,8 +14,8 @@ import subprocess
 import pytest
 
 from tests.native.namespace import in_new_netns
-from tests.policy.chance import ALIASES, OUTSIDE, PORTS, Chance
-from tests.policy.wire import WORLD, Place, Probe, Wire
+from tests.policy.chance import ALIASES, OUTSIDE, OWN, PORTS, Chance
+from tests.policy.wire import HOST, WORLD, Place, Probe, Wire
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.policy.kernel.compiler import BRIDGED, NAME, ROUTED, Compiler, LocalPod, Tables
@@ -79,14 +79,15 @@ class Round:
     """The probes of one set of policies, and what the evaluator says about them."""
 
     def __init__(self, chance: Chance, rng: random.Random) -> None:
-        self.rules = Rules.of(chance.policies, chance.namespaces, ALIASES)
+        self.rules = Rules.of(chance.policies, chance.namespaces, ALIASES, chance.nodes)
         ends = [(End(pod.addresses[0], pod), place(pod)) for pod in chance.pods.values()]
         ends += [(End(address), host(number, address)) for number, address in enumerate(OUTSIDE)]
         self.probes: list[Probe] = []
         self.connections: list[Connection] = []
+        own = [(End(address, is_node=True), Place(address, HOST)) for address in OWN]
         for source, from_ in ends:
-            for target, to in ends:
-                if from_.port == to.port in (WORLD, ROUTER):
+            for target, to in (*ends, *own):
+                if from_.port in (WORLD, ROUTER) and to.port in (from_.port, HOST):
                     continue
                 for _ in range(3):
                     protocol = rng.choice((*PROTOCOLS, *PROTOCOLS, "ICMP"))

@@ -201,6 +201,29 @@ async def test_cluster_policies_get_a_condition() -> None:
 
 
 @in_netns
+async def test_nodes_are_followed_and_remembered_once_a_policy_names_them() -> None:
+    rule = {"action": "Deny", "to": [{"nodes": {}}]}
+    spec = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": [rule]}
+    with serving() as api:
+        api.add_node("own", "192.0.2.9")
+        async with running(api) as node:
+            node.pod("a")
+            await node.service.in_force()
+            assert not node.service._copies.take().nodes
+            api.collections[CLUSTER_POLICIES].put({"metadata": {"name": "c"}, "spec": spec})
+            await until(lambda: "hook input" in ruleset(), "the own node is closed")
+            assert allows("192.0.2.9")
+            assert allows("10.32.0.9")
+            api.add_node("new", "192.0.2.77")
+            await until(lambda: allows("192.0.2.77"), "the new node")
+        sh("nft flush ruleset")
+        api.refuses = 500
+        async with running(api) as node:
+            await node.service.in_force()
+            assert allows("192.0.2.77")
+
+
+@in_netns
 async def test_bridged_packets_that_nobody_judges() -> None:
     sh("ip link add weave type bridge nf_call_iptables 1; ip link set weave up")
     sh("sysctl -qw net.bridge.bridge-nf-call-iptables=0")

@@ -9,6 +9,7 @@ dropped. Nothing waits for a timeout.
 from __future__ import annotations
 
 import os
+import re
 import socket
 import struct
 import subprocess
@@ -37,11 +38,19 @@ _BUFFER_LEN: Final = 16 << 20
 #: The port of frames that nothing stops.
 _TOLL: Final = "toll"
 WORLD: Final = "world"
+HOST: Final = "host"
+#: A chain behind all others, which notes the packets that reach the host itself.
+_WITNESS: Final = """
+table ip witness {
+    set seen { typeof ip id; flags dynamic; }
+    chain input { type filter hook input priority 1000; iifname weave add @seen { ip id } drop; }
+}
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class Place:
-    """An address and where it is: a port of the bridge, or WORLD for addresses outside."""
+    """An address and where it is: a port of the bridge, the HOST itself, or the WORLD outside."""
 
     address: str
     port: str
@@ -87,6 +96,7 @@ class Wire:
                 f"ip link add {name} type veth peer name {name} {there};"
                 f"ip link set {name} master weave up; bridge link set dev {name} hairpin on"
             )
+        subprocess.run(["nft", "-f", "-"], input=_WITNESS, text=True, check=True)
         self._far.submit(self._open, [*names, WORLD]).result()
         while sh("bridge link").count("state forwarding") < len(names):
             time.sleep(0.01)  # the kernel notices carriers a little later
@@ -137,6 +147,8 @@ class Wire:
             for frame in found
             if frame[12:14] == _IPV4
         }
+        seen = sh("nft list set ip witness seen; nft flush set ip witness seen")
+        arrived |= set(map(int, re.findall(r"\d+", seen.partition("elements")[2])))
         return [ident in arrived for ident in range(1, len(probes) + 1)]
 
     def exchange(self, frames: Iterable[tuple[str, bytes]]) -> dict[str, list[bytes]]:
@@ -159,7 +171,7 @@ class Wire:
         source, target = probe.source, probe.target
         if source.port == WORLD:
             macs = _GATEWAY_MAC + source.mac
-        elif target.port == WORLD:
+        elif target.port in (WORLD, HOST):
             macs = _HOST_MAC + source.mac
         else:
             macs = target.mac + source.mac

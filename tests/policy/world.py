@@ -38,7 +38,7 @@ class World:
 
     def decide(self, source: str, target: str, port: int = 80, protocol: str = TCP) -> Decision:
         """Decide about a connection between two pods or addresses."""
-        rules = Rules.of(self.read.policies, self.read.namespaces)
+        rules = Rules.of(self.read.policies, self.read.namespaces, nodes=self.read.nodes)
         return decide(rules, Connection(self.end(source), self.end(target), protocol, port))
 
     def allows(self, source: str, target: str, port: int = 80, protocol: str = TCP) -> bool:

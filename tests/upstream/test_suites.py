@@ -79,7 +79,8 @@ async def test_cluster_network_policy(cluster: Cluster) -> None:
     await cluster.kubectl("wait", "--for=condition=Established", f"--filename={definition}")
     status = await run_suite(
         *(cluster, "cluster-policy", "policy.test", "-test.v", "-test.run=^TestConformance$"),
-        "-supported-features=ClusterNetworkPolicy,ClusterNetworkPolicyNamedPorts",
+        "-supported-features=ClusterNetworkPolicy,ClusterNetworkPolicyNamedPorts,"
+        "ClusterNetworkPolicyEgressNodePeers",
     )
     log = (REPORTS / "cluster-policy.log").read_text(encoding="utf-8")
     assert re.findall(r"--- FAIL: (\S+)", log) == []
