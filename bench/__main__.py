@@ -43,6 +43,7 @@ from bench.figures import (
     add_stages,
     add_startup,
     add_system,
+    add_underlays,
 )
 from bench.ipam.run import IpamResult
 from bench.ipam.run import run as run_ipam
@@ -59,6 +60,8 @@ from bench.system.ciphers import CipherResult
 from bench.system.ciphers import run as run_ciphers
 from bench.system.run import SystemResult
 from bench.system.run import run as run_system
+from bench.underlays.run import UnderlayResult
+from bench.underlays.run import run as run_underlays
 from weftnet.base.errors import ConfigError, WeftError
 
 #: CPU load before the start above which a warning is printed.
@@ -207,6 +210,13 @@ PARTS: Final = {
             StartupResult,
             lambda: anyio.run(run_startup),
             add_startup,
+        ),
+        Part(
+            "underlays",
+            "IPsec, a VPN, no checksum offload; also on Debian's kernel",
+            UnderlayResult,
+            run_underlays,
+            add_underlays,
         ),
         Part(
             "system",

@@ -23,6 +23,7 @@ from bench.policy.run import PolicyResult
 from bench.startup.run import StartupResult
 from bench.system.ciphers import CipherResult
 from bench.system.run import SystemResult
+from bench.underlays.run import UnderlayResult
 
 SMALL_PAYLOAD = 64
 
@@ -90,6 +91,13 @@ GOALS = (
     ),
     Goal("router_rss_mb", "router RSS under load", 80, 50, at_least=False, digits=1, unit="MB"),
     Goal("loss1_tcp_over_raw", "TCP at 1 % loss ÷ raw veth at 1 %", 0.5, 0.9, at_least=True),
+    Goal("tcp_txoff_over_host", "TCP ÷ host to host, no checksum offload", 0.6, None, True),
+    Goal("tcp_vpn_over_host", "the same by a VPN with a TUN device", 0.6, None, True),
+    Goal("debian_tcp_txoff_over_host", "Debian's kernel: no checksum offload", 0.6, None, True),
+    Goal("debian_tcp_vpn_over_host", "Debian's kernel: by a VPN", 0.6, None, True),
+    Goal("debian_tcp_ipsec_over_host", "Debian's kernel: with IPsec", 0.6, None, True),
+    Goal("debian_udp_bursts_arrived", "Debian's kernel: bursts arrive", 0.999, None, True, 4),
+    Goal("debian_udp_50m_lost", "Debian's kernel: lost of 50 Mbit/s", 0.01, None, False, 4),
     Goal(
         "allocs_per_s_1",
         "durable allocations, 1 caller",
@@ -289,6 +297,20 @@ def add_system(figures: Figures, result: SystemResult) -> None:
         for variant, values in measured.items():
             if values:
                 figures.put(f"{name}_{variant}_{unit}", statistics.median(values), values)
+
+
+def add_underlays(figures: Figures, result: UnderlayResult) -> None:
+    """Add the figures of underlays that refuse offloads; of bursts the worst size of a group."""
+    for prefix, found in (("", result.own), ("debian_", result.debian)):
+        if found is None:
+            continue
+        for name, ours in found.weft_gbps.items():
+            _ratio(figures, f"{prefix}tcp_{name}_over_host", ours, found.host_gbps[name])
+            figures.put(f"{prefix}tcp_{name}_weft_gbps", statistics.median(ours), ours)
+        if arrived := found.bursts_arrived:
+            figures.put(f"{prefix}udp_bursts_arrived", min(arrived), arrived)
+        if lost := found.steady_lost:
+            figures.put(f"{prefix}udp_50m_lost", statistics.median(lost), lost)
 
 
 def add_ciphers(figures: Figures, result: CipherResult) -> None:

@@ -95,10 +95,14 @@ class Capture:
             raise CaptureOverflowError(f"capture on {self._label}: {drops} packets lost")
         return self._packets
 
+    def take(self) -> list[Packet]:
+        """Return all packets so far as :meth:`packets` does, and forget them."""
+        found, self._packets = self.packets(), []
+        return found
+
     def clear(self) -> None:
         """Discard all packets recorded so far."""
-        self.packets()
-        self._packets = []
+        self.take()
 
     def close(self) -> None:
         """Stop the capture. Packets not read by :meth:`packets` before are lost."""

@@ -104,8 +104,8 @@ if command -v dpkg-query >/dev/null; then
     install_packages "${packages[@]}"
     [[ $target != image ]] || exit 0 # the image has its own Python and compiler
     install_optional libipsec-mb-dev # faster AES-GCM with wide vectors; without it OpenSSL is used
+    [[ $target != test && $target != bench ]] || install_optional user-mode-linux # Debian's own kernel
     if [[ $target == test ]]; then
-        install_optional user-mode-linux # for tests on Debian's own kernel
         install_optional ebtables chromium chromium-driver fonts-dejavu-core # for tests of packet filter and page
         unpack_package systemd-resolved # installed, it would change this machine's /etc/resolv.conf
         # libFuzzer is in clang's runtime package, or in clang itself on releases without that package

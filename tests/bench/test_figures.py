@@ -24,6 +24,7 @@ from bench.figures import (
     add_stages,
     add_startup,
     add_system,
+    add_underlays,
     stage_table,
 )
 from bench.ipam.core import Merging
@@ -34,6 +35,8 @@ from bench.mesh.result import MeshResult, NodeCost, Scale, Stable
 from bench.startup.run import StartupResult
 from bench.system.ciphers import CipherResult
 from bench.system.run import Idle, SystemResult
+from bench.underlays.measure import KernelResult
+from bench.underlays.run import UnderlayResult
 
 
 def by_variant(raw: list[float], vxlan: list[float], weft: list[float]) -> dict[str, list[float]]:
@@ -237,3 +240,18 @@ def test_stage_table_keeps_the_stages_and_leaves_the_rest() -> None:
         "encap": [(64, 16)],
         "pipeline egress": [(64, 16)],
     }
+
+
+def test_each_kernel_has_its_own_figures_of_underlays() -> None:
+    own = KernelResult("7.0", {"vpn": [3.0, 4.0, 5.0]}, {"vpn": [5.0, 5.0, 5.0]})
+    debian = KernelResult(
+        "6.1", {"vpn": [1.0]}, {"vpn": [2.0]}, {}, [1.0, 0.99, 1.0], [0.0, 0.5, 0.002]
+    )
+    figures = Figures()
+    add_underlays(figures, UnderlayResult(own))
+    assert figures.values["tcp_vpn_over_host"] == pytest.approx(0.8)
+    assert figures.verdict(goal("debian_tcp_vpn_over_host")) == "not measured"
+    add_underlays(figures, UnderlayResult(own, debian))
+    assert figures.verdict(goal("debian_tcp_vpn_over_host")) == "missed"
+    assert figures.verdict(goal("debian_udp_bursts_arrived")) == "missed"
+    assert figures.verdict(goal("debian_udp_50m_lost")) == "reach"

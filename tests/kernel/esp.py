@@ -5,12 +5,14 @@ from __future__ import annotations
 import socket
 import sys
 import time
+from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self
 
 import anyio
 
 from weftnet.lab.host import Host, weft_environment
+from weftnet.lab.node import Node
 from weftnet.lab.process import Process
 from weftnet.lab.sniff import Packet
 
@@ -40,9 +42,9 @@ async def says(end: Process, what: str) -> None:
 
 
 class Talk:
-    """Datagrams from one host to the other, one after the other."""
+    """Datagrams from one host or container to another, one after the other."""
 
-    def __init__(self, source: Host, target: Host) -> None:
+    def __init__(self, source: Node, target: Node) -> None:
         self._receiver = target.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         self._receiver.bind(("", _PORT))
         self._sender = source.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
@@ -63,6 +65,13 @@ class Talk:
         """Say it so many times."""
         for _ in range(count):
             self._sender.sendto(_SPOKEN, (address, _PORT))
+
+    def forget(self) -> None:
+        """Discard the datagrams that have arrived so far."""
+        self._receiver.setblocking(False)
+        with suppress(BlockingIOError):
+            while self._receiver.recv(65535):
+                pass
 
     def heard(self, address: str, count: int) -> None:
         """Talk until so many datagrams have arrived."""

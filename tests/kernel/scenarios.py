@@ -7,16 +7,15 @@ so. What is refused depends on the kernel's version, see docs/datapath.md.
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from tests.kernel import fast_path, underlays
 from tests.kernel.esp import Talk, begin, by_esp, in_clear, says
 from tests.kernel.hosts import Hosts, kernel_before, offloads, status
 from tests.kernel.traffic import Datagrams, tcp_arrives
 from weftnet.lab.container import Container
-from weftnet.lab.host import Host, weft_environment
+from weftnet.lab.host import weft_environment
 from weftnet.lab.lab import Lab
 
 SCENARIOS: Final[dict[str, Callable[[Hosts], Awaitable[None]]]] = {}
@@ -39,7 +38,6 @@ ports = BridgePorts("weave")
 ports.refresh(None)
 print(*(sorted(port.vlans) for port in ports.ports.values()))
 """
-_ESP_KEY: Final = "0x" + "ab" * 20
 
 
 def _scenario(function: Callable[[Hosts], Awaitable[None]]) -> Callable[[Hosts], Awaitable[None]]:
@@ -216,72 +214,24 @@ async def _without_segments(source: Container, target: Container, *, refused: bo
 async def underlay_without_checksum_offload(hosts: Hosts) -> None:
     """Linux takes UDP segments there since 6.11."""
     one, _, third = hosts.containers
-    uplink = third.host.uplink
-    await third.host.run("ethtool", "-K", uplink, "tx", "off")
-    try:
+    async with underlays.no_checksum_offload(third.host):
         await _without_segments(third, one, refused=kernel_before(6, 11))
-    finally:
-        await third.host.run("ethtool", "-K", uplink, "tx", "on")
 
 
 @_scenario
 async def vpn_as_underlay(hosts: Hosts) -> None:
     """Send traffic between two hosts by a VPN program with a TUN device on each."""
     _, other, third = hosts.containers
-    async with _vpn(other.host, third.host):
+    async with underlays.vpn(other.host, third.host):
         await _without_segments(other, third, refused=kernel_before(6, 11))
-
-
-@asynccontextmanager
-async def _vpn(one: Host, other: Host) -> AsyncIterator[None]:
-    """Route what the two hosts send each other through a VPN, whose own packets go by eth0."""
-    programs = []
-    tool = str(Path(__file__).with_name("vpn.py"))
-    try:
-        for host, peer in ((one, other), (other, one)):
-            ends = [f"192.0.2.{each.index}" for each in (host, peer)]
-            host.ip("tuntap add dev vpn0 mode tun", f"addr add {ends[0]}/24 dev {host.uplink}")
-            programs.append(host.spawn("/usr/bin/env", "python3", "-I", tool, "vpn0", *ends))
-            host.ip("link set vpn0 mtu 1400 up", f"route add {peer.address}/32 dev vpn0")
-        yield
-        assert [program.returncode for program in programs] == [None, None]
-    finally:
-        for program in programs:
-            program.close()
-        for host in (one, other):
-            host.ip("link del vpn0", f"addr del 192.0.2.{host.index}/24 dev {host.uplink}")
 
 
 @_scenario
 async def ipsec_as_underlay(hosts: Hosts) -> None:
     """ESP in transport mode."""
     one, other, _ = hosts.containers
-    async with _esp(one.host, other.host):
+    async with underlays.ipsec(one.host, other.host):
         await _without_segments(one, other, refused=True)
-
-
-@asynccontextmanager
-async def _esp(one: Host, other: Host) -> AsyncIterator[None]:
-    """Encrypt all that the two hosts send each other, in transport mode."""
-    ways = [
-        f"src {source.address} dst {target.address}"
-        for source, target in ((one, other), (other, one))
-    ]
-    for host, (there, back) in ((one, ways), (other, reversed(ways))):
-        host.ip(
-            *(
-                f"xfrm state add {way} proto esp spi {100 + ways.index(way)} mode transport"
-                f" aead rfc4106(gcm(aes)) {_ESP_KEY} 128"
-                for way in ways
-            ),
-            f"xfrm policy add {there} dir out tmpl {there} proto esp mode transport",
-            f"xfrm policy add {back} dir in tmpl {back} proto esp mode transport",
-        )
-    try:
-        yield
-    finally:
-        for host in (one, other):
-            host.ip("xfrm policy flush", "xfrm state flush")
 
 
 @_scenario
@@ -309,3 +259,15 @@ async def the_kernel_encrypts(_: Hosts) -> None:
                 assert in_clear(capture.packets()) == []
                 for end in ends:
                     end.close()
+
+
+@_scenario
+async def nodes_without_the_vxlan_module(_: Hosts) -> None:
+    """Check the fall-back to the sleeve on a kernel that lacks VXLAN."""
+    await fast_path.without_the_vxlan_module()
+
+
+@_scenario
+async def nodes_whose_ipsec_breaks(_: Hosts) -> None:
+    """Check that nothing leaves in clear, from the start of the nodes on."""
+    print(await fast_path.broken_ipsec(), flush=True)

@@ -10,10 +10,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.kernel.fast_path import ESP_S
 from tests.kernel.scenarios import SCENARIOS
 from tests.kernel.uml import KERNEL, Kernel, installed
 
-_SCENARIO_TIMEOUT_S = 1500.0
+_SCENARIO_TIMEOUT_S = 1500.0 + ESP_S
 
 pytestmark = [
     pytest.mark.netns,
@@ -32,11 +33,12 @@ def kernel(request: pytest.FixtureRequest) -> Iterator[Kernel]:
         for item in request.session.items
         if isinstance(item, pytest.Function) and item.module is request.module
     ]
-    with Kernel(chosen) as started:
+    with Kernel("tests.kernel.inside", chosen) as started:
         yield started
+        print(started.output())
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_on_debians_kernel(kernel: Kernel, name: str) -> None:
-    fault = kernel.fault(name, _SCENARIO_TIMEOUT_S)
+    fault = kernel.result(name, _SCENARIO_TIMEOUT_S)
     assert not fault, fault

@@ -1,0 +1,105 @@
+"""Scenarios of whole nodes with the fast path, for Debian's own kernel.
+
+``WEFT_ESP_S`` is the least time for which IPsec is broken again and again, in seconds.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from typing import Any, Final
+
+import anyio
+import anyio.to_thread
+
+from tests.kernel.esp import Talk, by_esp, in_clear
+from tests.kernel.hosts import status
+from tests.kernel.traffic import tcp_arrives
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+
+ESP_S: Final = float(os.environ.get("WEFT_ESP_S", "0"))
+_PATIENCE_S: Final = 300.0
+_BREAKS: Final = (
+    ("xfrm policy flush", "xfrm state flush"),
+    ("xfrm policy flush",),
+    ("xfrm state flush",),
+)
+
+
+async def _start(lab: Lab, **how: Any) -> None:
+    async def start(host: Host) -> None:
+        await host.start_weft(peers=lab.targets(host), ready_timeout_s=_PATIENCE_S, **how)
+
+    async with anyio.create_task_group() as tasks:
+        for host in lab.hosts:
+            tasks.start_soon(start, host)
+    await lab.wait_connected(_PATIENCE_S)
+
+
+async def _shows(host: Host, text: str) -> str:
+    """Wait until the host's connections show a text; return them."""
+    limit = time.monotonic() + _PATIENCE_S
+    while text not in (found := await status(host, "/connections")):
+        assert time.monotonic() < limit, found
+        await anyio.sleep(0.5)
+    return found
+
+
+async def without_the_vxlan_module() -> None:
+    """Check that the routers carry all frames, and say why."""
+    modprobe = ("modprobe", "-d", "/run")
+    await anyio.run_process((*modprobe, "-r", "vxlan"))
+    try:
+        async with Lab(2) as lab:
+            await _start(lab)
+            await tcp_arrives(lab.containers[0], lab.containers[1])
+            for host in lab.hosts:
+                found = await _shows(host, "not-fastdp=")
+                assert " sleeve " in found, found
+                assert "load the module vxlan" in found, found
+    finally:
+        await anyio.run_process((*modprobe, "vxlan"))
+
+
+async def broken_ipsec() -> str:
+    """Break IPsec while containers talk in both directions; return what the underlay has seen."""
+    async with Lab(2) as lab:
+        with lab.hosts[0].capture() as capture:
+            await _start(lab, password="correct horse battery", cipher="secretbox")
+            begun, seen, sealed = time.monotonic(), 0, 0
+            for count in itertools.count(1):
+                await _break(lab, lab.hosts[count % 2], _BREAKS[(count - 1) % len(_BREAKS)])
+                packets = capture.take()
+                assert in_clear(packets) == []
+                assert by_esp(packets) >= 100
+                seen, sealed = seen + len(packets), sealed + by_esp(packets)
+                if (elapsed_s := time.monotonic() - begun) >= ESP_S:
+                    break
+                lab.hosts[0].kill_router()  # the next connection has new keys
+                await anyio.sleep(1.0)
+    return f"{count} breaks in {elapsed_s:.0f} s: {seen} packets, {sealed} by ESP, none in clear"
+
+
+async def _break(lab: Lab, victim: Host, commands: tuple[str, ...]) -> None:
+    one, other = lab.containers
+    with Talk(one, other) as there, Talk(other, one) as back:
+
+        def talk() -> None:
+            there.heard(other.ipv4, 100)
+            back.heard(one.ipv4, 100)
+
+        for host in lab.hosts:
+            await _shows(host, " fastdp ")
+        talk()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(anyio.to_thread.run_sync, lambda: victim.ip(*commands))
+            for _ in range(200):
+                there.send(other.ipv4)
+                back.send(one.ipv4)
+                await anyio.sleep(0.005)
+        await _shows(victim, "IPsec was removed")
+        there.forget()
+        back.forget()
+        talk()
