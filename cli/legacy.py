@@ -15,7 +15,7 @@ import msgspec
 from typer.core import TyperCommand
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.go_bool import parse_bool
+from weftnet.base.go.booleans import parse_bool
 
 
 class _Ignored(msgspec.Struct, frozen=True):

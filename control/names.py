@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.go_duration import parse_duration
+from weftnet.base.go.durations import parse_duration
 from weftnet.cni.weave_net import Memo
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.foreign import runs, sockets_of

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.ipam.address import ADDRESS_MAX, Range
 from weftnet.ipam.ring.paxos import NO_NODE, NO_PROPOSAL, Claims, NodeId, ProposalId
 from weftnet.ipam.store import Entry

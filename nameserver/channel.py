@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.gob import GobError
+from weftnet.base.go.gob import GobError
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import (
     CLOCK_SKEW_MAX_S,

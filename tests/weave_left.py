@@ -24,7 +24,7 @@ from pathlib import Path
 
 from tests.host.firewall.weave_rules import FILTER, NAT
 from tests.state.bolt_file import bolt_file, owned, ring
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.store import Holding, Identity, Stored
 from weftnet.state.store import StateStore, state_path

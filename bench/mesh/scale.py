@@ -24,7 +24,7 @@ import msgspec
 
 from bench.mesh.result import Scale, Stable
 from tests.sim.mesh.net import Net, ip_of, name_of
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import frame

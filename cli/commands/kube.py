@@ -17,7 +17,7 @@ from typing import Annotated, Final
 import typer
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.go_bool import parse_bool
+from weftnet.base.go.booleans import parse_bool
 from weftnet.cli.commands.cni import PluginDir
 from weftnet.control.kube.variables import OPTIONS
 from weftnet.control.options import common as opt

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.gob import GobError
+from weftnet.base.go.gob import GobError
 from weftnet.control.adopt.weave_state import WeaveState
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import AddressError, Cidr

@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import ADDRESS_MAX
 from weftnet.ipam.store import Holding

@@ -28,7 +28,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.go_bool import parse_bool
+from weftnet.base.go.booleans import parse_bool
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.forms import FIELDS_MAX, FormError
 from weftnet.control.api.guard import read_body

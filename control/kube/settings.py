@@ -14,7 +14,7 @@ from typing import Final, Self
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.go_bool import parse_bool
+from weftnet.base.go.booleans import parse_bool
 from weftnet.cluster.api import Server
 from weftnet.cni.install import Wishes, parse_plugins
 from weftnet.cni.service import CNI_SOCKET

@@ -20,8 +20,8 @@ from __future__ import annotations
 import struct
 from typing import Any, Final
 
-from weftnet.base import gob
 from weftnet.base.errors import LocalProtocolError, RemoteProtocolError
+from weftnet.base.go import gob
 
 BODY_LEN_MAX: Final = 10 * 1024 * 1024
 HEADER_LEN: Final = 4

@@ -31,8 +31,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from weftnet.base import gob
 from weftnet.base.errors import CryptoError, PasswordMismatchError, RemoteProtocolError
+from weftnet.base.go import gob
 from weftnet.crypto.ciphers import transcript
 from weftnet.crypto.handshake import KEY_LEN, KeyPair, session_key
 from weftnet.crypto.tcp import TcpOpener, TcpSealer

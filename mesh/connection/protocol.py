@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base import gob
 from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 
 CHANNEL_LEN_MAX: Final = 255

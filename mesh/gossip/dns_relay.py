@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import (
     CLOCK_SKEW_MAX_S,

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from weftnet.base import gob
+from weftnet.base.go import gob
 
 CHANNEL: Final = "nameserver"
 #: Time for which deleted entries are still sent, in seconds.

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from weftnet.base import gob
 from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.go import gob
 from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.mesh.connection.features import SHORT_ID_BITS
 from weftnet.mesh.topology.peer import ConnectionRecord, Connections, Peer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from weftnet.base.go_duration import parse_duration
+from weftnet.base.go.durations import parse_duration
 
 
 @pytest.mark.parametrize(

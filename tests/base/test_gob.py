@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.golden import load
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.mesh.topology.topology import encode_update
 
 SCALARS = load("gob_basics")["scalars"]

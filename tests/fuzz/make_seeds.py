@@ -12,7 +12,8 @@ from tests.fuzz.core import NAMES, Op
 from tests.fuzz.dns import one_message
 from tests.fuzz.wire import FEATURES, KEY
 from tests.golden import load
-from weftnet.base import gob, ipc
+from weftnet.base import ipc
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.crypto.tcp import TcpSealer
 from weftnet.ipam.allocator import outside

@@ -10,8 +10,9 @@ import random
 from typing import Any
 
 from tests.fuzz.source import Source, either_way, told
-from weftnet.base import gob, ipc
+from weftnet.base import ipc
 from weftnet.base.errors import CryptoError, DecryptError, RemoteProtocolError
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.crypto.ciphers import Cipher, choose
 from weftnet.crypto.handshake import KeyPair, session_key

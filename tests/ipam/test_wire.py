@@ -9,7 +9,7 @@ import pytest
 from tests.golden import load
 from tests.ipam.ring.test_paxos_vectors import claims_map, sorted_values
 from tests.ipam.shapes import entries_of, peer, range_of, seeds_of
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.ring.paxos import Claims, NodeId, ProposalId

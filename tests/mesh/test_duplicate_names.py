@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.connection.features import Features

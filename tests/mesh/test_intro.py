@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.golden import load
-from weftnet.base import gob
 from weftnet.base.errors import CryptoError, PasswordMismatchError, RemoteProtocolError
+from weftnet.base.go import gob
 from weftnet.crypto.ciphers import FEATURE
 from weftnet.crypto.handshake import KeyPair
 from weftnet.mesh.connection.features import Features

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.golden import load
-from weftnet.base import gob
 from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from tests.golden import load
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.crypto.handshake import KeyPair
 from weftnet.mesh import events

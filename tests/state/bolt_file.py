@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterable, Mapping
 
 from tests.golden import load
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.ipam.address import Range
 from weftnet.ipam.store import Entry, Holding
 

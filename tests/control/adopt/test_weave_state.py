@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.state.bolt_file import CONTAINER, VALUES, VECTOR, bolt_file, owned
-from weftnet.base import gob
+from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.control.adopt.weave_state import WeaveState
 from weftnet.ipam.address import Cidr

@@ -1,0 +1,1 @@
+"""Formats of the language Go that Weave Net uses: gob, booleans, durations."""
