@@ -21,7 +21,7 @@ first, and those of the old process are kept.
 A router that starts again has nothing to keep, but its neighbours have. For RETENTION_S it uses
 each established connection at once, a second before control has the routes.
 
-Ref: docs/mesh.md#when-a-nodes-control-is-away.
+Ref: docs/design/mesh.md#when-a-nodes-control-is-away.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +74,7 @@ ARROWS: dict[str, set[str]] = {
 FREE = ("bench", "tests")
 LINES_MAX = 1000
 C_LINES_MAX = 400
+FILES_MAX = 20
 
 METADATA: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 PACKAGES: list[str] = METADATA["tool"]["setuptools"]["packages"]
@@ -246,13 +248,38 @@ def test_no_c_file_is_too_long() -> None:
 
 
 def test_no_build_product_is_committed() -> None:
-    tracked = subprocess.run(
-        ["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True
-    ).stdout.split()
+    assert tracked("*.so", "*.o", "*.pyc", "*_datapath.c", "*_datapath.pyi") == []
+
+
+def tracked(*patterns: str) -> list[Path]:
+    argv = ["git", "ls-files", *patterns]
+    listed = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=True)
+    return [ROOT / name for name in listed.stdout.split()]
+
+
+def test_no_folder_has_too_many_files() -> None:
+    """Folders of samples are not read file by file, so they may have more."""
+    counts = Counter(
+        path.parent
+        for path in tracked()
+        if path.is_file() and not {"corpus", "vectors"} & set(path.parts)
+    )
+    assert {folder: count for folder, count in counts.items() if count > FILES_MAX} == {}
+
+
+def test_every_link_of_a_page_leads_somewhere() -> None:
+    links = [
+        (page, (page.parent / target if target else page), anchor)
+        for page in tracked("*.md")
+        for target, anchor in re.findall(
+            r"\]\(([\w./-]*)(?:#([\w-]+))?\)", page.read_text(encoding="utf-8")
+        )
+    ]
+    assert len(links) > 100
     assert [
-        name
-        for name in tracked
-        if name.endswith((".so", ".o", ".pyc", "_datapath.c", "_datapath.pyi"))
+        (page, target, anchor)
+        for page, target, anchor in links
+        if not target.exists() or (anchor and anchor not in anchors_of(target))
     ] == []
 
 
@@ -264,20 +291,14 @@ def anchors_of(page: Path) -> set[str]:
 
 
 def test_every_cited_heading_exists() -> None:
-    listed = subprocess.run(
-        ["git", "ls-files", "*.py", "*.c", "*.h", "*.md", "*.sh"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stdout.split()
+    listed = tracked("*.py", "*.c", "*.h", "*.md", "*.sh")
     docs = ROOT / "docs"
     known = {str(path.relative_to(docs)): anchors_of(path) for path in docs.rglob("*.md")}
     cited = [
         (file, page, anchor)
         for file in listed
         for page, anchor in re.findall(
-            r"docs/((?:protocol/)?[\w-]+\.md)#([\w-]+)", (ROOT / file).read_text(encoding="utf-8")
+            r"docs/((?:\w+/)?[\w-]+\.md)#([\w-]+)", file.read_text(encoding="utf-8")
         )
     ]
     assert len(cited) > 100
@@ -287,7 +308,4 @@ def test_every_cited_heading_exists() -> None:
 def test_no_docstring_continues_the_name() -> None:
     """A docstring says by itself what something is or does."""
     begins = re.compile(r'^ *"""(Who|What|Of|Those|Its|When|Always|Nobody) ', re.MULTILINE)
-    files = subprocess.run(
-        ["git", "ls-files", "*.py"], cwd=ROOT, capture_output=True, text=True, check=True
-    ).stdout.split()
-    assert [file for file in files if begins.search((ROOT / file).read_text("utf-8"))] == []
+    assert [file for file in tracked("*.py") if begins.search(file.read_text("utf-8"))] == []

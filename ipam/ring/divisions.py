@@ -7,7 +7,7 @@ way, the one with fewer addresses in use does. Weave Net refuses every other div
 while this node gives way to it.
 
 Between two clusters neither node gives way: containers of both clusters would get into one network,
-in which many addresses may be in use twice. Then an operator decides, as docs/ipam.md says.
+in which many addresses may be in use twice. Then an operator decides, as docs/design/ipam.md says.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 /* weft_crypto.h - keys, replay windows and the two stages that seal and open. Included by weft_native.h.
  *
- * An encrypted datagram (docs/cipher.md; docs/protocol/sleeve.md#encrypted-datagrams):
+ * An encrypted datagram (docs/design/cipher.md; docs/protocol/sleeve.md#encrypted-datagrams):
  *
  *     0             6                         14           30
  *    +-------------+-------------------------+------------+------------------------+

@@ -1,7 +1,7 @@
 """Scenarios for Debian's own kernel, each a function of the hosts that all share.
 
 Some of it the kernel refuses, and the router then does without: nothing is lost, and status says
-so. What is refused depends on the kernel's version, see docs/datapath.md.
+so. What is refused depends on the kernel's version, see docs/design/datapath.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests of the fast path: the kernel carries known frames by VXLAN, the router all others.
 
-Ref: docs/datapath.md, "The fast path"; docs/protocol/sleeve.md#fast-datapath.
+Ref: docs/design/datapath.md, "The fast path"; docs/protocol/sleeve.md#fast-datapath.
 """
 
 from __future__ import annotations

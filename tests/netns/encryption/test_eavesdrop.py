@@ -1,7 +1,8 @@
 """Tests of what an eavesdropper sees of encrypted networks.
 
 Ref: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#encryption;
-docs/protocol/sleeve.md#datagrams; docs/cipher.md; docs/protocol/node.md#checked-behaviour, row 110.
+docs/protocol/sleeve.md#datagrams; docs/design/cipher.md;
+docs/protocol/node.md#checked-behaviour, row 110.
 """
 
 from __future__ import annotations
