@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import os
 import time
+from contextlib import suppress
 from typing import Any, Final
 
 import anyio
@@ -18,6 +19,7 @@ from tests.kernel.hosts import status
 from tests.kernel.traffic import tcp_arrives
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
+from weftnet.lab.process import CommandError
 
 ESP_S: Final = float(os.environ.get("WEFT_ESP_S", "0"))
 _PATIENCE_S: Final = 300.0
@@ -40,11 +42,14 @@ async def _start(lab: Lab, **how: Any) -> None:
 
 async def _shows(host: Host, text: str) -> str:
     """Wait until the host's connections show a text; return them."""
-    limit = time.monotonic() + _PATIENCE_S
-    while text not in (found := await status(host, "/connections")):
+    limit, found = time.monotonic() + _PATIENCE_S, ""
+    while True:
+        with suppress(CommandError):  # the node is not ready while its router starts
+            found = await status(host, "/connections")
+        if text in found:
+            return found
         assert time.monotonic() < limit, found
         await anyio.sleep(0.5)
-    return found
 
 
 async def without_the_vxlan_module() -> None:
@@ -65,7 +70,8 @@ async def without_the_vxlan_module() -> None:
 
 async def broken_ipsec() -> str:
     """Break IPsec while containers talk in both directions; return what the underlay has seen."""
-    async with Lab(2) as lab:
+    # before Linux 6.2 a capture cannot hold datagrams that cross the switch in one piece
+    async with Lab(2, underlay_offloads=False) as lab:
         with lab.hosts[0].capture() as capture:
             await _start(lab, password="correct horse battery", cipher="secretbox")
             begun, seen, sealed = time.monotonic(), 0, 0
@@ -93,6 +99,7 @@ async def _break(lab: Lab, victim: Host, commands: tuple[str, ...]) -> None:
         for host in lab.hosts:
             await _shows(host, " fastdp ")
         talk()
+        await tcp_arrives(one, other)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(anyio.to_thread.run_sync, lambda: victim.ip(*commands))
             for _ in range(200):
