@@ -14,8 +14,9 @@ import logging
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from importlib import import_module
 from typing import Annotated, Final
 
 import anyio
@@ -165,13 +166,19 @@ def control(options: ControlOptions) -> None:
     with importing():
         from weftnet.cli.commands.ranges import settle_range
         from weftnet.control.daemon import run
-        from weftnet.control.kube.updates import update_obstacle
+
+        obstacle: Callable[[], str] = str
+        if options.kubernetes:  # imported now, since a process that stands by has the time
+            import_module("weftnet.control.kube.policy")
+            from weftnet.control.kube.updates import update_obstacle
+
+            obstacle = update_obstacle
 
     log.setup(options.log_level, options.log_format)
     if _printed(options):
         return
     _check_static(options)
-    wait_for_turn(update_obstacle if options.kubernetes else str)
+    wait_for_turn(obstacle)
     with contextlib.ExitStack() as held:
         if options.kubernetes:
             from weftnet.control.kube.failures import failures_told

@@ -18,7 +18,7 @@ import signal
 import socket
 import time
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
 import anyio.to_thread
@@ -37,18 +37,20 @@ from weftnet.control.api.attach import ContainerHost
 from weftnet.control.api.server import ApiServer
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.http_addr import listen_all, parse_group
-from weftnet.control.kube.policy import PolicyPart, enforces
-from weftnet.control.kube.service import KubeService
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.node import NodeView
 from weftnet.control.options.node import ControlOptions
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.control.run_lock import RunLock
-from weftnet.control.wiring import Parts
+from weftnet.control.wiring import Parts, enforces
 from weftnet.host.status import HostView
 from weftnet.ipam.node_addresses import owned_by
 from weftnet.linux.packet_filter.conntrack import forget_flows
 from weftnet.linux.unix_sockets import listen_unix
+
+if TYPE_CHECKING:
+    from weftnet.control.kube.policy import PolicyPart
+    from weftnet.control.kube.service import KubeService
 
 ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
 _STOP_S: Final = 3
@@ -199,22 +201,24 @@ class _Daemon:
         self.host = parts.host
         self.parts = parts
         self.names = parts.names
-        self.kube = (
-            KubeService(options, service, self.ipam, self.host, self.cni_problem, self._mtu)
-            if options.kubernetes and isinstance(service, MeshService)
-            else None
-        )
-        self.policy = (
-            PolicyPart(options, self.kube, service, self.containers.attachments, self.host)
-            if self.kube is not None
-            and isinstance(service, MeshService)
-            and self.containers is not None
-            and enforces(options)
-            else None
-        )
+        self.kube: KubeService | None = None
+        self.policy: PolicyPart | None = None
+        if options.kubernetes and isinstance(service, MeshService):
+            self._join_kubernetes(service)
         self.notifier = Notifier()
         self.link = LinkServer(service.snapshot(), self._on_readiness, service.router_news)
         service.attach(self.link)
+
+    def _join_kubernetes(self, mesh: MeshService) -> None:
+        """Make the parts for Kubernetes. Other nodes save the memory of their modules."""
+        from weftnet.control.kube.policy import PolicyPart
+        from weftnet.control.kube.service import KubeService
+
+        options = self._options
+        self.kube = KubeService(options, mesh, self.ipam, self.host, self.cni_problem, self._mtu)
+        if self.containers is not None and enforces(options):
+            attachments = self.containers.attachments
+            self.policy = PolicyPart(options, self.kube, mesh, attachments, self.host)
 
     def _mtu(self) -> int:
         """Return the bridge's MTU, 0 without a router."""

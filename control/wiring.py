@@ -44,7 +44,6 @@ from weftnet.control.identity import (
     settle_name,
     weave_name,
 )
-from weftnet.control.kube.policy import enforces
 from weftnet.control.membership.mesh_service import (
     MeshObserver,
     MeshService,
@@ -228,6 +227,12 @@ class _Wiring(MeshObserver):
         address = IPv4Address(addr)
         on_bridge = any(each.address.ip == address for each in self._host.exposed)
         return on_bridge or await is_gateway(self._containers.attachments, self._bridge, address)
+
+
+def enforces(options: ControlOptions) -> bool:
+    """Return whether the node itself enforces network policy."""
+    filters = not options.no_packet_filter and Backend.of(os.environ) is not Backend.NONE
+    return options.kubernetes and filters and not options.expect_npc
 
 
 def _mesh(

@@ -23,7 +23,6 @@ from urllib.parse import quote
 import msgspec
 
 from weftnet.base.errors import WeftError
-from weftnet.base.http_request import NO_ANSWER, request
 
 _TIMEOUT_S: Final = 10.0
 #: podman's exit codes: 125 for a command that failed, and 1 if ``container exists`` finds none.
@@ -72,6 +71,8 @@ def ask_socket(socket: Path, name: str) -> dict[str, Any] | None:
         NoAnswerError: nobody answers, or the answer is not HTTP.
         RefusalError: the answer is neither a container nor "there is no such container".
     """
+    from weftnet.base.http_request import NO_ANSWER, request  # hosts without a runtime save 1 MB
+
     try:
         answer = request(socket, "GET", f"/containers/{quote(name)}/json", timeout_s=_TIMEOUT_S)
     except NO_ANSWER as err:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Callable, Sequence
 from html import escape
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 import anyio.to_thread
@@ -40,7 +40,9 @@ from weftnet.control.node import NodeView, Observe
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
 from weftnet.nameserver.service import NameService
-from weftnet.policy.service import PolicyService
+
+if TYPE_CHECKING:
+    from weftnet.policy.service import PolicyService
 
 MACS_MAX: Final = 100_000
 _JSON: Final = "application/json"

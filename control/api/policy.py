@@ -13,7 +13,7 @@ Source of truth: docs/policy.md.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -25,8 +25,10 @@ from weftnet.base.errors import ConfigError
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.forms import FormError
 from weftnet.control.api.routing import route
-from weftnet.policy.service import PolicyService
 from weftnet.policy.status import PolicyView
+
+if TYPE_CHECKING:
+    from weftnet.policy.service import PolicyService
 
 _JSON: Final = "application/json"
 #: How long a request for denied connections waits for one.

@@ -7,7 +7,6 @@ moment without any.
 from __future__ import annotations
 
 import logging
-import os
 from ipaddress import IPv4Interface
 from pathlib import Path
 from typing import Final
@@ -28,7 +27,6 @@ from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.options.node import ControlOptions
 from weftnet.doctor.kubernetes import policy_controller
 from weftnet.host.firewall import weave_net
-from weftnet.host.firewall.foreign import Backend
 from weftnet.host.service import HostService
 from weftnet.linux.packet_filter.conntrack import forget_address
 from weftnet.policy.knowledge.channel import PodChannel
@@ -40,12 +38,6 @@ log = logging.getLogger(__name__)
 _RETRY_S: Final = 60.0
 #: The part of CNI_ARGS that only runtimes of Kubernetes send.
 _MARK: Final = "K8S_POD_UID="
-
-
-def enforces(options: ControlOptions) -> bool:
-    """Return whether the node itself enforces network policy."""
-    filters = not options.no_packet_filter and Backend.of(os.environ) is not Backend.NONE
-    return options.kubernetes and filters and not options.expect_npc
 
 
 class PolicyPart:
