@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import json
 import random
+import statistics
 import tempfile
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -40,6 +41,8 @@ ROUNDS: Final = 9
 SECONDS: Final = 4
 CHANGES: Final = 30
 _PORT: Final = "5298"
+_TURNS: Final = 10
+_TURN_S: Final = "0.1"
 _SETTLE_S: Final = 1.5
 _PATIENCE_S: Final = 120.0
 
@@ -106,8 +109,8 @@ class _Bench:
             gbps = await load.tcp_in_turns(pairs, streams=1, seconds=SECONDS)
             for variant, each in gbps.items():
                 result.tcp1_gbps[variant].append(each)
-            for pair in (*pairs, *reversed(pairs)):
-                result.connections_per_s[pair.variant].append(await self._connections(pair))
+            for variant, each in (await self._connections(pairs)).items():
+                result.connections_per_s[variant].append(each)
         receiver = self._lab.hosts[1]
         result.change_ms = await self._changes(receiver)
         result.full_s = await self._start_again(receiver)
@@ -152,15 +155,22 @@ class _Bench:
 
         return await until(done, f"{count} policies are in force", _PATIENCE_S)
 
-    async def _connections(self, pair: load.Pair) -> float:
+    async def _connections(self, pairs: list[load.Pair]) -> dict[str, float]:
+        """Return each variant's new connections per second, from short turns as for TCP."""
+        found: dict[str, list[float]] = {pair.variant: [] for pair in pairs}
+        with ExitStack() as receivers:
+            for pair in pairs:
+                await self._listen(pair, receivers)
+            for pair in (*pairs, *reversed(pairs)) * _TURNS:
+                argv = (str(self._tool), "send", pair.server.ipv4, _PORT, _TURN_S)
+                sent = await pair.client.run(*argv)
+                found[pair.variant].append(json.loads(sent.stdout)["per_second"])
+        return {variant: statistics.fmean(each) for variant, each in found.items()}
+
+    async def _listen(self, pair: load.Pair, receivers: ExitStack) -> None:
         receiver = pair.server.spawn(str(self._tool), "recv", _PORT)
-        try:
-            await until(lambda: "ready" in receiver.stderr(), "the receiver listens")
-            argv = (str(self._tool), "send", pair.server.ipv4, _PORT, "1")
-            sent = await pair.client.run(*argv, timeout_s=SECONDS + 10)
-            return float(json.loads(sent.stdout)["per_second"])
-        finally:
-            receiver.close()
+        receivers.callback(receiver.close)
+        await until(lambda: "ready" in receiver.stderr(), "the receiver listens")
 
     async def _changes(self, host: Host) -> list[float]:
         """Return how long it takes from a changed label in the API to the kernel's sets, in ms."""

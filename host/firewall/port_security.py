@@ -58,27 +58,26 @@ def secure(where: Command, ports: Ports) -> list[Command]:
 
 
 def _rules() -> Iterator[tuple[str, list[Any]]]:
-    secured = match(_IIFNAME, f"@{SECURED_SET}")
+    yield "frames of other ports", [match(_IIFNAME, f"@{SECURED_SET}", "!="), {"accept": None}]
     drop: list[Command] = [{"counter": None}, {"drop": None}]
-    yield "frames of another's MAC", [secured, _not_own(payload("ether", "saddr"), MACS_SET), *drop]
+    yield "frames of another's MAC", [_not_own(payload("ether", "saddr"), MACS_SET), *drop]
     sender = payload("arp", "saddr ether")
-    yield "ARP of another's MAC", [secured, _not_own(sender, MACS_SET), *drop]
+    yield "ARP of another's MAC", [_not_own(sender, MACS_SET), *drop]
     claimed = payload("arp", "saddr ip")
     yield (
         "ARP of another's address",
-        [secured, match(claimed, _UNSPECIFIED, "!="), _not_own(claimed, ADDRESSES_SET), *drop],
+        [match(claimed, _UNSPECIFIED, "!="), _not_own(claimed, ADDRESSES_SET), *drop],
     )
     source = payload("ip", "saddr")
     yield (
         "who has no address asks for one",
         [
-            secured,
             match(source, _UNSPECIFIED),
             match(payload("udp", "dport"), _DHCP_SERVER),
             {"accept": None},
         ],
     )
-    yield "packets of another's address", [secured, _not_own(source, ADDRESSES_SET), *drop]
+    yield "packets of another's address", [_not_own(source, ADDRESSES_SET), *drop]
 
 
 def _not_own(field: Command, name: str) -> Command:

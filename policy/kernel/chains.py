@@ -4,7 +4,7 @@ A chain begins with the rules of the Admin tier. What these leave open goes on t
 with the rules of all NetworkPolicies, or else of the Baseline tier:
 
     i-1a2b…  Admin     accept: return · deny: goto x-… · pass, or no match: goto the next chain
-    i-3c4d…  Network   the pod itself, or any rule: return · no match: goto x-…
+    i-3c4d…  Network   any rule, or the pod itself: return · no match: goto x-…
              Baseline  accept, pass, or no match: return · deny: goto x-…
     x-5e6f…            log some of the packets, count, drop
 
@@ -133,12 +133,12 @@ class Translator:
         return into
 
     def _network(self, policies: list[Policy]) -> Iterator[Command]:
-        if not self._groups:
-            pair = {"concat": [_SADDR, _DADDR]}
-            yield {"expr": [match(pair, f"@{SELF_SET}"), _RETURN], "comment": "to itself"}
         for policy in policies:
             for rule in policy.rules[self._direction]:
                 yield from self._lines(policy, rule, self._accept(policy))
+        if not self._groups:
+            pair = {"concat": [_SADDR, _DADDR]}
+            yield {"expr": [match(pair, f"@{SELF_SET}"), _RETURN], "comment": "to itself"}
         names = ", ".join(f"{each.namespace}/{each.name}" for each in policies)
         yield {"expr": [self._deny(policies, f"NetworkPolicy {names}")]}
 
@@ -181,11 +181,14 @@ class Translator:
     # --- conditions ------------------------------------------------------------------------------
 
     def _lines(self, policy: Policy, rule: Rule, verdict: list[Command]) -> Iterator[Command]:
-        """Yield a rule of nft for each combination of peers and ports."""
+        """Yield a rule of nft for each combination of peers and ports.
+
+        Ports come first, since a comparison of numbers is faster than a look-up in a set.
+        """
         comment = f"{policy}, rule {rule.number}"[:_COMMENT_LEN_MAX]
         for peers in self._peers(rule):
             for ports in self._ports(rule):
-                yield {"expr": [*peers, *ports, *verdict], "comment": comment}
+                yield {"expr": [*ports, *peers, *verdict], "comment": comment}
 
     def _peers(self, rule: Rule) -> Iterator[list[Command]]:
         if rule.peers is None:
@@ -228,7 +231,10 @@ class Translator:
             numbers: list[Any] = [
                 first if first == last else {"range": [first, last]} for first, last in ends
             ]
-            yield [is_protocol, match(_DPORT, {"set": numbers})]
+            yield [
+                is_protocol,
+                match(_DPORT, numbers[0] if len(numbers) == 1 else {"set": numbers}),
+            ]
         names = [each for each in rule.ports if isinstance(each, NamedPort)]
         if self._groups:
             if names and rule.action is not Action.ACCEPT:

@@ -18,11 +18,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from ipaddress import IPV4LENGTH, IPv4Network
 from typing import Final
 
 import msgspec
 
-from weftnet.host.firewall.ruleset import POLICY_FAMILIES, POLICY_TABLE, match, payload
+from weftnet.host.firewall.ruleset import POLICY_FAMILIES, POLICY_TABLE, match, payload, prefix
 from weftnet.linux.devices import PORT as ROUTER_PORT
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.policy.kernel.chains import SELF_SET, Chains, Translator
@@ -39,7 +40,7 @@ from weftnet.policy.kernel.tables import (
     Table,
 )
 from weftnet.policy.rules.evaluator import Rules
-from weftnet.policy.rules.model import Direction, Pod, Policy
+from weftnet.policy.rules.model import Direction, Pod, Policy, number_of
 from weftnet.policy.rules.nodes import towards_own_node
 
 NAME: Final = POLICY_TABLE
@@ -242,7 +243,10 @@ def _routed_table(content: _Content, population: Population, pods: list[LocalPod
     is_local = {"fib": {"result": "type", "flags": ["saddr"]}}
     egress = {"vmap": {"key": payload("ip", "saddr"), "data": "@egress"}}
     ingress = {"vmap": {"key": payload("ip", "daddr"), "data": "@ingress"}}
-    # the look-up of a route is slow, so VXLAN and all else that leaves the host is spared it
+    # two comparisons spare VXLAN, and most else that the host sends, all look-ups
+    around = prefix(_around(address for pod in pods for address in pod.addresses))
+    no_pods = [match(payload("ip", end), around, "!=") for end in ("saddr", "daddr")]
+    # the look-up of a route is slow, so only packets for these pods need it
     to_pod = match({"concat": [payload("ip", "daddr")] * 2}, f"@{SELF_SET}")
     pairs = frozenset((address, address) for pod in pods for address in pod.addresses)
     to_node = {"vmap": {"key": payload("ip", "saddr"), "data": f"@{TO_NODE}"}}
@@ -259,11 +263,21 @@ def _routed_table(content: _Content, population: Population, pods: list[LocalPod
             "forward": Chain((known, _rule([egress]), _rule([ingress])), _hook("forward", _FILTER)),
             # the proxy of Services may send packets of pods as if they were the host's own (IPVS)
             "output": Chain(
-                (known, _rule([egress]), _rule([to_pod, match(is_local, "local", "!="), ingress])),
+                (
+                    *(_rule([*no_pods, _ACCEPT]), known, _rule([egress])),
+                    _rule([to_pod, match(is_local, "local", "!="), ingress]),
+                ),
                 _hook("output", _FILTER),
             ),
         },
     )
+
+
+def _around(addresses: Iterable[str]) -> IPv4Network:
+    """Return the smallest network that has all the addresses."""
+    numbers = [number_of(each) for each in addresses] or [0]
+    differing_bits = (min(numbers) ^ max(numbers)).bit_length()
+    return IPv4Network((numbers[0], IPV4LENGTH - differing_bits), strict=False)
 
 
 def _bridged_table(
