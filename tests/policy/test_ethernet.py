@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import socket
+from contextlib import suppress
+
 import pytest
 
 from tests.native.namespace import in_new_netns
@@ -119,6 +122,34 @@ def test_nothing_passes_unjudged_without_br_netfilter() -> None:
         assert receivers(wire, plain(1, b"\x08\x06")) == [0, 2]
         transact(tables(everything).changes(tables(everything, filtered=False)))
         assert receivers(wire, group_frame(1)) == [0, 2]
+
+
+@in_new_netns
+def test_packets_that_the_host_sends_for_others_are_judged() -> None:
+    """IPVS sends the packets of a Service's clients as if they were the host's own."""
+    spec = """
+    podSelector: {matchExpressions: [{key: pod, operator: In, values: [p0, p1]}]}
+    policyTypes: [Ingress, Egress]
+    ingress: [{ports: [{port: 80}]}]
+    egress: [{ports: [{port: 80}]}]
+    """
+    pods = [Place(f"10.32.0.{at + 1}", PORTS[at], MACS[at]) for at in range(3)]
+    stranger, host = Place("10.40.0.7", ""), Place("10.32.255.254", "")
+    with Wire(PORTS) as wire, socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_RAW) as raw:
+
+        def passes(source: Place, target: Place, port: int) -> bool:
+            sent = packet(Probe(source, target, "TCP", port), 1)
+            with suppress(PermissionError):
+                raw.sendto(sent, (target.address, 0))
+            return any(each.endswith(sent[12:]) for each in wire.exchange([])[target.port])
+
+        wire.know(pods)
+        transact(tables(spec).replace())
+        for isolated in pods[:2]:
+            for ends in ((stranger, isolated), (isolated, pods[2])):
+                assert [passes(*ends, port) for port in (80, 81)] == [True, False]
+            assert passes(host, isolated, 81)
+        assert passes(stranger, pods[2], 81)
 
 
 @in_new_netns
