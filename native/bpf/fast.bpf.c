@@ -72,10 +72,10 @@ struct ipv4 {
 #define TTL 64
 #define IPV6_LEN 40
 /* Floods of small datagrams are faster through the router, which packs them: one VXLAN datagram carries one
- * frame. So many in one ms are a flood, and it is over when there were fewer for so long. */
+ * frame. So many in one ms are a flood, and it is over when there were fewer for so long: two ticks at least. */
 #define SMALL_LEN 400
 #define FLOOD_PER_MS 20
-#define FLOOD_OVER_MS 10
+#define FLOOD_OVER_MS 20
 
 INLINE struct wn_fast_mac *find_mac(const __u8 *mac)
 {
@@ -99,9 +99,11 @@ INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, __u8 *carried)
     __u8 first = 0;
     __u8 protocol = 0;
     if (type == __builtin_bswap16(ETH_P_IP)) {
-        if (load_bytes(skb, ETH_HLEN, &first, 1) || load_bytes(skb, ETH_HLEN + 9, &protocol, 1))
+        struct ipv4 ip;
+        if (load_bytes(skb, ETH_HLEN, &ip, sizeof ip))
             return 0;
-        headers = (first & 15u) * 4u;
+        protocol = ip.protocol;
+        headers = (ip.version_ihl & 15u) * 4u;
     } else if (type == __builtin_bswap16(ETH_P_IPV6)) {
         if (load_bytes(skb, ETH_HLEN + 6, &protocol, 1))
             return 0;
@@ -120,15 +122,23 @@ INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, __u8 *carried)
     return protocol == IPPROTO_UDP ? tag + headers + 8 + skb->gso_size : 0;
 }
 
-INLINE int is_flood(struct wn_fast_mac *to, __u32 now_ms)
+/* Count a small datagram. Once a tick of the kernel has seen a flood, the rest of it needs no clock. */
+INLINE int is_flood(struct wn_fast_mac *to)
 {
+    const __u32 tick = (__u32)jiffies64();
+    if (to->flood_tick == tick)
+        return 1;
+    const __u32 now_ms = (__u32)(ktime_get_ns() / 1000000);
     if (to->window_ms != now_ms) {
         to->window_ms = now_ms;
         to->in_window = 0;
     }
-    if (++to->in_window > FLOOD_PER_MS)
+    if (++to->in_window > FLOOD_PER_MS) {
+        to->flood_tick = tick;
         to->flood_until_ms = now_ms + FLOOD_OVER_MS;
-    return (__s32)(to->flood_until_ms - now_ms) > 0;
+    }
+    /* the first value is 0, and the clock wraps */
+    return to->flood_until_ms - now_ms - 1 < FLOOD_OVER_MS;
 }
 
 /* The kernel's tick is a mere variable, so the clock is read only once for each. */
@@ -164,25 +174,25 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
     if ((const void *)(eth + 1) > end || (eth->h_dest[0] & 1))
         return TC_ACT_UNSPEC;
     __u16 type = eth->h_proto;
-    const struct wn_fast_settings *set = find_settings();
-    struct wn_fast_mac *from = find_mac(eth->h_source);
     struct wn_fast_mac *to = find_mac(eth->h_dest);
-    if (!set || !from || !to || from->peer != set->ourself)
-        return TC_ACT_UNSPEC;
-    __u32 peer = to->peer;
-    const struct wn_fast_peer *via = map_lookup(&peers, &peer);
-    if (!via || !via->mtu)
+    if (!to)
         return TC_ACT_UNSPEC;
     __u8 protocol = 0;
     __u32 len = packet_len(skb, type, &protocol);
-    if (!len || len > via->mtu)
+    /* first, since here the program's own time counts most */
+    if (!len || (protocol == IPPROTO_UDP && !skb->gso_size && skb->len < SMALL_LEN && is_flood(to)))
+        return TC_ACT_UNSPEC;
+    const struct wn_fast_settings *set = find_settings();
+    struct wn_fast_mac *from = find_mac(eth->h_source);
+    if (!set || !from || from->peer != set->ourself)
+        return TC_ACT_UNSPEC;
+    __u32 peer = to->peer;
+    const struct wn_fast_peer *via = map_lookup(&peers, &peer);
+    if (!via || len > via->mtu)
         return TC_ACT_UNSPEC;
     /* Some kernels drop a tagged super-frame that comes out of VXLAN whole, as malformed. Single
      * TCP segments take the same way as those, to stay in order. */
     if (skb->vlan_present && (skb->gso_size || protocol == IPPROTO_TCP))
-        return TC_ACT_UNSPEC;
-    const int small = protocol == IPPROTO_UDP && !skb->gso_size && skb->len < SMALL_LEN;
-    if (small && is_flood(to, (__u32)(ktime_get_ns() / 1000000)))
         return TC_ACT_UNSPEC;
     struct tunnel_key key = {.id = via->vni_out, .remote = {via->remote}, .ttl = TTL};
     if (set_tunnel_key(skb, &key, sizeof key, BPF_F_ZERO_CSUM_TX | BPF_F_DONT_FRAGMENT))

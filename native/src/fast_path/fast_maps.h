@@ -25,6 +25,7 @@ struct wn_fast_mac {
     __u32 window_ms;      /* the millisecond for which in_window counts small datagrams to it */
     __u32 in_window;
     __u32 flood_until_ms;
+    __u32 flood_tick;     /* the last tick in which they were a flood */
 };
 
 /* A neighbour; mtu 0: the kernel carries nothing to and from it. */

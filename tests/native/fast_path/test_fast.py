@@ -258,6 +258,11 @@ def test_a_flood_of_small_datagrams_is_the_routers() -> None:
         for _ in range(2000):
             host.bridge.send(small)
         assert host.captured() > 0
+        while host.captured():
+            pass
+        time.sleep(0.05)  # longer than the pause that ends a flood
+        host.bridge.send(small)
+        assert host.captured() == 0
 
 
 @in_new_netns
