@@ -6,7 +6,7 @@
  * datagrams (USO). Every checksum in a group is verified; the group then has NEEDS_CSUM with the
  * pseudo-header sum. A single frame goes unchanged: the kernel verifies it like any other.
  * The order within a flow is kept: a frame that cannot join closes the flow's group.
- * Only those kinds of super-frames are made that the port accepts.
+ * Only those kinds of super-frames are made that the port accepts. Behind VLAN tags only TCP is joined.
  */
 #include "io/sockets.h"
 #include "packets/bytes.h"
@@ -60,7 +60,7 @@ static bool joinable(const wn_frame *frame, const wn_view *view, uint32_t kinds)
     if (!(kinds & (view->ip_version == 6 ? kind << 1 : kind)))
         return false;
     if (!(view->flags & WN_VIEW_L4) || (view->flags & (WN_VIEW_FRAGMENT | WN_VIEW_EXT)) ||
-        view->vlan_tags || frame->flood || frame->relay || frame->cut || payload_of(view) == 0)
+        frame->flood || frame->relay || frame->cut || payload_of(view) == 0)
         return false;
     /* bytes after the packet (Ethernet padding) would end up inside the group */
     if (view->l3_off + view->ip_len != frame->len)
@@ -68,7 +68,7 @@ static bool joinable(const wn_frame *frame, const wn_view *view, uint32_t kinds)
     const uint8_t *l4 = frame->data + view->l4_off;
     if (view->l4_proto == IPPROTO_TCP)
         return (l4[13] & (uint8_t)~TCP_PSH) == TCP_ACK && (l4[12] & 0x0f) == 0;
-    return view->l4_proto == IPPROTO_UDP && wn_get16(l4 + 6) != 0 &&
+    return view->l4_proto == IPPROTO_UDP && !view->vlan_tags && wn_get16(l4 + 6) != 0 &&
            wn_get16(l4 + 4) == 8 + payload_of(view);
 }
 
@@ -90,7 +90,7 @@ static bool follows(const group *g, const wn_frame *frame, const wn_view *view)
     const uint8_t *a = g->first->data;
     const uint8_t *b = frame->data;
     uint32_t len = payload_of(view);
-    if (len > g->segment || g->ip_len + len > IP_MAX || g->count == GROUP_MAX || memcmp(a, b, WN_ETH_LEN) != 0 ||
+    if (len > g->segment || g->ip_len + len > IP_MAX || g->count == GROUP_MAX || memcmp(a, b, view->l3_off) != 0 ||
         !same_ip(g, a + view->l3_off, b + view->l3_off))
         return false;
     a += view->l4_off;
@@ -231,12 +231,13 @@ int wn_join_kind(const wn_vnet *vnet)
 
 void wn_split(wn_frame *first, const wn_vnet *vnet)
 {
-    uint8_t *ip = first->data + WN_ETH_LEN;
+    bool ip4 = wn_join_kind(vnet) % 2 == 0;
     uint8_t *l4 = first->data + vnet->csum_start;
+    uint8_t *ip = l4 - (ip4 ? 20 : 40);
     uint32_t l4_len = (uint32_t)vnet->hdr_len - vnet->csum_start + vnet->gso_size;
     bool udp = vnet->gso_type == WN_GSO_UDP_L4;
     uint32_t sum = 0;
-    if (vnet->csum_start == WN_ETH_LEN + 20) {
+    if (ip4) {
         wn_put16(ip + 2, (uint16_t)(20 + l4_len));
         wn_ip4_set_csum(ip, 20);
         sum = wn_csum_pseudo4(ip + 12, ip[9], l4_len);

@@ -231,6 +231,8 @@ UNLIKE: dict[str, tuple[Segment, dict[str, object]]] = {
     "UDP port": (UDP6, {"dport": 81}),
     "UDP hop limit": (UDP6, {"ttl": 9}),
     "VLAN": (TCP4, {"vlans": (5,)}),
+    "other VLAN": (Segment(vlans=(5,)), {"vlans": (6,)}),
+    "other inner VLAN": (Segment(vlans=(5, 6), version=6), {"vlans": (5, 7)}),
 }
 
 
@@ -244,6 +246,12 @@ def test_one_that_differs_joins_neither_side(what: str) -> None:
     pieces = [cut_again(inject) for inject in injects]
     assert (NO_VNET, frames[2]) in injects
     assert in_order(pieces, segments) == in_order([frames], segments)
+
+
+@pytest.mark.parametrize("vlans", [(5,), (5, 6)], ids=["802.1Q", "QinQ"])
+@pytest.mark.parametrize("version", [4, 6])
+def test_tcp_in_a_vlan_is_joined(version: int, vlans: tuple[int, ...]) -> None:
+    assert_groups(series(Segment(version=version, vlans=vlans), *[1000] * 5), 5)
 
 
 NEVER: dict[str, Segment] = {
@@ -265,8 +273,8 @@ NEVER: dict[str, Segment] = {
     "padding behind IPv6": Segment(version=6, padding=b"\0"),
     "IP options": Segment(ip_options=b"\x94\x04\0\0"),
     "IPv6 extension": Segment(version=6, ip_options=EXT6, extension=60),
-    "VLAN tag": Segment(vlans=(5,)),
-    "two VLAN tags": Segment(vlans=(5, 6), version=6),
+    "UDP in a VLAN": Segment(tcp=False, vlans=(5,)),
+    "UDP with two VLAN tags": Segment(tcp=False, vlans=(5, 6), version=6),
 }
 
 

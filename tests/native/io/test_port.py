@@ -224,13 +224,15 @@ def narrow() -> Iterator[tuple[socket.socket, Reader]]:
 
 
 @pytest.mark.parametrize("version", [4, 6])
-@pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "udp"])
+@pytest.mark.parametrize(
+    ("tcp", "vlans"), [(True, ()), (True, (7,)), (False, ())], ids=["tcp", "tcp-vlan", "udp"]
+)
 def test_frames_of_a_refused_super_frame_are_written_one_by_one(
-    narrow: tuple[socket.socket, Reader], tcp: bool, version: int
+    narrow: tuple[socket.socket, Reader], tcp: bool, vlans: tuple[int, ...], version: int
 ) -> None:
     port, reader = narrow
     segment = Segment(tcp=tcp, version=version, payload=bytes(range(250)) * 30, dst=mac_of(OURS))
-    frames = [piece.frame() for piece in segment.cut(900)]
+    frames = [piece.frame() for piece in segment.changed(vlans=vlans).cut(900)]
     world = World(2)
     batch = delivering(world, *frames)
     assert len(batch.injects()) == 1
