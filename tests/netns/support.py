@@ -114,11 +114,11 @@ async def picture(node: Node) -> tuple[Any, Any]:
 
 
 def _forget_timers(entry: dict[str, Any]) -> None:
-    """Remove the timers of a bridge, which run all the time."""
+    """Remove the timers of a bridge, which run all the time, and its count of learnt addresses."""
     info = entry.get("linkinfo", {})
     for part in ("info_data", "info_slave_data"):
         for key in list(info.get(part, {})):
-            if "timer" in key:
+            if "timer" in key or key == "fdb_n_learned":
                 del info[part][key]
 
 
