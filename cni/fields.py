@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
@@ -129,9 +130,14 @@ def network(value: object, where: str, key: str, *, strict: bool = True) -> Netw
         word = _string(value)
         if "/" not in word:
             raise ValueError(word)
-        return ip_network(word, strict=strict)
+        return _parse_network(word, strict)
     except ValueError as err:
         raise wrong(where, key, "network address with prefix length", value) from err
+
+
+@lru_cache(maxsize=256)  # each call of a plugin brings the same few
+def _parse_network(text: str, strict: bool) -> Network:
+    return ip_network(text, strict=strict)
 
 
 def mac(value: str, where: str, key: str) -> str:

@@ -30,7 +30,7 @@ from weftnet.ipam.ring.ring import (
     Ring,
     RingError,
     check_entries,
-    distance,
+    overfull,
     raised,
 )
 from weftnet.ipam.store import Entry
@@ -202,12 +202,9 @@ def tie_winner(my: Entry, their: Entry, own: int) -> Entry:
 def _clamp(universe: Range, outcome: Outcome) -> None:
     """Limit each entry's free count to the size of its piece, which another peer may have split."""
     entries = outcome.entries
-    for index, entry in enumerate(entries):
-        following = entries[index + 1][0] if index + 1 < len(entries) else entries[0][0]
-        room = distance(universe, entry[0], following)
-        if entry[3] > room:
-            entries[index] = entry._replace(free=room)
-            outcome.changed.add(entry[0])
+    for index, room in overfull(universe, entries):
+        entries[index] = entries[index]._replace(free=room)
+        outcome.changed.add(entries[index].token)
 
 
 def _conflict(ours: Ring, outcome: Outcome, addr: int) -> str:

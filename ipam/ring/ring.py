@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from operator import eq, gt, itemgetter
+from itertools import compress
+from operator import eq, gt, itemgetter, sub
 from typing import Final
 
 from weftnet.base.errors import LocalProtocolError, RemoteProtocolError
@@ -52,7 +53,6 @@ def check_entries(universe: Range, entries: Sequence[Entry]) -> None:
     if not entries:
         return
     tokens = [entry[0] for entry in entries]
-    following = [*tokens[1:], tokens[0]]
     # one rule after the other, as in Weave Net: if several are broken, both report the same one
     if any(map(gt, tokens, tokens[1:])):
         raise RingError("Ring not sorted")
@@ -60,12 +60,22 @@ def check_entries(universe: Range, entries: Sequence[Entry]) -> None:
         raise RingError("Token appears twice in ring")
     if tokens[0] < universe.start or tokens[-1] >= universe.end:
         raise RingError("Token is out of range")
-    for (token, _, _, free), after in zip(entries, following, strict=True):
-        if free > (room := distance(universe, token, after)):
-            raise RingError(
-                f"Entry {format_address(token)}-{format_address(after)} "
-                f"reporting too much free space: {free} > {room}"
-            )
+    for index, room in overfull(universe, entries):
+        token, after = tokens[index], tokens[(index + 1) % len(tokens)]
+        raise RingError(
+            f"Entry {format_address(token)}-{format_address(after)} "
+            f"reporting too much free space: {entries[index].free} > {room}"
+        )
+
+
+def overfull(universe: Range, entries: Sequence[Entry]) -> list[tuple[int, int]]:
+    """List index and size of each piece whose free count exceeds it. The tokens must ascend."""
+    if not entries:
+        return []
+    tokens = [entry[0] for entry in entries]
+    sizes = [*map(sub, tokens[1:], tokens), distance(universe, tokens[-1], tokens[0])]
+    too_much = map(gt, [entry[3] for entry in entries], sizes)
+    return list(compress(enumerate(sizes), too_much))
 
 
 class Ring:
