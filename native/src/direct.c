@@ -27,6 +27,11 @@
 /* WN_THREADS_AUTO: the second thread reads the socket once the first was busy for half of such a time, and until
  * the traffic pauses for as long. */
 #define LOAD_NS 5000000u
+/* So many small UDP frames in one read are a flood. The sender pays for each wake-up of the thread, so the thread
+ * pauses then, and finds more frames at once. */
+#define FLOOD_FRAMES 8u
+#define FLOOD_LEN 400u
+#define FLOOD_PAUSE_NS 50000
 
 typedef struct worker {
     wn_direct *direct;
@@ -114,6 +119,17 @@ static worker *next_reader(worker *self, uint64_t pause_ns)
     return pause_ns < LOAD_NS && (self != first || self->loaded) ? first + 1 : first;
 }
 
+/* Return true if a batch from the port is part of a flood, with which the thread keeps up. */
+static bool is_flood(const wn_batch *batch)
+{
+    wn_view view;
+    if (batch->n_frames < FLOOD_FRAMES || batch->n_frames > FRAMES_MAX / 8)
+        return false;
+    const wn_frame *last = &batch->frames[batch->n_frames - 1];
+    return last->len < FLOOD_LEN && wn_frame_parse(last->data, last->len, &view) == WN_OK &&
+           view.l4_proto == IPPROTO_UDP;
+}
+
 static void turn(worker *self, source *from)
 {
     wn_direct *direct = self->direct;
@@ -122,6 +138,10 @@ static void turn(worker *self, source *from)
     int got = carry(direct, from, pause_ns < BURST_NS, (uint32_t)(start_ns / 1000000000u));
     from->last_ns = clock_ns();
     add_load(self, start_ns, from->last_ns);
+    if (got == WN_EXPRESS_DONE && from == &direct->sources[WN_DIRECT_OUT] && is_flood(from->batch)) {
+        nanosleep(&(struct timespec){.tv_nsec = FLOOD_PAUSE_NS}, NULL);
+        from->last_ns = clock_ns();
+    }
     if (got != 0 && got != WN_EXPRESS_DONE) {
         unwatch(self, from);
         leave_to_python(direct, from, got);
