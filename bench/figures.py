@@ -309,8 +309,9 @@ def add_underlays(figures: Figures, result: UnderlayResult) -> None:
             figures.put(f"{prefix}tcp_{name}_weft_gbps", statistics.median(ours), ours)
         if arrived := found.bursts_arrived:
             figures.put(f"{prefix}udp_bursts_arrived", min(arrived), arrived)
-        if lost := found.steady_lost:
-            figures.put(f"{prefix}udp_50m_lost", statistics.median(lost), lost)
+        for path, lost in found.steady_lost.items():
+            suffix = "" if path == "weft" else f"_{path}"
+            figures.put(f"{prefix}udp_50m_lost{suffix}", statistics.median(lost), lost)
 
 
 def add_ciphers(figures: Figures, result: CipherResult) -> None:

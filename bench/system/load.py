@@ -24,6 +24,7 @@ UDP_PAYLOAD_BYTES = 64
 UDP_BATCH = 64
 CONGESTION_CONTROL = "cubic"
 TURN_MB = 200
+TURN_PINGS = 20
 TOOLS = Path(__file__).resolve().parent.parent / "tools"
 
 
@@ -151,3 +152,16 @@ async def rtt_us(pair: Pair, *, count: int, interval_s: float) -> float:
     if not result.ok:
         raise LoadError(f"{pair.variant}: no answer from {pair.server.name} to ping")
     return result.median_ms * 1000
+
+
+async def rtt_in_turns(pairs: Sequence[Pair], *, count: int, interval_s: float) -> dict[str, float]:
+    """Return each variant's median round trip in microseconds, from short turns as for TCP.
+
+    Raises:
+        LoadError: no ping of a turn was answered.
+    """
+    found: dict[str, list[float]] = {pair.variant: [] for pair in pairs}
+    for _ in range(0, count, TURN_PINGS):
+        for pair in pairs:
+            found[pair.variant].append(await rtt_us(pair, count=TURN_PINGS, interval_s=interval_s))
+    return {variant: statistics.median(each) for variant, each in found.items()}

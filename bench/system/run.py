@@ -172,11 +172,12 @@ class SystemBench:
                 end.host.ip("link set socat type bridge nf_call_iptables 1")
             self.pairs["socat"] = Pair("socat", *ends)
             for number in range(self.settings.rounds):
-                for pair in self._in_turn(number, ("socat", "sleeve")):
-                    us = await load.rtt_us(
-                        pair, count=self.settings.pings, interval_s=LONE_INTERVAL_S
-                    )
-                    self.result.lone_rtt_us[pair.variant].append(us)
+                pairs = self._in_turn(number, ("socat", "sleeve"))
+                found = await load.rtt_in_turns(
+                    pairs, count=self.settings.pings, interval_s=LONE_INTERVAL_S
+                )
+                for variant, us in found.items():
+                    self.result.lone_rtt_us[variant].append(us)
 
     async def _cut(self) -> None:
         """Measure TCP while the kernel has to cut the super-frames of VXLAN itself."""

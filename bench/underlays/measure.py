@@ -43,7 +43,7 @@ class KernelResult(msgspec.Struct):
     """The measurements on one kernel.
 
     ``weft_gbps`` and ``host_gbps`` are by underlay and round. ``bursts_arrived`` has the share of
-    datagrams for each size of a group, ``steady_lost`` that of 50 Mbit/s for each round.
+    datagrams for each size of a group, ``steady_lost`` that of 50 Mbit/s by path and round.
     """
 
     kernel: str
@@ -51,7 +51,7 @@ class KernelResult(msgspec.Struct):
     host_gbps: dict[str, list[float]] = {}
     overlays: dict[str, str] = {}
     bursts_arrived: list[float] = []
-    steady_lost: list[float] = []
+    steady_lost: dict[str, list[float]] = {}
 
 
 async def measure(names: Iterable[str]) -> KernelResult:
@@ -79,7 +79,7 @@ async def measure(names: Iterable[str]) -> KernelResult:
                     rates[pair.variant].setdefault(name, []).append(gbps)
             result.overlays[name] = (await lab.hosts[0].connections())[0]["Overlay"]
             if name == "plain":
-                await _udp(result, pairs[0], rounds)
+                await _udp(result, pairs, rounds)
     return result
 
 
@@ -94,15 +94,15 @@ def _as_end(host: Host) -> Container:
     )
 
 
-async def _udp(result: KernelResult, pair: load.Pair, rounds: int) -> None:
+async def _udp(result: KernelResult, pairs: list[load.Pair], rounds: int) -> None:
     for size in _GROUPS:
-        datagrams = Datagrams(pair.client, pair.server, 1000)
+        datagrams = Datagrams(pairs[0].client, pairs[0].server, 1000)
         while datagrams.sent < _BURST_DATAGRAMS:
             datagrams.send(size)
         result.bursts_arrived.append(1 - datagrams.lost() / datagrams.sent)
-    for _ in range(rounds):
+    for pair in pairs * rounds:
         steady = await pair.client.iperf(pair.server, udp=True, bitrate="50M", length=1200)
-        result.steady_lost.append(steady.lost_fraction)
+        result.steady_lost.setdefault(pair.variant, []).append(steady.lost_fraction)
 
 
 if __name__ == "__main__":

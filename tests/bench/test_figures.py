@@ -245,7 +245,7 @@ def test_stage_table_keeps_the_stages_and_leaves_the_rest() -> None:
 def test_each_kernel_has_its_own_figures_of_underlays() -> None:
     own = KernelResult("7.0", {"vpn": [3.0, 4.0, 5.0]}, {"vpn": [5.0, 5.0, 5.0]})
     debian = KernelResult(
-        "6.1", {"vpn": [1.0]}, {"vpn": [2.0]}, {}, [1.0, 0.99, 1.0], [0.0, 0.5, 0.002]
+        "6.1", {"vpn": [1.0]}, {"vpn": [2.0]}, {}, [1.0, 0.99, 1.0], {"weft": [0.0, 0.5, 0.002]}
     )
     figures = Figures()
     add_underlays(figures, UnderlayResult(own))

@@ -48,6 +48,8 @@ class Kernel:
                 self._namespaces,
                 self._namespaces.create("kernel"),
                 (
+                    # each system call wakes another process, which is far quicker on the same core
+                    *("taskset", "--cpu-list", str(max(os.sched_getaffinity(0)))),
                     *(KERNEL, f"mem={MEMORY_MB}M", "uml_dir=/run/", *_CONSOLE),
                     *("root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"),
                     *(f"{name}={os.environ[name]}" for name in _VARIABLES if name in os.environ),
