@@ -37,7 +37,7 @@ class Shop:
         meta = {"name": name, "namespace": "shop"}
         self._cluster.api.collections[POLICIES].put({"metadata": meta, "spec": spec})
 
-    def start(self, host: Host, name: str, app: str) -> Pod:
+    def start(self, host: Host, name: str, app: str, address: str = "") -> Pod:
         """Start a pod as kubelet and runtime do, up to the moment when its programs would start."""
         uid = f"uid-of-{name}"
         meta = {"name": name, "namespace": "shop", "uid": uid, "labels": {"app": app}}
@@ -48,6 +48,8 @@ class Shop:
         self._pods.append(pod)
         pod.run("ip", "link", "set", "lo", "up")
         args = f"IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};K8S_POD_UID={uid}"
+        if address:
+            args += f";IP={address}"
         found = self._cluster.call(host, "ADD", pod, args=args).result
         self.addresses[name] = found["ips"][0]["address"].partition("/")[0]
         return pod
@@ -122,6 +124,15 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
         return bool(counted["NetworkPolicy shop/db"]["Denied"] >= 2)
 
     await until(is_counted, "both are counted", 10.0)  # the node reads counters every few seconds
+
+    # a finished client's address is used again at once, while the API still shows the old pod
+    job = shop.start(first, "job", "web")
+    shop.report("job")
+    await until(lambda: reaches(job, address), "the job is let in", SOON_S)
+    cluster.call(first, "DEL", job)
+    heir = shop.start(first, "heir", "other", shop.addresses["job"])
+    assert shop.addresses["heir"] == shop.addresses["job"]
+    assert not reaches(heir, address)
 
     # somebody else empties the packet filter
     await second.run("nft", "flush", "ruleset")
