@@ -31,6 +31,8 @@ PEERS_MAX: Final = 16_384
 NICK_LEN_MAX: Final = 255
 _PEER_MAX: Final = (1 << 48) - 1
 _UINT32: Final = (1 << 32) - 1
+#: The highest value of each field of a ring's entry.
+_ENTRY_MAX: Final = (_UINT32, _PEER_MAX, _UINT32, _UINT32)
 
 _STATE, _NICKS, _PAXOS, _NODE, _CLAIMS, _PROPOSAL, _VALUE, _NAMES = range(
     gob.FIRST_TYPE_ID, gob.FIRST_TYPE_ID + 8
@@ -316,11 +318,10 @@ def _ring_state(found: dict[str, Any]) -> RingState:
     if universe.start > universe.end or len(rows) > universe.size:
         raise gob.GobError("gob: bad range of the ring")
     entries = tuple(map(_entry, rows))
-    if entries and (
-        max(entry[1] for entry in entries) > _PEER_MAX
-        or max(max(entry[0], entry[2], entry[3]) for entry in entries) > _UINT32
-    ):
-        raise gob.GobError("gob: bad ring entry")
+    # the sender declares the types, so a field may also be text or a signed number
+    for column, high in zip(zip(*entries, strict=True), _ENTRY_MAX, strict=False):
+        if set(map(type, column)) != {int} or min(column) < 0 or max(column) > high:
+            raise gob.GobError("gob: bad ring entry")
     return RingState(
         universe,
         _number(found, "Peer", 0, _PEER_MAX),

@@ -198,6 +198,25 @@ def test_what_cannot_be_is_refused(name: str) -> None:
         wire.decode_state(wire.encode_state(BAD_STATES[name]))
 
 
+@pytest.mark.parametrize("field", ["Token", "Peer", "Version", "Free"])
+@pytest.mark.parametrize(
+    ("kind", "value"), [(gob.INT, gob.encode_int(-1)), (gob.STRING, gob.encode_string("x"))]
+)
+def test_entries_of_other_types_are_refused(field: str, kind: int, value: bytes) -> None:
+    def ring(kind: int, value: bytes) -> bytes:
+        entries = gob.encode_uint(1) + gob.encode_fields((value,))
+        return (
+            gob.define_struct(65, "Ring", [("End", gob.UINT), ("Entries", 66)])
+            + gob.define_slice(66, 67, "entries")
+            + gob.define_struct(67, "", [(field, kind)])
+            + gob.message(65, gob.encode_fields((gob.encode_uint(9), entries)))
+        )
+
+    assert sum(wire.decode_ring(ring(gob.UINT, gob.encode_uint(1))).entries[0]) == 1
+    with pytest.raises(gob.GobError, match="bad ring entry"):
+        wire.decode_ring(ring(kind, value))
+
+
 def test_other_values_are_refused() -> None:
     for data in (b"", b"\0", gob.uint_value(3), gob.string_value("x"), b"\xff" * 40):
         with pytest.raises(gob.GobError):
