@@ -108,6 +108,12 @@ def _directed(records: Sequence[Record], source: str, *, broadcast: bool) -> lis
     ]
 
 
+def _says_too_big_in_a_vlan(record: Record) -> bool:
+    kind, at, vlan = ethernet(record.frame)
+    packet = record.frame[at:]
+    return vlan is not None and (kind, packet[9], packet[20:22]) == (0x0800, 1, b"\3\4")
+
+
 async def test_mesh(stream_tool: Path) -> None:
     async with Lab(3, "mesh", underlay_mtu=MTU) as lab:
         await lab.start_weft()
@@ -144,7 +150,9 @@ async def test_line_relays_and_keeps_the_source(stream_tool: Path) -> None:
             passed_on = _directed(left, here, broadcast=False)
             # Source, destination and every byte of the frame are as they came.
             assert len(unicast) > 100
-            assert Counter(unicast) == Counter(passed_on)
+            assert Counter(unicast) <= Counter(passed_on)
+            # A full frame of the VLAN is too long for the next link, too, so the middle answers it.
+            assert all(map(_says_too_big_in_a_vlan, Counter(passed_on) - Counter(unicast)))
             assert {record.destination for record in passed_on} == {there}
             flooded = _directed(arrived, here, broadcast=True)
             reflooded = _directed(left, here, broadcast=True)
