@@ -132,7 +132,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     cluster.call(first, "DEL", job)
     heir = shop.start(first, "heir", "other", shop.addresses["job"])
     assert shop.addresses["heir"] == shop.addresses["job"]
-    assert not reaches(heir, address)
+    await until(lambda: not reaches(heir, address), "gossip has reached the other host", SOON_S)
 
     # somebody else empties the packet filter
     await second.run("nft", "flush", "ruleset")
