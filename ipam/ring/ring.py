@@ -60,7 +60,8 @@ def check_entries(universe: Range, entries: Sequence[Entry]) -> None:
         raise RingError("Token appears twice in ring")
     if tokens[0] < universe.start or tokens[-1] >= universe.end:
         raise RingError("Token is out of range")
-    for index, room in overfull(universe, entries):
+    if broken := overfull(universe, entries):
+        index, room = broken[0]
         token, after = tokens[index], tokens[(index + 1) % len(tokens)]
         raise RingError(
             f"Entry {format_address(token)}-{format_address(after)} "

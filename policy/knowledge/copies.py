@@ -75,7 +75,7 @@ class Copies:
         """Handle changed ClusterNetworkPolicies; one that names Nodes waits for their list."""
         if not self._nodes_named.is_set() and any(map(names_nodes, self.cluster_policies)):
             self._nodes_named.set()
-            self._remembers = False
+            self._remembers = False  # what the last run knew lacks the Nodes
         self._on_change()
 
     @property
