@@ -130,10 +130,11 @@ class Part:
         self.file.write_bytes(msgspec.json.format(msgspec.json.encode(result)))
 
     def read(self) -> Any:
-        """Return the kept result; None if the part was never measured."""
-        if not self.file.exists():
+        """Return the kept result; None if there is none, or only one of an older form."""
+        try:
+            return msgspec.json.decode(self.file.read_bytes(), type=self.kind)
+        except (FileNotFoundError, msgspec.DecodeError):
             return None
-        return msgspec.json.decode(self.file.read_bytes(), type=self.kind)
 
 
 #: The parts by name, in the order in which they run.
