@@ -29,6 +29,7 @@ from weftnet.base.log import kv
 from weftnet.cluster.api import Api
 from weftnet.host import bridge as bridges
 from weftnet.host.firewall.bridge_netfilter import REMEDY
+from weftnet.linux.packet_filter.conntrack import forget_addresses
 from weftnet.policy.conditions import Conditions
 from weftnet.policy.denials import Denials
 from weftnet.policy.kernel.chains import ACCEPTED, DENIED, counter_name
@@ -140,10 +141,8 @@ class PolicyService:
 
     def set_attached(self, attached: Iterable[Attached]) -> None:
         """Set the interfaces of this host's containers, and tell other nodes about new pods."""
-        known = self._attached or ()
         self._attached = tuple(attached)
-        if new := [each for each in self._attached if each.pod and each not in known]:
-            self._channel.tell(new)
+        self._channel.set_pods(each for each in self._attached if each.pod)
         self._look()
 
     async def in_force(self) -> None:
@@ -165,6 +164,11 @@ class PolicyService:
             reason = f"the policies of the cluster are not known yet: {reason}"
         raise NotInForceError(f"network policy is not in force: {reason}")
 
+    async def known_everywhere(self, pods: Iterable[Attached]) -> None:
+        """Wait for a short time until the rules of other nodes know these new pods."""
+        if self._picture.rules.policies:
+            await self._channel.until_confirmed(each for each in pods if each.pod)
+
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Enforce the policies until cancelled. The rules stay in force afterwards."""
         async with anyio.create_task_group() as tasks:
@@ -178,6 +182,7 @@ class PolicyService:
                 self._remember,
                 self._look_for_rivals,
                 self._follow,
+                self._confirm,
             ):
                 tasks.start_soon(task)
             task_status.started()
@@ -248,7 +253,7 @@ class PolicyService:
             self._changed, self._urgent = anyio.Event(), anyio.Event()
             if self._attached is None or not self._copies.is_known:
                 continue
-            number, synced = self._asked, self._copies.synced
+            number, synced, news = self._asked, self._copies.synced, self._channel.news
             node, own = self._own_addresses()
             told = self._channel.heard.pods
             aliases = {**self._channel.heard.hosts, **dict.fromkeys(own if node else (), node)}
@@ -262,6 +267,7 @@ class PolicyService:
                 continue
             self._picture = picture
             self._done = number
+            self._channel.set_in_force(news)
             if synced:
                 self.established.set()
             self._finished.set()
@@ -305,6 +311,15 @@ class PolicyService:
 
     # --- other tasks -----------------------------------------------------------------------------
 
+    async def _confirm(self) -> None:
+        """Confirm new pods of other nodes, after ending the connections of their predecessors."""
+        while True:
+            requests = await self._channel.due()
+            if self._picture.tables.pods:
+                addresses = [address for each in requests for address in each.addresses]
+                await anyio.to_thread.run_sync(forget_addresses, addresses)
+            self._channel.confirm(requests)
+
     async def _look_at_bridge(self) -> None:
         """Notice when bridged packets begin or cease to pass the packet filter."""
         while True:
@@ -325,11 +340,11 @@ class PolicyService:
         while True:
             now, present = anyio.current_time(), self._own_addresses()
             if all(present) and (present != told or now - told_at >= REPEAT_S):
-                self._channel.tell((), *present)
+                self._channel.tell_host(*present)
                 if present != told:
                     self._look()
                 told_at, told = now, present
-            if self._channel.forget_old():
+            if self._channel.forget_old(api_is_away=bool(self._copies.problem())):
                 self._look()
             await anyio.sleep(_LOOK_S)
 

@@ -108,6 +108,9 @@ if command -v dpkg-query >/dev/null; then
     if [[ $target == test ]]; then
         install_optional ebtables chromium chromium-driver fonts-dejavu-core # for tests of packet filter and page
         unpack_package systemd-resolved # installed, it would change this machine's /etc/resolv.conf
+        install_optional dbus-daemon python3-dbus python3-gi python3-nftables # what firewalld needs
+        unpack_package firewalld # installed, it would filter this machine's traffic
+        unpack_package python3-firewall
         # libFuzzer is in clang's runtime package, or in clang itself on releases without that package
         clang_version=$(clang -dumpversion)
         runtime=libclang-rt-${clang_version%%.*}-dev

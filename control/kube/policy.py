@@ -28,7 +28,7 @@ from weftnet.control.options.node import ControlOptions
 from weftnet.doctor.kubernetes import policy_controller
 from weftnet.host.firewall import weave_net
 from weftnet.host.service import HostService
-from weftnet.linux.packet_filter.conntrack import forget_address
+from weftnet.linux.packet_filter.conntrack import forget_addresses
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.roster import Attached
 from weftnet.policy.service import NotInForceError, PolicyService, PolicySettings
@@ -70,27 +70,25 @@ class PolicyPart:
             task_status.started()
 
     async def admit(self, request: Request) -> None:
-        """Let a new pod start once the rules about it are in force.
+        """Let a new pod start once the rules about it are in force, here and on other nodes.
 
         Raises:
             CniError: they are not; the runtime tries again.
         """
         if _MARK not in request.variables.get("CNI_ARGS", ""):
             return
+        container = request.variables.get("CNI_CONTAINERID", "")
+        new = [_attached(each) for each in self._attachments.records if each.container == container]
         try:
             await self.service.in_force()
-            await self._forget_flows(request.variables.get("CNI_CONTAINERID", ""))
+            await self.service.known_everywhere(new)
+            addresses = [address for each in new for address in each.addresses]
+            await anyio.to_thread.run_sync(forget_addresses, addresses)
             # last, because the host has begun with it by itself at the attachment
             if self._host is not None:
                 await self._host.apply_ports(self._attachments.ports())
         except (NftError, NotInForceError) as err:
             raise CniError(Code.TRY_AGAIN, str(err)) from err
-
-    async def _forget_flows(self, container: str) -> None:
-        for record in self._attachments.records:
-            if record.container == container:
-                for address in _attached(record).addresses:
-                    await anyio.to_thread.run_sync(forget_address, address)
 
     def _tell(self) -> None:
         self.service.set_attached(map(_attached, self._attachments.records))

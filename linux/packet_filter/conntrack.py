@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import errno
 import logging
+import re
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from weftnet.base.errors import NetlinkError
@@ -57,20 +58,21 @@ def forget_flows(port: int) -> int:
         transport = _part(entry[_ORIGINAL], _TRANSPORT)
         return transport[_PROTOCOL][0] == socket.IPPROTO_UDP and transport[_TO_PORT] == packed
 
-    return _forget(packed, is_wanted)
+    return _forget((packed,), is_wanted)
 
 
-def forget_address(address: str) -> int:
-    """Delete the entries of all flows from and to an address; return their number.
+def forget_addresses(addresses: Iterable[str]) -> int:
+    """Delete the entries of all flows from and to these addresses; return their number.
 
-    Whoever gets the address next must not inherit the connections of its last holder, which pass
+    Whoever gets an address next must not inherit the connections of its last holder, which pass
     the packet filter without being judged again. Blocks; errors are only logged.
     """
-    packed = socket.inet_aton(address)
+    packed = set(map(socket.inet_aton, addresses))
 
     def is_wanted(entry: _Attributes) -> bool:
         # behind a Service only the answers have the address
-        return any(packed in _part(entry[way], _ADDRESSES).values() for way in (_ORIGINAL, _REPLY))
+        ends = (_part(entry[way], _ADDRESSES).values() for way in (_ORIGINAL, _REPLY))
+        return not all(map(packed.isdisjoint, ends))
 
     return _forget(packed, is_wanted)
 
@@ -79,11 +81,14 @@ def _part(flow: bytes, kind: int) -> _Attributes:
     return read_attributes(read_attributes(flow)[kind])
 
 
-def _forget(mark: bytes, is_wanted: Callable[[_Attributes], bool]) -> int:
-    """Delete the wanted entries among those that contain the bytes ``mark``."""
+def _forget(marks: Collection[bytes], is_wanted: Callable[[_Attributes], bool]) -> int:
+    """Delete the wanted entries among those that contain one of the ``marks``."""
+    if not marks:
+        return 0
+    is_marked = re.compile(b"|".join(map(re.escape, marks))).search
 
     def read(message: bytes) -> _Attributes | None:
-        return read_attributes(message[_HEAD_LEN:]) if mark in message else None
+        return read_attributes(message[_HEAD_LEN:]) if is_marked(message) else None
 
     count = 0
     try:

@@ -8,8 +8,9 @@ A node also tells the addresses that its host has in the pod network. Programs o
 pods by these, while policies name the host by the address of its Node.
 
 A message is an array in msgpack: the number 1; pods as ``[key, uid, [address, …]]``; the address of
-the Node; the host's addresses in the pod network. Later versions may append more. Weave Net passes
-the channel on without reading it.
+the Node; the host's addresses in the pod network; the number of a request for confirmation, or 0.
+Later versions may append more. A confirmation is a unicast: the number 1 and the request's number.
+Weave Net passes the channel on without reading it.
 
 Source of truth: docs/protocol/mesh.md#gossip.
 """
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -37,6 +38,8 @@ _KEPT_MAX: Final = 1 << 18
 _NAME_LEN_MAX: Final = 320
 _UID_LEN_MAX: Final = 64
 
+_Number = Annotated[int, msgspec.Meta(ge=0)]
+
 
 class _Pod(msgspec.Struct, array_like=True):
     key: str
@@ -51,14 +54,24 @@ class Announcement(msgspec.Struct, array_like=True):
     pods: list[_Pod]
     node: str = ""
     hosts: list[str] = []
+    request: _Number = 0
 
 
-def encode(pods: Iterable[Attached], node: str = "", hosts: Iterable[str] = ()) -> list[bytes]:
-    """Encode announcements, in as many messages as their number needs."""
+class _Confirmation(msgspec.Struct, array_like=True):
+    form: int
+    request: _Number
+
+
+def encode(
+    pods: Iterable[Attached], node: str = "", hosts: Iterable[str] = (), *, request: int = 0
+) -> list[bytes]:
+    """Encode announcements, in as many messages as their number needs; the last has the request."""
     found = [_Pod(each.pod, each.uid, list(each.addresses)) for each in pods]
     parts = [found[at : at + _ITEMS_MAX] for at in range(0, len(found), _ITEMS_MAX)] or [[]]
     own = list(hosts)[:_ITEMS_MAX]
-    return [msgspec.msgpack.encode(Announcement(FORM, part, node, own)) for part in parts]
+    messages = [Announcement(FORM, part, node, own) for part in parts]
+    messages[-1].request = request
+    return list(map(msgspec.msgpack.encode, messages))
 
 
 def decode(data: bytes) -> Announcement | None:
@@ -88,6 +101,20 @@ def decode(data: bytes) -> Announcement | None:
 _decoder: Final = msgspec.msgpack.Decoder(Announcement)
 
 
+def encode_confirmation(request: int) -> bytes:
+    """Encode the confirmation of a request."""
+    return msgspec.msgpack.encode(_Confirmation(FORM, request))
+
+
+def decode_confirmation(data: bytes) -> int | None:
+    """Return the number of the confirmed request; None for any other message."""
+    try:
+        found = msgspec.msgpack.decode(data, type=_Confirmation)
+    except (ValueError, RecursionError):
+        return None
+    return found.request if found.form == FORM else None
+
+
 class Announcements:
     """The announcements of other nodes, as long as they count."""
 
@@ -95,19 +122,13 @@ class Announcements:
         self._pods: dict[str, tuple[Holder, float]] = {}
         self._hosts: dict[str, tuple[str, float]] = {}
 
-    def hear(self, data: bytes, now: float) -> bool:
-        """Take in a message; return whether anything has changed.
-
-        Raises:
-            RemoteProtocolError: the message is damaged.
-        """
-        found = decode(data)
-        if found is None:
-            return False
-        changed = self.forget_old(now)
+    def hear(self, found: Announcement, now: float) -> bool:
+        """Take in a message; return whether anything has changed."""
+        changed = False
         for pod in found.pods:
             holder = Holder(pod.key, pod.uid)
             for address in pod.addresses:
+                changed |= self._hosts.pop(address, None) is not None
                 if address in self._pods or len(self._pods) < _KEPT_MAX:
                     changed |= self._pods.get(address, (None,))[0] != holder
                     self._pods[address] = holder, now + KEEP_S
@@ -116,6 +137,10 @@ class Announcements:
                 changed |= self._hosts.get(address, ("",))[0] != found.node
                 self._hosts[address] = found.node, now + 3 * REPEAT_S
         return changed
+
+    def keep_pods(self, now: float) -> None:
+        """Count all pods as announced now, since the API cannot tell about them."""
+        self._pods = {key: (holder, now + KEEP_S) for key, (holder, _) in self._pods.items()}
 
     def forget_old(self, now: float) -> bool:
         """Forget what does not count any more; return whether there was something."""

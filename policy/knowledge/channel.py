@@ -1,19 +1,31 @@
-"""The mesh's channel for announcements of pods."""
+"""The mesh's channel for announcements of pods, and for their confirmations."""
 
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable, Iterable
+from typing import Final
+
+import anyio
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.gossip import Blobs, GossipData
 from weftnet.mesh.node import MeshNode
-from weftnet.policy.knowledge.announcements import CHANNEL, Announcements, encode
+from weftnet.policy.knowledge import announcements
+from weftnet.policy.knowledge.announcements import CHANNEL, Announcements, decode, encode
+from weftnet.policy.knowledge.confirmations import Awaited, Owed, Request
 from weftnet.policy.knowledge.roster import Attached
 
 log = logging.getLogger(__name__)
+
+#: How long a pod's start waits for other nodes.
+CONFIRM_S: Final = 3.0
+_NAMED_MAX: Final = 5
+#: Most addresses that are kept of one request; a pod has one or a few.
+_ADDRESSES_MAX: Final = 64
 
 
 class PodChannel:
@@ -26,35 +38,112 @@ class PodChannel:
         self._node = node
         self._on_news = on_news
         self.heard = Announcements()
+        self._own: tuple[Attached, ...] = ()
+        self._awaited = Awaited()
+        self._complete: dict[int, anyio.Event] = {}
+        self._owed = Owed()
+        self._may_be_due = anyio.Event()
         node.core.register(CHANNEL, self)
 
-    def tell(self, pods: Iterable[Attached], address: str = "", hosts: Iterable[str] = ()) -> None:
-        """Tell all nodes about pods that were attached here, and about this host's addresses."""
-        self._node.core.broadcast(CHANNEL, Blobs(tuple(encode(pods, address, hosts))))
+    def set_pods(self, pods: Iterable[Attached]) -> None:
+        """Set the pods of this host, and tell all nodes about the new ones."""
+        known, self._own = set(self._own), tuple(pods)
+        if new := [each for each in self._own if each not in known]:
+            self._broadcast(encode(new))
+
+    def tell_host(self, address: str, hosts: Iterable[str]) -> None:
+        """Tell all nodes the address of this host's Node, and its addresses in the pod network."""
+        self._broadcast(encode((), address, hosts))
+
+    async def until_confirmed(self, pods: Iterable[Attached]) -> None:
+        """Wait until the other nodes have their rules for these pods, but at most CONFIRM_S."""
+        peers = self._node.core.peers
+        number = self._awaited.begin(peers.reachable() - {peers.ourself.name})
+        complete = self._complete[number] = anyio.Event()
+        try:
+            self._broadcast(encode(pods, request=number))
+            if not self._awaited.is_complete(number):
+                with anyio.move_on_after(CONFIRM_S):
+                    await complete.wait()
+        finally:
+            del self._complete[number]
+            missing = self._awaited.end(number)
+        if missing:
+            named = ", ".join(map(str, sorted(missing)[:_NAMED_MAX]))
+            log.warning("new pod not confirmed by peers", extra=kv(count=len(missing), peers=named))
+
+    @property
+    def news(self) -> int:
+        """The number of announcements so far that have changed something."""
+        return self._owed.news
+
+    def set_in_force(self, news: int) -> None:
+        """Record that the kernel has the rules for the first ``news`` announcements."""
+        self._owed.in_force = news
+        self._may_be_due.set()
+
+    async def due(self) -> list[Request]:
+        """Wait for requests of other nodes whose pods are in this node's rules."""
+        while not (found := self._owed.take_due()):
+            self._may_be_due = anyio.Event()
+            await self._may_be_due.wait()
+        return found
+
+    def confirm(self, requests: Iterable[Request]) -> None:
+        """Send the confirmations."""
+        for each in requests:
+            data = announcements.encode_confirmation(each.number)
+            self._node.core.send_unicast(CHANNEL, each.peer, data, self._node.now())
         self._node.process_events()
 
-    def forget_old(self) -> bool:
+    def forget_old(self, *, api_is_away: bool) -> bool:
         """Forget announcements that do not count any more; return whether there were some."""
+        if api_is_away:
+            self.heard.keep_pods(self._node.now())
         return self.heard.forget_old(self._node.now())
 
-    # --- from the mesh (mesh.gossip.gossip.Gossiper) ---------------------------------------------
+    def _broadcast(self, messages: list[bytes]) -> None:
+        self._node.core.broadcast(CHANNEL, Blobs(tuple(messages)))
+        self._node.process_events()
 
-    def on_unicast(self, _source: PeerName, _data: bytes, _now: float) -> None:
-        """Ignore a unicast; the channel has none."""
+    def _hear(self, data: bytes, now: float, source: PeerName | None = None) -> None:
+        try:
+            found = decode(data)
+        except RemoteProtocolError as err:
+            log.debug("announcement not read", extra=kv(peer=source, err=str(err)))
+            return
+        if found is None:
+            return
+        if self.heard.hear(found, now):
+            self._owed.news += 1
+            self._on_news()
+        if found.request and source is not None:
+            addresses = tuple(address for pod in found.pods for address in pod.addresses)
+            self._owed.add(Request(source, found.request, addresses[:_ADDRESSES_MAX]))
+            self._may_be_due.set()
+
+    # --- from the mesh (mesh.gossip.gossip.Gossiper and PartGossiper) ----------------------------
+
+    def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
+        """Take a confirmation."""
+        number = announcements.decode_confirmation(data)
+        if number is not None and self._awaited.confirmed(source, number):
+            self._complete[number].set()
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> GossipData | None:
         """Take in an announcement, and pass it on even if it cannot be read."""
-        try:
-            if self.heard.hear(data, now):
-                self._on_news()
-        except RemoteProtocolError as err:
-            log.debug("announcement not read", extra=kv(peer=source, err=str(err)))
+        self._hear(data, now, source)
         return Blobs((data,))
 
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore a neighbour's gossip; the channel has none."""
+    def on_gossip(self, data: bytes, now: float) -> GossipData | None:
+        """Take in the pods of a new neighbour."""
+        self._hear(data, now)
         return None
 
     def complete(self) -> GossipData | None:
-        """Return None: announcements are sent by broadcast only."""
+        """Return this host's pods, for a new neighbour that may have missed some."""
+        return Blobs(tuple(encode(self._own))) if self._own else None
+
+    def next_part(self, _rng: random.Random) -> GossipData | None:
+        """Return None: the API repairs what gets lost, so there is no periodic gossip."""
         return None

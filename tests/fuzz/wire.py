@@ -31,7 +31,7 @@ from weftnet.mesh.connection.protocol import Tag, decode_envelope, encode_envelo
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import decode_update
-from weftnet.policy.knowledge.announcements import Announcements
+from weftnet.policy.knowledge.announcements import Announcements, decode_confirmation
 from weftnet.policy.knowledge.announcements import decode as decode_pods
 from weftnet.policy.knowledge.announcements import encode as encode_pods
 from weftnet.policy.knowledge.roster import Attached
@@ -300,14 +300,16 @@ def ipam_peer(data: bytes) -> None:
 
 def pods(data: bytes) -> None:
     """Read an announcement, whole or not at all; what was understood can be said again."""
+    decode_confirmation(data)
     try:
         found = decode_pods(data)
     except RemoteProtocolError:
         return
     if found is not None:
         again = [Attached("", tuple(pod.addresses), pod.key, pod.uid) for pod in found.pods]
-        for message in encode_pods(again, found.node, found.hosts):
-            Announcements().hear(message, 0.0)
+        Announcements().hear(found, 0.0)
+        for message in encode_pods(again, found.node, found.hosts, request=found.request):
+            assert decode_pods(message) is not None
 
 
 def packet_log(data: bytes) -> None:

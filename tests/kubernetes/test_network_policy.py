@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import json
+from functools import partial
+
+import pytest
 
 from tests.netns.support import netns, until
+from weftnet.base.version import VERSION
 from weftnet.cluster.reflector import MISSING_S
 from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
@@ -56,6 +60,83 @@ async def test_a_kind_of_policy_that_is_installed_later(cluster: Cluster, server
     await cluster.kubectl("delete", name)
     await until(lambda: enforcing(0), "the policy is gone", 30, 0.2)
     await cluster.kubectl(*command)
+
+
+#: Sends one datagram to each address, the pod's very first packets, and prints who answered.
+FIRST_PACKETS = """
+import socket, sys
+with socket.socket(type=socket.SOCK_DGRAM) as asker:
+    asker.settimeout(2)
+    for address in sys.argv[1:]:
+        asker.sendto(b"x", (address, 7))
+    try:
+        while True:
+            print(asker.recvfrom(9)[1][0])
+    except TimeoutError:
+        pass
+"""
+ECHO = """
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("", 7))
+print("listening", flush=True)
+while True:
+    server.sendto(*server.recvfrom(9))
+"""
+
+
+def item(kind: str, name: str, spec: dict[str, object], **labels: str) -> dict[str, object]:
+    version = "v1" if kind == "Pod" else "networking.k8s.io/v1"
+    meta = {"name": name, "labels": {"test": "first-packet", **labels}}
+    return {"apiVersion": version, "kind": kind, "metadata": meta, "spec": spec}
+
+
+def pod(name: str, app: str, node: str, *init: str) -> dict[str, object]:
+    """Return a pod with the echo server, and an init container that asks these addresses."""
+    python = {"image": f"localhost/weftnet:{VERSION}", "imagePullPolicy": "Never"}
+    spec: dict[str, object] = {
+        "nodeName": node,
+        "terminationGracePeriodSeconds": 0,
+        "containers": [python | {"name": "echo", "command": ["python3", "-c", ECHO]}],
+    }
+    if init:
+        command = ["python3", "-c", FIRST_PACKETS, *init]
+        spec["initContainers"] = [python | {"name": "first", "command": command}]
+    return item("Pod", name, spec, app=app)
+
+
+@pytest.mark.usefixtures("servers")
+async def test_the_first_packets_of_init_containers(cluster: Cluster) -> None:
+    async def start(*items: dict[str, object]) -> None:
+        await cluster.apply(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
+        await cluster.kubectl("wait", "pods", ours, "--for=condition=Ready", timeout_s=60)
+
+    async def listens(name: str) -> bool:
+        return "listening" in await cluster.kubectl("logs", name)
+
+    def apps(*names: str) -> dict[str, object]:
+        among = {"key": "app", "operator": "In", "values": names}
+        return {"podSelector": {"matchExpressions": [among]}}
+
+    ours = "--selector=test=first-packet"
+    near, far, _ = (node.name for node in cluster.nodes)
+    ingress = {"ingress": [{"from": [apps("client", "jailed")]}]}
+    try:
+        await start(
+            item("NetworkPolicy", "echo", apps("echo") | ingress),
+            item("NetworkPolicy", "jail", apps("jailed") | {"policyTypes": ["Egress"]}),
+            *(pod(f"echo-{node}", "echo", node) for node in (near, far)),
+        )
+        for node in (near, far):
+            await until(partial(listens, f"echo-{node}"), "the server listens", 30, 0.2)
+        echoes = [each["status"]["podIP"] for each in (await cluster.get("pods", ours))["items"]]
+        wanted = {"client": sorted(echoes), "jailed": [], "stranger": []}
+        await start(*(pod(app, app, near, *echoes) for app in wanted))
+        for app, answers in wanted.items():
+            said = await cluster.kubectl("logs", app, "--container=first")
+            assert sorted(said.split()) == answers, app
+    finally:
+        await cluster.kubectl("delete", "pods,networkpolicies", ours, timeout_s=60)
 
 
 async def applied(cluster: Cluster) -> bool:

@@ -8,7 +8,7 @@ from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from weftnet.linux.packet_filter.conntrack import forget_address, forget_flows
+from weftnet.linux.packet_filter.conntrack import forget_addresses, forget_flows
 
 PORT = 6783
 
@@ -59,5 +59,6 @@ def test_the_flows_of_an_address_are_forgotten_also_behind_a_service() -> None:
             sender.sendto(b"x", (address, 9))
             sender.connect(("0.0.0.0", 0))  # forget the refusal
     assert len(_ports()) == 3
-    assert forget_address("127.0.0.2") == 2
+    assert forget_addresses([]) == 0
+    assert forget_addresses(["127.0.0.46", "127.0.0.2"]) == 2
     assert len(_ports()) == 1

@@ -11,7 +11,14 @@ import pytest
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.policy.kernel.compiler import LocalPod
 from weftnet.policy.knowledge import memory
-from weftnet.policy.knowledge.announcements import KEEP_S, REPEAT_S, Announcements, decode, encode
+from weftnet.policy.knowledge.announcements import (
+    KEEP_S,
+    REPEAT_S,
+    Announcement,
+    Announcements,
+    decode,
+    encode,
+)
 from weftnet.policy.knowledge.memory import Remembered
 from weftnet.policy.knowledge.roster import Attached, Holder, Occupancy, Roster
 from weftnet.policy.rules.model import Pod
@@ -119,9 +126,13 @@ def test_the_kubelets_uid_of_a_static_pod() -> None:
 POD = Attached("v1", ("10.32.0.1",), "x/a", "uid")
 
 
+def arrived(messages: list[bytes]) -> list[Announcement]:
+    return [found for found in map(decode, messages) if found is not None]
+
+
 def test_announcements_count_for_a_while() -> None:
     heard = Announcements()
-    (message,) = encode([POD], "192.0.2.1", ["10.32.0.9"])
+    (message,) = arrived(encode([POD], "192.0.2.1", ["10.32.0.9"]))
     assert heard.hear(message, 0.0)
     assert not heard.hear(message, 1.0)
     assert heard.pods == {"10.32.0.1": Holder("x/a", "uid")}
@@ -132,19 +143,35 @@ def test_announcements_count_for_a_while() -> None:
     assert not heard.hosts
 
 
+def test_pods_count_as_long_as_the_api_is_away() -> None:
+    heard = Announcements()
+    heard.hear(arrived(encode([POD]))[0], 0.0)
+    heard.keep_pods(KEEP_S - 1)
+    assert not heard.forget_old(KEEP_S + 1)
+    assert heard.forget_old(2 * KEEP_S)
+
+
+def test_a_pod_with_a_former_address_of_a_host_is_not_that_host() -> None:
+    heard = Announcements()
+    for message in arrived(encode([], "192.0.2.1", POD.addresses) + encode([POD])):
+        heard.hear(message, 0.0)
+    assert not heard.hosts
+
+
 def test_many_pods_need_several_messages() -> None:
     pods = [Attached("v", (f"10.32.{at >> 8}.{at & 255}",), f"x/p{at}", "") for at in range(5000)]
     heard = Announcements()
-    messages = encode(pods)
-    assert len(messages) == 2
+    messages = arrived(encode(pods, request=7))
+    assert [each.request for each in messages] == [0, 7]
     for message in messages:
         heard.hear(message, 0.0)
     assert len(heard.pods) == 5000
 
 
 def test_a_later_form_is_left_alone() -> None:
-    assert decode(msgspec.msgpack.encode([2, [], "", [], "more"])) is None
-    assert decode(msgspec.msgpack.encode([1, [], "", [], "more"])) is not None
+    assert decode(msgspec.msgpack.encode([2, [], "", [], 0, "more"])) is None
+    assert decode(msgspec.msgpack.encode([1, [], "", [], 0, "more"])) is not None
+    assert decode(msgspec.msgpack.encode([1, [], "", []])) is not None  # the form before requests
 
 
 @pytest.mark.parametrize(
@@ -172,9 +199,11 @@ def test_any_bytes() -> None:
         for _ in range(rng.randint(1, 4)):
             changed[rng.randrange(len(changed))] = rng.randrange(256)
         try:
-            Announcements().hear(bytes(changed[: rng.randint(0, len(changed))]), 0.0)
+            found = decode(bytes(changed[: rng.randint(0, len(changed))]))
         except RemoteProtocolError:
             continue
+        if found is not None:
+            Announcements().hear(found, 0.0)
 
 
 # ---- memory ----

@@ -4,23 +4,42 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import anyio
+import pytest
 
 from tests.cluster.server import NAMESPACES, PODS, POLICIES
 from tests.cni.calls.runtime import Pod
+from tests.netns import firewalld
 from tests.netns.kube import Cluster
 from tests.netns.support import http_get, netns, until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
+from weftnet.policy.knowledge.channel import CONFIRM_S
 from weftnet.policy.knowledge.memory import FILE
 
 pytestmark = netns(300)
 
-#: How long an allowed pod may be a stranger to other nodes; generous for a busy machine.
+#: How long a change in the API may take to the kernel; generous for a busy machine.
 SOON_S = 5.0
+#: Prints whether a datagram is answered. All pods with one address use the same flow.
+ASK = """
+import socket, sys
+with socket.socket(type=socket.SOCK_DGRAM) as asker:
+    asker.bind(("", 5000))
+    asker.settimeout(1)
+    asker.sendto(b"answered", (sys.argv[1], 7))
+    print(asker.recv(99).decode())
+"""
 
 
 class Shop:
@@ -29,6 +48,7 @@ class Shop:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._pods: list[Pod] = []
+        self._programs: list[subprocess.Popen[str]] = []
         self.addresses: dict[str, str] = {}
         cluster.api.collections[NAMESPACES].put({"metadata": {"name": "shop"}})
 
@@ -60,7 +80,16 @@ class Shop:
         status = {"phase": "Running", "podIPs": [{"ip": self.addresses[name]}]}
         pods.put(pods.objects[f"shop/{name}"] | {"status": status})
 
+    def spawn(self, pod: Pod, *argv: str) -> subprocess.Popen[str]:
+        """Start a program in a pod; it ends with the shop."""
+        argv = ("nsenter", f"--net={pod.netns}", *argv)
+        self._programs.append(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True))
+        return self._programs[-1]
+
     def close(self) -> None:
+        for program in self._programs:
+            with program:
+                program.kill()
         for pod in self._pods:
             pod.close()
 
@@ -70,7 +99,9 @@ def reaches(pod: Pod, address: str) -> bool:
     return "1 received" in pod.run("ping", "-c", "1", "-W", "1", address, check=False)
 
 
-async def test_from_the_first_packet_and_whatever_is_away(tmp_path: Path) -> None:
+@asynccontextmanager
+async def open_shop(tmp_path: Path) -> AsyncIterator[tuple[Cluster, Shop, Host, Host]]:
+    """Run two nodes. All pods are isolated, but those of "web" may reach those of "db"."""
     async with Lab(2) as lab:
         first, second = lab.hosts
         with Cluster(lab, tmp_path) as cluster:
@@ -90,9 +121,78 @@ async def test_from_the_first_packet_and_whatever_is_away(tmp_path: Path) -> Non
                 await cluster.serving(host)
                 await host.wait_established(1)
             try:
-                await _check(cluster, shop, first, second)
+                yield cluster, shop, first, second
             finally:
                 shop.close()
+
+
+async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
+    async with open_shop(tmp_path) as (cluster, shop, first, second):
+        database = shop.start(second, "db-0", "db")
+        address = shop.addresses["db-0"]
+        shop.spawn(database, "socat", "UDP4-RECVFROM:7,fork", "PIPE")
+
+        def is_answered(pod: Pod) -> bool:
+            return "answered" in pod.run(sys.executable, "-c", ASK, address, check=False)
+
+        job = shop.start(first, "job", "web")
+        shop.report("job")  # and the API goes on showing it
+        await until(lambda: is_answered(job), "the server runs", SOON_S)
+        cluster.call(first, "DEL", job)
+
+        # the other node is slow to hear of the heir
+        (control,) = second.pids("control")
+        os.kill(control, signal.SIGSTOP)
+        late = threading.Timer(CONFIRM_S / 3, os.kill, (control, signal.SIGCONT))
+        late.start()
+        heir = shop.start(first, "heir", "other", shop.addresses["job"])
+        assert shop.addresses["heir"] == shop.addresses["job"]
+        assert not reaches(heir, address)
+        assert not is_answered(heir)
+        late.join()
+
+        # a node that hangs delays one pod
+        os.kill(control, signal.SIGSTOP)
+        try:
+            begun = time.monotonic()
+            client = shop.start(first, "web-0", "web")
+            assert time.monotonic() - begun >= CONFIRM_S
+            shop.start(first, "web-1", "web")
+            assert first.weft is not None
+            assert first.weft.stderr().count("new pod not confirmed") == 1
+        finally:
+            os.kill(control, signal.SIGKILL)
+        # its successor has missed the announcement, and the API never tells the address
+        await until(lambda: reaches(client, address), "the neighbour tells its pods", 60)
+        assert not reaches(heir, address)
+
+
+@pytest.mark.optional
+@pytest.mark.skipif(not firewalld.IS_THERE, reason="firewalld is not unpacked")
+async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
+    async with open_shop(tmp_path) as (_, shop, first, second):
+        shop.start(second, "db-0", "db")
+        address = shop.addresses["db-0"]
+        client = shop.start(first, "web-0", "web")
+        strangers = [shop.start(host, f"other-{host.name}", "other") for host in (first, second)]
+        flood = ("ping", "-q", "-n", "-i", "0.002", "-w", "200", address)
+        floods = [shop.spawn(pod, *flood) for pod in strangers]
+        await firewalld.start(second)
+        await firewalld.command(second, "--permanent", "--zone=trusted", "--add-interface=weave")
+        for reload in ("--reload", "--complete-reload"):
+            assert await firewalld.command(second, reload) == "success"
+            await until(lambda: reaches(client, address), "the client is still let in", 30)
+        for each in floods:
+            each.send_signal(signal.SIGINT)
+            said, _ = each.communicate(timeout=10)
+            sent = re.search(r"(\d+) packets transmitted, 0 received", said)
+            assert sent is not None, said
+            assert int(sent[1]) > 100
+
+
+async def test_from_the_first_packet_and_whatever_is_away(tmp_path: Path) -> None:
+    async with open_shop(tmp_path) as opened:
+        await _check(*opened)
 
 
 async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> None:
@@ -103,8 +203,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     assert not any(reaches(pod, address) for pod in strangers)
     # an allowed client is known on the other host before the API tells its address
     client = shop.start(first, "web-0", "web")
-    waited = await until(lambda: reaches(client, address), "the client is let in", SOON_S)
-    print(f"allowed {waited * 1e3:.0f} ms after its start")
+    assert reaches(client, address)
     assert not reaches(client, shop.addresses[f"other-{first.name}"])
     # the node reaches its pods
     assert (await second.run("ping", "-c", "1", "-W", "5", address)).returncode == 0
@@ -124,15 +223,6 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
         return bool(counted["NetworkPolicy shop/db"]["Denied"] >= 2)
 
     await until(is_counted, "both are counted", 10.0)  # the node reads counters every few seconds
-
-    # a finished client's address is used again at once, while the API still shows the old pod
-    job = shop.start(first, "job", "web")
-    shop.report("job")
-    await until(lambda: reaches(job, address), "the job is let in", SOON_S)
-    cluster.call(first, "DEL", job)
-    heir = shop.start(first, "heir", "other", shop.addresses["job"])
-    assert shop.addresses["heir"] == shop.addresses["job"]
-    await until(lambda: not reaches(heir, address), "gossip has reached the other host", SOON_S)
 
     # somebody else empties the packet filter
     await second.run("nft", "flush", "ruleset")

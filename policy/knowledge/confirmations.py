@@ -1,0 +1,90 @@
+"""Confirmations that other nodes have put an announcement in force. Sans-IO.
+
+A new pod may get the address of one that has just ended. Until another node has heard of that, it
+gives the new pod the rights of the old one. So the pod's start waits for confirmations.
+
+A peer that fails to confirm is not waited for again until it has confirmed something. Weave Net,
+hosts outside of the cluster and a node that hangs therefore delay one pod, not all.
+
+Source of truth: docs/policy.md#from-the-first-packet.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from weftnet.base.names import PeerName
+
+_OWED_MAX: Final = 4096
+
+
+class Awaited:
+    """The confirmations that this node waits for, by the number of its request."""
+
+    def __init__(self) -> None:
+        self._number = 0
+        self._missing: dict[int, set[PeerName]] = {}
+        self._silent: set[PeerName] = set()
+
+    def begin(self, peers: Iterable[PeerName]) -> int:
+        """Begin to wait for these peers; return the number of the request."""
+        present = set(peers)
+        self._silent &= present
+        self._number += 1
+        self._missing[self._number] = present - self._silent
+        return self._number
+
+    def confirmed(self, peer: PeerName, number: int) -> bool:
+        """Take a peer's confirmation; return whether that request is complete now."""
+        self._silent.discard(peer)
+        missing = self._missing.get(number)
+        if missing is None:
+            return False
+        missing.discard(peer)
+        return not missing
+
+    def is_complete(self, number: int) -> bool:
+        """Return whether all peers have confirmed a request."""
+        return not self._missing[number]
+
+    def end(self, number: int) -> set[PeerName]:
+        """Stop waiting; return the peers that have not confirmed."""
+        missing = self._missing.pop(number)
+        self._silent |= missing
+        return missing
+
+
+class Request(msgspec.Struct, frozen=True):
+    """A peer's request to confirm that the pod with these addresses is known."""
+
+    peer: PeerName
+    number: int
+    addresses: tuple[str, ...]
+
+
+class Owed:
+    """The confirmations that other nodes wait for.
+
+    ``news`` counts the announcements that have changed something. A request is due when all news
+    up to its arrival are in force.
+    """
+
+    def __init__(self) -> None:
+        self.news = 0
+        self.in_force = -1
+        self._requests: deque[tuple[int, Request]] = deque(maxlen=_OWED_MAX)
+
+    def add(self, request: Request) -> None:
+        """Take a request; the oldest one is dropped if too many wait."""
+        self._requests.append((self.news, request))
+
+    def take_due(self) -> list[Request]:
+        """Return the requests that can be confirmed now, and forget them."""
+        due: list[Request] = []
+        while self._requests and self._requests[0][0] <= self.in_force:
+            due.append(self._requests.popleft()[1])
+        return due

@@ -1,0 +1,54 @@
+"""The real firewalld on one host of the lab, with a message bus that only the lab has."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from tests.netns.support import until
+from weftnet.lab.host import Host
+
+_PACKAGES = Path(__file__).resolve().parents[2] / "build" / "packages"
+_ROOT = _PACKAGES / "firewalld"
+_MODULES = _PACKAGES / "python3-firewall" / "usr/lib/python3/dist-packages"
+_PYTHON = ("env", f"PYTHONPATH={_MODULES}", "/usr/bin/python3", "-B")
+#: The set-up of the tests unpacks it. Installed, it would filter this machine's own traffic.
+IS_THERE = _ROOT.exists() and _MODULES.exists() and shutil.which("dbus-daemon") is not None
+_BUS = """<busconfig>
+  <listen>unix:path=/run/dbus/system_bus_socket</listen>
+  <policy context="default">
+    <allow own="*"/><allow send_destination="*"/><allow receive_sender="*"/>
+  </policy>
+</busconfig>
+"""
+
+
+async def start(host: Host) -> None:
+    """Start firewalld with its usual zone, and the routers' ports open. It ends with the lab."""
+    run = host.run_path.parent  # the lab's own /run
+    for folder in ("dbus", "firewalld-settings"):
+        (run / folder).mkdir()
+    (run / "bus.conf").write_text(_BUS)
+    shutil.copy(_ROOT / "etc/firewalld/firewalld.conf", run / "firewalld-settings")
+    host.spawn("dbus-daemon", "--nofork", "--config-file=/run/bus.conf")
+    await until((run / "dbus/system_bus_socket").exists, "a message bus", 20)
+    daemon = host.spawn(
+        *(*_PYTHON, f"{_ROOT}/usr/sbin/firewalld", "--nofork", "--nopid"),
+        *("--log-target=console", "--system-config=/run/firewalld-settings"),
+        f"--default-config={_ROOT}/usr/lib/firewalld",
+    )
+
+    async def is_running() -> bool:
+        assert daemon.returncode is None, daemon.describe()
+        return await command(host, "--state", check=False) == "running"
+
+    await until(is_running, "firewalld runs", 60, 0.3)
+    ports = [f"--add-port={each}" for each in ("6783/tcp", "6783-6784/udp")]
+    await command(host, "--permanent", *ports)
+    await command(host, *ports)
+
+
+async def command(host: Host, *words: str, check: bool = True) -> str:
+    """Run firewall-cmd; return its output."""
+    argv = (*_PYTHON, f"{_ROOT}/usr/bin/firewall-cmd", *words)
+    return (await host.run(*argv, check=check, timeout_s=60)).stdout.strip()

@@ -1,0 +1,58 @@
+"""Who waits for whose confirmation of a new pod, and for how long."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from weftnet.base.names import PeerName
+from weftnet.policy.knowledge.announcements import decode_confirmation, encode_confirmation
+from weftnet.policy.knowledge.confirmations import Awaited, Owed, Request
+
+ONE, TWO = PeerName.from_int(1), PeerName.from_int(2)
+
+
+def test_each_request_needs_all_peers() -> None:
+    awaited = Awaited()
+    first, second = awaited.begin([ONE, TWO]), awaited.begin([ONE, TWO])
+    assert not awaited.confirmed(ONE, first)
+    assert not awaited.confirmed(TWO, second)
+    assert awaited.confirmed(TWO, first)
+    assert not awaited.is_complete(second)
+    assert (awaited.end(first), awaited.end(second)) == (set(), {ONE})
+
+
+def test_a_silent_peer_delays_one_pod() -> None:
+    awaited = Awaited()
+    missed = awaited.begin([ONE])
+    awaited.end(missed)
+    assert awaited.is_complete(awaited.begin([ONE]))
+    assert not awaited.confirmed(ONE, missed)  # late, but it lives
+    assert not awaited.is_complete(awaited.begin([ONE]))
+
+
+def test_a_silent_peer_that_left_and_came_back_is_waited_for() -> None:
+    awaited = Awaited()
+    awaited.end(awaited.begin([ONE]))
+    awaited.begin([])
+    assert not awaited.is_complete(awaited.begin([ONE]))
+
+
+def test_a_request_is_due_when_the_news_before_it_are_in_force() -> None:
+    owed = Owed()
+    early, late = Request(ONE, 1, ()), Request(ONE, 2, ())
+    owed.add(early)
+    assert owed.take_due() == []  # no rules at all yet
+    owed.news += 1
+    owed.add(late)
+    owed.in_force = 0
+    assert owed.take_due() == [early]
+    owed.in_force = 1
+    assert (owed.take_due(), owed.take_due()) == ([late], [])
+
+
+@pytest.mark.parametrize("shape", [[], [1], [2, 5], [1, -5], [1, "5"], {"a": 1}])
+def test_only_confirmations_count(shape: object) -> None:
+    assert decode_confirmation(msgspec.msgpack.encode(shape)) is None
+    assert decode_confirmation(encode_confirmation(5)[:-1]) is None
+    assert decode_confirmation(encode_confirmation(5)) == 5
