@@ -34,7 +34,7 @@ from weftnet.control.api.forms import PeersForm, parse_peers
 from weftnet.control.api.guard import Guard, read_body
 from weftnet.control.api.routing import ERROR_HANDLERS, Endpoint, route
 from weftnet.control.api.views import metrics, report, status
-from weftnet.control.api.views.printable import json_text, printable
+from weftnet.control.api.views.printable import json_bytes, printable
 from weftnet.control.api.views.template import RenderError, Template
 from weftnet.control.node import NodeView, Observe
 from weftnet.host.service import HostService
@@ -147,7 +147,7 @@ def _status_page(observe: Observe, text: Text, records: Records) -> Endpoint:
         view = await observe(0)
         code = 200 if view.is_ready else 503
         if _wants_json(request) and (found := records(view)) is not None:
-            return Response(json_text(found, indent=4), code, media_type=_JSON)
+            return Response(json_bytes(found, indent=4), code, media_type=_JSON)
         body = text(view)
         return await _not_found(request, None) if body is None else _text(body, code)
 
@@ -157,7 +157,7 @@ def _status_page(observe: Observe, text: Text, records: Records) -> Endpoint:
 def _report_page(observe: Observe) -> Endpoint:
     async def page(request: Request) -> Response:
         if _wants_json(request):
-            body = json_text(report.build(await observe(MACS_MAX)), indent=4)
+            body = json_bytes(report.build(await observe(MACS_MAX)), indent=4)
             return Response(body, media_type=_JSON)
         formats = request.query_params.getlist("format")
         if len(formats) != 1:

@@ -34,7 +34,7 @@ from weftnet.containers.records import Attachment
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.guard import RefusedError, read_body
 from weftnet.control.api.routing import Endpoint, route
-from weftnet.control.api.views.printable import json_text
+from weftnet.control.api.views.printable import json_bytes
 from weftnet.host.address_spec import parse_specs
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import DEFAULT_IFNAME
@@ -203,4 +203,4 @@ def _route(path: str, page: Endpoint, method: str) -> Route:
 
 
 def _json(value: Any) -> Response:
-    return Response(json_text(value), media_type=_JSON)
+    return Response(json_bytes(value), media_type=_JSON)

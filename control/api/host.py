@@ -33,7 +33,7 @@ from weftnet.control.api.caller import caller_of
 from weftnet.control.api.forms import FIELDS_MAX, FormError
 from weftnet.control.api.guard import read_body
 from weftnet.control.api.routing import route
-from weftnet.control.api.views.printable import json_text
+from weftnet.control.api.views.printable import json_bytes
 from weftnet.host.address_spec import parse_cidr, parse_specs
 from weftnet.host.service import HostService
 from weftnet.host.status import HostView
@@ -111,7 +111,7 @@ class _Pages:
             {"Address": str(each.address), "Masquerade": each.masquerade}
             for each in self._host.exposed
         ]
-        return Response(json_text(found, indent=4), media_type=_JSON)
+        return Response(json_bytes(found, indent=4), media_type=_JSON)
 
 
 class _Form:

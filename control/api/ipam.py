@@ -36,7 +36,7 @@ from weftnet.control.api.caller import caller_of
 from weftnet.control.api.forms import FormError, fields_of
 from weftnet.control.api.guard import read_body
 from weftnet.control.api.routing import Endpoint, route
-from weftnet.control.api.views.printable import json_text, printable
+from weftnet.control.api.views.printable import json_bytes, printable
 from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.service import IpamService
 
@@ -146,7 +146,7 @@ class _Pages:
 
     async def waiting(self, _: Request) -> Response:
         found = [{"For": one.ident, "Cause": one.cause} for one in self._ipam.waiting()]
-        return Response(json_text(found), media_type=_JSON)
+        return Response(json_bytes(found), media_type=_JSON)
 
     async def prime(self, request: Request) -> Response:
         with caller_of(request).while_present(), suppress(RequestCancelledError):

@@ -3,7 +3,7 @@
 An address has one holder, a holder any number of addresses. A Python dict of a million short texts
 takes 150 MB. Here the rows are columns of arrays, and all texts are in one buffer; container IDs,
 being hex, take half their length there. Two open hash tables of row numbers find the rows by holder
-and by address. This takes about 25 bytes a row and the text. Rows keep the order in which they were
+and by address. This takes about 21 bytes a row and the text. Rows keep the order in which they were
 added.
 
 Every step is noted in the journal, and every touched address for the next change of the store.
@@ -25,6 +25,8 @@ IDENT_LEN_MAX: Final = 0xFFFF
 
 _EMPTY, _TOMB = -1, -2
 _SLOTS_MIN: Final = 64
+#: The last place in the texts that an offset of four bytes can name.
+_NARROW_MAX: Final = 0xFFFFFFFF
 _DEAD: Final = 0xFF
 _PREFIX, _CONTAINER, _HEX = 0x3F, 0x40, 0x80
 
@@ -63,7 +65,7 @@ class Holdings:
         self._count = 0
         self._addrs = array("I")
         self._flags = bytearray()
-        self._offsets = array("Q")
+        self._offsets = array("I")
         self._texts = bytearray()
         self._by_ident = array("i", [_EMPTY]) * _SLOTS_MIN
         self._by_addr = array("i", [_EMPTY]) * _SLOTS_MIN
@@ -159,6 +161,8 @@ class Holdings:
         self._flags.append(
             holding.prefix_len | packed | (_CONTAINER if holding.is_container else 0)
         )
+        if len(self._texts) > _NARROW_MAX and self._offsets.typecode == "I":
+            self._offsets = array("Q", self._offsets)
         self._offsets.append(len(self._texts))
         self._texts += len(data).to_bytes(2, "little")
         self._texts += data
@@ -209,7 +213,7 @@ class Holdings:
 
     def _compact(self) -> None:
         kept = [row for row in range(len(self._addrs)) if self._flags[row] != _DEAD]
-        texts, offsets = bytearray(), array("Q")
+        texts, offsets = bytearray(), array(self._offsets.typecode)
         for row in kept:
             data = self._text(row)
             offsets.append(len(texts))

@@ -50,8 +50,10 @@ class Peer(msgspec.Struct):
         """Replace the connections and all values derived from them."""
         self.connections = connections
         self.neighbours = frozenset(connections)
-        self.neighbours_established = frozenset(
-            name for name, connection in connections.items() if connection.established
+        pending = [name for name, each in connections.items() if not each.established]
+        # usually one set serves as both
+        self.neighbours_established = (
+            self.neighbours.difference(pending) if pending else self.neighbours
         )
         self.encoded = None
 

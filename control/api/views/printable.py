@@ -13,7 +13,13 @@ from typing import Any, Final
 import msgspec
 
 #: Characters that JSON keeps and terminals may act on: DEL and C1, line and direction marks.
-_UNSAFE_IN_JSON: Final = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+_UNSAFE: Final = (
+    *range(0x7F, 0xA0),
+    *(0x061C, 0x200E, 0x200F),
+    *range(0x2028, 0x202F),
+    *range(0x2066, 0x206A),
+)
+_UNSAFE_IN_JSON: Final = re.compile("|".join(map(chr, _UNSAFE)).encode())
 
 
 class Nil:
@@ -49,15 +55,20 @@ def printable(text: str) -> str:
     return "".join(char if char.isprintable() else _escaped(char) for char in text)
 
 
-def json_text(value: Any, indent: int = 0) -> str:
+def json_bytes(value: Any, indent: int = 0) -> bytes:
     """Encode ``value`` as JSON, on one line or indented.
 
     The text is safe on a terminal, and means the same to a decoder.
     """
     body = msgspec.json.encode(value, enc_hook=_null)
-    if indent:
-        body = msgspec.json.format(body, indent=indent)
-    return _UNSAFE_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", body.decode())
+    del value  # the records of a large mesh take megabytes, and so does their text
+    body = _UNSAFE_IN_JSON.sub(lambda match: b"\\u%04x" % ord(match[0].decode()), body)
+    return msgspec.json.format(body, indent=indent) if indent else body
+
+
+def json_text(value: Any) -> str:
+    """Return :func:`json_bytes` as one line of text."""
+    return json_bytes(value).decode()
 
 
 def _null(value: Any) -> None:

@@ -11,6 +11,7 @@ vectors differ (``Dest``, null for ``Targets``), the vectors win.
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from typing import Any, Final
 
@@ -21,7 +22,7 @@ from weftnet.control.api.views.connections import own_connections, peer_states, 
 from weftnet.control.api.views.printable import ABSENT, NIL
 from weftnet.control.api.views.status import warnings
 from weftnet.control.api.views.template import OpenMap, Partial, Titled
-from weftnet.control.node import NodeView
+from weftnet.control.node import LinkView, NodeView
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, State
 
@@ -104,6 +105,7 @@ def peers(view: NodeView) -> list[dict[str, Any]]:
 
     With a peers file the numbers of peers are None.
     """
+    link_record = functools.cache(_link)  # many peers report equal connections to one neighbour
     return [
         {
             "Name": str(peer.name),
@@ -111,19 +113,20 @@ def peers(view: NodeView) -> list[dict[str, Any]]:
             "UID": peer.uid,
             "ShortID": peer.short_id,
             "Version": peer.version,
-            "Connections": [
-                {
-                    "Name": str(link.name),
-                    "NickName": link.nick,
-                    "Address": link.address,
-                    "Outbound": link.outbound,
-                    "Established": link.established,
-                }
-                for link in peer.connections
-            ],
+            "Connections": list(map(link_record, peer.connections)),
         }
         for peer in view.membership.peers
     ]
+
+
+def _link(link: LinkView) -> dict[str, Any]:
+    return {
+        "Name": str(link.name),
+        "NickName": link.nick,
+        "Address": link.address,
+        "Outbound": link.outbound,
+        "Established": link.established,
+    }
 
 
 def targets(view: NodeView) -> list[str]:

@@ -14,7 +14,7 @@ from weftnet.base.ipc import PathMtuChanged
 from weftnet.base.names import PeerName
 from weftnet.containers.attachments import AttachmentsView, Durations
 from weftnet.control.api.views import report, status
-from weftnet.control.api.views.printable import json_text, printable
+from weftnet.control.api.views.printable import json_bytes, json_text, printable
 from weftnet.control.api.views.template import Template
 from weftnet.control.node import ConnectionView, LinkView, PeerView
 from weftnet.host.status import HostView
@@ -243,4 +243,7 @@ def test_json_is_safe_on_a_terminal() -> None:
     text = json_text({"nick": hostile})
     assert text.isprintable()
     assert json.loads(text) == {"nick": hostile}
+    assert json_bytes({"nick": hostile}, indent=4).decode() == f"{{\n    {text[1:-1]}\n}}".replace(
+        '":"', '": "'
+    )
     assert printable("a\x00\x9b\u202e\U000e0001é") == "a\\x00\\x9b\\u202e\\U000e0001é"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from weftnet.ipam.allocator import holdings
 from weftnet.ipam.allocator.holdings import Holdings
 from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.store import Holding
@@ -64,3 +66,13 @@ def test_order_is_kept_through_growth_and_clearance() -> None:
     assert [one.addr for one in table.of("late")] == list(range(1000, 1800))
     assert [one.addr for one in table.of("1")] == [n for n in range(1, 1000, 2) if n % 7 == 1]
     assert [ident for ident, _ in table.by_ident()] == ["1", "3", "5", "0", "2", "4", "6", "late"]
+
+
+def test_offsets_widen_when_the_texts_outgrow_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(holdings, "_NARROW_MAX", 100)
+    table = Holdings(Journal())
+    added = [Holding(addr, 24, f"container-{addr}", True) for addr in range(200)]
+    for each in added:
+        table.add(each)
+    assert table._offsets.itemsize == 8
+    assert list(table) == added
