@@ -76,6 +76,8 @@ class FastPath:
         self._port = port
         self._links: dict[bytes, _Carried] = {}
         self._short_ids: dict[int, bytes] = {}
+        #: Neighbour → its connection and address, and the TUN device on the way to it.
+        self._tuns: dict[bytes, tuple[tuple[int, str], str]] = {}
         self._rearm = anyio.Event()
         self._heartbeats: HeartbeatSender | None = None
         self.kernel = KernelPath(datapath, table, port + VXLAN_PORT_STEP)
@@ -133,6 +135,7 @@ class FastPath:
         if self.kernel.maps is None:
             return
         self._update_short_ids()
+        self._tuns = {k: v for k, v in self._tuns.items() if k in self._table.neighbours}
         for name in dict.fromkeys((*self._links, *self._table.neighbours)):
             self.follow(name)
 
@@ -228,7 +231,21 @@ class FastPath:
             return f"the neighbour uses UDP port {sleeve.forwarder.port}, not {self._port}"
         if min(self._ids(name)) < 0:
             return "one end has no short ID"
+        # Weave Net's own sleeve is slower than anything that a VPN does to VXLAN
+        if not neighbour.connection.bridge_loses and (tun := self._tun(name, neighbour, sleeve)):
+            return f"the path leads through the TUN device {tun}, where the sleeve is faster"
         return ""
+
+    def _tun(self, name: bytes, neighbour: Neighbour, sleeve: SleeveConnection) -> str:
+        """Return the TUN device towards a neighbour, or ""; the kernel is asked once for a path.
+
+        The kernel cuts VXLAN into single packets for the program behind such a device, but hands
+        over the sleeve's datagrams in whole trains if the program takes these.
+        """
+        path = neighbour.connection.conn, sleeve.forwarder.addr
+        if name not in self._tuns or self._tuns[name][0] != path:
+            self._tuns[name] = path, self.kernel.tun_towards(sleeve.forwarder.addr)
+        return self._tuns[name][1]
 
     # --- heartbeats ------------------------------------------------------------------------------
 

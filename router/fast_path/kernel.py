@@ -11,6 +11,9 @@ from typing import Final
 from weftnet.base.errors import PlatformError
 from weftnet.capture.tap import TapDevice
 from weftnet.capture.vxlan import FastDevices
+from weftnet.capture.xfrm import route
+from weftnet.linux.links import find_link_of
+from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.native.datapath import Datapath
 from weftnet.native.fast import FastMaps
 from weftnet.router.fast_path.esp import Protection
@@ -97,6 +100,17 @@ class KernelPath:
         self.protection.close()
         if self._devices is not None:
             self._devices.close()
+
+    def tun_towards(self, addr: str) -> str:
+        """Return the TUN or TAP device by which datagrams to an address leave; "" for others."""
+        if self._devices is None:
+            return ""
+        try:
+            with RouteSocket() as netlink:
+                link = find_link_of(netlink, route(addr)[1])
+        except PlatformError:  # without a route no frame leaves, whoever carries it
+            return ""
+        return link.name if link is not None and link.kind == "tun" else ""
 
     @property
     def upcall_fd(self) -> int:

@@ -1,4 +1,4 @@
-"""Who waits for whose confirmation of a new pod, and for how long."""
+"""The confirmations of a new pod that nodes wait for, and those that they owe."""
 
 from __future__ import annotations
 

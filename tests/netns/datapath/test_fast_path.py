@@ -15,6 +15,7 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.kernel import underlays
 from tests.netns.support import (
     PASSWORD,
     Pinging,
@@ -234,6 +235,17 @@ async def test_no_fastdp_leaves_nothing_of_it() -> None:
         (peer,) = await lab.hosts[0].connections()
         assert (peer["Overlay"], peer["NotFast"]) == ("sleeve", "--no-fastdp")
         assert not any(has_interface(lab.hosts[0], name) for name in DEVICES)
+
+
+async def test_the_sleeve_carries_frames_through_a_vpn(stream_tool: Path) -> None:
+    async with Lab(2) as lab, underlays.vpn(*lab.hosts):
+        await lab.start_weft(mesh=True)
+        one, other = lab.containers
+        await send(stream_tool, TcpFlow(one, other, other.ipv4, bytes_=BULK_BYTES // 10))
+        for host in lab.hosts:
+            (peer,) = await host.connections()
+            assert peer["Overlay"] == "sleeve"
+            assert "TUN device vpn0" in peer["NotFast"]
 
 
 async def test_a_stop_takes_devices_and_hooks_away(lab: Lab) -> None:
