@@ -54,7 +54,9 @@ async def start(cluster: Cluster) -> Web:
         *("rollout", "status", "daemonset/web", f"--timeout={_READY_TIMEOUT_S}s"),
         timeout_s=_READY_TIMEOUT_S + 10.0,
     )
-    pods = (await cluster.get("pods", "--selector=app=web"))["items"]
+    # a pod that was made for a node just as that was removed stays pending for a while
+    running = ("--selector=app=web", "--field-selector=status.phase=Running")
+    pods = (await cluster.get("pods", *running))["items"]
     service = await cluster.get("service", "web")
     return Web(
         pods={pod["spec"]["nodeName"]: pod["metadata"]["name"] for pod in pods},
