@@ -70,10 +70,10 @@ class PolicyPart:
             task_status.started()
 
     async def admit(self, request: Request) -> None:
-        """Let a new pod start once the rules about it are in force, here and on other nodes.
+        """Let a new pod start once the rules about it are in force; wait briefly for other nodes.
 
         Raises:
-            CniError: they are not; the runtime tries again.
+            CniError: the rules are not in force on this node; the runtime tries again.
         """
         if _MARK not in request.variables.get("CNI_ARGS", ""):
             return

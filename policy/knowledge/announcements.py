@@ -110,7 +110,7 @@ def decode_confirmation(data: bytes) -> int | None:
     """Return the number of the confirmed request; None for any other message."""
     try:
         found = msgspec.msgpack.decode(data, type=_Confirmation)
-    except (ValueError, RecursionError):
+    except (msgspec.DecodeError, ValueError, RecursionError):
         return None
     return found.request if found.form == FORM else None
 

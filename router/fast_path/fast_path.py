@@ -231,7 +231,7 @@ class FastPath:
             return f"the neighbour uses UDP port {sleeve.forwarder.port}, not {self._port}"
         if min(self._ids(name)) < 0:
             return "one end has no short ID"
-        # Weave Net's own sleeve is slower than anything that a VPN does to VXLAN
+        # a Weave Net router (bridge_loses) keeps the fast path, since its sleeve has no trains
         if not neighbour.connection.bridge_loses and (tun := self._tun(name, neighbour, sleeve)):
             return f"the path leads through the TUN device {tun}, where the sleeve is faster"
         return ""

@@ -61,7 +61,7 @@ def json_bytes(value: Any, indent: int = 0) -> bytes:
     The text is safe on a terminal, and means the same to a decoder.
     """
     body = msgspec.json.encode(value, enc_hook=_null)
-    del value  # the records of a large mesh take megabytes, and so does their text
+    del value  # frees megabytes in a large mesh, before the text is copied
     body = _UNSAFE_IN_JSON.sub(lambda match: b"\\u%04x" % ord(match[0].decode()), body)
     return msgspec.json.format(body, indent=indent) if indent else body
 

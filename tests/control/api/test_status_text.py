@@ -243,7 +243,6 @@ def test_json_is_safe_on_a_terminal() -> None:
     text = json_text({"nick": hostile})
     assert text.isprintable()
     assert json.loads(text) == {"nick": hostile}
-    assert json_bytes({"nick": hostile}, indent=4).decode() == f"{{\n    {text[1:-1]}\n}}".replace(
-        '":"', '": "'
-    )
+    indented = json_bytes({"nick": hostile}, indent=4).decode()
+    assert indented == f'{{\n    "nick": {json_text(hostile)}\n}}'
     assert printable("a\x00\x9b\u202e\U000e0001é") == "a\\x00\\x9b\\u202e\\U000e0001é"
