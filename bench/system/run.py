@@ -41,10 +41,10 @@ CUT_FEATURES = ("tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation")
 
 @dataclass(slots=True, frozen=True)
 class Settings:
-    """The number and length of the tests. The defaults take about three and a half minutes."""
+    """The number and length of the tests. The defaults take about six minutes."""
 
     rounds: int = 5
-    tcp_s: int = 2
+    tcp_s: int = 4
     loss_s: int = 3
     udp_s: float = 1.0
     udp_plot_s: float = 0.5
