@@ -65,10 +65,12 @@ class PodChannel:
             if not self._awaited.is_complete(number):
                 with anyio.move_on_after(CONFIRM_S):
                     await complete.wait()
+        except BaseException:
+            self._awaited.cancel(number)
+            raise
         finally:
             del self._complete[number]
-            missing = self._awaited.end(number)
-        if missing:
+        if missing := self._awaited.end(number):
             named = ", ".join(map(str, sorted(missing)[:_NAMED_MAX]))
             log.warning("new pod not confirmed by peers", extra=kv(count=len(missing), peers=named))
 

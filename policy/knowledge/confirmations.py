@@ -57,6 +57,10 @@ class Awaited:
         self._silent |= missing
         return missing
 
+    def cancel(self, number: int) -> None:
+        """Stop waiting before the time is up; later pods still wait for the same peers."""
+        del self._missing[number]
+
 
 class Request(msgspec.Struct, frozen=True):
     """A peer's request to confirm that the pod with these addresses is known."""

@@ -31,6 +31,14 @@ def test_a_silent_peer_delays_one_pod() -> None:
     assert not awaited.is_complete(awaited.begin([ONE]))
 
 
+def test_a_cancelled_wait_makes_no_peer_silent() -> None:
+    awaited = Awaited()
+    cancelled = awaited.begin([ONE])
+    awaited.cancel(cancelled)
+    assert not awaited.is_complete(awaited.begin([ONE]))
+    assert not awaited.confirmed(ONE, cancelled)
+
+
 def test_a_silent_peer_that_left_and_came_back_is_waited_for() -> None:
     awaited = Awaited()
     awaited.end(awaited.begin([ONE]))
