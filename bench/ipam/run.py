@@ -24,7 +24,7 @@ import httpx
 import msgspec
 
 from bench import environment
-from bench.ipam.core import Merging, merging
+from bench.ipam.core import Merging
 from bench.ipam.disk import Disk
 from bench.ipam.disk import measure as measure_disk
 from bench.ipam.full_range import FullRange
@@ -66,7 +66,7 @@ def run(build: Path, rounds: int = 5, seconds: float = 2.0, *, full: bool = True
     """
     tool = build_tool("http_load", build)
     with tempfile.TemporaryDirectory(dir=build) as folder:
-        result = IpamResult([], {callers: [] for callers in CALLERS}, 0.0, merging())
+        result = IpamResult([], {callers: [] for callers in CALLERS}, 0.0, _merging())
         with _control(Path(folder)) as (process, api):
             for number in range(rounds):
                 result.disk.append(measure_disk(Path(folder), seconds / 2))
@@ -86,6 +86,12 @@ def _load(tool: Path, api: Path, callers: int, seconds: float, prefix: str) -> L
         raise WeftError(f"{found.refused} of {found.answered} requests were refused")
     print(f"  {callers} callers: {found.per_second:.0f} allocations/s", flush=True)
     return found
+
+
+def _merging() -> Merging:
+    """Measure in a new process, since the objects of earlier parts slow this one down."""
+    command = [sys.executable, "-P", "-m", "bench.ipam.core", "--quick"]
+    return msgspec.json.decode(_output(command, 120), type=Merging)
 
 
 def _full_range(folder: Path) -> FullRange:
