@@ -331,9 +331,8 @@ class Firewall:
 
     async def _remember_table(self, family: str, commands: list[Command]) -> None:
         listing = await self._listed(family)
-        same = nft.comments(listing) == nft.wanted_comments(commands)
         # changed meanwhile: "" equals no fingerprint, so the next check repairs the table
-        self._seen[family] = nft.fingerprint(listing) if same else ""
+        self._seen[family] = nft.fingerprint(listing) if nft.holds(listing, commands) else ""
 
     async def _is_intact(self) -> bool:
         for family, seen in self._seen.items():

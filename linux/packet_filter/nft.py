@@ -160,6 +160,29 @@ def wanted_comments(commands: Sequence[Command]) -> list[tuple[str, str]]:
     return comments([each["add"] for each in commands if "add" in each])
 
 
+def holds(listing: Listing | None, commands: Sequence[Command]) -> bool:
+    """Return whether a listing has the chains, sets and rules that these commands add.
+
+    Rules are compared by their comments, and a set's elements only by whether there are any: nft
+    lists both in other words than it takes them.
+    """
+    added = [each["add"] for each in commands if "add" in each]
+    same_rules = comments(listing) == wanted_comments(commands)
+    return same_rules and _parts(added) <= _parts(listing or [])
+
+
+def _parts(listing: Listing) -> set[tuple[str, str]]:
+    """Return kind and name of each table, chain and set; "filled" for a set with elements."""
+    found: set[tuple[str, str]] = set()
+    for each in listing:
+        for kind, part in each.items():
+            if kind in ("table", "chain", "set"):
+                found.add((kind, part["name"]))
+            if kind in ("set", "element") and part.get("elem"):
+                found.add(("filled", part["name"]))
+    return found
+
+
 def elements(listing: Listing | None, name: str) -> list[Any]:
     """Return the elements of the set ``name`` in a listing."""
     for each in listing or ():

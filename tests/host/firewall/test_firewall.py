@@ -61,6 +61,31 @@ async def test_again_is_the_same() -> None:
     assert await firewall.reconcile() is False
 
 
+@in_netns
+async def test_damage_right_after_the_installation_is_mended() -> None:
+    """The damage comes before the firewall has read its own table back."""
+    firewall, transact = Firewall(HostRules(local_ranges=FULL.local_ranges)), nft.transact
+    await firewall.reconcile()
+    before = text()
+    for damage in (
+        "nft delete chain ip weave joined",
+        "nft delete set ip weave exposed-without-masquerade",
+        "nft flush set ip weave weaver-no-masq-local",
+        "nft flush chain ip weave input",
+    ):
+
+        async def damaged(commands: list[Command], damage: str = damage) -> None:
+            await transact(commands)
+            sh(damage)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(nft, "transact", damaged)
+            await firewall.change()
+        assert await firewall.reconcile() is True, damage
+        assert text() == before
+        assert await firewall.reconcile() is False
+
+
 DAMAGE = [
     "nft delete table ip weave",
     "nft flush table ip weave",
