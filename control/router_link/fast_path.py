@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import anyio.to_thread
@@ -13,8 +14,10 @@ import anyio.to_thread
 from weftnet.base.overlays import VXLAN_PORT_STEP
 from weftnet.linux.devices import VXLAN
 
-#: A kernel that takes longer has other problems.
-_TIMEOUT_S: Final = 10.0
+#: A check that uses no CPU for so long hangs in the kernel. One that does is only slow, as on a
+#: busy host, and giving it up would cost the fast path until the next start.
+_STALL_S: Final = 5.0
+_WAITS_MAX: Final = 24
 
 
 class FastPathCheck:
@@ -46,12 +49,31 @@ class FastPathCheck:
 
     def _wait(self, started: subprocess.Popen[bytes]) -> tuple[str, str]:
         with started as process:
-            try:
-                said, _ = process.communicate(timeout=_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                return "the kernel did not answer in time", ""
+            said = output_unless_stalled(process, _STALL_S)
+        if said is None:
+            return "the kernel did not answer in time", ""
         if process.returncode != 0:
             return "the check of the kernel's fast path failed", ""
         refused, _, unsealed = said.decode(errors="replace").partition("\n")
         return refused.strip(), unsealed.strip() if self._sealed else "there is no password"
+
+
+def output_unless_stalled(process: subprocess.Popen[bytes], stall_s: float) -> bytes | None:
+    """Return a process's output; kill it and return None if it uses no CPU for ``stall_s``."""
+    used = -1
+    for _ in range(_WAITS_MAX):
+        with suppress(subprocess.TimeoutExpired):
+            return process.communicate(timeout=stall_s)[0]
+        before, used = used, _cpu_ticks(process.pid)
+        if used == before:
+            break
+    process.kill()
+    return None
+
+
+def _cpu_ticks(pid: int) -> int:
+    """Return a child's user and system time, as in proc_pid_stat(5); 0 without /proc."""
+    with suppress(OSError):
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        return int(fields[11]) + int(fields[12])
+    return 0
