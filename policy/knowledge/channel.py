@@ -65,7 +65,7 @@ class PodChannel:
             if not self._awaited.is_complete(number):
                 with anyio.move_on_after(CONFIRM_S):
                     await complete.wait()
-        except BaseException:
+        except BaseException:  # cancelled, or the request was not sent: no peer is to blame
             self._awaited.cancel(number)
             raise
         finally:
