@@ -17,6 +17,7 @@ from weftnet.linux.devices import VXLAN
 #: A check that uses no CPU for so long hangs in the kernel. One that does is only slow, as on a
 #: busy host, and giving it up would cost the fast path until the next start.
 _STALL_S: Final = 5.0
+#: Even a check that uses CPU is ended after so many times _STALL_S.
 _WAITS_MAX: Final = 24
 
 
@@ -59,7 +60,10 @@ class FastPathCheck:
 
 
 def output_unless_stalled(process: subprocess.Popen[bytes], stall_s: float) -> bytes | None:
-    """Return a process's output; kill it and return None if it uses no CPU for ``stall_s``."""
+    """Return a process's output; kill it and return None if it stalls or never ends.
+
+    It stalls if it uses no CPU for ``stall_s``.
+    """
     used = -1
     for _ in range(_WAITS_MAX):
         with suppress(subprocess.TimeoutExpired):
