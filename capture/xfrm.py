@@ -26,8 +26,8 @@ from weftnet.base.errors import NetlinkError
 from weftnet.linux.rtnetlink import attribute
 from weftnet.native import lib
 
-_XFRM: Final = 6
-_GROUPS: Final = 1 << 2 | 1 << 3  # XFRMNLGRP_SA, XFRMNLGRP_POLICY
+NETLINK_XFRM: Final = 6
+IPSEC_GROUPS: Final = 1 << 2 | 1 << 3  # XFRMNLGRP_SA, XFRMNLGRP_POLICY
 _NEWSA, _DELSA, _GETSA, _DELPOLICY, _GETPOLICY, _UPDPOLICY = 0x10, 0x11, 0x12, 0x14, 0x15, 0x19
 _REQUEST, _ACK, _CREATE, _EXCL, _DUMP = 0x1, 0x4, 0x400, 0x200, 0x300
 _ERROR, _DONE = 2, 3
@@ -72,7 +72,7 @@ class Ipsec:
         self._asked = _open(0)
         self._own = int(self._asked.getsockname()[0])
         try:
-            self._events = _open(_GROUPS)
+            self._events = _open(IPSEC_GROUPS)
         except NetlinkError:
             self._asked.close()
             raise
@@ -296,7 +296,7 @@ def route(target: str) -> tuple[str, int]:
 
 def _open(groups: int) -> socket.socket:
     try:
-        opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _XFRM)
+        opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_XFRM)
     except OSError as err:
         raise _refusal("use", None, err.errno or 0) from err
     try:

@@ -52,13 +52,16 @@ class EventSocket:
         """Return the descriptor, which is readable when there are notifications."""
         return self._socket.fileno()
 
-    def take(self) -> tuple[list[bytes], bool]:
-        """Return the datagrams that have arrived, and True if some were lost; never wait."""
+    def take(self, length: int = _RECEIVE_LEN) -> tuple[list[bytes], bool]:
+        """Return the datagrams that have arrived, and True if some were lost; never wait.
+
+        Only the first ``length`` bytes of each are read.
+        """
         found: list[bytes] = []
         lost = False
         while True:
             try:
-                found.append(self._socket.recv(_RECEIVE_LEN))
+                found.append(self._socket.recv(length))
             except BlockingIOError:
                 return found, lost
             except OSError as err:

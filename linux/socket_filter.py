@@ -15,6 +15,8 @@ _SO_ATTACH_FILTER: Final = 26
 _LOAD_BYTE: Final = 0x30
 _LOAD_HALF: Final = 0x28
 _LOAD_WORD: Final = 0x20
+_LOAD_IPV4_HEADER_LEN: Final = 0xB1
+_LOAD_HALF_INDEXED: Final = 0x48
 _AND: Final = 0x54
 _JUMP_EQUAL: Final = 0x15
 _RETURN: Final = 0x06
@@ -29,6 +31,11 @@ DROP: Final[Instruction] = (_RETURN, 0, 0, 0)
 LOAD_IS_TAGGED: Final[Instruction] = (_LOAD_WORD, 0, 0, 0xFFFFF030)
 #: Load the number of the frame's VLAN.
 LOAD_VLAN: Final[tuple[Instruction, ...]] = ((_LOAD_WORD, 0, 0, 0xFFFFF02C), (_AND, 0, 0, 0xFFF))
+#: Load the two bytes behind the header of an IPv4 packet, whatever its options.
+LOAD_HALF_AFTER_IPV4: Final[tuple[Instruction, ...]] = (
+    (_LOAD_IPV4_HEADER_LEN, 0, 0, 0),
+    (_LOAD_HALF_INDEXED, 0, 0, 0),
+)
 
 
 def load_byte(offset: int) -> Instruction:

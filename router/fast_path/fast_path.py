@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import logging
 import math
+import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 
 import anyio
 import msgspec
@@ -30,6 +31,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.overlays import FAST, FAST_OFFER, FAST_SILENCE, VXLAN_PORT_STEP
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts
+from weftnet.router.fast_path import narrowing
 from weftnet.router.fast_path.esp import EspLink, esp_mtu
 from weftnet.router.fast_path.heartbeats import HeartbeatSender
 from weftnet.router.fast_path.kernel import NO_IPSEC, KernelPath
@@ -262,11 +264,19 @@ class FastPath:
                 return
 
     async def run(self) -> None:
-        """Send heartbeats and watch IPsec, until cancelled."""
+        """Send heartbeats and watch paths and IPsec, until cancelled."""
         async with anyio.create_task_group() as tasks:
+            if self.kernel.maps is not None:
+                tasks.start_soon(narrowing.watch, self._doubt_paths)
             if self.kernel.protection.ipsec is not None:
                 tasks.start_soon(self.kernel.protection.watch, self.check_esp)
             await self._send_heartbeats()
+
+    def _doubt_paths(self, targets: Set[bytes]) -> None:
+        # The kernel may ignore an ICMP message: by a setting, or since it quotes too little. So a
+        # path that ICMP names is also tested by the sleeve.
+        for name, carried in list(self._links.items()):
+            self._connections.doubt(name, test=socket.inet_aton(carried.addr) in targets)
 
     def check_esp(self) -> None:
         """End the links whose IPsec associations were removed by another program."""

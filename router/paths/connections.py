@@ -236,6 +236,13 @@ class SleeveConnections:
                 self._carry_out(name, sleeve, now)
                 return
 
+    def doubt(self, name: bytes, *, test: bool) -> None:
+        """Check a neighbour's path MTU now, as :meth:`Forwarder.doubt` does."""
+        if (sleeve := self._connections.get(name)) is not None:
+            now = time.monotonic()
+            sleeve.forwarder.doubt(now, test=test)
+            self._carry_out(name, sleeve, now)
+
     def refused(self, index: int) -> bool:
         """Handle a datagram that was too long for its path; return False for a static link."""
         for name, sleeve in self._connections.items():

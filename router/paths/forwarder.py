@@ -265,6 +265,15 @@ class Forwarder:
         if self.addr:
             self._follow_path(self.path.believed(kernel_bytes, now), now)
 
+    def doubt(self, now: float, *, test: bool) -> None:
+        """Ask the kernel for the path MTU now. With ``test``, also test the MTU in use."""
+        if self.state is not State.ESTABLISHED:
+            return
+        self._actions.append(AskKernel())
+        if test:
+            self.path.probe(now)
+            self._follow_path(False, now)
+
     # --- time ------------------------------------------------------------------------------------
 
     def fail(self, reason: str) -> None:

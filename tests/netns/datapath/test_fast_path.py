@@ -10,10 +10,12 @@ import re
 import socket
 import sys
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import anyio
 import pytest
+from scapy.layers.inet import ICMP, IP, UDP
 
 from tests.kernel import underlays
 from tests.netns.support import (
@@ -246,6 +248,53 @@ async def test_the_sleeve_carries_frames_through_a_vpn(stream_tool: Path) -> Non
             (peer,) = await host.connections()
             assert peer["Overlay"] == "sleeve"
             assert "TUN device vpn0" in peer["NotFast"]
+
+
+async def follows_before_a_heartbeat(host: Host, mtu: int) -> None:
+    """Wait for a new connection's MTU. Its next heartbeat is almost ten seconds away."""
+
+    async def followed() -> bool:
+        return f" mtu={mtu} " in await host.weft_status("connections")
+
+    await until(followed, f"the MTU is {mtu}")
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["link set eth0 mtu 1400", "route add {peer}/32 dev eth0 mtu 1400"],
+    ids=["link", "route"],
+)
+async def test_a_path_that_gets_narrower_is_followed_at_once(
+    lab: Lab, stream_tool: Path, change: str
+) -> None:
+    host, peer = lab.hosts
+    one, other = lab.containers
+    assert (await one.ping(other)).ok
+    host.ip(change.format(peer=peer.address))
+    with closing(one.spawn("ping", "-c", "25", "-i", "0.2", "-s", "1410", other.ipv4)):
+        await follows_before_a_heartbeat(host, 1338)
+    await send(stream_tool, TcpFlow(one, other, other.ipv4, bytes_=BULK_BYTES // 10))
+    assert await overlays(host) == ["fastdp"]
+
+
+@pytest.mark.parametrize("narrow", [True, False], ids=["true", "forged"])
+async def test_icmp_that_the_kernel_ignores_leads_to_a_test(lab: Lab, *, narrow: bool) -> None:
+    host, peer = lab.hosts
+    host.call(lambda: Path("/proc/sys/net/ipv4/ip_no_pmtu_disc").write_text("2"))
+    if narrow:
+        lab.switch.ip(f"link set {peer.port} mtu 1396")  # a bridge allows 4 more, for a VLAN tag
+    quoted = IP(src=host.address, dst=peer.address) / UDP(sport=50000, dport=VXLAN_PORT)
+    message = bytes(ICMP(type=3, code=4, nexthopmtu=1400) / quoted)
+    before = await counters(host)
+    icmp = peer.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP))
+    with icmp:
+        icmp.sendto(message, (host.address, 0))
+
+    async def tested() -> bool:
+        return grown(before, await counters(host)).get("sent_bytes", 0) > 1400
+
+    await until(tested, "the path is tested")
+    await follows_before_a_heartbeat(host, 1338 if narrow else 1438)
 
 
 async def test_a_stop_takes_devices_and_hooks_away(lab: Lab) -> None:

@@ -1,0 +1,111 @@
+"""Signs that a path has become narrower while the kernel carries its frames.
+
+The router sends none of these frames, so no refusal tells it. Long packets would be lost until the
+next heartbeat, up to ten seconds later. There are two earlier signs:
+
+- ICMP "fragmentation needed", from a router on the way or from this host itself.
+- A change of IPsec. In tunnel mode the kernel drops long packets without ICMP.
+
+A sign may be forged. So the router takes no size from it, but asks the kernel and tests the path.
+
+Ref: docs/design/datapath.md#the-fast-path.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Callable, Set
+from typing import Final
+
+import anyio
+import anyio.to_thread
+
+from weftnet.base.log import kv
+from weftnet.base.readiness import wait_readable
+from weftnet.capture.xfrm import IPSEC_GROUPS, NETLINK_XFRM
+from weftnet.linux import socket_filter
+from weftnet.linux.event_socket import EventSocket
+
+log = logging.getLogger(__name__)
+
+#: Called after a sign, with the packed addresses for which ICMP says that a packet was too long.
+OnSign = Callable[[Set[bytes]], None]
+
+#: ICMP type 3 and code 4.
+_FRAGMENTATION_NEEDED: Final = 0x0304
+_FILTER: Final = (
+    *socket_filter.LOAD_HALF_AFTER_IPV4,
+    socket_filter.skip(_FRAGMENTATION_NEEDED, other=1),
+    socket_filter.ACCEPT,
+    socket_filter.DROP,
+)
+#: Offset of the quoted packet's destination in an ICMP error.
+_TARGET_AT: Final = 8 + 16
+_READ_LEN: Final = 128
+_READS_MAX: Final = 512
+#: The socket gets an ICMP message before the kernel has changed its own path MTU.
+_SETTLE_S: Final = 0.02
+#: Limits the work that a flood of signs causes.
+_PAUSE_S: Final = 0.5
+
+
+async def watch(on_sign: OnSign) -> None:
+    """Report signs until cancelled. Those that this process may not receive are left out."""
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(_watch_icmp, on_sign)
+        tasks.start_soon(_watch_ipsec, on_sign)
+
+
+async def _watch_icmp(on_sign: OnSign) -> None:
+    while (icmp := _open_icmp()) is not None:
+        with icmp:
+            while (targets := await _next_targets(icmp)) is not None:
+                on_sign(targets)
+                await anyio.sleep(_PAUSE_S)
+
+
+def _open_icmp() -> socket.socket | None:
+    kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+    icmp = None
+    try:
+        icmp = socket.socket(socket.AF_INET, kind, socket.IPPROTO_ICMP)
+        socket_filter.attach(icmp, _FILTER)
+    except OSError as err:
+        if icmp is not None:
+            icmp.close()
+        log.info("ICMP not watched; only heartbeats find a narrower path", extra=kv(err=str(err)))
+        return None
+    return icmp
+
+
+async def _next_targets(icmp: socket.socket) -> set[bytes] | None:
+    """Wait for messages and return their targets; None if the socket has to be opened again."""
+    await wait_readable(icmp.fileno())
+    await anyio.sleep(_SETTLE_S)
+    targets = set()
+    for _ in range(_READS_MAX):
+        try:
+            packet = icmp.recv(_READ_LEN)
+        except BlockingIOError:
+            break
+        except OSError:  # after `ss -K` the socket gets nothing any more
+            return None
+        at = 4 * (packet[0] & 0xF) + _TARGET_AT
+        targets.add(packet[at : at + 4])
+    return targets
+
+
+async def _watch_ipsec(on_sign: OnSign) -> None:
+    try:
+        # in a thread, since the kernel may load a module first
+        events = await anyio.to_thread.run_sync(EventSocket, NETLINK_XFRM, IPSEC_GROUPS)
+    except OSError as err:
+        log.debug("IPsec not watched", extra=kv(err=str(err)))
+        return
+    with events:
+        while True:
+            await wait_readable(events.fileno())
+            events.take(length=1)  # the rest may have a key
+            on_sign(frozenset())
+            await anyio.sleep(_PAUSE_S)

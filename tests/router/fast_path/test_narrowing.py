@@ -1,0 +1,82 @@
+"""The signs of a narrower path, from a real kernel."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import AsyncIterator, Set
+from contextlib import asynccontextmanager
+
+import anyio
+from scapy.layers.inet import ICMP, IP, UDP
+
+from tests.host.netns_host import in_netns, sh, until
+from weftnet.router.fast_path import narrowing
+
+TARGET, OTHER = "192.0.2.7", "192.0.2.8"
+#: Four bytes of IP options: three times "no operation", and the end of the list.
+OPTIONS = bytes((1, 1, 1, 0))
+
+
+@asynccontextmanager
+async def _signs() -> AsyncIterator[list[Set[bytes]]]:
+    sh("ip link set lo up")
+    signs: list[Set[bytes]] = []
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(narrowing.watch, signs.append)
+        await until(lambda: "*" in sh("ss -Hwa") and " 0000000c " in _netlink(), "it listens")
+        yield signs
+        tasks.cancel_scope.cancel()
+
+
+def _netlink() -> str:
+    return sh("cat /proc/self/net/netlink")
+
+
+def _unreachable(target: str, code: int = 4) -> bytes:
+    return bytes(ICMP(type=3, code=code) / IP(src="127.0.0.1", dst=target) / UDP())
+
+
+def _send(*messages: bytes, options: bytes = b"") -> None:
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as icmp:
+        icmp.setsockopt(socket.IPPROTO_IP, socket.IP_OPTIONS, options)
+        for message in messages:
+            icmp.sendto(message, ("127.0.0.1", 0))
+
+
+@in_netns
+async def test_only_fragmentation_needed_names_a_target() -> None:
+    async with _signs() as signs:
+        _send(_unreachable(OTHER, code=3), bytes(ICMP()))
+        _send(_unreachable(TARGET), options=OPTIONS)
+        await until(lambda: bool(signs), "a sign")
+        assert signs == [{socket.inet_aton(TARGET)}]
+
+
+@in_netns
+async def test_many_messages_of_any_length_are_one_sign() -> None:
+    whole = _unreachable(TARGET)
+    async with _signs() as signs:
+        _send(*(whole[:length] for length in range(2, len(whole) + 1)))
+        await until(lambda: bool(signs), "a sign")
+        assert [each for each in signs[0] if len(each) == 4] == [socket.inet_aton(TARGET)]
+        assert len(signs) == 1
+
+
+@in_netns
+async def test_a_change_of_ipsec_is_a_sign() -> None:
+    async with _signs() as signs:
+        sh(f"ip xfrm policy add src 127.0.0.1 dst {TARGET} dir out")
+        await until(lambda: bool(signs), "a sign")
+        assert signs == [set()]
+
+
+@in_netns
+async def test_signs_go_on_after_the_socket_was_aborted() -> None:
+    async with _signs() as signs:
+        sh("ss -K -w -a")
+
+        def heard() -> bool:
+            _send(_unreachable(TARGET))
+            return bool(signs)
+
+        await until(heard, "a sign")
