@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.control.processes import weft
-from tests.test_house import ROOT
+from tests.tree import ROOT
 from weftnet.cni.hostlocal.config import parse_host_local
 from weftnet.cni.request import parse_base, parse_weave_ipam, parse_weave_net
 from weftnet.control.membership.peers_file import read_file

@@ -6,11 +6,11 @@ import re
 
 import typer
 
-from tests.test_house import METADATA, ROOT
+from tests.tree import METADATA, ROOT
 from weftnet.cli.main import app
 
 MANIFEST = (ROOT / "deploy" / "kubernetes" / "weave-net.yaml").read_text(encoding="utf-8")
-WEB = (ROOT / "lab" / "kubernetes" / "web.yaml").read_text(encoding="utf-8")
+WEB = (ROOT / "weftnet" / "lab" / "kubernetes" / "web.yaml").read_text(encoding="utf-8")
 
 
 def test_the_image_is_the_one_that_is_built() -> None:

@@ -220,4 +220,4 @@ fi
 # ---- bytecode -------------------------------------------------------------------------------------
 # Compiled once and not at each start, also where Python may not write (PYTHONDONTWRITEBYTECODE).
 # Python itself ignores the bytecode of a file that changed since.
-.venv/bin/python -m compileall -q -j 0 -x '/test_[^/]*$' "$root"/weftnet/*/ tests bench
+.venv/bin/python -m compileall -q -j 0 -x '/test_[^/]*$' "$root"/{weftnet,capture,cni,crypto,native,router} tests bench

@@ -9,7 +9,7 @@ from typing import Final
 from weftnet.base.errors import ConfigError
 from weftnet.lab import preflight
 
-TREE: Final = Path(__file__).resolve().parents[2]
+TREE: Final = Path(__file__).resolve().parents[3]
 FOLDER: Final = TREE / "build" / "kubernetes" / "bin"
 #: The product's image, built by tools/image.sh.
 IMAGE: Final = TREE / "build" / "weftnet.tar"
