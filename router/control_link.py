@@ -1,6 +1,6 @@
 """The router's end of the control link, which connects again after each loss.
 
-While control is away, the state that it last sent stays in force. Ref: base/ipc.py.
+While control is away, the state that it last sent stays in force. Ref: weftnet/base/ipc.py.
 """
 
 from __future__ import annotations

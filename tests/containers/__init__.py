@@ -1,1 +1,1 @@
-"""Tests of containers/."""
+"""Tests of weftnet/containers/."""

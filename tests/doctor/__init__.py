@@ -1,1 +1,1 @@
-"""Tests of doctor/."""
+"""Tests of weftnet/doctor/."""

@@ -1,1 +1,1 @@
-"""Tests of host/."""
+"""Tests of weftnet/host/."""

@@ -1,1 +1,1 @@
-"""Tests of linux/."""
+"""Tests of weftnet/linux/."""

@@ -1,1 +1,1 @@
-"""Tests of mesh/."""
+"""Tests of weftnet/mesh/."""

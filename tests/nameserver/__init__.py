@@ -1,1 +1,1 @@
-"""Tests of nameserver/."""
+"""Tests of weftnet/nameserver/."""

@@ -1,1 +1,1 @@
-"""Tests of state/."""
+"""Tests of weftnet/state/."""

@@ -17,7 +17,7 @@ Messages: the lab first gets ``pid N``, this process's id as the lab sees it. Ea
 has one answer: ``ok`` with two descriptors, for the network and the mount namespace, or ``error
 TEXT``.
 
-The guardian uses only the standard library and lab/syscalls.py.
+The guardian uses only the standard library and weftnet/lab/syscalls.py.
 """
 
 from __future__ import annotations

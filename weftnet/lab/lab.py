@@ -13,7 +13,7 @@
 
 Nothing of a lab is visible outside: no entry in ``ip netns``, no device in the root namespace, no
 file. So several labs can run at the same time. Everything disappears when the process ends, even by
-SIGKILL (lab/guardian.py); the end of the ``async with`` only removes it earlier.
+SIGKILL (weftnet/lab/guardian.py); the end of the ``async with`` only removes it earlier.
 
 Loss and partitions act on the switch, in the bridge's forward hook. A drop in a host's own output
 would return EPERM to the sender, which a real network never does.

@@ -1,6 +1,6 @@
 """Network namespaces without names, and processes inside them, which end with this process.
 
-A :class:`Namespaces` owns one guardian (lab/guardian.py) and one worker thread. The worker is in
+A :class:`Namespaces` owns one guardian (guardian.py) and one worker thread. The worker is in
 the guardian's PID namespace, so that its child processes are killed with the guardian. For each
 call it enters a network namespace, and a mount namespace if needed, and leaves them afterwards. No
 other thread changes namespaces.

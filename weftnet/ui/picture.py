@@ -20,7 +20,7 @@ _TITLE_HEIGHT: Final = 36.0
 
 @cache
 def asset(name: str) -> str:
-    """Return the text of a file in ``ui/assets``."""
+    """Return the text of a file in ``weftnet/ui/assets``."""
     return (ASSETS / name).read_text(encoding="utf-8")
 
 

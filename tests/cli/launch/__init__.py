@@ -1,1 +1,1 @@
-"""Tests of cli/launch/."""
+"""Tests of weftnet/cli/launch/."""

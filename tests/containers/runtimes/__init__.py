@@ -1,1 +1,1 @@
-"""Tests of containers/runtimes/."""
+"""Tests of weftnet/containers/runtimes/."""

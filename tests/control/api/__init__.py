@@ -1,1 +1,1 @@
-"""Tests of control/api/."""
+"""Tests of weftnet/control/api/."""

@@ -1,1 +1,1 @@
-"""Tests of control/membership/."""
+"""Tests of weftnet/control/membership/."""

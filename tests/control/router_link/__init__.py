@@ -1,1 +1,1 @@
-"""Tests of control/router_link/."""
+"""Tests of weftnet/control/router_link/."""

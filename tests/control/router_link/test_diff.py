@@ -36,7 +36,7 @@ _STATES = st.builds(
 
 
 def _apply(old: Snapshot, delta: Delta) -> Snapshot:
-    """Apply a delta to a snapshot by the rules of base/ipc.py."""
+    """Apply a delta to a snapshot by the rules of weftnet/base/ipc.py."""
     peers = {peer.name: peer for peer in old.peers} | {peer.name: peer for peer in delta.peers}
     connections = {each.peer: each for each in old.connections}
     connections |= {each.peer: each for each in delta.connections}

@@ -1,1 +1,1 @@
-"""Tests of host/firewall/."""
+"""Tests of weftnet/host/firewall/."""

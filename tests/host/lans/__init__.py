@@ -1,1 +1,1 @@
-"""Tests of host/lans/."""
+"""Tests of weftnet/host/lans/."""

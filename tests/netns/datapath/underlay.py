@@ -2,7 +2,7 @@
 
 Ref: docs/protocol/sleeve.md#relay-and-broadcast, docs/protocol/sleeve.md#plain-datagrams,
 docs/protocol/sleeve.md#two-channels, docs/protocol/sleeve.md#frames-that-are-too-long. The
-datagrams are read with lab/decode.py, and the frames in them also with scapy, not with the router's
+datagrams are read with weftnet.lab.decode, their frames also with scapy, not with the router's
 code.
 """
 

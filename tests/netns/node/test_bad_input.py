@@ -23,7 +23,7 @@ from weftnet.lab.process import Completed
 pytestmark = [*netns(120), pytest.mark.patient]
 
 PORT = 6783
-#: Time, level, logger, message: see base/log.py.
+#: Time, level, logger, message: see weftnet/base/log.py.
 _LOG_RECORD = re.compile(r"^\d{4}-\d\d-\d\dT\S+ (DEBUG|INFO|WARNING) ")
 #: Drops two privileges of root and keeps everything else.
 _UNPRIVILEGED = ("setpriv", "--inh-caps", "-all", "--bounding-set", "-net_admin,-net_raw")

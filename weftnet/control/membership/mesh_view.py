@@ -1,4 +1,4 @@
-"""The mesh as status and reports show it; see control/node.py."""
+"""The mesh as status and reports show it; see weftnet/control/node.py."""
 
 from __future__ import annotations
 

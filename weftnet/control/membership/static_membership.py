@@ -1,4 +1,4 @@
-"""A peers file as status and reports show it; see control/node.py."""
+"""A peers file as status and reports show it; see weftnet/control/node.py."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ without a gap. While no router is connected, or it is slow (:meth:`LinkCore.hold
 merged into one. Requests for reports are matched to answers by id.
 
 Bytes and commands go in, actions come out in the order in which they must be carried out. Nothing
-here uses sockets, tasks or time. Source of truth: base/ipc.py.
+here uses sockets, tasks or time. Source of truth: weftnet/base/ipc.py.
 """
 
 from __future__ import annotations
