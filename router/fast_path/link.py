@@ -22,13 +22,14 @@ from typing import Final
 import msgspec
 
 from weftnet.base.overlays import FAST_ACK, FAST_SILENCE
+from weftnet.base.timer_scale import scaled
 
 FAST_HEARTBEAT_S: Final = 0.5
-SLOW_HEARTBEAT_S: Final = 10.0
+SLOW_HEARTBEAT_S: Final = scaled(10.0)
 #: After this long without an answer heartbeats slow down: a firewall may close the port.
-SLOW_DOWN_AFTER_S: Final = 60.0
+SLOW_DOWN_AFTER_S: Final = scaled(60.0)
 #: Silence after which the link is on hold: two and a half slow heartbeats.
-SILENT_S: Final = 25.0
+SILENT_S: Final = scaled(25.0)
 
 #: A neighbour still sending fast heartbeats has missed the acknowledgement: repeat it after this.
 ACK_AGAIN_S: Final = 3.0

@@ -29,12 +29,13 @@ from typing import Final
 import msgspec
 
 from weftnet.base.overlays import FRAGMENTS_ACK, HEARTBEAT_ACK, MTU_ACK
+from weftnet.base.timer_scale import scaled
 from weftnet.native import lib
 from weftnet.router.paths.path_mtu import PathMtu, too_narrow
 
 FAST_HEARTBEAT_S: Final = 0.5
-SLOW_HEARTBEAT_S: Final = 10.0
-TIMEOUT_S: Final = 60.0
+SLOW_HEARTBEAT_S: Final = scaled(10.0)
+TIMEOUT_S: Final = scaled(60.0)
 #: After this many fast heartbeats the acknowledgement is repeated, but only this long after the
 #: last one, which may still be on its way.
 FAST_HEARTBEATS_UNACKED: Final = 4

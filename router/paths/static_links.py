@@ -24,6 +24,7 @@ from weftnet.base.errors import UnderlayError
 from weftnet.base.ipc import Connection
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.timer_scale import scaled
 from weftnet.native.datapath import Datapath
 from weftnet.router.paths.path_mtu import fitting, too_narrow
 from weftnet.router.peer_table import Neighbour
@@ -33,7 +34,7 @@ log = logging.getLogger(__name__)
 
 MTU_LARGEST: Final = 65535
 #: Time between two readings while the path MTU is lower than it was.
-RECHECK_S: Final = 30.0
+RECHECK_S: Final = scaled(30.0)
 
 
 class StaticMtu(msgspec.Struct):

@@ -20,6 +20,7 @@ import anyio
 
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
+from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
 from weftnet.cluster.backoff import Backoff
 from weftnet.cluster.book import Entry
@@ -33,7 +34,7 @@ from weftnet.cluster.registry import Registry
 log = logging.getLogger(__name__)
 
 #: Interval of looks for new warnings, and delay before another attempt to change the peers.
-_TELL_S: Final = 30.0
+_TELL_S: Final = scaled(30.0)
 #: Time until the watch reports a condition that was set.
 _ECHO_S: Final = 2.0
 

@@ -27,10 +27,11 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.timer_scale import scaled
 from weftnet.cluster.book import Book, Entry
 from weftnet.cluster.nodes import ClusterNode
 
-GONE_S: Final = 30.0
+GONE_S: Final = scaled(30.0)
 #: How long to wait for a division that another peer may know.
 UNKNOWN_S: Final = 180.0
 #: Delay before another attempt to take over from a peer that could be reached.
