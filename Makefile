@@ -1,22 +1,24 @@
 # Every target does all of its own set-up; see tools/setup.sh. The second run is quick.
 .PHONY: help demo demo-kubernetes image deb wheel install uninstall test test-kubernetes test-upstream test-package check bench lint clean
+.PHONY: test-all test-rest
 .NOTPARALLEL:
 
 PYTHON := .venv/bin/python
 
 help:
 	@echo "make demo   three nodes in network namespaces, real traffic, a table (root)"
-	@echo "make test   lint, sanitizers, fuzz targets, every test (root runs all of them)"
+	@echo "make check  lint, and every test that needs no root"
+	@echo "make test   that, and real nodes for every feature (root runs all of it)"
+	@echo "make test-all  that, and all slower suites, with coverage (root)"
 	@echo "make bench  the figures of docs/benchmarks.md, into bench/results (root)"
 	@echo "make image  the image for Kubernetes, build/weftnet.tar (root)"
 	@echo "make deb    the Debian package, build/weftnet_*.deb"
 	@echo "make wheel  the Python package, dist/weftnet-*.whl"
 	@echo "make install, make uninstall  for this host, without a package: PREFIX=/usr/local (root)"
-	@echo "make check  lint and the quick tests, in about a minute"
 	@echo "make lint   ruff and mypy"
 	@echo "make clean  remove everything that the others made"
 	@echo "make demo-kubernetes  three nodes of a real Kubernetes, with Weftnet as their network (root)"
-	@echo "make test-kubernetes  the tests that need one, which make test includes (root)"
+	@echo "make test-kubernetes  the tests that need one, which make test-all includes (root)"
 	@echo "make test-upstream    Kubernetes' own suites for networks and policies (root)"
 	@echo "make test-package  the Debian package on bare hosts that boot (root)"
 
@@ -24,12 +26,26 @@ demo:
 	@tools/setup.sh demo
 	@.venv/bin/weft demo $(DEMO_ARGS)
 
+# The tiers of docs/testing.md. With PYTEST_ARGS, make test runs lint and only those tests.
+TIERS = $(PYTHON) -m tests.tiers $(if $(COVERAGE),--coverage)
+
+check:
+	@tools/setup.sh test
+	@$(TIERS) check
+
 test:
 	@tools/setup.sh test
+ifdef PYTEST_ARGS
 	@tools/lint.sh
-	@tools/sanitize.sh
-	@tools/fuzz.sh
-	@tools/tests.sh $(PYTEST_ARGS)
+	@$(PYTHON) -m pytest $(PYTEST_ARGS)
+else
+	@$(TIERS) test
+endif
+
+test-all test-rest: COVERAGE := 1
+test-all test-rest:
+	@tools/setup.sh test
+	@$(TIERS) $(@:test-%=%)
 
 # A real Kubernetes is built from source at first, which takes 10 to 20 minutes.
 demo-kubernetes: image
@@ -75,10 +91,6 @@ bench: image
 	@tools/setup.sh bench
 	@tools/kubernetes.sh
 	@$(PYTHON) -m bench
-
-check:
-	@tools/setup.sh test
-	@tools/check.sh
 
 lint:
 	@tools/setup.sh lint

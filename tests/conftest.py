@@ -1,5 +1,7 @@
 """Fixtures for all tests: the event loops, and the rule that nothing is skipped in silence.
 
+Markers choose the tier of a test: docs/testing.md#markers.
+
 Async tests carry ``@pytest.mark.anyio`` and run on plain asyncio and on uvloop. Tests marked
 ``netns`` start real routers, which choose their own loop, so those run once.
 
@@ -19,6 +21,8 @@ import pytest
 from hypothesis import settings
 
 ROOT = Path(__file__).resolve().parent.parent
+#: The directories of tests that start whole nodes, runtimes or labs.
+SYSTEM = tuple(ROOT / "tests" / name for name in ("bench", "lab", "netns", "runtimes"))
 
 # a busy machine needs more than Hypothesis' 0.2 s for an example
 settings.register_profile("unhurried", deadline=None)
@@ -62,6 +66,22 @@ def pytest_configure(config: pytest.Config) -> None:
         module = Path(_datapath.__file__)
         if ROOT / "build" / "sanitize" not in module.parents:
             raise pytest.UsageError(f"sanitizer run would use {module}")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Add the markers that follow from others, and from the test's directory."""
+    if item.get_closest_marker("netns"):
+        item.add_marker(pytest.mark.root)
+    if item.get_closest_marker("root"):
+        item.add_marker(pytest.mark.skipif(os.geteuid() != 0, reason="needs root"))
+        if any(directory in item.path.parents for directory in SYSTEM):
+            item.add_marker(pytest.mark.system)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from walking through thousands of tests again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

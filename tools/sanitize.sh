@@ -14,13 +14,10 @@ export WEFT_SANITIZED=1
 export ASAN_OPTIONS=detect_leaks=0:halt_on_error=1:allocator_may_return_null=1
 export UBSAN_OPTIONS=print_stacktrace=1:halt_on_error=1
 export PYTHONMALLOC=malloc
-export PYTHONHASHSEED=${PYTHONHASHSEED:-0}  # as in tools/tests.sh
+export PYTHONHASHSEED=${PYTHONHASHSEED:-0}  # as in tests/tiers
 echo "sanitize: native tests under ASan and UBSan"
-if [[ $# -eq 0 ]]; then
-    for folder in tests/native tests/crypto tests/capture tests/router tests/sim; do
-        [[ ! -d $folder ]] || set -- "$@" "$folder"
-    done
-fi
-# leave out the allocator's simulations, which are long and run no C code
-LD_PRELOAD=$(readlink -f "$libasan") .venv/bin/pytest -q -n auto --dist loadfile -m "not netns" -p no:cacheprovider \
-    --ignore=tests/sim/ipam "$@"
+# The simulations of mesh and allocator run no C code.
+[[ $# -gt 0 ]] || set -- tests/{native,crypto,capture,router,sim/router}
+# The replay of fuzz seeds builds its own programs with the sanitizers, in make check.
+LD_PRELOAD=$(readlink -f "$libasan") .venv/bin/pytest -q -n auto --dist worksteal -m "not netns" -p no:cacheprovider \
+    --ignore=tests/native/test_fuzz_seeds.py "$@"

@@ -24,7 +24,6 @@ SHORT = Settings(
 
 
 @pytest.mark.netns
-@pytest.mark.slow
 @pytest.mark.timeout(150)
 @pytest.mark.anyio
 async def test_every_path_is_measured(tmp_path: Path) -> None:

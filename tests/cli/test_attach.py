@@ -27,6 +27,7 @@ from tests.containers.wires import (
     routes_in,
 )
 from tests.control.processes import Running, until
+from tests.http_clients import unix_transport
 from tests.native.namespace import in_new_netns
 from weftnet.cli.main import main
 
@@ -84,7 +85,7 @@ class Daemon(Running):
 
     @contextmanager
     def client(self, *, tcp: bool = False) -> Iterator[httpx.Client]:
-        transport = None if tcp else httpx.HTTPTransport(uds=str(self.api))
+        transport = None if tcp else unix_transport(self.api)
         base = "http://127.0.0.1:6784" if tcp else "http://weft"
         with httpx.Client(
             transport=transport, base_url=base, timeout=20, trust_env=False

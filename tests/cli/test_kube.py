@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -81,7 +80,7 @@ def test_control_names_a_variable_that_it_cannot_read(
     )
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
+@pytest.mark.root
 def test_init_prepares_a_host(tmp_path: Path) -> None:
     plugins, lacking, host = (tmp_path / name for name in ("bin", "lib", "host"))
     networkd = host / "etc" / "systemd" / "network"

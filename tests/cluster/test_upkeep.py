@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import random
 from typing import Any
@@ -23,6 +24,8 @@ from weftnet.cluster.upkeep import (
 
 PEERS = "kube-peers.weave.works/peers"
 A, B, C = "ce:01:00:00:00:01", "ce:02:00:00:00:02", "ce:03:00:00:00:03"
+#: Simulations read the same version thousands of times.
+_read = functools.lru_cache(1)(Book.read)
 
 
 class Map:
@@ -37,7 +40,7 @@ class Map:
         if not self.version:
             return Book()
         meta = {"resourceVersion": str(self.version), "annotations": self.notes}
-        return Book.read(json.dumps({"metadata": meta}).encode())
+        return _read(json.dumps({"metadata": meta}).encode())
 
     def write(self, step: Step | None) -> None:
         assert isinstance(step, Write), step

@@ -51,7 +51,6 @@ def churn(node: Daemon, number: int, netns: Netns, rng: random.Random) -> None:
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 @in_new_netns
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_killed_while_containers_come_and_go(tmp_path: Path) -> None:
     make_bridge("weave", BRIDGE_ADDRESS)

@@ -15,6 +15,8 @@ from typing import Self
 
 import httpx
 
+from tests.http_clients import unix_transport
+
 ROOT = Path(__file__).parents[2]
 
 PEERS = """\
@@ -153,6 +155,6 @@ class Control(Running):
         super().__init__(folder, [*argv, "--http-addr", str(self.api), *more])
 
     def get(self, path: str, **headers: str) -> httpx.Response:
-        transport = httpx.HTTPTransport(uds=str(self.api))
+        transport = unix_transport(self.api)
         with httpx.Client(transport=transport, base_url="http://weft", timeout=10) as client:
             return client.get(path, headers=headers)

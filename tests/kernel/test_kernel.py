@@ -5,7 +5,6 @@ A test for each scenario; one start of that kernel runs all that were chosen.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
@@ -20,7 +19,6 @@ pytestmark = [
     pytest.mark.netns,
     pytest.mark.optional,
     pytest.mark.timeout(_SCENARIO_TIMEOUT_S + 60),
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
     pytest.mark.skipif(not installed(), reason=f"{KERNEL} is missing: install user-mode-linux"),
 ]
 

@@ -21,7 +21,7 @@ from weftnet.lab.kubernetes import programs, settings, web
 from weftnet.lab.kubernetes.cluster import Cluster
 from weftnet.lab.kubernetes.node import KubeNode
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.anyio, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(1800)]
 
 DOCUMENT = (ROOT / "docs" / "kubernetes-migration.md").read_text(encoding="utf-8")
 ROLLOUT_S = 300

@@ -11,7 +11,7 @@ from tests.control.processes import ROOT
 from weftnet.lab.kubernetes import programs
 from weftnet.lab.kubernetes.cluster import Cluster
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.anyio, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(600)]
 
 MANIFEST = programs.MANIFEST.read_text(encoding="utf-8")
 ACCOUNT = "system:serviceaccount:kube-system:weave-net"

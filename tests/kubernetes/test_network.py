@@ -8,7 +8,7 @@ from tests.kubernetes.checks import owners
 from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.anyio, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(900)]
 
 
 async def test_everybody_reaches_all_pods_and_the_service(

@@ -20,8 +20,6 @@ from weftnet.lab.lab import Lab
 
 DEMO = [sys.executable, "-m", "weftnet.lab.demo"]
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
-
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
@@ -47,7 +45,7 @@ def test_not_root(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
     assert err == ("weft demo: the lab makes network namespaces and needs root: run it with sudo\n")
 
 
-@needs_root
+@pytest.mark.root
 def test_missing_tools(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -58,8 +56,9 @@ def test_missing_tools(
     assert "apt-get install ethtool iperf3 iproute2 iputils-ping" in err
 
 
-@needs_root
 @pytest.mark.netns
+@pytest.mark.alone
+@pytest.mark.smoke
 def test_json() -> None:
     done = subprocess.run(
         [*DEMO, "--nodes", "2", "--topology", "line", "--json"],
@@ -91,8 +90,8 @@ def test_json() -> None:
     assert addresses["after"] == [{"node": "h1", "ips": 1 << 20, "percent": 100, "in_use": 1}]
 
 
-@needs_root
 @pytest.mark.netns
+@pytest.mark.alone
 def test_encrypted() -> None:
     done = subprocess.run(
         [*DEMO, "--nodes", "3", "--topology", "ring", "--encrypted", "--json"],
@@ -113,8 +112,8 @@ def test_encrypted() -> None:
         assert connection["state"] == "established"
 
 
-@needs_root
 @pytest.mark.netns
+@pytest.mark.alone
 def test_tables() -> None:
     done = subprocess.run(
         [*DEMO, "--nodes", "2"],
@@ -133,8 +132,8 @@ def test_tables() -> None:
     assert "c2 → c1" in done.stderr
 
 
-@needs_root
 @pytest.mark.netns
+@pytest.mark.alone
 @pytest.mark.parametrize("delay_s", [0.05, 0.3, 0.6, 1.0, 2.5, 5.0])
 def test_ctrl_c_leaves_nothing(delay_s: float) -> None:
     token = uuid.uuid4().hex
@@ -163,8 +162,8 @@ def test_ctrl_c_leaves_nothing(delay_s: float) -> None:
         process.communicate()
 
 
-@needs_root
 @pytest.mark.netns
+@pytest.mark.alone
 @pytest.mark.anyio
 async def test_a_frame_is_followed_over_every_hop() -> None:
     async with Lab(3, "line") as lab:
@@ -183,8 +182,8 @@ async def test_a_frame_is_followed_over_every_hop() -> None:
     assert "neighbour ce:02:00:00:00:02(h2)" in "\n".join(way[2].lines)
 
 
-@needs_root
 @pytest.mark.netns
+@pytest.mark.alone
 @pytest.mark.anyio
 async def test_a_pair_that_fails_is_told() -> None:
     errors: list[str] = []

@@ -18,7 +18,7 @@ from weftnet.lab.process import CommandError
 pytestmark = [
     pytest.mark.netns,
     pytest.mark.anyio,
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
+    pytest.mark.alone,
 ]
 
 

@@ -25,7 +25,7 @@ from weftnet.lab.namespaces import Namespaces
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
+    pytest.mark.alone,
 ]
 
 LAB = """

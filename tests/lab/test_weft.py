@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator
 
 import pytest
@@ -14,7 +13,6 @@ from weftnet.lab.process import CommandError
 pytestmark = [
     pytest.mark.netns,
     pytest.mark.anyio,
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 
 

@@ -83,7 +83,6 @@ async def test_a_port_that_somebody_else_took_meanwhile(
 
 
 @pytest.mark.netns
-@pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
 def test_a_host_that_has_no_ipv4_address_yet() -> None:
     """The card is up and DHCP has not answered: the host has an address of IPv6 alone."""
     script = """

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import fcntl
 import functools
-import os
 import socket
 import struct
 from collections.abc import Callable
@@ -31,8 +30,7 @@ def in_new_netns(test: Callable[..., None]) -> Callable[..., None]:
         with ThreadPoolExecutor(1, initializer=_enter) as pool:
             pool.submit(test, *args, **kwargs).result()
 
-    needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
-    marked: Callable[..., None] = pytest.mark.netns(needs_root(run))
+    marked: Callable[..., None] = pytest.mark.netns(run)
     return marked
 
 

@@ -16,7 +16,7 @@ NATIVE = Path(__file__).parents[2] / "native"
 TARGETS = sorted(path.stem for path in (NATIVE / "fuzz").glob("*.c") if path.stem != "replay")
 FLAGS = [
     "-std=gnu11",
-    "-O1",
+    "-O0",  # compiling takes far longer than the replay
     "-g",
     "-fsanitize=address,undefined",
     "-fno-sanitize-recover=all",

@@ -12,6 +12,7 @@ from typing import Any
 import anyio
 import httpx
 
+from tests.http_clients import async_unix_transport
 from tests.netns.support import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
@@ -27,8 +28,8 @@ Ring = list[tuple[int, str]]
 @asynccontextmanager
 async def client(host: Host, timeout_s: float = 60.0) -> AsyncIterator[httpx.AsyncClient]:
     """Open an HTTP client for many requests to a node."""
-    transport = httpx.AsyncHTTPTransport(
-        uds=str(host.run_path / "weave.sock"),
+    transport = async_unix_transport(
+        host.run_path / "weave.sock",
         limits=httpx.Limits(max_connections=None, max_keepalive_connections=0),
     )
     async with httpx.AsyncClient(

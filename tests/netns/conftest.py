@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.netns.support import BENCH_TOOLS, CIPHERS, PASSWORD, TOOLS
+from tests.netns.support import BENCH_TOOLS, CIPHERS, PASSWORD, TIMER_SCALE, TOOLS
+from weftnet.base import timer_scale
 from weftnet.lab.lab import Lab
 
 _CC = ("cc", "-D_GNU_SOURCE", "-std=gnu11", "-O2", "-Wall", "-Wextra", "-Werror")
@@ -30,9 +31,15 @@ def hostile_tool(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return binary
 
 
-@pytest.fixture(params=CIPHERS)
-async def sealed_lab(request: pytest.FixtureRequest) -> AsyncIterator[Lab]:
-    """Connect two hosts, with each cipher in turn."""
+@pytest.fixture
+def short_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the long timers of the nodes that the test starts, by TIMER_SCALE."""
+    monkeypatch.setenv(timer_scale.VARIABLE, str(TIMER_SCALE))
+
+
+@pytest.fixture(params=CIPHERS, scope="module")
+async def sealed_lab(request: pytest.FixtureRequest, anyio_backend: object) -> AsyncIterator[Lab]:
+    """Connect two hosts, with each cipher in turn, for all tests of a module."""
     async with Lab(2) as built:
         await built.start_weft(password=PASSWORD, cipher=request.param)
         for host in built.hosts:

@@ -22,6 +22,7 @@ import httpx
 import msgspec
 import pytest
 
+from tests.http_clients import async_unix_transport
 from weftnet.lab import plan
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host
@@ -37,6 +38,8 @@ PASSWORD = "correct horse battery"
 CIPHERS = ("secretbox", "aes-256-gcm")
 #: IP, UDP, sender, record header, inner Ethernet (docs/protocol/sleeve.md#overhead).
 OVERHEAD = 62
+#: What the fixture ``short_timers`` makes of the nodes' long timers.
+TIMER_SCALE = 0.3
 _ANSWER = re.compile(r"(?m)^\[([0-9.]+)\] \d+ bytes from .* icmp_seq=(\d+) .*time=[0-9.]+ ms$")
 _SENT = re.compile(r"(?m)^(\d+) packets transmitted")
 _STREAM_PORT = "7001"
@@ -49,7 +52,6 @@ def netns(timeout_s: float) -> list[pytest.MarkDecorator]:
         pytest.mark.netns,
         pytest.mark.anyio,
         pytest.mark.timeout(timeout_s),
-        pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
     ]
 
 
@@ -89,7 +91,7 @@ def proc_file(pid: int, name: str) -> bytes:
 
 async def http_get(host: Host, path: str) -> str:
     """Return the body of a page of the node's HTTP API."""
-    transport = httpx.AsyncHTTPTransport(uds=str(host.run_path / "weave.sock"))
+    transport = async_unix_transport(host.run_path / "weave.sock")
     async with httpx.AsyncClient(transport=transport, base_url="http://weft") as client:
         return (await client.get(path)).raise_for_status().text
 

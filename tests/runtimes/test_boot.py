@@ -26,7 +26,6 @@ from weftnet.lab.lab import Lab
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.slow,
     pytest.mark.timeout(400),
     *PODMAN_WITH_CNI,
 ]

@@ -21,7 +21,6 @@ from weftnet.lab.oci_image import build_image
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.slow,
     pytest.mark.timeout(300),
     pytest.mark.skipif(shutil.which("containerd") is None, reason="containerd is not installed"),
     pytest.mark.skipif(platform.machine() != "x86_64", reason="the image is made for x86-64"),
@@ -36,6 +35,7 @@ def short() -> Iterator[Path]:
 
 
 @pytest.mark.anyio
+@pytest.mark.smoke
 async def test_sandbox_made_checked_and_removed(short: Path) -> None:
     root = build_root(short)
     build_image(root / "server", IMAGE, short / "pause.tar")

@@ -24,7 +24,6 @@ from weftnet.containers.runtimes.names import CRI_VARIABLE
 from weftnet.lab.oci_image import build_image
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.timeout(300),
     pytest.mark.skipif(shutil.which("containerd") is None, reason="containerd is not installed"),
     pytest.mark.skipif(platform.machine() != "x86_64", reason="the image is made for x86-64"),

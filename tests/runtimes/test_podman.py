@@ -17,7 +17,6 @@ from weftnet.lab.lab import Lab
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.slow,
     pytest.mark.timeout(300),
     *PODMAN_WITH_CNI,
 ]
@@ -51,6 +50,7 @@ async def hosts(folder: Path, *options: str) -> AsyncIterator[tuple[list[Node], 
 
 
 @pytest.mark.anyio
+@pytest.mark.smoke
 async def test_containers_of_two_hosts(short: Path) -> None:
     root = build_root(short)
     async with hosts(short) as (nodes, podmans):

@@ -42,7 +42,6 @@ def test_the_unit_that_podman_makes_of_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.netns
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(shutil.which("podman") is None, reason="podman is not installed")
 @pytest.mark.anyio

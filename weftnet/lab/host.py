@@ -9,10 +9,12 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Literal
 
 import anyio
+import httpcore
 import msgspec
 
 from weftnet.base.errors import PlatformError
@@ -27,6 +29,9 @@ Role = Literal["launch", "control", "router", "kube-node", "kube-spare"]
 
 READY_TIMEOUT_S = 45.0
 BRIDGE = "weave"
+_REPORT_TIMEOUT_S = 20.0
+#: Counters and states trail the traffic that a caller has just sent.
+_REPORT_LAG_S = 0.1
 
 
 def weft_argv() -> list[str]:
@@ -250,13 +255,25 @@ class Host(Node):
         return done.stdout
 
     async def report(self) -> dict[str, Any]:
-        """Return the node's JSON report.
+        """Return the node's JSON report; by HTTP, since polling with a command would fill a core.
 
         Raises:
             CommandError: the node does not answer.
         """
-        text = await self.weft_command("report", "--json", "--http-addr", self.http_socket)
-        return msgspec.json.decode(text, type=dict[str, Any])
+        await anyio.sleep(_REPORT_LAG_S)
+        try:
+            with anyio.fail_after(_REPORT_TIMEOUT_S):
+                async with httpcore.AsyncConnectionPool(
+                    uds=str(self.run_path / "weave.sock")
+                ) as api:
+                    response = await api.request(
+                        "GET", "http://localhost/report", headers={"Accept": "application/json"}
+                    )
+        except (TimeoutError, httpcore.NetworkError, httpcore.ProtocolError) as err:
+            raise CommandError(f"{self.name}: no report: {err!r}") from err
+        if response.status != HTTPStatus.OK:
+            raise CommandError(f"{self.name}: no report: {response.status} {response.content!r}")
+        return msgspec.json.decode(response.content, type=dict[str, Any])
 
     async def weft_status(self, part: str = "") -> str:
         """Return the node's status text, or a part of it.

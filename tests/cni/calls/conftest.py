@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,8 +15,6 @@ _counter = 0
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """Start the node that all tests of this folder use."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root for network namespaces")
     folder: Path = tmp_path_factory.mktemp("node")
     with running(folder) as node:
         yield node

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 import anyio
+import pytest
 
 from tests.cni.calls.runtime import Node, Pod
 from weftnet.cni.releases import EndedContainers, PendingReleases
@@ -83,6 +84,7 @@ def test_what_cannot_be_seen_from_here_is_not_followed(tmp_path: Path) -> None:
     assert released(tmp_path) == []
 
 
+@pytest.mark.netns
 def test_a_call_is_followed_from_add_to_del(node: Node, pod: Pod) -> None:
     folder = node.folder / "state" / "cni-calls"
     config = node.config(type="weave-net", ipam={"type": "weave-ipam"})

@@ -86,6 +86,7 @@ def test_runtimes_are_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
         assert anyio.run(ask_runtimes, str) is None, "none speaks the CRI"
 
 
+@pytest.mark.netns
 def test_a_pod_is_followed_from_add_to_del(node: Node, pod: Pod) -> None:
     folder = node.folder / "state" / "cni-pods"
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0

@@ -292,7 +292,6 @@ def test_any_socket_path_comes_out_as_json(sanitized: Path, text: bytes) -> None
     sane(call(given_config, sanitized))
 
 
-@pytest.mark.slow
 def test_libfuzzer(tmp_path: Path) -> None:
     folder = STUB.parent
     target = tmp_path / "fuzz"

@@ -181,7 +181,7 @@ def test_rootless_containers_of_whoever_runs_sudo(
         assert asked("web1") == "ip netns"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can ask as another user")
+@pytest.mark.root
 def test_rootless_podman_without_a_socket(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with tempfile.TemporaryDirectory() as folder:  # one that another user may enter
         home = Path(folder)

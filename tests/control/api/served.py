@@ -12,6 +12,7 @@ import httpx
 from anyio.from_thread import start_blocking_portal
 
 from tests.control.api.views import node
+from tests.http_clients import unix_transport
 from weftnet.base.errors import ConfigError
 from weftnet.control.api.app import Tenants, build_app
 from weftnet.control.api.attach import ContainerHost
@@ -74,8 +75,10 @@ class Served:
 
     def client(self, *, tcp: bool = False) -> httpx.Client:
         if tcp:
-            return httpx.Client(base_url=f"http://{self.tcp}", timeout=10, trust_env=False)
-        transport = httpx.HTTPTransport(uds=str(self.unix))
+            return httpx.Client(
+                base_url=f"http://{self.tcp}", timeout=10, trust_env=False, verify=False
+            )
+        transport = unix_transport(self.unix)
         return httpx.Client(transport=transport, base_url="http://weft", timeout=10)
 
     def raw(self, data: bytes, *, tcp: bool = False) -> bytes:

@@ -41,7 +41,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         yield api
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become somebody else")
+@pytest.mark.root
 @pytest.mark.parametrize(
     ("uid", "gid", "groups", "status"),
     [
@@ -90,7 +90,7 @@ class _Refusing(BaseHTTPRequestHandler):
         pass
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become somebody else")
+@pytest.mark.root
 def test_who_may_not_open_the_socket_is_told_that(served: Served) -> None:
     with HTTPServer(("127.0.0.1", 0), _Refusing) as tcp, ThreadPoolExecutor(1) as pool:
         pool.submit(tcp.handle_request)

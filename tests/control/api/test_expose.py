@@ -20,6 +20,7 @@ from tests.containers.fake_addresses import FakeAddresses
 from tests.control.api.views import node, sample
 from tests.control.processes import weft
 from tests.host.netns_host import in_netns, rule_comments, sh, until
+from tests.http_clients import async_unix_transport
 from weftnet.control.api.app import Tenants, build_app
 from weftnet.control.api.server import ApiServer
 from weftnet.control.http_addr import listen_all
@@ -36,7 +37,7 @@ class Node:
         self.host = host
         self.addresses = addresses
         self.path = path
-        transport = httpx.AsyncHTTPTransport(uds=str(path))
+        transport = async_unix_transport(path)
         self.client = httpx.AsyncClient(transport=transport, base_url="http://weft", timeout=20)
 
     async def weft(self, *words: str) -> CompletedProcess[str]:

@@ -19,7 +19,7 @@ from weftnet.control.api import loopback
 from weftnet.control.api.loopback import find_owner
 from weftnet.control.http_addr import parse_group
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to become somebody else")
+pytestmark = pytest.mark.root
 
 #: A user and a group that every Debian has; "games" is in no group but its own.
 MEMBER = pwd.getpwnam("games")

@@ -12,6 +12,7 @@ from typing import Any
 import httpx
 
 from tests.control.processes import Running, until
+from tests.http_clients import unix_transport
 
 #: Every test process has its own hosts, so that several may run at once.
 _NET = f"127.{10 + os.getpid() % 200}.{os.getpid() // 200 % 250}"
@@ -57,7 +58,7 @@ class Member(Running):
 
     def client(self, timeout_s: float = 30) -> httpx.Client:
         """For its API."""
-        transport = httpx.HTTPTransport(uds=str(self.api))
+        transport = unix_transport(self.api)
         return httpx.Client(transport=transport, base_url="http://weft", timeout=timeout_s)
 
     def ask(self, method: str, path: str, **more: Any) -> httpx.Response:

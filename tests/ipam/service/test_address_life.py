@@ -17,7 +17,6 @@ ROUTE = ("ip", "route", "add", "default", "via")
 
 
 @in_new_netns
-@pytest.mark.patient
 @pytest.mark.timeout(240)
 def test_nobody_gets_a_gateway_and_the_dead_keep_nothing(tmp_path: Path) -> None:
     make_bridge("weave")

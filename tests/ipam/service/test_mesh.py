@@ -104,7 +104,7 @@ def test_a_node_is_drained(tmp_path: Path) -> None:
         assert " Service: router" in two.text_of("/status")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network namespace")
+@pytest.mark.root
 def test_a_host_is_reset(tmp_path: Path) -> None:
     with members(tmp_path, 2, *_RANGE, *_SEEDS) as (one, two):
         options = ["--db-prefix", f"{tmp_path}/2-", "--http-addr", str(two.api)]
@@ -127,7 +127,7 @@ def test_a_host_is_reset(tmp_path: Path) -> None:
         assert (nothing.returncode, nothing.stdout, nothing.stderr) == (0, "", "")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network namespace")
+@pytest.mark.root
 def test_nothing_is_left_on_a_node_of_kubernetes(tmp_path: Path) -> None:
     state, plugins, configs = (tmp_path / name for name in ("state", "bin", "net.d"))
     for folder in (state, plugins, configs):

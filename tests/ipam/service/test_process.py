@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
 import subprocess
@@ -26,12 +25,22 @@ pytestmark = pytest.mark.timeout(240)
 _ALONE = ("--ipalloc-init", "consensus=1", "--ipalloc-range", "10.32.0.0/16")
 
 
-@pytest.fixture
-def alone(tmp_path: Path) -> Iterator[Member]:
-    with Member(tmp_path, 1, free_port(), *_ALONE) as member:
+def _with_a_ring(directory: Path) -> Iterator[Member]:
+    with Member(directory, 1, free_port(), *_ALONE) as member:
         member.until_ready()
         member.text("GET", "/ring")
         yield member
+
+
+@pytest.fixture
+def alone(tmp_path: Path) -> Iterator[Member]:
+    yield from _with_a_ring(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def unchanged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+    """One node for all tests whose requests must change nothing."""
+    yield from _with_a_ring(tmp_path_factory.mktemp("unchanged"))
 
 
 async def _crowd(member: Member, count: int, kill_after: int | None) -> dict[str, str]:
@@ -169,10 +178,10 @@ def test_prime_ends_with_a_shutdown(tmp_path: Path) -> None:
         ("/nothing/../x/./status?a=b", "/x/status?a=b"),
     ],
 )
-def test_doubled_slashes_are_sent_elsewhere(alone: Member, path: str, where: str) -> None:
+def test_doubled_slashes_are_sent_elsewhere(unchanged: Member, path: str, where: str) -> None:
     with socket.socket(socket.AF_UNIX) as client:  # httpx would tidy up
         client.settimeout(20)
-        client.connect(str(alone.api))
+        client.connect(str(unchanged.api))
         client.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
         answer = b""
         while data := client.recv(4096):
@@ -181,8 +190,8 @@ def test_doubled_slashes_are_sent_elsewhere(alone: Member, path: str, where: str
     assert f"location: {where}\r\n".encode() in answer
 
 
-def test_what_is_no_address(alone: Member) -> None:
-    answer = alone.ask("DELETE", "/ip/c1/junk")
+def test_what_is_no_address(unchanged: Member) -> None:
+    answer = unchanged.ask("DELETE", "/ip/c1/junk")
     assert (answer.status_code, answer.text) == (400, "invalid IP Address: junk\n")
 
 
@@ -213,10 +222,10 @@ def test_parameters_in_a_form(alone: Member) -> None:
         ("POST", "/ip/c1/10.32.0.0/33", 400),
     ],
 )
-def test_what_is_no_request_of_ours(alone: Member, method: str, path: str, status: int) -> None:
-    answer = alone.ask(method, path)
+def test_what_is_no_request_of_ours(unchanged: Member, method: str, path: str, status: int) -> None:
+    answer = unchanged.ask(method, path)
     assert answer.status_code == status
-    assert alone.ask("GET", "/ip").text == '{"owned":null}\n'
+    assert unchanged.ask("GET", "/ip").text == '{"owned":null}\n'
 
 
 _segment = st.sampled_from(
@@ -335,7 +344,7 @@ class _Confined(Member):
         return Path(f"/proc/{self.pid}/root{self.disk}/{name}")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a mount namespace")
+@pytest.mark.root
 def test_a_full_disk(tmp_path: Path) -> None:
     with _Confined(tmp_path, "size=1m", *_ALONE) as member:
         member.until_ready()
@@ -366,7 +375,7 @@ def test_a_full_disk(tmp_path: Path) -> None:
         assert member.stderr.count("addresses cannot be recorded") == 1
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a mount namespace")
+@pytest.mark.root
 def test_a_read_only_folder(tmp_path: Path) -> None:
     with _Confined(tmp_path, "ro", *_ALONE) as member:
         assert member.wait() == 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -100,7 +99,7 @@ def test_any_text(universe: str, subnet: str, init: str) -> None:
             assert "\n" not in str(err)  # noqa: PT017
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network namespace")
+@pytest.mark.root
 def test_a_default_range_that_overlaps_ends_the_start(tmp_path: Path) -> None:
     script = 'ip link set lo up && ip route add 10.40.0.0/16 dev lo && exec "$@"'
     for more, code in (

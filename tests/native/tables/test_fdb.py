@@ -172,7 +172,6 @@ def test_dump_stops_at_the_room_it_is_given() -> None:
     assert entries[3].last_seen_s == 0
 
 
-@pytest.mark.slow
 def test_a_full_table_refuses_new_macs_and_serves_the_old() -> None:
     fdb = Fdb()
     learn, table = lib.wn_fdb_learn_remote, fdb.c

@@ -16,7 +16,7 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(150), pytest.mark.patient]
+pytestmark = netns(150)
 
 RANGE = ("--ipalloc-range", "10.77.0.0/16", "--ipalloc-default-subnet", "10.77.1.0/24")
 
@@ -42,6 +42,7 @@ async def clean(host: Host) -> None:
     assert (found["Leaks"], found["Unattached"]) == ([], []), found
 
 
+@pytest.mark.smoke
 async def test_containers_of_two_hosts_reach_each_other() -> None:
     async with Lab(2) as lab:
         await start(lab)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from functools import partial
 
 import anyio
-import pytest
 
 from tests.netns.addresses import (
     PATIENCE_S,
@@ -26,7 +25,7 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(180), pytest.mark.patient]
+pytestmark = netns(180)
 
 RANGE = ("--ipalloc-range", "10.32.0.0/16", "--ipalloc-default-subnet", "10.32.1.0/24")
 #: Dead for so long, a container of the original lost its addresses.

@@ -13,8 +13,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 from tests.netns.addresses import (
     PATIENCE_S,
     RANGE,
@@ -38,7 +36,7 @@ from weftnet.lab.lab import Lab
 SECONDS = float(os.environ.get("WEFT_CHURN_S", "60"))
 SEED = int(os.environ.get("WEFT_CHURN_SEED", "1"))
 
-pytestmark = [*netns(SECONDS + 240), pytest.mark.patient]
+pytestmark = netns(SECONDS + 240)
 
 
 async def _leftovers(host: Host) -> list[str]:

@@ -15,7 +15,7 @@ from tests.cni.calls.runtime import STUB, Outcome, Pod
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 
 def call(plugin: Path, host: Host, command: str, pod: Pod, **keys: Any) -> Outcome:

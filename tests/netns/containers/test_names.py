@@ -26,7 +26,7 @@ from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
 from weftnet.lab.process import Process
 
-pytestmark = [*netns(240), pytest.mark.patient]
+pytestmark = netns(240)
 
 PACKAGES = Path(__file__).resolve().parents[3] / "build" / "packages"
 #: A server on each host that knows all names of example.org, as the host's own resolver would be.
@@ -113,6 +113,7 @@ async def until_found(client: Node, name: str, addresses: Sequence[str]) -> None
     await until(found, f"{client.name} finds all addresses of {name}", 10.0)
 
 
+@pytest.mark.smoke
 async def test_containers_of_three_hosts_find_each_other() -> None:
     async with named_hosts(3) as lab:
         web = [await new_container(lab, host, f"web{host.index}") for host in lab.hosts]

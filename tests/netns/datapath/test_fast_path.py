@@ -78,6 +78,8 @@ def vxlan_frames(packets: list[bytes]) -> list[bytes]:
     ]
 
 
+@pytest.mark.alone
+@pytest.mark.smoke
 async def test_bulk_passes_without_the_router(lab: Lab, stream_tool: Path) -> None:
     one, other = lab.containers
     assert (await one.ping(other)).ok
@@ -123,6 +125,7 @@ async def test_what_is_encrypted_never_takes_it_in_clear(cipher: str, stream_too
             assert not any(has_interface(lab.hosts[0], name) for name in DEVICES)
 
 
+@pytest.mark.alone
 async def test_a_killed_router_leaves_no_black_hole(lab: Lab) -> None:
     one, other = lab.containers
     async with Pinging(one, other) as ping:
@@ -134,6 +137,7 @@ async def test_a_killed_router_leaves_no_black_hole(lab: Lab) -> None:
     assert ping.longest_gap_s < 2.0
 
 
+@pytest.mark.usefixtures("short_timers")
 async def test_a_closed_port_leads_back_to_the_sleeve(lab: Lab) -> None:
     """If a firewall drops VXLAN, the router carries the frames until VXLAN passes again."""
     one, other = lab.containers
@@ -163,6 +167,7 @@ async def test_a_container_that_moves_is_found(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("--no-fastdp",)], ids=["fastdp", "sleeve"])
+@pytest.mark.alone
 async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[str]) -> None:
     """The new host has heard from the container until the last moment, as it would in a loop."""
     async with Lab(3) as lab:
@@ -264,6 +269,7 @@ async def follows_before_a_heartbeat(host: Host, mtu: int) -> None:
     ["link set eth0 mtu 1400", "route add {peer}/32 dev eth0 mtu 1400"],
     ids=["link", "route"],
 )
+@pytest.mark.alone
 async def test_a_path_that_gets_narrower_is_followed_at_once(
     lab: Lab, stream_tool: Path, change: str
 ) -> None:
@@ -278,6 +284,7 @@ async def test_a_path_that_gets_narrower_is_followed_at_once(
 
 
 @pytest.mark.parametrize("narrow", [True, False], ids=["true", "forged"])
+@pytest.mark.alone
 async def test_icmp_that_the_kernel_ignores_leads_to_a_test(lab: Lab, *, narrow: bool) -> None:
     host, peer = lab.hosts
     host.call(lambda: Path("/proc/sys/net/ipv4/ip_no_pmtu_disc").write_text("2"))
@@ -316,6 +323,7 @@ async def test_bulk_where_the_uplink_takes_no_segments(lab: Lab, stream_tool: Pa
     assert grown(before, await counters(lab.hosts[0])).get("captured_bytes", 0) < BULK_BYTES / 50
 
 
+@pytest.mark.smoke
 async def test_a_peer_by_the_specification_exchanges_frames_with_us() -> None:
     """The peer builds its VXLAN datagrams without our code, by the specification."""
     async with Lab(2) as lab:

@@ -31,7 +31,7 @@ from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
 from weftnet.native import lib
 
-pytestmark = netns(60)
+pytestmark = [*netns(60), pytest.mark.alone]
 
 PORT = 6783
 EVIL_ADDRESS = "10.99.0.200"

@@ -105,6 +105,7 @@ async def test_multicast_of_every_size_reaches_a_narrower_host(*, fragments: boo
                         await _arrives(receiver, data)
 
 
+@pytest.mark.smoke
 async def test_vlans_work_where_fragments_get_lost(stream_tool: Path) -> None:
     """Full packets of VLAN interfaces are 4 bytes too long, because their MTU ignores the tag."""
     async with Lab(2) as lab:

@@ -11,7 +11,7 @@ import pytest
 from tests.netns.support import netns, until
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 
 @pytest.mark.parametrize(("loops", "sealed"), [("one", False), ("two", True)])

@@ -46,6 +46,7 @@ async def test_all_kinds_of_traffic(stream_tool: Path, *, offloads: bool) -> Non
         assert found["drop_bad_offload"] == found["drop_frame_too_long"] == 0
 
 
+@pytest.mark.smoke
 async def test_jumbo_frames(stream_tool: Path) -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--capture", "packet", mtu=65535)
@@ -66,6 +67,7 @@ async def test_both_kinds_in_one_cluster(stream_tool: Path, other_capture: str) 
         await send(stream_tool, TcpFlow(other, one, one.ipv4, bytes_=STREAM_BYTES))
 
 
+@pytest.mark.alone
 async def test_a_killed_router_is_back_soon() -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--capture", "packet")
@@ -86,6 +88,7 @@ async def test_a_killed_router_is_back_soon() -> None:
         pytest.param("link delete vethwe-bridge", id="pair-deleted"),
     ],
 )
+@pytest.mark.alone
 async def test_a_damaged_port_is_repaired(damage: str) -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--capture", "packet")
@@ -98,6 +101,7 @@ async def test_a_damaged_port_is_repaired(damage: str) -> None:
         assert (await host.report())["BridgeRepairs"] >= 1
 
 
+@pytest.mark.alone
 async def test_an_interface_that_blinks() -> None:
     """The packet socket reports an error even if the interface is down only for a moment."""
     async with Lab(2) as lab:

@@ -18,7 +18,7 @@ from tests.netns.support import counters, grown, netns, new_container, until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 #: IEEE's for experiments.
 ETHERTYPE = bytes.fromhex("88b5")
@@ -106,6 +106,7 @@ async def test_a_known_address_reaches_one_only(topology: str) -> None:
         assert all(not frames for frames in got.values()), "somebody else got it too"
 
 
+@pytest.mark.smoke
 async def test_local_traffic_stays_local() -> None:
     async with Lab(2, containers=2) as lab:
         await lab.start_weft()

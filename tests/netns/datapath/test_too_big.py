@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
+import anyio
 import pytest
 from scapy.layers.inet import ICMP, IP
 from scapy.layers.inet6 import ICMPv6PacketTooBig
@@ -25,7 +26,7 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.sniff import Packet
 
-pytestmark = netns(60)
+pytestmark = [*netns(60), pytest.mark.alone]
 
 _IP_MTU_DISCOVER = 10
 #: Sets DF and does not heed what the path says.
@@ -38,16 +39,39 @@ ANSWERS_PER_SECOND = 1000
 FLOOD, BURST = 6000, 500
 
 
+def _afresh(lab: Lab) -> Lab:
+    """Make the containers of a shared lab forget the path MTUs and neighbours of earlier tests."""
+    for container in lab.containers:
+        container.sysctl({"net/ipv4/route/flush": 1, "net/ipv6/route/flush": 0})
+        container.ip("neigh flush dev eth0 nud all")
+    return lab
+
+
 @pytest.fixture
-async def lab() -> AsyncIterator[Lab]:
+def lab(shared_pair: Lab) -> Lab:
+    return _afresh(shared_pair)
+
+
+@pytest.fixture
+def narrow_line(shared_line: Lab) -> Lab:
+    return _afresh(shared_line)
+
+
+@pytest.fixture
+def unlike(shared_unlike: Lab) -> Lab:
+    return _afresh(shared_unlike)
+
+
+@pytest.fixture(scope="module")
+async def shared_pair(anyio_backend: object) -> AsyncIterator[Lab]:
     """Connect two hosts whose containers may send more than the underlay carries."""
     async with Lab(2) as built:
         await built.start_weft(mtu=9000)
         yield built
 
 
-@pytest.fixture
-async def narrow_line() -> AsyncIterator[Lab]:
+@pytest.fixture(scope="module")
+async def shared_line(anyio_backend: object) -> AsyncIterator[Lab]:
     """Connect three hosts in a line, where the second path is narrower than the first."""
     async with Lab(3, "line") as built:
         _, h2, h3 = built.hosts
@@ -57,8 +81,8 @@ async def narrow_line() -> AsyncIterator[Lab]:
         yield built
 
 
-@pytest.fixture
-async def unlike() -> AsyncIterator[Lab]:
+@pytest.fixture(scope="module")
+async def shared_unlike(anyio_backend: object) -> AsyncIterator[Lab]:
     """Connect two hosts: the second one's bridge accepts longer packets, as with Weave Net."""
     async with Lab(2) as built:
         first, second = built.hosts
@@ -95,6 +119,7 @@ def _answers(packets: list[Packet], kind: type[ICMP] | type[ICMPv6PacketTooBig])
     return found
 
 
+@pytest.mark.smoke
 async def test_ipv4_with_df_is_told(lab: Lab) -> None:
     one, other = lab.containers
     before = await counters(lab.hosts[0])
@@ -115,6 +140,7 @@ async def test_ipv4_with_df_is_told(lab: Lab) -> None:
     assert (await one.ping(other, size=OVERLAY_MTU - 27, dont_fragment=True)).received == 0
 
 
+@pytest.mark.smoke
 async def test_ipv6_is_told(lab: Lab) -> None:
     one, other = lab.containers
     with one.capture() as capture:
@@ -131,6 +157,7 @@ async def test_ipv6_is_told(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("size", [1411, 5000, 20000, 60000])
+@pytest.mark.smoke
 async def test_ipv4_without_df_is_cut(lab: Lab, size: int) -> None:
     one, other = lab.containers
     before = await counters(lab.hosts[0])
@@ -192,6 +219,7 @@ async def test_answers_are_bounded(lab: Lab) -> None:
     """A sender that ignores the answers gets only a limited number of them each second."""
     one, other = lab.containers
     await one.ping(other)
+    await anyio.sleep(1.0)  # the limit is for each second: share none with other tests
     before = await counters(lab.hosts[0])
     sender = one.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     begun = time.monotonic()
@@ -203,12 +231,13 @@ async def test_answers_are_bounded(lab: Lab) -> None:
                     sender.sendto(bytes(5000), (other.ipv4, 9))
 
             async def counted(sent: int = sent) -> bool:
-                return grown(before, await counters(lab.hosts[0]))["drop_too_big"] == sent
+                return grown(before, await counters(lab.hosts[0])).get("drop_too_big") == sent
 
             await until(counted, f"{sent} packets are too big", 20.0)
     seconds = math.ceil(time.monotonic() - begun) + 1  # that the router's clock saw begin
     answers = grown(before, await counters(lab.hosts[0]))["too_big_answers"]
     assert ANSWERS_PER_SECOND <= answers <= ANSWERS_PER_SECOND * seconds
+    await anyio.sleep(1.0)
 
 
 @pytest.mark.parametrize("size", [1411, 10_000, 60_000])

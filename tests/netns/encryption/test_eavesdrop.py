@@ -18,7 +18,7 @@ from tests.netns.support import PASSWORD, http_get, netns, proc_file, until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 MARK = b"known to all but not to be seen "
 PAYLOAD_BYTES = 1_000_000
@@ -72,6 +72,7 @@ def occurrences(packets: Sequence[bytes], wanted: dict[str, bytes]) -> dict[str,
     }
 
 
+@pytest.mark.smoke
 async def test_nothing_inner_is_seen_outside(sealed_lab: Lab) -> None:
     lab = sealed_lab
     one, other = lab.containers

@@ -18,7 +18,7 @@ from weftnet.lab.decode import Datagram, decode
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 
 class Injector:
@@ -101,6 +101,7 @@ async def _counted(host: Host, before: dict[str, int], name: str, wanted: int) -
     return (await counters(host))[name] - before[name] >= wanted
 
 
+@pytest.mark.smoke
 async def test_replayed_datagrams_are_dropped_and_counted(sealed_lab: Lab) -> None:
     one, other = sealed_lab.containers
     first, second = sealed_lab.hosts

@@ -9,7 +9,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import anyio
-import pytest
 
 from tests.netns.encryption.keys import KeyTap, open_sealed
 from tests.netns.support import CIPHERS, PASSWORD, netns, until
@@ -18,7 +17,7 @@ from weftnet.lab.decode import decode
 from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(300), pytest.mark.patient]
+pytestmark = netns(300)
 
 RESTARTS = 10
 

@@ -14,7 +14,7 @@ import pytest
 from tests.netns.support import PASSWORD, netns, proc_file, until
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 
 async def test_a_wrong_password_is_refused_and_named_without_a_storm() -> None:

@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -23,9 +22,7 @@ from weftnet.lab.namespaces import Namespace
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.patient,
     pytest.mark.timeout(60),
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 
 LANS = """

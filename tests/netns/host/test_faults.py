@@ -10,8 +10,6 @@ import os
 import random
 import time
 
-import pytest
-
 from tests.netns.addresses import PATIENCE_S, RANGE, clean, seeds, until_one_ring, until_up
 from tests.netns.host.faults import HostFaults
 from tests.netns.support import netns
@@ -21,7 +19,7 @@ SECONDS = float(os.environ.get("WEFT_FAULTS_S", "20"))
 SEED = int(os.environ.get("WEFT_FAULTS_SEED", "1"))
 LIMIT_S = float(os.environ.get("WEFT_FAULTS_LIMIT_S") or PATIENCE_S)
 
-pytestmark = [*netns(SECONDS + 240), pytest.mark.patient]
+pytestmark = netns(SECONDS + 240)
 
 
 async def test_all_containers_reach_each_other_soon_after_anything() -> None:

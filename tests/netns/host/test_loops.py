@@ -21,7 +21,7 @@ from weftnet.lab.container import Container
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 CABLE = "vethwebllan"
 #: What a frame of ours is known by; IEEE 802 leaves this type to experiments, too.
@@ -73,6 +73,7 @@ async def copies(one: Container, other: Container) -> int:
             count += 1
 
 
+@pytest.mark.smoke
 async def test_one_connection_stays_and_the_other_takes_over(lab: Lab) -> None:
     complaints: list[str] = []
 

@@ -5,7 +5,6 @@ Rows of docs/protocol/node.md#checked-behaviour are in the tests' names.
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Iterator
 from ipaddress import IPv4Interface
@@ -24,9 +23,7 @@ from weftnet.lab.namespaces import Namespace
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.patient,
     pytest.mark.timeout(120),
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 
 GATEWAY = "10.32.0.1"
@@ -115,6 +112,7 @@ def test_130_translation_from_outside_reaches_an_exposed_subnet(world: World) ->
     assert not world.connect(world.outside, HOST, 8080, SILENCE_S)
 
 
+@pytest.mark.smoke
 def test_masquerade_as_seen_from_outside(world: World) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(world.outside, OUTSIDE, 80)
@@ -288,6 +286,7 @@ def test_a_joined_bridge_is_not_masqueraded(world: World, tool: str) -> None:
 
 
 @pytest.mark.parametrize("exposed", [True, False])
+@pytest.mark.smoke
 def test_135_whatever_is_deleted_comes_back(world: World, exposed: bool) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(world.outside, OUTSIDE, 80)
@@ -430,6 +429,7 @@ def test_loopback_port_is_not_for_neighbours(world: World) -> None:
     assert world.connect(world.host, "127.0.0.1", 6784)
 
 
+@pytest.mark.smoke
 def test_a_container_sends_as_itself_only(world: World) -> None:
     pods = {number: world.container(number, f"10.32.0.{number}/12") for number in (1, 2, 3)}
     world.listen(pods[2], "10.32.0.2", 80)
@@ -485,6 +485,7 @@ def send_raw(world: World, where: Namespace, text: str) -> None:
     world.spaces.call(where, send)
 
 
+@pytest.mark.smoke
 def test_multicast_keeps_to_its_subnet(world: World) -> None:
     addresses = {1: "10.1.0.10", 2: "10.1.0.11", 3: "10.2.0.10"}
     pods = {number: world.container(number, f"{each}/16") for number, each in addresses.items()}

@@ -20,7 +20,7 @@ from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostService, HostSettings
 from weftnet.lab.namespaces import Namespace, Namespaces
 
-pytestmark = [pytest.mark.netns, pytest.mark.patient, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 
 #: A broadcast of VLAN 7, with an EtherType for experiments.
 FRAME = b"\xff" * 6 + bytes.fromhex("0200000000018100000788b6") + bytes(46)

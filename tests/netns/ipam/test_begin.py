@@ -29,9 +29,10 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(150), pytest.mark.patient]
+pytestmark = netns(150)
 
 
+@pytest.mark.smoke
 async def test_three_nodes_by_consensus() -> None:
     async with Lab(3, containers=0) as lab:
         options = (*RANGE, "--ipalloc-init", "consensus=3")

@@ -36,7 +36,7 @@ from tests.netns.support import netns, until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(180), pytest.mark.patient]
+pytestmark = netns(180)
 
 #: Promised for what a dead node owned to be somebody else's everywhere.
 TAKE_OVER_S = 5.0
@@ -84,6 +84,7 @@ async def _until_killed(host: Host, idents: list[str], after: int) -> dict[str, 
     return given
 
 
+@pytest.mark.smoke
 async def test_335_what_a_dead_node_owned_is_free_on_all_soon() -> None:
     async with Lab(3, containers=0) as lab:
         first, second, third = lab.hosts

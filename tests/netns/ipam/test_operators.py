@@ -9,8 +9,6 @@ from __future__ import annotations
 import os
 import time
 
-import pytest
-
 from tests.netns.addresses import RANGE, until_one_ring
 from tests.netns.ipam.operators import Operators
 from tests.netns.support import netns
@@ -19,7 +17,7 @@ from weftnet.lab.lab import Lab
 SECONDS = float(os.environ.get("WEFT_OPERATORS_S", "20"))
 SEED = int(os.environ.get("WEFT_OPERATORS_SEED", "1"))
 
-pytestmark = [*netns(SECONDS + 300), pytest.mark.patient]
+pytestmark = netns(SECONDS + 300)
 
 
 async def test_no_address_twice_and_no_host_alone() -> None:

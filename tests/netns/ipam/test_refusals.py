@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from functools import partial
 
-import pytest
-
 from tests.netns.addresses import (
     PATIENCE_S,
     allocate,
@@ -27,7 +25,7 @@ from tests.netns.support import Pinging, netns, until
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(150), pytest.mark.patient]
+pytestmark = netns(150)
 
 ALONE = ("--ipalloc-init", "consensus=1")
 

@@ -27,7 +27,7 @@ from weftnet.lab.lab import Lab
 from weftnet.policy.knowledge.channel import CONFIRM_S
 from weftnet.policy.knowledge.memory import FILE
 
-pytestmark = netns(300)
+pytestmark = [*netns(300), pytest.mark.alone]
 
 #: How long a change in the API may take to the kernel; generous for a busy machine.
 SOON_S = 5.0
@@ -190,6 +190,7 @@ async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
             assert int(sent[1]) > 100
 
 
+@pytest.mark.smoke
 async def test_from_the_first_packet_and_whatever_is_away(tmp_path: Path) -> None:
     async with open_shop(tmp_path) as opened:
         await _check(*opened)

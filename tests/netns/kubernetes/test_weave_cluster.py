@@ -20,7 +20,7 @@ from weftnet.cni.releases import FOLDER
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(300), pytest.mark.patient]
+pytestmark = netns(300)
 
 #: Held by a pod that ended while Weave Net could not be told.
 LOST = "d" * 64

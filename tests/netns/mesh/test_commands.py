@@ -17,7 +17,7 @@ from tests.netns.support import PASSWORD, has_interface, netns, until
 from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(180), pytest.mark.patient]
+pytestmark = netns(180)
 
 NOBODY = "10.99.0.99"
 
@@ -202,6 +202,7 @@ async def _count(host: Host, count: int) -> bool:
 
 
 @pytest.mark.parametrize("both", [False, True], ids=["one side", "both sides"])
+@pytest.mark.smoke
 async def test_trusted_subnets(both: bool) -> None:
     """Connections stay unencrypted only if both ends trust the subnet (row 115)."""
     trust = ("--trusted-subnets", "10.99.0.0/24")

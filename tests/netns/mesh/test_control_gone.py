@@ -8,7 +8,7 @@ import pytest
 from tests.netns.support import PASSWORD, Pinging, netns, until
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120)]
+pytestmark = [*netns(120), pytest.mark.alone]
 
 #: Both routers change to the key of the new connection, each when its control says so: moments, on
 #: a busy machine more. Without the grace nothing answers for the two seconds that control needs to

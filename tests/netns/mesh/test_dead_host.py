@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import anyio
-import pytest
 
 from tests.netns.support import http_get, netns, until
 from weftnet.lab.lab import Lab
 from weftnet.mesh.node import DEAD_HOST_S
 
-pytestmark = [*netns(240), pytest.mark.patient]
+pytestmark = netns(240)
 
 
 async def test_status_names_it_and_the_remedy() -> None:

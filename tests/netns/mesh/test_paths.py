@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from tests.netns.support import PASSWORD, TcpFlow, netns, send, until
+from tests.netns.support import PASSWORD, TIMER_SCALE, TcpFlow, netns, send, until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 #: Row 105: the path's MTU is found within this.
 FOUND_S = 35.0
@@ -86,6 +86,7 @@ async def test_jumbo_containers_over_a_common_underlay(stream_tool: Path) -> Non
 
 
 @pytest.mark.parametrize("password", [None, PASSWORD], ids=["plain", "encrypted"])
+@pytest.mark.smoke
 async def test_a_neighbour_behind_nat(password: str | None) -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts
@@ -104,6 +105,7 @@ async def test_a_neighbour_behind_nat(password: str | None) -> None:
         await second.wait_established(1)
 
 
+@pytest.mark.usefixtures("short_timers")
 async def test_a_silent_neighbour_is_given_up() -> None:
     """The connection ends by the overlay's time-out, although TCP still works."""
     async with Lab(2) as lab:
@@ -115,12 +117,12 @@ async def test_a_silent_neighbour_is_given_up() -> None:
             async def warned() -> bool:
                 return 'degraded="no heartbeat for' in await first.weft_status("connections")
 
-            await until(warned, "status says that it is silent", 40.0, poll_s=0.5)
+            await until(warned, "status says that it is silent", 25 * TIMER_SCALE + 15, poll_s=0.5)
 
             async def ended() -> bool:
                 return int((await first.report())["Router"]["TerminationCount"]) >= 1
 
-            await until(ended, "the connection is ended", 45.0, poll_s=0.5)
+            await until(ended, "the connection is ended", 35 * TIMER_SCALE + 10, poll_s=0.5)
         finally:
             second.kill_router(signal.SIGCONT)
         await lab.wait_connected(20.0)

@@ -13,7 +13,7 @@ from weftnet.lab import plan
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 
 @pytest.fixture
@@ -46,6 +46,7 @@ async def _dropped(host: Host, counter: str) -> bool:
     return bool((await host.report())["Counters"][counter])
 
 
+@pytest.mark.smoke
 async def test_a_peer_is_removed_and_added_again(lab: Lab) -> None:
     c1, c2, c3 = lab.containers
     h1 = lab.hosts[0]

@@ -22,7 +22,7 @@ from weftnet.lab.host import BRIDGE, Host, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 #: Promised for two parts that see each other again.
 HEAL_S = 15.0
@@ -58,6 +58,7 @@ async def reaches(one: Container, other: Container) -> bool:
     return (await one.ping(other, count=1, wait_s=0.4)).ok
 
 
+@pytest.mark.smoke
 async def test_three_nodes_from_one_target() -> None:
     """Nodes that know only the first one connect to each other (row 101)."""
     async with Lab(3) as lab:
@@ -82,6 +83,7 @@ async def test_three_nodes_from_one_target() -> None:
         assert sum(map(int, counted)) == 2, metrics
 
 
+@pytest.mark.smoke
 async def test_a_line_without_discovery_relays_frames_and_gossip() -> None:
     """The middle node relays between the ends (row 120, without discovery)."""
     async with Lab(3, "line") as lab:

@@ -18,7 +18,7 @@ from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 RANGE = "10.40.0.0/16"
 USED, EXPOSED = "10.40.0.2", "10.40.0.1"
@@ -68,6 +68,7 @@ async def ipam(host: Host) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.smoke
 async def test_a_weave_net_node_is_replaced_in_place() -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts

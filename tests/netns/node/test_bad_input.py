@@ -20,7 +20,7 @@ from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Completed
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 PORT = 6783
 #: Time, level, logger, message: see weftnet/base/log.py.

@@ -60,6 +60,7 @@ async def stand_by(lab: Lab, host: Host) -> Process:
     return node
 
 
+@pytest.mark.alone
 async def test_a_node_is_replaced_while_it_works(lab: Lab, stream_tool: Path) -> None:
     one, other = lab.containers
     host = lab.hosts[0]
@@ -85,6 +86,7 @@ async def test_a_node_is_replaced_while_it_works(lab: Lab, stream_tool: Path) ->
     await host.wait_established(1)
 
 
+@pytest.mark.smoke
 async def test_a_killed_node_is_replaced_at_once(lab: Lab) -> None:
     one, other = lab.containers
     host = lab.hosts[0]
@@ -110,6 +112,7 @@ async def test_a_second_node_that_is_not_needed_ends(lab: Lab) -> None:
     assert await host.stop_weft() == 0, "and the first waits for nobody"
 
 
+@pytest.mark.alone
 async def test_a_pod_of_kubernetes_is_replaced(tmp_path: Path) -> None:
     """Runtimes are served all the time, apart from a moment that they do not notice."""
     async with Lab(2) as lab:

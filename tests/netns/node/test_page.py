@@ -17,6 +17,7 @@ import httpx
 import pytest
 from anyio.abc import ByteReceiveStream, ByteSendStream, ByteStream
 
+from tests.http_clients import async_unix_transport
 from tests.netns.support import netns, until
 from tests.ui.browser import browser, missing
 from weftnet.lab.demo.addresses import divide
@@ -27,6 +28,7 @@ pytestmark = [
     *netns(240),
     pytest.mark.optional,
     pytest.mark.skipif(bool(missing()), reason=f"needs the Debian packages {missing()}"),
+    pytest.mark.alone,
 ]
 
 _SLOW_MBITS = 5
@@ -42,7 +44,7 @@ async def fill(hosts: list[Host]) -> None:
         left -= (await host.addresses())["ActiveIPs"]
     for number in range(left - _LEFT):
         socket = str(hosts[number % len(hosts)].run_path / "weave.sock")
-        transport = httpx.AsyncHTTPTransport(uds=socket)
+        transport = async_unix_transport(socket)
         async with httpx.AsyncClient(transport=transport, base_url="http://weft") as client:
             answer = await client.post(f"/ip/job{number}?timeout=20", timeout=30)
             assert answer.is_success, answer.text

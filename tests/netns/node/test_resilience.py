@@ -16,6 +16,7 @@ import pytest
 
 from tests.netns.support import (
     OVERHEAD,
+    TIMER_SCALE,
     Pinging,
     TcpFlow,
     attachment,
@@ -47,6 +48,8 @@ async def lab() -> AsyncIterator[Lab]:
         yield built
 
 
+@pytest.mark.alone
+@pytest.mark.smoke
 async def test_a_killed_control_costs_no_frame(lab: Lab) -> None:
     one, other = lab.containers
     host = lab.hosts[0]
@@ -75,6 +78,7 @@ async def _is_ready(host: Host) -> bool:
     return bool(report["Ready"]) and bool(report["Counters"])
 
 
+@pytest.mark.alone
 async def test_a_router_without_control_forwards_on(lab: Lab) -> None:
     """Control and router run as two services here, and control is away for some time."""
     one, other = lab.containers
@@ -111,6 +115,7 @@ async def _answers(host: Host) -> bool:
 
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["sender", "receiver"])
+@pytest.mark.alone
 async def test_a_killed_router_is_back_soon(lab: Lab, victim: int) -> None:
     one, other = lab.containers
     host = lab.hosts[victim]
@@ -126,6 +131,7 @@ async def test_a_killed_router_is_back_soon(lab: Lab, victim: int) -> None:
     assert await _is_ready(host)
 
 
+@pytest.mark.alone
 async def test_a_router_killed_again_and_again(lab: Lab) -> None:
     """The delay before a restart must stay short, even for the third one."""
     one, other = lab.containers
@@ -138,6 +144,7 @@ async def test_a_router_killed_again_and_again(lab: Lab) -> None:
     assert ping.longest_gap_s < 5.0
 
 
+@pytest.mark.alone
 async def test_tcp_survives_a_killed_router(lab: Lab, stream_tool: Path) -> None:
     one, other = lab.containers
     async with anyio.create_task_group() as group:
@@ -146,6 +153,7 @@ async def test_tcp_survives_a_killed_router(lab: Lab, stream_tool: Path) -> None
         lab.hosts[0].kill_router()
 
 
+@pytest.mark.alone
 async def test_underlay_mtu_lowered_and_raised_while_tcp_runs(lab: Lab, stream_tool: Path) -> None:
     one, other = lab.containers
 
@@ -172,7 +180,7 @@ async def _mtu_towards(host: Host, mtu: int) -> bool:
     return found == {mtu}
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("short_timers")
 async def test_a_wider_underlay_is_noticed(lab: Lab) -> None:
     host = lab.hosts[0]
     one, other = lab.containers
@@ -183,7 +191,7 @@ async def test_a_wider_underlay_is_noticed(lab: Lab) -> None:
     await until(
         lambda: _mtu_towards(host, UNDERLAY_MTU - OVERHEAD),
         "the MTU has risen",
-        RECHECK_S + 10,
+        RECHECK_S * TIMER_SCALE + 10,
         poll_s=1.0,
     )
 
@@ -201,6 +209,7 @@ async def _repairs(host: Host) -> int:
         pytest.param("link delete vethwe-bridge", id="tap-deleted"),
     ],
 )
+@pytest.mark.alone
 async def test_a_damaged_bridge_is_repaired_and_counted(lab: Lab, damage: str) -> None:
     one, other = lab.containers
     host = lab.hosts[0]
@@ -220,6 +229,7 @@ async def test_a_damaged_bridge_is_repaired_and_counted(lab: Lab, damage: str) -
     assert (await one.iperf(other)).gbps > 0.05
 
 
+@pytest.mark.alone
 async def test_settings_of_the_port_are_put_right_and_counted(lab: Lab) -> None:
     """The kernel reports changed settings of the port, whoever changed them."""
     host = lab.hosts[0]
@@ -237,6 +247,7 @@ async def test_settings_of_the_port_are_put_right_and_counted(lab: Lab) -> None:
     assert "state forwarding" in shown
 
 
+@pytest.mark.smoke
 async def test_a_deleted_bridge_is_made_anew(lab: Lab) -> None:
     """The container ports disappear with the bridge, and have to be attached again."""
     one, other = lab.containers

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from functools import partial
 
-import pytest
-
 from tests.netns.addresses import (
     PATIENCE_S,
     RANGE,
@@ -29,7 +27,7 @@ from tests.netns.support import has_interface, netns, until
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(180), pytest.mark.patient]
+pytestmark = netns(180)
 
 ALONE = (*RANGE, "--ipalloc-init", "consensus=1")
 #: Within which the original has its rules again.

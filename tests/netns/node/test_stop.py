@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import socket
 
-import pytest
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple, NFCTSocket
 
 from tests.netns.support import netns, until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.patient]
+pytestmark = netns(120)
 
 _FLOWS = NFCTAttrTuple(proto=socket.IPPROTO_UDP, dport=6783)
 

@@ -53,7 +53,7 @@ def _tables() -> str:
 
 @in_new_netns
 @pytest.mark.timeout(180)
-@pytest.mark.patient
+@pytest.mark.smoke
 def test_launch_expose_crash_reset(tmp_path: Path) -> None:
     with _Node(tmp_path, "--no-masq-local") as node:
         until(node.ready, f"ready: {node.stderr}", 60)
@@ -82,7 +82,6 @@ def test_launch_expose_crash_reset(tmp_path: Path) -> None:
 
 @in_new_netns
 @pytest.mark.timeout(120)
-@pytest.mark.patient
 def test_a_host_whose_packet_filter_is_left_alone(tmp_path: Path) -> None:
     with _Node(tmp_path, "--no-packet-filter") as node:
         until(node.ready, f"ready: {node.stderr}", 60)

@@ -216,7 +216,6 @@ def test_a_weave_net_router_behind_ours_knows_all_names_at_once() -> None:
     net.run(300)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_table_follows_the_living_names_for_a_day() -> None:
     """A thousand names an hour come, and each goes after a quarter of an hour."""

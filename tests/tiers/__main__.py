@@ -1,0 +1,60 @@
+"""``python -m tests.tiers [--coverage] TIER`` runs a tier of tests; see docs/testing.md."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+from contextlib import suppress
+
+from coverage import Coverage, CoverageException
+
+from tests.tiers.runner import Runner
+from tests.tiers.suites import TIERS
+from tests.tree import ROOT
+
+
+def _report(coverage: Coverage) -> str:
+    try:
+        coverage.load()
+        percent = coverage.html_report()
+    except CoverageException as err:
+        return f"coverage: {err}"
+    where = coverage.get_option("html:directory")
+    return f"coverage: {percent:.1f} % of statements ran inside pytest; see {where}/index.html"
+
+
+def main() -> int:
+    """Run the tier, and print one summary, also after a failure or Ctrl-C."""
+    parser = argparse.ArgumentParser(prog="tests.tiers", description="Run a tier of tests.")
+    parser.add_argument("--coverage", action="store_true", help="report the coverage, too")
+    parser.add_argument("tier", choices=TIERS)
+    options = parser.parse_args()
+    os.chdir(ROOT)
+    # Simulations repeat with the same seed; another number gives other runs.
+    os.environ.setdefault("PYTHONHASHSEED", "0")
+    # Otherwise each worker of each suite rewrites the assertions of all test modules again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    # A shell's background job ignores SIGINT, and so would the programs that tests interrupt.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    coverage = Coverage()
+    if options.coverage and options.tier != "rest":  # which adds to the coverage of "test"
+        coverage.erase()
+    runner = Runner(
+        TIERS[options.tier],
+        ROOT / "build" / "tests",
+        is_root=os.geteuid() == 0,
+        coverage=options.coverage,
+    )
+    with suppress(KeyboardInterrupt):
+        runner.run()
+    if options.coverage:
+        print(_report(coverage))
+    print(runner.summary())
+    return 0 if runner.passed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,67 @@
+"""The suites, and the tiers that they form. docs/testing.md describes both for users."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass
+from typing import Final
+
+
+@dataclass(frozen=True, slots=True)
+class Suite:
+    """A command whose exit status says whether its tests passed."""
+
+    name: str
+    command: tuple[str, ...]
+    needs_root: bool = False
+    #: Whether the command is pytest itself, so that it takes the options for coverage.
+    coverable: bool = False
+
+
+#: Suites that run side by side. The output of the first shows at once, that of others at their end.
+Stage = tuple[Suite, ...]
+
+_PYTEST: Final = (sys.executable, "-m", "pytest", "-q", "--durations=10")
+_CORES: Final = len(os.sched_getaffinity(0))
+
+
+def _pytest(name: str, markers: str, workers: int, *, needs_root: bool = True) -> Suite:
+    parallel = ("-n", str(workers), "--dist", "worksteal") if workers > 1 else ()
+    return Suite(name, (*_PYTEST, "-m", markers, *parallel), needs_root, coverable=True)
+
+
+def _make(target: str) -> Suite:
+    command = ("make", "--no-print-directory", target)
+    return Suite(target.removeprefix("test-"), command, needs_root=True)
+
+
+# More workers than cores, since tests also wait: for processes, and for timers.
+_SOME_WAIT: Final = min(_CORES + 1, 8)
+_MOST_WAIT: Final = min(2 * _CORES, 8)
+
+CHECK: Final[tuple[Stage, ...]] = (
+    (_pytest("unit", "not root", _SOME_WAIT, needs_root=False), Suite("lint", ("tools/lint.sh",))),
+)
+ROOT: Final[tuple[Stage, ...]] = (
+    (_pytest("root", "root and not system or smoke and not alone", _SOME_WAIT),),
+    (_pytest("smoke", "smoke and alone", 1),),
+)
+REST: Final[tuple[Stage, ...]] = (
+    (Suite("sanitizers", ("tools/sanitize.sh",)), _make("image")),
+    (Suite("fuzz", ("tools/fuzz.sh",)),),
+    (
+        _pytest("system", "system and not smoke and not alone", _MOST_WAIT),
+        Suite("kernel", (*_PYTEST, "tests/kernel"), needs_root=True),
+    ),
+    (_pytest("system-alone", "system and not smoke and alone", 1),),
+    (_make("test-kubernetes"),),
+    (_make("test-package"), _make("test-delivery"), _make("test-arm64")),
+)
+
+TIERS: Final = {
+    "check": CHECK,
+    "test": (*CHECK, *ROOT),
+    "rest": REST,
+    "all": (*CHECK, *ROOT, *REST),
+}
