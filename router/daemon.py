@@ -69,7 +69,7 @@ from weftnet.router.pipeline.stages import PortHolder
 from weftnet.router.pipeline.udp import SleeveSocket, path_mtu
 from weftnet.router.reports import count_all, forwarder_reports, join_names, mac_reports
 from weftnet.router.retention import Retention
-from weftnet.router.settings import RouterSettings, parse
+from weftnet.router.settings import NO_THREADS, RouterSettings, parse
 
 log = logging.getLogger(__name__)
 
@@ -222,6 +222,8 @@ class Router:
             kernel.refused = self._table.not_fast
         elif self._packets is not None:
             kernel.refused = "--pkt-debug looks at each frame"
+        elif self._settings.loops == NO_THREADS:
+            kernel.refused = f"--loops {NO_THREADS} sends each frame through the pipeline"
         else:
             mtu = min(layout.mtu, layout.port_mtu)
             upcalls = None if self._handover is None else self._handover.upcalls

@@ -23,6 +23,7 @@ from weftnet.router.pipeline.reader import Reader
 from weftnet.router.pipeline.socket_repair import SocketRepair
 from weftnet.router.pipeline.stages import Box, PortHolder
 from weftnet.router.pipeline.udp import SleeveSocket
+from weftnet.router.settings import NO_THREADS
 
 
 class Forwarding:
@@ -59,7 +60,7 @@ class Forwarding:
         self._follow_moves = partial(follow_moves, datapath, capture.pipeline)
         self._reader = Reader(self._intakes)
         self._direct_path: DirectPath | None = None
-        if packets is None:  # only the channels can log each frame
+        if loops != NO_THREADS and packets is None:  # only the channels can log each frame
             self._direct_path = DirectPath(
                 datapath, holder, udp, capture, datagrams, self._reader, loops
             )

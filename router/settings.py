@@ -21,7 +21,9 @@ MTU_AUTO: Final = 0
 MTU_MAX: Final = 65535
 MTU_MIN: Final = 576
 CAPTURES: Final = ("tap", "packet")
-LOOPS: Final = ("auto", "one", "two")
+#: The value of ``--loops`` with which the anyio pipeline forwards every frame.
+NO_THREADS: Final = "none"
+LOOPS: Final = ("auto", "one", "two", NO_THREADS)
 _IFNAME_MAX: Final = 15
 
 
@@ -62,7 +64,7 @@ def parse(argv: Sequence[str]) -> RouterSettings:
     parser.add_argument("--port", type=int, default=6783)
     parser.add_argument("--mtu", default="auto", metavar="BYTES|auto")
     parser.add_argument("--capture", default="tap", metavar="tap|packet")
-    parser.add_argument("--loops", default="auto", metavar="auto|one|two")
+    parser.add_argument("--loops", default="auto", metavar="auto|one|two|none")
     parser.add_argument("--bufsz", type=int, default=8, metavar="MB")
     parser.add_argument("--adopt", action="store_true")
     parser.add_argument("--pkt-debug", action="store_true")

@@ -27,6 +27,9 @@
     X(REFUSED_SEGMENTS, refused_segments)                                                \
     X(REFUSED_JOINS, refused_joins)                                                      \
     X(SOCKET_ERRORS, socket_errors)                                                      \
+    X(DIRECT_BATCHES, direct_batches)                                                    \
+    X(DIRECT_HANDOFFS, direct_handoffs)                                                  \
+    X(PIPELINE_BATCHES, pipeline_batches)                                                \
     X(DROP_SHORT_FRAME, drop_short_frame)                                                \
     X(DROP_REMOTE_SOURCE, drop_remote_source)                                            \
     X(DROP_STP, drop_stp)                                                                \

@@ -96,6 +96,8 @@ static int carry(wn_direct *direct, source *from, bool burst, uint32_t now_s)
                   : wn_express_in(dp, from->batch, set->port_fd, set->joins, set->fd_df, set->fd_frag, now_s,
                                   burst ? DATAGRAMS_MAX : 1);
     pthread_rwlock_unlock(&dp->gate);
+    wn_count(dp, WN_C_DIRECT_BATCHES, got > 0);
+    wn_count(dp, WN_C_DIRECT_HANDOFFS, got > 0 && got != WN_EXPRESS_DONE);
     return got;
 }
 

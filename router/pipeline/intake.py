@@ -11,6 +11,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Final, Protocol
 
+from weftnet.base.counters import COUNTER_NAMES, Counter
 from weftnet.base.errors import CaptureError
 from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.native.fast import FastMaps
@@ -24,6 +25,7 @@ BULK_VLEN: Final = 16
 #: A read of fewer frames than this has emptied the port: a batch has room for as many of the
 #: longest.
 FULL_FRAMES: Final = 16
+_BATCHES: Final = COUNTER_NAMES.index(Counter.PIPELINE_BATCHES)
 
 
 class Turn(Enum):
@@ -45,6 +47,12 @@ class Intake(Protocol):
 
     def turn(self, *, burst: bool) -> Turn:
         """Fill a batch and send it into the pipeline; without ``burst`` only the first item."""
+
+
+def _enter(datapath: Datapath, pipeline: Pipeline, batch: Batch) -> None:
+    """Send a filled batch into the first channel, and count it."""
+    pipeline.entry.send(batch)
+    datapath.count(_BATCHES, 1)  # afterwards, so that it does not delay the frames
 
 
 class CaptureIntake:
@@ -81,7 +89,7 @@ class CaptureIntake:
         if count == 0:
             self.pool.give(batch)
             return Turn.EMPTY
-        self.pipeline.entry.send(batch)
+        _enter(self._datapath, self.pipeline, batch)
         return Turn.MORE if count >= FULL_FRAMES else Turn.LAST
 
     def failed(self, batch: Batch) -> Turn:
@@ -121,7 +129,7 @@ class DatagramIntake:
         if count == 0:
             self.pool.give(batch)
             return Turn.EMPTY
-        self.pipeline.entry.send(batch)
+        _enter(self._datapath, self.pipeline, batch)
         return Turn.LAST if count < BULK_VLEN else Turn.MORE
 
     def failed(self, batch: Batch) -> Turn:
@@ -162,7 +170,7 @@ class UpcallIntake:
         got = self._maps.read(self._datapath, batch, self._fd, int(time.monotonic()))
         heartbeats = batch.events() if got > 0 else []
         if got > len(heartbeats):
-            self.pipeline.entry.send(batch)
+            _enter(self._datapath, self.pipeline, batch)
         else:
             self.pool.give(batch)
         for event in heartbeats:

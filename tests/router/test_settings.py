@@ -33,6 +33,11 @@ def test_every_option() -> None:
     assert (settings.buffer_mb, settings.log_level) == (4, "debug")
 
 
+@pytest.mark.parametrize("loops", ["auto", "one", "two", "none"])
+def test_loops(loops: str) -> None:
+    assert parse(["--loops", loops]).loops == loops
+
+
 @pytest.mark.parametrize(("text", "mtu"), [("auto", 0), ("0", 0), ("576", 576), ("65535", 65535)])
 def test_mtus(text: str, mtu: int) -> None:
     assert parse(["--mtu", text]).mtu == mtu

@@ -56,6 +56,15 @@ class Counter(StrEnum):
         "socket_errors",
         "errors that were pending on the sleeve socket; it was reopened",
     )
+    DIRECT_BATCHES = "direct_batches", "batches that the C threads read from port or socket"
+    DIRECT_HANDOFFS = (
+        "direct_handoffs",
+        "batches that the C threads did not finish and handed to the pipeline's channels",
+    )
+    PIPELINE_BATCHES = (
+        "pipeline_batches",
+        "batches that the event loop read and sent through the pipeline's channels",
+    )
     DROP_SHORT_FRAME = "drop_short_frame", "captured or received frame without an Ethernet header"
     DROP_REMOTE_SOURCE = (
         "drop_remote_source",

@@ -14,7 +14,7 @@ from typing import Literal
 import anyio
 import pytest
 
-from tests.netns.support import TcpFlow, UdpFlow, counters, netns, send
+from tests.netns.support import PASSWORD, TcpFlow, UdpFlow, counters, netns, send
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
@@ -138,6 +138,21 @@ async def test_a_large_file(stream_tool: Path) -> None:
         assert sent.bytes == LARGE_BYTES
 
 
+async def _mixed_flows(tool: Path, one: Container, other: Container, tcp_bytes: int) -> int:
+    """Send TCP and UDP of every family both ways at once; return TCP's bytes in each direction."""
+    families: tuple[Family, ...] = ("ipv4", "ipv6", "vlan ipv4", "vlan ipv6")
+    flows: list[TcpFlow | UdpFlow] = []
+    for seed, family in enumerate(families * 2, start=1):
+        source, target = (one, other) if seed <= len(families) else (other, one)
+        address = _address(target, family)
+        flows.append(TcpFlow(source, target, address, bytes_=tcp_bytes, seed=seed))
+        flows.append(UdpFlow(source, target, address, 300, 8900, seed, df=seed % 2 == 0))
+    async with anyio.create_task_group() as group:
+        for number, flow in enumerate(flows):
+            group.start_soon(send, tool, flow, 120.0, str(7100 + number))
+    return len(families) * tcp_bytes
+
+
 @pytest.mark.parametrize("offloads", [True, False], ids=["offloads", "no-offloads"])
 async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None:
     """Segments of many flows, sizes and IP versions are mixed in each batch."""
@@ -147,16 +162,29 @@ async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None
         _add_vlans(one, other)
         for container in (one, other):
             await container.offloads(on=offloads)
-        families: tuple[Family, ...] = ("ipv4", "ipv6", "vlan ipv4", "vlan ipv6")
-        flows: list[TcpFlow | UdpFlow] = []
-        for seed, family in enumerate(families * 2, start=1):
-            source, target = (one, other) if seed <= len(families) else (other, one)
-            address = _address(target, family)
-            flows.append(TcpFlow(source, target, address, bytes_=SMALL_BYTES // 4, seed=seed))
-            flows.append(UdpFlow(source, target, address, 300, 8900, seed, df=seed % 2 == 0))
-        async with anyio.create_task_group() as group:
-            for number, flow in enumerate(flows):
-                group.start_soon(send, stream_tool, flow, 120.0, str(7100 + number))
+        await _mixed_flows(stream_tool, one, other, SMALL_BYTES // 4)
+
+
+@pytest.mark.parametrize("password", [None, PASSWORD], ids=["clear", "encrypted"])
+async def test_the_anyio_pipeline_alone(stream_tool: Path, password: str | None) -> None:
+    """With ``--loops none`` neither the kernel nor a C thread forwards a frame."""
+    async with Lab(2) as lab:
+        # a mesh, since only that would have a fast path
+        await lab.start_weft("--loops", "none", mtu=9000, mesh=True, password=password)
+        one, other = lab.containers
+        _add_vlans(one, other)
+        await other.offloads(on=False)
+        each_way_bytes = await _mixed_flows(stream_tool, one, other, SMALL_BYTES // 16)
+        for host in lab.hosts:
+            found = await counters(host)
+            assert min(found["captured_bytes"], found["delivered_bytes"]) > each_way_bytes
+            assert found["direct_batches"] == found["direct_handoffs"] == 0
+            assert found["pipeline_batches"] > 0
+            (connection,) = await host.connections()
+            assert connection["Overlay"] == "sleeve"
+            assert (connection["Cipher"] == "none") == (password is None)
+        if password is None:
+            assert 'not-fastdp="--loops none' in await lab.hosts[0].weft_status("connections")
 
 
 async def test_datagrams_that_may_be_fragmented(stream_tool: Path) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 import anyio
 import pytest
 
+from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.errors import CaptureError
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
@@ -185,6 +186,12 @@ def passes_without_python(sender: Node, receiver: Node) -> bool:
     return receiver.port.next_frame() == sent
 
 
+def batches(node: Node) -> tuple[int, int, int]:
+    """Return the batches that the threads read, that they handed on, and that the loop read."""
+    found = dict(zip(COUNTER_NAMES, node.datapath.counters(), strict=True))
+    return found["direct_batches"], found["direct_handoffs"], found["pipeline_batches"]
+
+
 def cpu_ns(name: str) -> int:
     """Return the processor time of this process's threads of a name."""
     tasks = Path("/proc/self/task").iterdir()
@@ -204,6 +211,7 @@ async def test_a_frame_and_its_answer_need_no_python(nodes: tuple[Node, Node]) -
     a, b = nodes
     assert passes_without_python(a, b)
     assert passes_without_python(b, a)
+    await until(lambda: batches(a) == batches(b) == (2, 0, 0))
 
 
 async def test_frames_keep_their_order(nodes: tuple[Node, Node]) -> None:
@@ -251,6 +259,7 @@ async def test_a_special_frame_reaches_the_event_handler_and_the_others_the_brid
     await until(lambda: b.specials)
     assert [b.port.next_frame(), b.port.next_frame()] == [plain, later]
     assert (a.specials, b.specials) == ([], [22])
+    assert batches(b)[1] == 1
     assert passes_without_python(a, b)
 
 
@@ -279,6 +288,7 @@ async def test_the_channels_carry_frames_while_a_batch_waits(nodes: tuple[Node, 
     time.sleep(0.05)  # noqa: ASYNC251
     assert b.port.delivered() == []
     await until(b.port.delivered)
+    assert batches(a) == (0, 0, 1)
     a.capture.pool.give(waiting)
     await anyio.sleep(0.01)
     assert passes_without_python(a, b)

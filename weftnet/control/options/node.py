@@ -141,9 +141,10 @@ class RouterOptions(NodeOptions):
         _data_path(
             "--loops",
             show_default="auto",
-            metavar="auto|one|two",
-            autocompletion=_offer(["auto", "one", "two"]),
-            help="Threads for frames: one for both directions (latency) or one each (throughput).",
+            metavar="auto|one|two|none",
+            autocompletion=_offer(["auto", "one", "two", "none"]),
+            help="Threads for frames: one for both directions (latency) or one each (throughput). "
+            "none: the anyio pipeline forwards every frame, without the fast path; slower.",
         ),
     ] = None
     bufsz: Annotated[
