@@ -10,10 +10,18 @@ import platform
 import re
 import subprocess
 import time
+from datetime import UTC, datetime
 from pathlib import Path
+from typing import Self
+
+import msgspec
+
+from weftnet.base.version import VERSION
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "bench" / "results"
+#: CPU load before the start above which results are doubtful.
+BUSY_PERCENT = 10.0
 
 _SYSCTLS = (
     "net.bridge.bridge-nf-call-iptables",
@@ -84,6 +92,30 @@ def machine() -> dict[str, str | int]:
         "cores": len(os.sched_getaffinity(0)),
         "python": platform.python_version(),
     }
+
+
+class Run(msgspec.Struct, frozen=True):
+    """When and on what a part was measured. It is published, so it has no path or host name."""
+
+    began: datetime
+    busy_before_percent: float
+    version: str
+    commit: str
+    cpu: str
+    kernel: str
+    cores: int
+    python: str
+
+    @classmethod
+    def begin(cls) -> Self:
+        """Return the record of a run that begins now."""
+        now = {"began": datetime.now(UTC), "busy_before_percent": round(busy_percent(), 1)}
+        return msgspec.convert({**now, "version": VERSION, **machine()}, type=cls)
+
+    def differences(self, other: Run) -> list[str]:
+        """Return the names of the properties of code and machine in which two runs differ."""
+        names = ("version", "commit", "cpu", "kernel", "cores", "python")
+        return [name for name in names if getattr(self, name) != getattr(other, name)]
 
 
 def sysctls() -> dict[str, str]:

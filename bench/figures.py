@@ -1,7 +1,7 @@
 """The calculation of the published figures from the measurements; no I/O.
 
 A ratio is a median over a median, both from the same run; its spread is the smallest and the
-largest ratio of a single round. Source of truth for keys and goals: docs/benchmarks.md.
+largest ratio of a single round. :mod:`bench.targets` describes the keys.
 """
 
 from __future__ import annotations
@@ -23,191 +23,10 @@ from bench.policy.run import PolicyResult
 from bench.startup.run import StartupResult
 from bench.system.ciphers import CipherResult
 from bench.system.run import SystemResult
+from bench.targets import Goal
 from bench.underlays.run import UnderlayResult
 
 SMALL_PAYLOAD = 64
-
-
-@dataclass(slots=True, frozen=True)
-class Goal:
-    """The goal of a figure: ``reach`` is required, ``aim`` is better, or None.
-
-    ``at_least`` False means that smaller values are better. ``aim_key`` names the figure that
-    ``aim`` applies to, if that is another one.
-    """
-
-    key: str
-    label: str
-    reach: float
-    aim: float | None
-    at_least: bool
-    digits: int = 2
-    unit: str = ""
-    aim_key: str = ""
-    aim_unit: str = ""
-
-    def meets(self, value: float, mark: float) -> bool:
-        """Return True if ``value`` is as good as ``mark`` or better."""
-        return value >= mark if self.at_least else value <= mark
-
-
-GOALS = (
-    Goal("tcp1_over_vxlan", "TCP, 1 stream ÷ kernel VXLAN", 0.9, 1.0, at_least=True),
-    Goal("tcp4_over_vxlan", "TCP, 4 streams ÷ kernel VXLAN", 0.9, 1.0, at_least=True),
-    Goal("tcp1_over_vxlan_cut", "the same without tunnel offload", 0.9, None, at_least=True),
-    Goal("sleeve_tcp1_over_vxlan", "the same without fast path", 0.36, 0.5, at_least=True),
-    Goal("udp64_pps_over_vxlan", "UDP 64 B, packets/s ÷ kernel VXLAN", 1.7, 2.3, at_least=True),
-    Goal(
-        "rtt_over_vxlan_us",
-        "ping RTT added to kernel VXLAN",
-        30,
-        10,
-        at_least=False,
-        digits=0,
-        unit="µs",
-    ),
-    Goal("rtt_over_socat", "ping RTT without fast path ÷ socat's", 1.0, 0.7, at_least=False),
-    Goal(
-        "router_cores_per_gbps",
-        "routers' CPU during TCP, cores per Gbit/s",
-        0.01,
-        None,
-        at_least=False,
-        digits=4,
-    ),
-    Goal(
-        "rtt_added_us", "ping RTT added to raw veth", 200, 80, at_least=False, digits=0, unit="µs"
-    ),
-    Goal(
-        "idle_cpu_percent",
-        "idle CPU of a node",
-        0.5,
-        0.0,
-        at_least=False,
-        digits=3,
-        unit="%",
-        aim_key="idle_wakeups_per_s",
-        aim_unit="wake-ups/s",
-    ),
-    Goal("router_rss_mb", "router RSS under load", 80, 50, at_least=False, digits=1, unit="MB"),
-    Goal("loss1_tcp_over_raw", "TCP at 1 % loss ÷ raw veth at 1 %", 0.5, 0.9, at_least=True),
-    Goal("tcp_txoff_over_host", "TCP ÷ host to host, no checksum offload", 0.6, None, True),
-    Goal("tcp_vpn_over_host", "the same by a VPN with a TUN device", 0.6, None, True),
-    Goal("debian_tcp_txoff_over_host", "Debian's kernel: no checksum offload", 0.6, None, True),
-    Goal("debian_tcp_vpn_over_host", "Debian's kernel: by a VPN", 0.6, None, True),
-    Goal("debian_tcp_ipsec_over_host", "Debian's kernel: with IPsec", 0.6, None, True),
-    Goal("debian_udp_bursts_arrived", "Debian's kernel: bursts arrive", 0.999, None, True, 4),
-    Goal("debian_udp_50m_lost", "Debian's kernel: lost of 50 Mbit/s", 0.01, None, False, 4),
-    Goal(
-        "allocs_per_s_1",
-        "durable allocations, 1 caller",
-        500,
-        1000,
-        at_least=True,
-        digits=0,
-        unit="/s",
-    ),
-    Goal(
-        "allocs_per_s_64",
-        "durable allocations, 64 callers",
-        3000,
-        10_000,
-        at_least=True,
-        digits=0,
-        unit="/s",
-    ),
-    Goal("stub_ms", "CNI stub alone", 5, 2, at_least=False, unit="ms"),
-    Goal("add_median_ms", "CNI ADD, median", 40, 15, at_least=False, digits=1, unit="ms"),
-    Goal("add_p99_ms", "CNI ADD, 99th percentile", 120, 40, at_least=False, digits=1, unit="ms"),
-    Goal("add_over_bridge", "CNI ADD ÷ bridge + host-local", 4, 1.5, at_least=False),
-    Goal("hostlocal_over_reference", "host-local ÷ the reference's", 3, 1, at_least=False),
-    Goal("add_200_s", "200 pods at once", 12, 4, at_least=False, digits=1, unit="s"),
-    Goal("full_range_s", "a whole /12 allocated", 120, 40, at_least=False, digits=1, unit="s"),
-    Goal("full_range_rss_mb", "RSS after it", 400, 150, at_least=False, digits=0, unit="MB"),
-    Goal("merge_1000_ms", "gossip of a ring of 1,000", 50, 10, at_least=False, digits=1, unit="ms"),
-    Goal(
-        "attach_median_ms",
-        "attach of a container",
-        60,
-        25,
-        at_least=False,
-        digits=1,
-        unit="ms",
-    ),
-    Goal(
-        "commands_over_python",
-        "the slowest of weft version, status, ps, attach ÷ python -c pass",
-        5,
-        3,
-        at_least=False,
-        digits=1,
-    ),
-    Goal("dns_local_over_dnsmasq", "DNS answers/s ÷ dnsmasq", 0.3, None, at_least=True),
-    Goal(
-        *("dns_local_added_us", "time to a local answer − dnsmasq's", 300, None),
-        at_least=False,
-        digits=0,
-        unit="µs",
-    ),
-    Goal(
-        *("dns_forward_added_us", "time to a forwarded answer − dnsmasq's", 300, None),
-        at_least=False,
-        digits=0,
-        unit="µs",
-    ),
-    Goal("dns_rss_mb", "RSS with 100,000 names", 150, None, at_least=False, digits=0, unit="MB"),
-    Goal("dns_merge_s", "100,000 names merged", 2, None, at_least=False, unit="s"),
-    Goal("fdb_100k_pps_over_10", "packets/s, 100,000 ÷ 10 FDB entries", 0.8, None, at_least=True),
-    Goal("peers_1000_pps_over_10", "packets/s, 1,000 ÷ 10 peers", 0.8, None, at_least=True),
-    Goal("tcp1_secretbox_over_plain", "TCP, secretbox ÷ plain", 0.33, 0.55, at_least=True),
-    Goal("tcp1_gcm_over_plain", "TCP, AES-256-GCM ÷ plain", 0.8, 0.9, at_least=True),
-    Goal("udp64_gcm_over_plain", "UDP 64 B, AES-256-GCM ÷ plain", 0.7, 0.85, at_least=True),
-    Goal("handshakes_per_s", "handshakes/s, both sides", 200, 500, at_least=True, digits=0),
-    Goal(
-        "converge_300_intervals", "300 peers agree after", 5, None, at_least=False, unit="intervals"
-    ),
-    Goal(
-        "control_cpu_percent_100",
-        "control's CPU among 100 peers",
-        2,
-        None,
-        at_least=False,
-        unit="%",
-    ),
-    Goal(
-        "control_rss_mb_100", "control's RSS among 100 peers", 120, None, at_least=False, unit="MB"
-    ),
-    Goal(
-        "nodes_1000_cpu_percent",
-        "CPU for 1,000 Kubernetes nodes",
-        3,
-        None,
-        at_least=False,
-        unit="%",
-    ),
-    Goal(
-        *("nodes_1000_rss_mb", "memory for 1,000 Kubernetes nodes", 40, None),
-        at_least=False,
-        unit="MB",
-    ),
-    Goal("apply_to_ready_s", "kubectl apply to 3 Ready nodes", 20, 8, at_least=False, unit="s"),
-    Goal("pod_start_over_bridge", "a pod's sandbox ÷ bridge plugin", 1.5, 1.1, at_least=False),
-    Goal(
-        *("update_gap_ms", "longest silence in an update", 300, 0),
-        at_least=False,
-        digits=0,
-        unit="ms",
-        aim_key="update_lost_pings",
-        aim_unit="lost",
-    ),
-    Goal("kill_gap_ms", "the same, container killed", 2000, None, False, digits=0, unit="ms"),
-    Goal("pod_rss_mb", "memory of a node's pod", 140, 90, at_least=False, digits=0, unit="MB"),
-    Goal("policy_tcp1_over_none", "TCP, 1,000 policies ÷ none", 0.95, None, at_least=True),
-    Goal("policy_cps_over_none", "new connections/s, the same", 0.9, None, at_least=True),
-    Goal("policy_change_ms", "a pod's new label enforced", 100, None, at_least=False, unit="ms"),
-    Goal("policy_full_s", "1,000 policies after a start", 10, None, at_least=False, unit="s"),
-    Goal("policy_rss_mb", "control's RSS with them", 150, None, at_least=False, unit="MB"),
-)
 
 
 class Benchmark(msgspec.Struct):
@@ -244,10 +63,12 @@ class Figures:
             self.spread[key] = (min(singles), max(singles))
 
     def verdict(self, goal: Goal) -> str:
-        """Return a goal's verdict: ``aim``, ``reach``, ``missed`` or ``not measured``."""
+        """Return the verdict: ``aim``, ``reach``, ``missed``, ``not measured`` or ``no target``."""
         value = self.values.get(goal.key)
         if value is None:
             return "not measured"
+        if goal.reach is None:
+            return "no target"
         aimed = self.values[goal.aim_key or goal.key]
         if goal.aim is not None and goal.meets(aimed, goal.aim):
             return "aim"
@@ -267,6 +88,9 @@ def add_system(figures: Figures, result: SystemResult) -> None:
     _ratio(figures, "udp64_pps_over_vxlan", small["weft"], small["vxlan"])
     tcp1, cut = result.tcp1_gbps, result.tcp1_cut_gbps
     _ratio(figures, "sleeve_tcp1_over_vxlan", tcp1["sleeve"], tcp1["vxlan"])
+    _ratio(figures, "pipeline_tcp1_over_vxlan", tcp1["pipeline"], tcp1["vxlan"])
+    _ratio(figures, "rr_over_vxlan", result.rr_per_s["weft"], result.rr_per_s["vxlan"])
+    _ratio(figures, "crr_over_vxlan", result.crr_per_s["weft"], result.crr_per_s["vxlan"])
     _ratio(figures, "tcp1_over_vxlan_cut", cut["weft"], cut["vxlan"])
     cores = result.router_cores_per_gbps
     figures.put("router_cores_per_gbps", statistics.median(cores), cores)
@@ -289,6 +113,8 @@ def add_system(figures: Figures, result: SystemResult) -> None:
     for measured, unit, name in (
         (result.tcp1_gbps, "gbps", "tcp1"),
         (result.tcp4_gbps, "gbps", "tcp4"),
+        (result.rr_per_s, "per_s", "rr"),
+        (result.crr_per_s, "per_s", "crr"),
         (small, "pps", "udp64"),
         (result.rtt_us, "us", "rtt"),
         (result.lone_rtt_us, "us", "lone_rtt"),
@@ -315,15 +141,24 @@ def add_underlays(figures: Figures, result: UnderlayResult) -> None:
 
 
 def add_ciphers(figures: Figures, result: CipherResult) -> None:
-    """Add the ratios of encrypted to unencrypted traffic, and the medians that they come from."""
+    """Add the ratios of encrypted traffic to clear traffic and to the rivals, and the medians."""
     tcp, udp = result.tcp1_gbps, result.udp64_pps
     for cipher in ("secretbox", "gcm"):
         _ratio(figures, f"tcp1_{cipher}_over_plain", tcp[cipher], tcp["plain"])
         _ratio(figures, f"udp64_{cipher}_over_plain", udp[cipher], udp["plain"])
-    for variant in tcp:
-        # a separate key each, since these are only comparable with one another
-        figures.put(f"cipher_{variant}_tcp1_gbps", statistics.median(tcp[variant]), tcp[variant])
-        figures.put(f"cipher_{variant}_udp64_pps", statistics.median(udp[variant]), udp[variant])
+    rr, crr = result.rr_per_s, result.crr_per_s
+    for rival in result.rivals:
+        for name, measured in (("tcp1", tcp), ("rr", rr), ("crr", crr)):
+            _ratio(figures, f"gcm_{name}_over_{rival}", measured["gcm"], measured[rival])
+    for name, measured in (
+        ("tcp1_gbps", tcp),
+        ("udp64_pps", udp),
+        ("rr_per_s", rr),
+        ("crr_per_s", crr),
+    ):
+        for variant, values in measured.items():
+            # a separate key each, since these are only comparable with one another
+            figures.put(f"cipher_{variant}_{name}", statistics.median(values), values)
 
 
 def add_mesh(figures: Figures, result: MeshResult) -> None:

@@ -9,16 +9,22 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from bench.figures import GOALS, Benchmark, Figures, Goal, stage_table
+from bench.figures import Benchmark, Figures, stage_table
 from bench.mesh.result import MeshResult
+from bench.system.ciphers import CipherResult
 from bench.system.run import SystemResult
+from bench.targets import GOALS, Goal
 
-_STYLES = {"aim": "bold green", "reach": "green", "missed": "bold red", "not measured": "yellow"}
+_STYLES = {
+    "aim": "bold green",
+    "reach": "green",
+    "missed": "bold red",
+    "not measured": "yellow",
+    "no target": "dim",
+}
 _UDP_HEADERS = 14 + 20 + 8
-
-
-def _number(goal: Goal, value: float) -> str:
-    return f"{value:.{goal.digits}f}{' ' + goal.unit if goal.unit else ''}"
+#: Label, rounds by variant, factor to the label's unit, digits.
+_Row = tuple[str, dict[str, list[float]], float, int]
 
 
 def _aim(goal: Goal, sign: str) -> str:
@@ -26,7 +32,7 @@ def _aim(goal: Goal, sign: str) -> str:
         return ""
     if goal.aim_key:
         return f"{goal.aim:g} {goal.aim_unit}"
-    return f"{sign} {_number(goal, goal.aim)}"
+    return f"{sign} {goal.text(goal.aim)}"
 
 
 def goals_table(figures: Figures, facts: Mapping[str, object]) -> Table:
@@ -46,26 +52,46 @@ def goals_table(figures: Figures, facts: Mapping[str, object]) -> Table:
         sign = "≥" if goal.at_least else "≤"
         table.add_row(
             goal.label,
-            "-" if value is None else _number(goal, value),
+            "-" if value is None else goal.text(value),
             "" if low is None or high is None else f"{low:.{goal.digits}f}..{high:.{goal.digits}f}",
-            f"{sign} {_number(goal, goal.reach)}",
+            "" if goal.reach is None else f"{sign} {goal.text(goal.reach)}",
             _aim(goal, sign),
             f"[{_STYLES[verdict]}]{verdict}",
         )
     return table
 
 
-def paths_table(result: SystemResult) -> Table:
-    """Return a table of the absolute medians of each path."""
-    table = Table(
-        title=f"Medians (lowest..highest), container MTU {result.settings['container_mtu']}"
-    )
+def _medians_table(title: str, variants: list[str], rows: list[_Row]) -> Table:
+    table = Table(title=f"{title}: medians (lowest..highest)")
     table.add_column("Measurement")
-    variants = list(result.tcp1_gbps)
     for variant in variants:
         table.add_column(variant, justify="right")
-    rows = [
+    for label, values, factor, digits in rows:
+        cells = []
+        for variant in variants:
+            scaled = [value * factor for value in values[variant]]
+            if scaled:
+                middle, low, high = statistics.median(scaled), min(scaled), max(scaled)
+                cells.append(f"{middle:.{digits}f} ({low:.{digits}f}..{high:.{digits}f})")
+            else:
+                cells.append("-")
+        table.add_row(label, *cells)
+    return table
+
+
+def _common_rows(result: SystemResult | CipherResult) -> list[_Row]:
+    return [
         ("TCP, 1 stream, Gbit/s", result.tcp1_gbps, 1.0, 2),
+        ("requests, 1000/s", result.rr_per_s, 1e-3, 1),
+        ("new connections, 1000/s", result.crr_per_s, 1e-3, 1),
+    ]
+
+
+def paths_table(result: SystemResult) -> Table:
+    """Return a table of the absolute medians of each path in clear."""
+    variants = list(result.tcp1_gbps)
+    rows = [
+        *_common_rows(result),
         ("TCP, 4 streams, Gbit/s", result.tcp4_gbps, 1.0, 2),
         ("TCP, 1 stream, 1 % loss, Gbit/s", result.loss_gbps, 1.0, 2),
         ("ping RTT, µs", result.rtt_us, 1.0, 0),
@@ -79,16 +105,18 @@ def paths_table(result: SystemResult) -> Table:
         )
         for size in result.udp_pps[variants[0]]
     ]
-    for label, values, factor, digits in rows:
-        cells = []
-        for variant in variants:
-            scaled = [value * factor for value in values[variant]]
-            if scaled:
-                middle, low, high = statistics.median(scaled), min(scaled), max(scaled)
-                cells.append(f"{middle:.{digits}f} ({low:.{digits}f}..{high:.{digits}f})")
-            else:
-                cells.append("-")
-        table.add_row(label, *cells)
+    title = f"In clear, container MTU {result.settings['container_mtu']}"
+    return _medians_table(title, variants, rows)
+
+
+def ciphers_table(result: CipherResult) -> Table:
+    """Return a table of the absolute medians of each cipher and rival."""
+    rows = [*_common_rows(result), ("UDP 64 B, received kpps", result.udp64_pps, 1e-3, 1)]
+    table = _medians_table("Encrypted", list(result.tcp1_gbps), rows)
+    table.caption = "; ".join(
+        f"{name} {rival.version}, offloads not used: {', '.join(rival.offloads.unused()) or 'none'}"
+        for name, rival in result.rivals.items()
+    )
     return table
 
 
@@ -136,6 +164,7 @@ def print_report(
     figures: Figures,
     facts: Mapping[str, object],
     system: SystemResult | None,
+    ciphers: CipherResult | None,
     benchmarks: list[Benchmark],
     mesh: MeshResult | None,
 ) -> None:
@@ -145,6 +174,8 @@ def print_report(
         console.print(stages_table(benchmarks))
     if system is not None:
         console.print(paths_table(system))
+    if ciphers is not None:
+        console.print(ciphers_table(ciphers))
     if mesh is not None:
         console.print(growth_table(mesh))
     console.print(goals_table(figures, facts))

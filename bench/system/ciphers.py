@@ -1,25 +1,37 @@
-"""The cost of encryption, measured in one lab without encryption and with each cipher.
+"""Encrypted paths in one lab: Weftnet with each cipher and in clear, wireguard-go, and Nebula.
 
-Each variant has its own network of two nodes, and only one of them has traffic at a time. All have
-the same container MTU. Every round measures each variant once, in an order that rotates.
+Each variant has its own two hosts, and only one of them has traffic at a time. All have the same
+container MTU. Every round measures each variant once, in an order that rotates.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import anyio
 import msgspec
 
+from bench.rivals import offloads, programs
+from bench.rivals.overlays import RIVALS, Rival
 from bench.system import load
 from bench.system.load import LoadError, Pair
 from bench.system.run import CONTAINER_MTU, Settings
 from weftnet.lab import preflight
+from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-#: Variant → (True with a password, the cipher to offer).
-VARIANTS = {"plain": (False, None), "secretbox": (True, "secretbox"), "gcm": (True, "aes-256-gcm")}
+#: Weftnet's variants, and the cipher that each offers; None: without a password.
+VARIANTS = {"plain": None, "secretbox": "secretbox", "gcm": "aes-256-gcm"}
 _PASSWORD = "a benchmark's password"
+
+
+class RivalFacts(msgspec.Struct, frozen=True):
+    """The version of a rival's module, the Go that built it, and the offloads that it used."""
+
+    version: str
+    go: str
+    offloads: offloads.Offloads
 
 
 class CipherResult(msgspec.Struct):
@@ -27,55 +39,88 @@ class CipherResult(msgspec.Struct):
 
     tcp1_gbps: dict[str, list[float]]
     udp64_pps: dict[str, list[float]]
+    rr_per_s: dict[str, list[float]]
+    crr_per_s: dict[str, list[float]]
     ciphers: dict[str, str]
+    rivals: dict[str, RivalFacts]
 
 
-async def run(build_dir: Path) -> CipherResult:
-    """Build the lab, measure all variants, and remove the lab.
+async def _start_weft(variant: str, hosts: Sequence[Host], result: CipherResult) -> Pair:
+    cipher = VARIANTS[variant]
+    first, second = hosts
+    for host, peers in ((first, []), (second, [first.address])):
+        await host.start_weft(
+            "--no-fastdp",  # compare frames that the router alone forwards
+            mtu=CONTAINER_MTU,
+            peers=peers,
+            password=_PASSWORD if cipher else None,
+            cipher=cipher,
+        )
+    await second.wait_established(1)
+    (connection,) = await second.connections()
+    result.ciphers[variant] = connection["Cipher"]
+    if result.ciphers[variant] != (cipher or "none"):
+        raise LoadError(f"{variant}: {result.ciphers[variant]} was agreed instead")
+    return Pair(variant, first.containers[0], second.containers[0])
+
+
+async def _describe(rival: Rival, pair: Pair) -> RivalFacts:
+    """Return the facts of a running rival, unless it leaves out an offload that it has."""
+    seen = await offloads.observe(pair)
+    if rival.has_offloads and seen.unused():
+        raise LoadError(
+            f"{rival.variant} runs without {', '.join(seen.unused())}, so a comparison would be"
+            " unfair; does this kernel lack them?"
+        )
+    return RivalFacts(programs.version(rival.variant), programs.go_version(), seen)
+
+
+async def measure(build_dir: Path, settings: Settings, rivals: Sequence[Rival]) -> CipherResult:
+    """Build the lab, measure Weftnet's variants and ``rivals``, and remove the lab.
 
     Raises:
-        ConfigError: the user is not root, or a tool is missing.
         WeftError: something in the lab does not work, or a cipher is not available here.
     """
-    settings = Settings.from_environment()
-    preflight.check((*preflight.ALWAYS, "iperf3", "nft"))
-    tool = load.build_tool("udp_blast", build_dir)
-    names = list(VARIANTS)
-    result = CipherResult({name: [] for name in names}, {name: [] for name in names}, {})
-    async with Lab(nodes=2 * len(names)) as lab:
-        pairs = {}
-        for index, (variant, (secret, cipher)) in enumerate(VARIANTS.items()):
-            first, second = lab.hosts[2 * index : 2 * index + 2]
-            for host, peers in ((first, []), (second, [first.address])):
-                await host.start_weft(
-                    "--no-fastdp",  # compare frames that the router alone carries
-                    mtu=CONTAINER_MTU,
-                    peers=peers,
-                    password=_PASSWORD if secret else None,
-                    cipher=cipher,
-                )
-            await second.wait_established(1)
-            (connection,) = await second.connections()
-            result.ciphers[variant] = connection["Cipher"]
-            if result.ciphers[variant] != (cipher or "none"):
-                raise LoadError(f"{variant}: {result.ciphers[variant]} was agreed instead")
-            pairs[variant] = Pair(variant, first.containers[0], second.containers[0])
-        for pair in pairs.values():
-            await load.rtt_us(pair, count=20, interval_s=0.01)
-            await load.tcp_gbps(pair, streams=1, seconds=1)
+    udp_tool, rr_tool = (load.build_tool(name, build_dir) for name in ("udp_blast", "tcp_rr"))
+    result = CipherResult({}, {}, {}, {}, {}, {})
+    async with Lab(nodes=2 * (len(VARIANTS) + len(rivals))) as lab:
+        ends = zip(lab.hosts[::2], lab.hosts[1::2], strict=True)
+        pairs = [await _start_weft(variant, next(ends), result) for variant in VARIANTS]
+        for rival in rivals:
+            pairs.append(await rival.connect(lab, next(ends), CONTAINER_MTU))
+            result.rivals[rival.variant] = await _describe(rival, pairs[-1])
+        for pair in pairs:
+            await load.warm_up(pair)
         for number in range(settings.rounds):
             print(f"  ciphers, round {number + 1} of {settings.rounds}", flush=True)
-            gbps = await load.tcp_in_turns([*pairs.values()], streams=1, seconds=settings.tcp_s)
-            turn = number % len(names)
-            for variant in names[turn:] + names[:turn]:
-                pair = pairs[variant]
+            turn = load.rotated(pairs, number)
+            gbps = await load.tcp_in_turns(
+                turn, streams=1, seconds=settings.tcp_s, turn_mb=settings.turn_mb
+            )
+            load.add_round(result.tcp1_gbps, gbps)
+            requests = await load.requests_in_turns(turn, rr_tool, turns=settings.request_turns)
+            load.add_round(result.rr_per_s, requests["rr"])
+            load.add_round(result.crr_per_s, requests["crr"])
+            for pair in turn:
                 rate = await load.udp_pps(
-                    pair, tool, payload=load.UDP_PAYLOAD_BYTES, seconds=settings.udp_s
+                    pair, udp_tool, payload=load.UDP_PAYLOAD_BYTES, seconds=settings.udp_s
                 )
-                result.tcp1_gbps[variant].append(gbps[variant])
-                result.udp64_pps[variant].append(rate.received_pps)
+                load.add_round(result.udp64_pps, {pair.variant: rate.received_pps})
     return result
 
 
+def run(build_dir: Path) -> CipherResult:
+    """Build the rivals, and measure all variants.
+
+    Raises:
+        ConfigError: the user is not root, or a tool is missing.
+        WeftError: a rival cannot be built, or as :func:`measure`.
+    """
+    settings = Settings.from_environment()
+    preflight.check((*preflight.ALWAYS, "iperf3", "nft"))
+    programs.build()
+    return anyio.run(measure, build_dir, settings, RIVALS)
+
+
 if __name__ == "__main__":
-    print(msgspec.json.encode(anyio.run(run, Path("build/bench"))).decode())
+    print(msgspec.json.encode(run(Path("build/bench"))).decode())

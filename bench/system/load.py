@@ -1,4 +1,4 @@
-"""Measurements between two containers: TCP, small UDP datagrams, round trips.
+"""Measurements between two containers: TCP, requests, small UDP datagrams, round trips.
 
 Every function runs one measurement of limited length in a :class:`Pair`. Nothing else should run at
 the same time. TCP goodput and UDP packets are counted at the receiver. Units are in the names.
@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import statistics
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,11 +21,15 @@ from weftnet.lab.container import Container
 from weftnet.lab.process import Process
 
 UDP_PORT = 5299
+REQUEST_PORT = 5300
 UDP_PAYLOAD_BYTES = 64
 UDP_BATCH = 64
 CONGESTION_CONTROL = "cubic"
 TURN_MB = 200
+#: A path without offloads on a busy machine takes tens of seconds for a turn.
+TURN_TIMEOUT_S = 60
 TURN_PINGS = 20
+TURN_REQUESTS_S = 0.1
 TOOLS = Path(__file__).resolve().parent.parent / "tools"
 
 
@@ -57,6 +62,25 @@ class UdpRates:
 
     received_pps: float
     sent_pps: float
+
+
+class Requests(msgspec.Struct, frozen=True):
+    """The output of tcp_rr's client."""
+
+    requests: int
+    seconds: float
+
+
+def rotated(pairs: Sequence[Pair], number: int) -> list[Pair]:
+    """Return the pairs in the order of round ``number``, so that none is always the first."""
+    start = number % len(pairs)
+    return [*pairs[start:], *pairs[:start]]
+
+
+def add_round(rounds: dict[str, list[float]], found: Mapping[str, float]) -> None:
+    """Append each variant's value to its rounds."""
+    for variant, value in found.items():
+        rounds.setdefault(variant, []).append(value)
 
 
 def build_tool(name: str, build_dir: Path) -> Path:
@@ -96,6 +120,12 @@ async def _await_text(process: Process, text: str, timeout_s: float = 5.0) -> No
     raise LoadError(f"no {text!r} within {timeout_s:g} s: {process.describe()}")
 
 
+async def warm_up(pair: Pair) -> None:
+    """Resolve addresses, start flows and fault pages in."""
+    await rtt_us(pair, count=20, interval_s=0.01)
+    await tcp_gbps(pair, streams=1, seconds=1)
+
+
 async def tcp_gbps(pair: Pair, *, streams: int, seconds: int) -> float:
     """Return the goodput of ``streams`` TCP connections together in Gbit/s."""
     result = await pair.client.iperf(
@@ -104,7 +134,9 @@ async def tcp_gbps(pair: Pair, *, streams: int, seconds: int) -> float:
     return result.gbps
 
 
-async def tcp_in_turns(pairs: Sequence[Pair], *, streams: int, seconds: int) -> dict[str, float]:
+async def tcp_in_turns(
+    pairs: Sequence[Pair], *, streams: int, seconds: int, turn_mb: int = TURN_MB
+) -> dict[str, float]:
     """Return the goodput of each variant in Gbit/s, from about ``seconds`` of short turns.
 
     A virtual machine's speed may change by half every few seconds. Short turns share that evenly.
@@ -114,10 +146,43 @@ async def tcp_in_turns(pairs: Sequence[Pair], *, streams: int, seconds: int) -> 
     while anyio.current_time() < end_s:
         for pair in (*pairs, *reversed(pairs)):
             result = await pair.client.iperf(
-                pair.server, streams=streams, congestion=CONGESTION_CONTROL, megabytes=TURN_MB
+                pair.server,
+                streams=streams,
+                congestion=CONGESTION_CONTROL,
+                megabytes=turn_mb,
+                seconds=TURN_TIMEOUT_S,  # with megabytes only a limit
             )
             found[pair.variant].append(result.gbps)
     return {variant: statistics.harmonic_mean(each) for variant, each in found.items()}
+
+
+async def requests_in_turns(
+    pairs: Sequence[Pair], tool: Path, *, turns: int
+) -> dict[str, dict[str, float]]:
+    """Return each variant's requests per second, from short turns as for TCP.
+
+    Under ``rr`` they use one connection, under ``crr`` each has a new one.
+
+    Raises:
+        WeftError: the tool failed, or a request got no response.
+    """
+    port = str(REQUEST_PORT)
+    rates: dict[str, dict[str, float]] = {}
+    with ExitStack() as servers:
+        for pair in pairs:
+            server = servers.enter_context(closing(pair.server.spawn(str(tool), "serve", port)))
+            await _await_text(server, "ready")
+        for mode in ("rr", "crr"):
+            found: dict[str, list[Requests]] = {pair.variant: [] for pair in pairs}
+            for pair in [*pairs] * turns:
+                argv = (str(tool), mode, pair.server.ipv4, port, f"{TURN_REQUESTS_S:g}")
+                done = await pair.client.run(*argv)
+                found[pair.variant].append(msgspec.json.decode(done.stdout, type=Requests))
+            rates[mode] = {
+                variant: sum(one.requests for one in each) / sum(one.seconds for one in each)
+                for variant, each in found.items()
+            }
+    return rates
 
 
 async def udp_pps(pair: Pair, tool: Path, *, payload: int, seconds: float) -> UdpRates:

@@ -1,4 +1,4 @@
-"""The system benchmark: weft, weft without fast path, kernel VXLAN and raw veth in one lab.
+"""The system benchmark: each tier of weft's data path, kernel VXLAN and raw veth in one lab.
 
 Results differ more between runs than between most paths, so only results of the same run are
 compared. Every round measures each path once, in an order that rotates, and figures are medians
@@ -30,24 +30,31 @@ LONE_INTERVAL_S = 0.01
 LOSS = 0.01
 #: Further payloads for the plot, next to 64 bytes. The largest fills the container's MTU.
 UDP_PLOT_PAYLOADS = (512, CONTAINER_MTU - 28)
-VARIANTS = ("raw", "vxlan", "weft", "sleeve")
+VARIANTS = ("raw", "vxlan", "weft", "sleeve", "pipeline")
 #: The variants without weft, and the names of their bridges.
 REFERENCES = ("raw", "vxlan")
-#: Options of the nodes in weft's two meshes. The second has no fast path.
-MESHES: dict[str, tuple[str, ...]] = {"weft": (), "sleeve": ("--no-fastdp",)}
+#: Options of the nodes in weft's meshes, in which the kernel, the C threads or the anyio pipeline
+#: forward the frames.
+MESHES: dict[str, tuple[str, ...]] = {
+    "weft": (),
+    "sleeve": ("--no-fastdp",),
+    "pipeline": ("--loops", "none"),
+}
 #: Offloads switched off to imitate a network card that cannot cut VXLAN super-frames itself.
 CUT_FEATURES = ("tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation")
 
 
 @dataclass(slots=True, frozen=True)
 class Settings:
-    """The number and length of the tests. The defaults take about six minutes."""
+    """The number and length of the tests. The defaults take about five minutes."""
 
     rounds: int = 5
-    tcp_s: int = 4
-    loss_s: int = 3
+    tcp_s: int = 2
+    turn_mb: int = load.TURN_MB
+    loss_s: int = 2
+    request_turns: int = 5
     udp_s: float = 1.0
-    udp_plot_s: float = 0.5
+    udp_plot_s: float = 0.3
     pings: int = 200
     ping_interval_s: float = 0.005
     idle_s: float = 12.0
@@ -80,6 +87,8 @@ class SystemResult(msgspec.Struct):
 
     tcp1_gbps: dict[str, list[float]]
     tcp4_gbps: dict[str, list[float]]
+    rr_per_s: dict[str, list[float]]
+    crr_per_s: dict[str, list[float]]
     udp_pps: dict[str, dict[int, list[float]]]
     udp64_sent_pps: dict[str, list[float]]
     rtt_us: dict[str, list[float]]
@@ -99,16 +108,16 @@ def _empty() -> dict[str, list[float]]:
 class SystemBench:
     """One run of the benchmark in a lab, which prints a line for each step."""
 
-    def __init__(self, lab: Lab, tool: Path, settings: Settings) -> None:
+    def __init__(self, lab: Lab, build_dir: Path, settings: Settings) -> None:
         self.lab = lab
-        self.tool = tool
+        self.udp_tool = load.build_tool("udp_blast", build_dir)
+        self.rr_tool = load.build_tool("tcp_rr", build_dir)
         self.settings = settings
         own = [host.containers[0] for host in lab.hosts]
         ends = {
             "raw": lab.raw_pair(CONTAINER_MTU),
             "vxlan": lab.vxlan_pair(CONTAINER_MTU),
-            "weft": (own[0], own[1]),
-            "sleeve": (own[2], own[3]),
+            **{name: (own[2 * index], own[2 * index + 1]) for index, name in enumerate(MESHES)},
         }
         for host in lab.hosts[:2]:  # as the node sets it for its own bridge
             host.ip(*(f"link set {name} type bridge nf_call_iptables 1" for name in REFERENCES))
@@ -116,6 +125,8 @@ class SystemBench:
         self.result = SystemResult(
             tcp1_gbps=_empty(),
             tcp4_gbps=_empty(),
+            rr_per_s=_empty(),
+            crr_per_s=_empty(),
             udp_pps={
                 name: {size: [] for size in (load.UDP_PAYLOAD_BYTES, *UDP_PLOT_PAYLOADS)}
                 for name in VARIANTS
@@ -134,15 +145,15 @@ class SystemBench:
     async def run(self) -> SystemResult:
         """Run all measurements."""
         self.result.settings = await self._describe()
-        for pair in self.pairs.values():  # resolve addresses, start flows, fault pages in
-            await load.rtt_us(pair, count=20, interval_s=0.01)
-            await load.tcp_gbps(pair, streams=1, seconds=1)
+        for pair in self.pairs.values():
+            await load.warm_up(pair)
         for number in range(self.settings.rounds):
             print(f"  round {number + 1} of {self.settings.rounds}", flush=True)
             for pair in self._in_turn(number, VARIANTS):
                 await self._measure(pair)
             await self._tcp(self._in_turn(number, VARIANTS), 1, self.result.tcp1_gbps)
             await self._tcp(self._in_turn(number, VARIANTS), 4, self.result.tcp4_gbps)
+            await self._requests(self._in_turn(number, VARIANTS))
         self.result.router_rss_mb = [
             max(usage.rss_peak_mb(pid) for pid in host.pids("router")) for host in self.lab.hosts
         ]
@@ -160,9 +171,15 @@ class SystemBench:
         return self.result
 
     async def _tcp(self, pairs: list[Pair], streams: int, into: dict[str, list[float]]) -> None:
-        found = await load.tcp_in_turns(pairs, streams=streams, seconds=self.settings.tcp_s)
-        for variant, gbps in found.items():
-            into[variant].append(gbps)
+        found = await load.tcp_in_turns(
+            pairs, streams=streams, seconds=self.settings.tcp_s, turn_mb=self.settings.turn_mb
+        )
+        load.add_round(into, found)
+
+    async def _requests(self, pairs: list[Pair]) -> None:
+        found = await load.requests_in_turns(pairs, self.rr_tool, turns=self.settings.request_turns)
+        load.add_round(self.result.rr_per_s, found["rr"])
+        load.add_round(self.result.crr_per_s, found["crr"])
 
     async def _lone_frames(self) -> None:
         """Measure round trips through the routers, and through the simplest tunnel program."""
@@ -176,8 +193,7 @@ class SystemBench:
                 found = await load.rtt_in_turns(
                     pairs, count=self.settings.pings, interval_s=LONE_INTERVAL_S
                 )
-                for variant, us in found.items():
-                    self.result.lone_rtt_us[variant].append(us)
+                load.add_round(self.result.lone_rtt_us, found)
 
     async def _cut(self) -> None:
         """Measure TCP while the kernel has to cut the super-frames of VXLAN itself."""
@@ -194,8 +210,7 @@ class SystemBench:
             await host.run("ethtool", "-K", host.uplink, *features)
 
     def _in_turn(self, number: int, variants: tuple[str, ...]) -> list[Pair]:
-        start = number % len(variants)
-        return [self.pairs[name] for name in variants[start:] + variants[:start]]
+        return load.rotated([self.pairs[name] for name in variants], number)
 
     async def _measure(self, pair: Pair) -> None:
         name, settings, result = pair.variant, self.settings, self.result
@@ -209,7 +224,7 @@ class SystemBench:
         for payload, rates in result.udp_pps[name].items():
             small = payload == load.UDP_PAYLOAD_BYTES
             seconds = settings.udp_s if small else settings.udp_plot_s
-            rate = await load.udp_pps(pair, self.tool, payload=payload, seconds=seconds)
+            rate = await load.udp_pps(pair, self.udp_tool, payload=payload, seconds=seconds)
             rates.append(rate.received_pps)
             if small:
                 result.udp64_sent_pps[name].append(rate.sent_pps)
@@ -274,7 +289,7 @@ def _processes(host: Host) -> dict[str, list[int]]:
 
 
 async def start(lab: Lab) -> None:
-    """Start two networks of two hosts each, one with and one without the fast path.
+    """Start a network of two hosts for each of ``MESHES``.
 
     Raises:
         WeftError: a node does not start, or does not connect.
@@ -295,8 +310,7 @@ async def run(build_dir: Path) -> SystemResult:
     """
     settings = Settings.from_environment()
     preflight.check((*preflight.ALWAYS, "iperf3", "nft", "socat"))
-    tool = load.build_tool("udp_blast", build_dir)
     async with Lab(nodes=2 * len(MESHES)) as lab:
         await start(lab)
         await anyio.sleep(SETTLE_S)
-        return await SystemBench(lab, tool, settings).run()
+        return await SystemBench(lab, build_dir, settings).run()

@@ -10,11 +10,9 @@ from bench.attach.run import AttachResult
 from bench.cluster.run import ClusterResult
 from bench.commands.run import CommandResult
 from bench.figures import (
-    GOALS,
     Benchmark,
     BenchmarkFile,
     Figures,
-    Goal,
     add_attach,
     add_ciphers,
     add_cluster,
@@ -33,36 +31,10 @@ from bench.ipam.full_range import FullRange
 from bench.ipam.run import IpamResult, Load
 from bench.mesh.result import MeshResult, NodeCost, Scale, Stable
 from bench.startup.run import StartupResult
-from bench.system.ciphers import CipherResult
-from bench.system.run import Idle, SystemResult
+from bench.targets import GOALS, Goal
 from bench.underlays.measure import KernelResult
 from bench.underlays.run import UnderlayResult
-
-
-def by_variant(raw: list[float], vxlan: list[float], weft: list[float]) -> dict[str, list[float]]:
-    return {"raw": raw, "vxlan": vxlan, "weft": weft, "sleeve": weft}
-
-
-def system_result() -> SystemResult:
-    return SystemResult(
-        tcp1_gbps=by_variant([20, 22, 21], [20, 10, 30], [8, 9, 7]),
-        tcp4_gbps=by_variant([20, 20, 20], [20, 20, 20], [6, 6, 6]),
-        udp_pps={
-            "raw": {64: [1e5, 1e5, 1e5], 512: [1.0]},
-            "vxlan": {64: [1e5, 1e5, 1e5], 512: [1.0]},
-            "weft": {64: [2e5, 3e5, 2.6e5], 512: [1.0]},
-            "sleeve": {64: [2e5, 3e5, 2.6e5], 512: [1.0]},
-        },
-        udp64_sent_pps=by_variant([1], [1], [1]),
-        rtt_us=by_variant([30, 40, 35], [50, 50, 50], [130, 240, 135]),
-        lone_rtt_us={"sleeve": [90, 100, 110], "socat": [200, 200, 200]},
-        loss_gbps=by_variant([1, 1, 1], [], [0.4, 0.4, 0.5]),
-        tcp1_cut_gbps=by_variant([], [10, 10, 10], [9, 11, 10]),
-        router_cores_per_gbps=[0.001, 0.003, 0.002],
-        idle=[Idle(0.01, 1.0, {}), Idle(0.2, 3.0, {})],
-        router_rss_mb=[45.0, 51.0],
-        settings={},
-    )
+from tests.bench.samples import cipher_result, system_result
 
 
 def goal(key: str) -> Goal:
@@ -81,6 +53,9 @@ def test_system_figures_are_ratios_of_medians_with_the_spread_of_rounds() -> Non
     assert figures.values["rtt_over_socat"] == pytest.approx(0.5)
     assert figures.values["tcp1_over_vxlan_cut"] == pytest.approx(1)
     assert figures.values["sleeve_tcp1_over_vxlan"] == pytest.approx(8 / 20)
+    assert figures.values["pipeline_tcp1_over_vxlan"] == pytest.approx(4 / 20)
+    assert figures.values["rr_over_vxlan"] == pytest.approx(20 / 25)
+    assert figures.values["crr_over_vxlan"] == pytest.approx(6 / 8)
     assert figures.values["router_cores_per_gbps"] == pytest.approx(0.002)
     assert figures.values["loss1_tcp_over_raw"] == pytest.approx(0.4)
 
@@ -114,18 +89,21 @@ def test_allocation_figures_are_medians_beside_what_the_disk_gave() -> None:
 
 def test_ciphers_are_compared_with_the_plain_path_of_the_same_round() -> None:
     figures = Figures()
-    add_ciphers(
-        figures,
-        CipherResult(
-            tcp1_gbps={"plain": [10, 8, 9], "secretbox": [5, 6, 4], "gcm": [9, 8, 8]},
-            udp64_pps={"plain": [100, 100, 100], "secretbox": [50, 50, 50], "gcm": [90, 80, 90]},
-            ciphers={},
-        ),
-    )
+    add_ciphers(figures, cipher_result())
     assert figures.values["tcp1_secretbox_over_plain"] == pytest.approx(5 / 9, abs=1e-4)
     assert figures.spread["tcp1_secretbox_over_plain"] == pytest.approx((4 / 9, 0.75))
     assert figures.values["tcp1_gcm_over_plain"] == pytest.approx(8 / 9, abs=1e-4)
     assert figures.values["udp64_gcm_over_plain"] == pytest.approx(0.9)
+
+
+def test_aes_gcm_is_compared_with_each_rival() -> None:
+    figures = Figures()
+    add_ciphers(figures, cipher_result())
+    assert figures.values["gcm_tcp1_over_wireguard_go"] == pytest.approx(2)
+    assert figures.values["gcm_rr_over_wireguard_go"] == pytest.approx(1.6)
+    assert figures.values["gcm_tcp1_over_nebula"] == pytest.approx(4)
+    assert figures.spread["gcm_tcp1_over_nebula"] == pytest.approx((4, 8))
+    assert figures.values["cipher_nebula_crr_per_s"] == 125
 
 
 def test_mesh_figures() -> None:
@@ -194,6 +172,7 @@ def test_verdicts() -> None:
     assert figures.verdict(goal("tcp4_over_vxlan")) == "missed"
     assert figures.verdict(goal("udp64_pps_over_vxlan")) == "aim"
     assert figures.verdict(goal("router_rss_mb")) == "reach"
+    assert figures.verdict(goal("rr_over_vxlan")) == "no target"
     assert figures.verdict(goal("fdb_100k_pps_over_10")) == "not measured"
 
 

@@ -1,0 +1,236 @@
+"""The parts of the benchmarks: how each runs, and how its result is kept and read again."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import anyio
+import msgspec
+
+from bench import environment
+from bench.attach.run import AttachResult
+from bench.attach.run import run as run_attach
+from bench.cluster.run import ClusterResult
+from bench.cluster.run import run as run_cluster
+from bench.commands.run import CommandResult
+from bench.commands.run import run as run_commands
+from bench.dns.run import DnsResult
+from bench.dns.run import run as run_dns
+from bench.figures import (
+    BenchmarkFile,
+    Figures,
+    add_attach,
+    add_ciphers,
+    add_cluster,
+    add_commands,
+    add_dns,
+    add_ipam,
+    add_kubernetes,
+    add_mesh,
+    add_policy,
+    add_stages,
+    add_startup,
+    add_system,
+    add_underlays,
+)
+from bench.ipam.run import IpamResult
+from bench.ipam.run import run as run_ipam
+from bench.kubernetes.run import KubernetesResult
+from bench.kubernetes.run import run as run_kubernetes
+from bench.mesh import scale
+from bench.mesh.node_cost import measure_all
+from bench.mesh.result import MeshResult
+from bench.policy.run import PolicyResult
+from bench.policy.run import run as run_policy
+from bench.startup.run import StartupResult
+from bench.startup.run import run as run_startup
+from bench.system.ciphers import CipherResult
+from bench.system.ciphers import run as run_ciphers
+from bench.system.run import SystemResult
+from bench.system.run import run as run_system
+from bench.underlays.run import UnderlayResult
+from bench.underlays.run import run as run_underlays
+from weftnet.base.errors import WeftError
+
+T = TypeVar("T")
+
+BUILD = environment.ROOT / "build" / "bench"
+RESULTS = environment.RESULTS
+
+
+def run_stages() -> BenchmarkFile:
+    """Run bench/micro and bench/pipeline under pytest-benchmark.
+
+    Raises:
+        WeftError: a benchmark failed; its output has been printed.
+    """
+    BUILD.mkdir(parents=True, exist_ok=True)
+    file = BUILD / "stages.json"
+    command = [sys.executable, "-m", "pytest", "-q", "--no-header", "-p", "no:cacheprovider"]
+    command += ["--benchmark-enable", "--benchmark-disable-gc", "--benchmark-sort=name"]
+    command += ["--benchmark-columns=median,iqr,rounds", f"--benchmark-json={file}"]
+    done = subprocess.run(
+        [*command, "bench/micro", "bench/pipeline"],
+        cwd=environment.ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    (RESULTS / "stages.txt").write_text(done.stdout, encoding="utf-8")
+    if done.returncode != 0:
+        print(done.stdout + done.stderr, file=sys.stderr)
+        raise WeftError("a stage benchmark failed")
+    return msgspec.json.decode(file.read_bytes(), type=BenchmarkFile)
+
+
+def run_mesh() -> MeshResult:
+    """Run bench/mesh.
+
+    Raises:
+        WeftError: the benchmark cannot run on this machine, or the lab failed.
+    """
+    return MeshResult(node=anyio.run(measure_all), scale=scale.measure())
+
+
+@dataclass(slots=True, frozen=True)
+class Part:
+    """One part of the benchmarks.
+
+    ``run`` measures and returns an object of type ``kind``, or raises WeftError. ``add`` turns it
+    into figures. The result is kept as ``<name>.json``, the record of its run as
+    ``<name>.run.json``.
+    """
+
+    name: str
+    about: str
+    kind: type[Any]
+    run: Callable[[], Any]
+    add: Callable[[Figures, Any], None]
+
+    def _files(self, directory: Path) -> tuple[Path, Path]:
+        return directory / f"{self.name}.json", directory / f"{self.name}.run.json"
+
+    def keep(self, directory: Path, result: object, run: environment.Run) -> None:
+        """Write a result, and the record of the run that it comes from."""
+        for file, content in zip(self._files(directory), (result, run), strict=True):
+            file.write_bytes(msgspec.json.format(msgspec.json.encode(content)))
+
+    def forget(self, directory: Path) -> None:
+        """Remove the kept result, so that a run that fails leaves no older one in its place."""
+        for file in self._files(directory):
+            file.unlink(missing_ok=True)
+
+    def read(self, directory: Path) -> Any:
+        """Return the kept result; None if there is none, or only one of an older form."""
+        return _decode(self._files(directory)[0], self.kind)
+
+    def read_run(self, directory: Path) -> environment.Run | None:
+        """Return the record of the kept result's run; None if there is none."""
+        return _decode(self._files(directory)[1], environment.Run)
+
+
+def _decode(file: Path, kind: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=kind)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return None
+
+
+#: The parts by name, in the order in which they run.
+PARTS: Final = {
+    part.name: part
+    for part in (
+        Part(
+            "stages", "the stages in C, alone and in a row", BenchmarkFile, run_stages, add_stages
+        ),
+        Part(
+            "mesh",
+            "a real node among 100; handshakes, convergence, growth",
+            MeshResult,
+            run_mesh,
+            add_mesh,
+        ),
+        Part(
+            "ciphers",
+            "plain, secretbox, AES-256-GCM, wireguard-go, Nebula",
+            CipherResult,
+            lambda: run_ciphers(BUILD),
+            add_ciphers,
+        ),
+        Part(
+            "ipam",
+            "durable allocations, a whole range",
+            IpamResult,
+            lambda: run_ipam(BUILD),
+            add_ipam,
+        ),
+        Part(
+            "attach",
+            "containers by weft, by ip, by the reference plugins",
+            AttachResult,
+            lambda: run_attach(BUILD),
+            add_attach,
+        ),
+        Part(
+            "commands",
+            "weft version, status, ps and attach next to python -c pass",
+            CommandResult,
+            run_commands,
+            add_commands,
+        ),
+        Part(
+            "dns",
+            "names of containers next to dnsmasq, 100,000 names",
+            DnsResult,
+            lambda: anyio.run(run_dns, BUILD),
+            add_dns,
+        ),
+        Part(
+            "cluster",
+            "a node among 1,000 of a Kubernetes cluster",
+            ClusterResult,
+            lambda: anyio.run(run_cluster),
+            add_cluster,
+        ),
+        Part(
+            "kubernetes",
+            "installation, pod starts and an update on a real Kubernetes",
+            KubernetesResult,
+            lambda: anyio.run(run_kubernetes),
+            add_kubernetes,
+        ),
+        Part(
+            "policy",
+            "network policy with 1,000 policies and 5,000 pods",
+            PolicyResult,
+            lambda: anyio.run(run_policy),
+            add_policy,
+        ),
+        Part(
+            "startup",
+            "CNI plugins next to the reference's",
+            StartupResult,
+            lambda: anyio.run(run_startup),
+            add_startup,
+        ),
+        Part(
+            "underlays",
+            "IPsec, a VPN, no checksum offload; also on Debian's kernel",
+            UnderlayResult,
+            run_underlays,
+            add_underlays,
+        ),
+        Part(
+            "system",
+            "raw veth, kernel VXLAN, the fast path, the sleeve, the anyio pipeline",
+            SystemResult,
+            lambda: anyio.run(run_system, BUILD),
+            add_system,
+        ),
+    )
+}

@@ -1,0 +1,60 @@
+"""Measurements that are made up for the tests of figures and of their publication."""
+
+from __future__ import annotations
+
+from bench.rivals.offloads import Offloads
+from bench.system.ciphers import CipherResult, RivalFacts
+from bench.system.run import Idle, SystemResult
+
+
+def by_variant(raw: list[float], vxlan: list[float], weft: list[float]) -> dict[str, list[float]]:
+    return {
+        "raw": raw,
+        "vxlan": vxlan,
+        "weft": weft,
+        "sleeve": weft,
+        "pipeline": [x / 2 for x in weft],
+    }
+
+
+def system_result() -> SystemResult:
+    return SystemResult(
+        tcp1_gbps=by_variant([20, 22, 21], [20, 10, 30], [8, 9, 7]),
+        tcp4_gbps=by_variant([20, 20, 20], [20, 20, 20], [6, 6, 6]),
+        rr_per_s=by_variant([40e3, 40e3, 40e3], [30e3, 20e3, 25e3], [24e3, 18e3, 20e3]),
+        crr_per_s=by_variant([9e3, 9e3, 9e3], [8e3, 8e3, 8e3], [6e3, 7e3, 5e3]),
+        udp_pps={
+            "raw": {64: [1e5, 1e5, 1e5], 512: [1.0]},
+            "vxlan": {64: [1e5, 1e5, 1e5], 512: [1.0]},
+            "weft": {64: [2e5, 3e5, 2.6e5], 512: [1.0]},
+            "pipeline": {64: [1e5, 1e5, 1e5], 512: [1.0]},
+            "sleeve": {64: [2e5, 3e5, 2.6e5], 512: [1.0]},
+        },
+        udp64_sent_pps=by_variant([1], [1], [1]),
+        rtt_us=by_variant([30, 40, 35], [50, 50, 50], [130, 240, 135]),
+        lone_rtt_us={"sleeve": [90, 100, 110], "socat": [200, 200, 200]},
+        loss_gbps=by_variant([1, 1, 1], [], [0.4, 0.4, 0.5]),
+        tcp1_cut_gbps=by_variant([], [10, 10, 10], [9, 11, 10]),
+        router_cores_per_gbps=[0.001, 0.003, 0.002],
+        idle=[Idle(0.01, 1.0, {}), Idle(0.2, 3.0, {})],
+        router_rss_mb=[45.0, 51.0],
+        settings={"container_mtu": 1410, "underlay_mtu": 1500},
+    )
+
+
+def cipher_result() -> CipherResult:
+    def rounds(*values: list[float]) -> dict[str, list[float]]:
+        variants = ("plain", "secretbox", "gcm", "wireguard_go", "nebula")
+        return dict(zip(variants, values, strict=True))
+
+    return CipherResult(
+        tcp1_gbps=rounds([10, 8, 9], [5, 6, 4], [9, 8, 8], [4, 4, 5], [2, 1, 2]),
+        udp64_pps=rounds([100] * 3, [50] * 3, [90, 80, 90], [40] * 3, [30] * 3),
+        rr_per_s=rounds([900] * 3, [700] * 3, [800, 900, 750], [500] * 3, [1000] * 3),
+        crr_per_s=rounds([300] * 3, [200] * 3, [250] * 3, [100] * 3, [125] * 3),
+        ciphers={},
+        rivals={
+            "wireguard_go": RivalFacts("v0.1.2", "go1.2.3", Offloads(6e4, 5e4, 5e4, 4e4, 1500)),
+            "nebula": RivalFacts("v1.2.3", "go1.2.3", Offloads(1410, 1484, 1484, 1410, 1500)),
+        },
+    )
