@@ -1,0 +1,24 @@
+"""The command ``python -m bench.publish``, which publishes the results in ``bench/results``.
+
+Exit codes: 0 if the files were written; 1 if not, with the reason.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+
+from bench.environment import RESULTS, ROOT
+from bench.publish.files import publish
+from weftnet.base.errors import WeftError
+
+if __name__ == "__main__":
+    argparse.ArgumentParser(
+        prog="python -m bench.publish",
+        description="Write the results in bench/results into docs/benchmarks.md and README.md.",
+    ).parse_args()
+    try:
+        print("\n".join(publish(RESULTS, ROOT)))
+    except WeftError as err:
+        print(f"bench.publish: {err}", file=sys.stderr)
+        sys.exit(1)

@@ -1,0 +1,53 @@
+"""The writing of the published files. Of a page only the marked regions change.
+
+A region lies between a line ``<!-- NAME -->`` and a line ``<!-- /NAME -->``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from bench.publish import content
+from bench.publish.selection import PublishError, select
+
+PAGE: Final = Path("docs/benchmarks.md")
+README: Final = Path("README.md")
+
+
+def _with_regions(root: Path, page: Path, regions: Mapping[str, str]) -> str:
+    """Return a page's text with new content in its regions."""
+    try:
+        lines = (root / page).read_text(encoding="utf-8").split("\n")
+    except OSError as err:
+        raise PublishError(f"cannot read {page}: {err.strerror}") from err
+    for name, text in regions.items():
+        marks = [f"<!-- {name} -->", f"<!-- /{name} -->"]
+        if [line for line in lines if line in marks] != marks:
+            raise PublishError(f"{page} needs one line {marks[0]} and after it one line {marks[1]}")
+        begin, end = (lines.index(mark) for mark in marks)
+        lines[begin + 1 : end] = ["", text, ""]  # a table needs empty lines around it
+    return "\n".join(lines)
+
+
+def publish(results: Path, root: Path) -> list[str]:
+    """Write the results in the directory ``results`` into the tree ``root``; return what to say.
+
+    Raises:
+        PublishError: results or marks are missing, and no file was changed; or a write failed.
+    """
+    found = select(results)
+    files = {PAGE.parent / name: svg for name, svg in content.charts(found).items()}
+    files[PAGE] = _with_regions(root, PAGE, content.page_regions(found))
+    files[README] = _with_regions(root, README, content.readme_regions(found))
+    for path, text in files.items():
+        try:
+            (root / path).parent.mkdir(exist_ok=True)
+            (root / path).write_text(text, encoding="utf-8")
+        except OSError as err:
+            raise PublishError(f"cannot write {path}: {err.strerror}") from err
+    return [
+        *(f"left out {name}: {reason}" for name, reason in found.left_out.items()),
+        f"published {', '.join(found.runs)} in {', '.join(map(str, files))}",
+    ]

@@ -1,0 +1,170 @@
+"""The publication of made-up results, into a copy of the performance page and a small README."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from xml.etree import ElementTree as ET
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from bench.cluster.run import ClusterResult
+from bench.environment import ROOT, Run
+from bench.parts import PARTS
+from bench.publish.files import PAGE, README, publish
+from bench.publish.selection import PublishError
+from tests.bench.samples import cipher_result, system_result
+
+RUN = Run(datetime(2001, 2, 3, 4, 5, tzinfo=UTC), 1.0, "9.8.7", "abc123", "Z80", "6.1", 2, "3.11")
+CLUSTER = ClusterResult(60.0, 0.5, 85.0, 1.5)
+MARKS = "<!-- results -->\nold rows\n<!-- /results -->\n"
+SVG = "{http://www.w3.org/2000/svg}"
+
+
+@dataclass
+class Tree:
+    """A tree with pages, and a directory with results."""
+
+    root: Path
+    results: Path
+
+    def keep(self, part: str, result: object, run: Run = RUN) -> None:
+        PARTS[part].keep(self.results, result, run)
+
+    def publish(self) -> list[str]:
+        return publish(self.results, self.root)
+
+    def files(self) -> dict[Path, str]:
+        found = (path for path in self.root.rglob("*") if path.is_file())
+        return {path.relative_to(self.root): path.read_text(encoding="utf-8") for path in found}
+
+    def refuses(self, message: str) -> None:
+        before = self.files()
+        with pytest.raises(PublishError, match=message):
+            self.publish()
+        assert self.files() == before
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> Tree:
+    made = Tree(tmp_path / "tree", tmp_path / "results")
+    (made.root / PAGE).parent.mkdir(parents=True)
+    made.results.mkdir()
+    shutil.copy(ROOT / PAGE, made.root / PAGE)
+    (made.root / README).write_text(f"before\n{MARKS}after\n", encoding="utf-8")
+    made.keep("system", system_result())
+    made.keep("ciphers", cipher_result())
+    return made
+
+
+def test_the_readme_gets_five_rows_next_to_vxlan(tree: Tree) -> None:
+    tree.publish()
+    text = tree.files()[README]
+    assert text.startswith("before\n<!-- results -->\n")
+    assert text.endswith("\n<!-- /results -->\nafter\n")
+    assert "old rows" not in text
+    assert [line for line in text.splitlines() if line.startswith("| ")][1:] == [
+        "| TCP, 1 stream, Gbit/s | 8.0 | 20.0 | 0.40 |",
+        "| Requests/s | 20,000 | 25,000 | 0.80 |",
+        "| New connections/s | 6,000 | 8,000 | 0.75 |",
+        "| TCP, 4 streams, Gbit/s | 6.0 | 20.0 | 0.30 |",
+        "| UDP, 64 bytes, packets/s | 260,000 | 100,000 | 2.60 |",
+    ]
+
+
+def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:
+    tree.publish()
+    text = tree.files()[PAGE]
+    for expected in (
+        "Measured on 2001-02-03",
+        "Z80, 2 cores, Linux 6.1",
+        "Weftnet 9.8.7 (commit abc123)",
+        "| Weftnet, anyio pipeline | 4.0 | 10,000 | 3,000 | 3.0 | 100,000 |",
+        "| wireguard-go | 4.0 | 500 | 100 | 40 |",
+        "| Nebula without offloads | 2.0 |",
+        "| Nebula | `v1.2.3` | go1.2.3 | TSO off (1,410)",
+        "÷ Nebula without offloads | 4.00 | 4.00 to 8.00 | `gcm_tcp1_over_nebula` |",
+    ):
+        assert expected in text
+    assert "figures are doubtful" not in text
+
+
+def test_a_second_publication_changes_nothing(tree: Tree) -> None:
+    tree.publish()
+    first = tree.files()
+    tree.publish()
+    assert tree.files() == first
+
+
+def test_the_charts_are_linked_and_their_bars_are_to_scale(tree: Tree) -> None:
+    tree.publish()
+    files = tree.files()
+    charts = [path for path in files if path.suffix == ".svg"]
+    assert len(charts) == 2
+    assert all(f"({path.relative_to(PAGE.parent)})" in files[PAGE] for path in charts)
+    svg = ET.fromstring(files[PAGE.parent / "benchmarks/clear.svg"])
+    widths = [float(bar.attrib["width"]) for bar in svg.iter(f"{SVG}rect")][:5]
+    assert [21 * width / widths[0] for width in widths] == pytest.approx([21, 20, 8, 8, 4])
+
+
+def test_another_part_of_the_same_commit_is_published_with_its_date(tree: Tree) -> None:
+    tree.keep("cluster", CLUSTER, replace(RUN, began=RUN.began.replace(day=1)))
+    tree.publish()
+    text = tree.files()[PAGE]
+    assert "| 25.00 MB |  | `nodes_1000_rss_mb` |" in text
+    assert "| `cluster` | 2001-02-01 04:05 |" in text
+
+
+@pytest.mark.parametrize("other", ["commit", "cpu", "kernel"])
+def test_a_part_of_other_code_or_another_machine_is_left_out(tree: Tree, other: str) -> None:
+    tree.keep("cluster", CLUSTER, replace(RUN, **{other: "other"}))
+    assert tree.publish()[0] == f"left out cluster: its run differs from that of system in {other}"
+    assert "`nodes_1000_rss_mb` |" not in tree.files()[PAGE]
+
+
+def test_a_result_without_the_record_of_its_run_is_left_out(tree: Tree) -> None:
+    (tree.results / "cluster.json").write_bytes(msgspec.json.encode(CLUSTER))
+    assert tree.publish()[0] == "left out cluster: its run was not recorded"
+    assert "`nodes_1000_rss_mb` |" not in tree.files()[PAGE]
+
+
+def test_a_busy_machine_and_uncommitted_changes_are_named(tree: Tree) -> None:
+    run = replace(RUN, commit="abc123+", busy_before_percent=50.0)
+    tree.keep("system", system_result(), run)
+    tree.keep("ciphers", cipher_result(), run)
+    tree.publish()
+    files = tree.files()
+    assert "commit abc123 with uncommitted changes" in files[PAGE]
+    assert all("figures are doubtful" in files[path] for path in (PAGE, README))
+
+
+def test_the_record_of_this_machine_has_no_path_or_host_name() -> None:
+    values = [str(value) for value in msgspec.structs.astuple(Run.begin())]
+    assert socket.gethostname() not in values
+    assert not any(str(ROOT) in value for value in values)
+
+
+@pytest.mark.parametrize("part", ["system", "ciphers"])
+def test_a_missing_or_damaged_result_is_refused(tree: Tree, part: str) -> None:
+    (tree.results / f"{part}.json").write_text("{", encoding="utf-8")
+    tree.refuses(f"no result of {part}; run `python -m bench system ciphers`")
+    PARTS[part].forget(tree.results)
+    tree.refuses(f"no result of {part};")
+
+
+def test_data_paths_of_two_commits_are_refused(tree: Tree) -> None:
+    tree.keep("ciphers", cipher_result(), replace(RUN, commit="def456"))
+    tree.refuses("ciphers: its run differs from that of system in commit")
+
+
+@pytest.mark.parametrize(
+    "text", ["", "<!-- results -->\n", "<!-- /results -->\n<!-- results -->\n", MARKS * 2]
+)
+def test_wrong_marks_are_refused(tree: Tree, text: str) -> None:
+    (tree.root / README).write_text(text, encoding="utf-8")
+    tree.refuses("README.md needs one line <!-- results -->")
