@@ -13,7 +13,7 @@ from bench.system.run import CONTAINER_MTU
 from tests.netns.support import netns
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(900), pytest.mark.slow]
+pytestmark = [*netns(900), pytest.mark.alone]
 
 
 @pytest.fixture(scope="module", autouse=True)

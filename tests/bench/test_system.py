@@ -26,6 +26,7 @@ SHORT = Settings(
 
 
 @pytest.mark.netns
+@pytest.mark.alone
 @pytest.mark.timeout(150)
 @pytest.mark.anyio
 async def test_every_path_is_measured(tmp_path: Path) -> None:
@@ -49,7 +50,7 @@ async def test_every_path_is_measured(tmp_path: Path) -> None:
 
 
 @pytest.mark.netns
-@pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.timeout(150)
 @pytest.mark.anyio
 async def test_every_cipher_is_measured(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from tests.netns.support import PASSWORD, TcpFlow, UdpFlow, counters, netns, sen
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(180)
+pytestmark = [*netns(180), pytest.mark.alone]
 
 LARGE_BYTES = int(os.environ.get("WEFT_TEST_STREAM_MB", "1000")) * 1_000_000
 SMALL_BYTES = int(os.environ.get("WEFT_TEST_SMALL_STREAM_MB", "64")) * 1_000_000
@@ -154,6 +154,7 @@ async def _mixed_flows(tool: Path, one: Container, other: Container, tcp_bytes: 
 
 
 @pytest.mark.parametrize("offloads", [True, False], ids=["offloads", "no-offloads"])
+@pytest.mark.smoke
 async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None:
     """Segments of many flows, sizes and IP versions are mixed in each batch."""
     async with Lab(2) as lab:
@@ -166,6 +167,7 @@ async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None
 
 
 @pytest.mark.parametrize("password", [None, PASSWORD], ids=["clear", "encrypted"])
+@pytest.mark.smoke
 async def test_the_anyio_pipeline_alone(stream_tool: Path, password: str | None) -> None:
     """With ``--loops none`` neither the kernel nor a C thread forwards a frame."""
     async with Lab(2) as lab:
