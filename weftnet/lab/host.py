@@ -261,11 +261,11 @@ class Host(Node):
             CommandError: the node does not answer.
         """
         await anyio.sleep(_REPORT_LAG_S)
+        # a control process that replaces another may not listen yet
+        api = httpcore.AsyncConnectionPool(uds=str(self.run_path / "weave.sock"), retries=4)
         try:
             with anyio.fail_after(_REPORT_TIMEOUT_S):
-                async with httpcore.AsyncConnectionPool(
-                    uds=str(self.run_path / "weave.sock")
-                ) as api:
+                async with api:
                     response = await api.request(
                         "GET", "http://localhost/report", headers={"Accept": "application/json"}
                     )

@@ -16,6 +16,7 @@ from tests.native.namespace import in_new_netns
 ROUTE = ("ip", "route", "add", "default", "via")
 
 
+@pytest.mark.system
 @in_new_netns
 @pytest.mark.timeout(240)
 def test_nobody_gets_a_gateway_and_the_dead_keep_nothing(tmp_path: Path) -> None:
