@@ -8,6 +8,7 @@ needs only a C compiler. setup.py runs it for a wheel, tools/setup.sh in the sou
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -38,7 +39,9 @@ def build(target: Path, sanitize: str = "", compiler: str = "gcc") -> None:
     sources = [str(path) for path in sorted(HERE.glob("*.c"))]
     fresh = target.with_name(f".{target.name}.{os.getpid()}")
     try:
-        subprocess.run([compiler, *FLAGS, *how, "-o", str(fresh), *sources], check=True)
+        subprocess.run(
+            [*shlex.split(compiler), *FLAGS, *how, "-o", str(fresh), *sources], check=True
+        )
         fresh.replace(target)
     finally:
         fresh.unlink(missing_ok=True)

@@ -6,6 +6,8 @@
 
 #include <pthread.h>
 
+#include "tables/gate.h"
+
 #define WN_USED_KEYS 4096u       /* session keys remembered, so that none is used twice */
 #define WN_LANES 16u             /* neighbours with sockets of their own, see io/lanes.c */
 
@@ -82,7 +84,7 @@ typedef struct wn_forwarder {
 
 struct wn_datapath {
     pthread_rwlock_t lock;       /* tables and forwarder settings */
-    pthread_rwlock_t gate;       /* read-locked for each batch of the direct path; see wn_direct_hold */
+    wn_gate gate;                /* entered for each batch of the direct path; see wn_direct_hold */
     pthread_mutex_t fdb_lock;
     wn_tables *tables;
     wn_fdb *fdb;

@@ -19,6 +19,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#define STACK_BYTES (1u << 20) /* musl's default, 128 KiB, is less than wn_coalesce alone takes */
 #define FRAMES_MAX 1024u
 #define DATAGRAMS_MAX 64u
 /* A source that is readable again within this time is read in whole batches. Otherwise one frame is read, since a
@@ -89,13 +90,13 @@ static int carry(wn_direct *direct, source *from, bool burst, uint32_t now_s)
 {
     const wn_direct_settings *set = &direct->set;
     wn_datapath *dp = direct->dp;
-    pthread_rwlock_rdlock(&dp->gate);
+    wn_gate_enter(&dp->gate);
     int got = from == &direct->sources[WN_DIRECT_OUT]
                   ? wn_express_out(dp, from->batch, set->port_fd, set->kind, set->fd_df, set->fd_frag, now_s,
                                    burst ? FRAMES_MAX : 1)
                   : wn_express_in(dp, from->batch, set->port_fd, set->joins, set->fd_df, set->fd_frag, now_s,
                                   burst ? DATAGRAMS_MAX : 1);
-    pthread_rwlock_unlock(&dp->gate);
+    wn_gate_leave(&dp->gate);
     wn_count(dp, WN_C_DIRECT_BATCHES, got > 0);
     wn_count(dp, WN_C_DIRECT_HANDOFFS, got > 0 && got != WN_EXPRESS_DONE);
     return got;
@@ -179,10 +180,14 @@ static bool start(wn_direct *direct, worker *self, const char *name)
     self->epoll = epoll_create1(EPOLL_CLOEXEC);
     if (self->epoll < 0 || epoll_ctl(self->epoll, EPOLL_CTL_ADD, direct->stop_fd, &stop) != 0)
         return false;
+    pthread_attr_t attributes;
+    pthread_attr_init(&attributes);
+    pthread_attr_setstacksize(&attributes, STACK_BYTES);
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    int err = pthread_create(&self->thread, NULL, work, self);
+    int err = pthread_create(&self->thread, &attributes, work, self);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
+    pthread_attr_destroy(&attributes);
     self->running = err == 0;
     if (self->running)
         pthread_setname_np(self->thread, name);
@@ -247,6 +252,6 @@ void wn_direct_free(wn_direct *direct)
     free(direct);
 }
 
-void wn_direct_hold(wn_datapath *dp) { pthread_rwlock_wrlock(&dp->gate); }
+void wn_direct_hold(wn_datapath *dp) { wn_gate_close(&dp->gate); }
 
-void wn_direct_release(wn_datapath *dp) { pthread_rwlock_unlock(&dp->gate); }
+void wn_direct_release(wn_datapath *dp) { wn_gate_open(&dp->gate); }

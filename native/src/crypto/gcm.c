@@ -7,6 +7,10 @@
  * one window of 2^20 datagrams, so the peers need not agree on new keys, and no limit of the cipher is reached.
  */
 #include <sodium.h>
+#if defined(__aarch64__)
+#include <asm/hwcap.h>
+#include <sys/auxv.h>
+#endif
 
 #include "packets/bytes.h"
 #include "crypto.h"
@@ -18,6 +22,9 @@ static bool cpu_has_aes(void)
 {
 #if defined(__x86_64__)
     return __builtin_cpu_supports("aes") && __builtin_cpu_supports("pclmul");
+#elif defined(__aarch64__)
+    const unsigned long needed = HWCAP_AES | HWCAP_PMULL; /* optional in ARMv8: a Raspberry Pi 4 has neither */
+    return (getauxval(AT_HWCAP) & needed) == needed;
 #else
     return false; /* not offered on other architectures, where its speed was not measured */
 #endif

@@ -69,10 +69,10 @@ static void add_note(struct msghdr *msg, ancillary *notes, int level, int type, 
     struct cmsghdr *c = (struct cmsghdr *)(void *)(notes->bytes + msg->msg_controllen);
     c->cmsg_level = level;
     c->cmsg_type = type;
-    c->cmsg_len = CMSG_LEN(len);
+    c->cmsg_len = (socklen_t)CMSG_LEN(len);
     memcpy(CMSG_DATA(c), value, len);
     msg->msg_control = notes->bytes;
-    msg->msg_controllen += CMSG_SPACE(len);
+    msg->msg_controllen += (socklen_t)CMSG_SPACE(len);
 }
 
 /* Set the source address. A neighbour that dialled one of our addresses has to get its datagrams from there, since
@@ -105,7 +105,7 @@ static int send_run(const wn_datapath *dp, const wn_batch *batch, wn_msg *msgs, 
         out[i].msg_hdr = (struct msghdr){.msg_name = &msg->to,
                                          .msg_namelen = sizeof msg->to,
                                          .msg_iov = batch->iovs + msg->iov,
-                                         .msg_iovlen = msg->n_iov};
+                                         .msg_iovlen = (uint16_t)msg->n_iov};
         add_source(dp, msg, &out[i].msg_hdr, &control[i]);
         if (msg->datagrams > 1)
             add_note(&out[i].msg_hdr, &control[i], IPPROTO_UDP, UDP_SEGMENT, &msg->gso_size, sizeof msg->gso_size);

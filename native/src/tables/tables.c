@@ -129,11 +129,7 @@ wn_datapath *wn_datapath_new(void)
     }
     dp->moves.fd = -1;
     pthread_rwlock_init(&dp->lock, NULL);
-    pthread_rwlockattr_t writer_first; /* under load one of two threads always holds the gate */
-    pthread_rwlockattr_init(&writer_first);
-    pthread_rwlockattr_setkind_np(&writer_first, PTHREAD_RWLOCK_PREFER_WRITER_NONRECURSIVE_NP);
-    pthread_rwlock_init(&dp->gate, &writer_first);
-    pthread_rwlockattr_destroy(&writer_first);
+    wn_gate_init(&dp->gate);
     pthread_mutex_init(&dp->fdb_lock, NULL);
     pthread_mutex_init(&dp->lanes.lock, NULL);
     return dp;
@@ -151,7 +147,7 @@ void wn_datapath_free(wn_datapath *dp)
     wn_lanes_close(&dp->lanes);
     pthread_mutex_destroy(&dp->lanes.lock);
     pthread_rwlock_destroy(&dp->lock);
-    pthread_rwlock_destroy(&dp->gate);
+    wn_gate_destroy(&dp->gate);
     pthread_mutex_destroy(&dp->fdb_lock);
     free(dp);
 }

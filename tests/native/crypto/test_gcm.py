@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
+import platform
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,6 +23,8 @@ from weftnet.native import ffi, lib
 pytestmark = pytest.mark.native
 
 GCM = lib.WN_CIPHER_GCM
+#: The kernel's list of a CPU's features, and two of its bits on arm64 (asm/hwcap.h).
+AT_HWCAP, AES_AND_PMULL = 16, 0b11000
 
 
 @pytest.fixture(params=["fastest", "portable"], autouse=True, scope="module")
@@ -81,9 +85,14 @@ def test_what_does_the_work(backend: str) -> None:
 
 
 def test_offered_only_with_aes_instructions() -> None:
-    cpu = Path("/proc/cpuinfo").read_text(encoding="ascii")
-    flags = next((line.split() for line in cpu.splitlines() if line.startswith("flags")), [])
-    assert bool(lib.wn_cipher_offered(GCM)) == ({"aes", "pclmulqdq"} <= set(flags))
+    if platform.machine() == "aarch64":  # under qemu-user, /proc/cpuinfo is the host's
+        vector = dict(struct.iter_unpack("QQ", Path("/proc/self/auxv").read_bytes()))
+        has_them = vector[AT_HWCAP] & AES_AND_PMULL == AES_AND_PMULL
+    else:
+        cpu = Path("/proc/cpuinfo").read_text(encoding="ascii")
+        flags = next((line.split() for line in cpu.splitlines() if line.startswith("flags")), [])
+        has_them = {"aes", "pclmulqdq"} <= set(flags)
+    assert bool(lib.wn_cipher_offered(GCM)) == has_them
 
 
 def test_another_version_of_ipsec_mb_is_left_alone(tmp_path: Path) -> None:
