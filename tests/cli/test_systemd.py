@@ -36,6 +36,7 @@ def test_service(path: Path) -> None:
     assert settings["Type"] == ["notify"]
     assert settings["NoNewPrivileges"] == ["yes"]
     assert settings["LimitCORE"] == ["0"], "keys must not reach a core file"
+    assert settings["LimitNOFILE"] == ["65536"]
     (start,) = settings["ExecStart"]
     program, verb, *options = shlex.split(start)
     assert program == "/usr/local/bin/weft"
@@ -107,8 +108,11 @@ def test_only_what_touches_the_network_may() -> None:
         assert settings["ExecStartPre"][0].startswith("-+")
         assert "modprobe br_netfilter" in settings["ExecStartPre"][0]
         (capabilities,) = settings["CapabilityBoundingSet"]
-        # containers are entered, and the host's packet filter is written
-        assert capabilities == "CAP_NET_ADMIN CAP_NET_RAW CAP_SYS_ADMIN CAP_SYS_PTRACE"
+        # containers are entered, the host's packet filter is written, and DNS is on port 53
+        assert (
+            capabilities
+            == "CAP_NET_ADMIN CAP_NET_BIND_SERVICE CAP_NET_RAW CAP_SYS_ADMIN CAP_SYS_PTRACE"
+        )
         assert settings["RestrictNamespaces"] == ["net"]
         assert "ProtectKernelTunables" not in settings, "/proc/sys/net is written"
         assert "AF_NETLINK" in settings["RestrictAddressFamilies"][0].split()

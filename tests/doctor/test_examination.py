@@ -330,3 +330,20 @@ def test_clean_refuses_what_is_no_bridge() -> None:
 
 def names() -> set[str]:
     return {line.split(":")[1].strip().partition("@")[0] for line in sh("ip -o link").splitlines()}
+
+
+def test_the_remedies_for_network_managers_need_no_file_of_ours(tmp_path: Path) -> None:
+    """An installation by pip has no deploy/, and a pod's files are not on the host."""
+    for name, text in {
+        "run/NetworkManager/pid": "",
+        "run/systemd/netif/state": "",
+        "etc/systemd/network/90-all.network": "[Match]\nName=*\n",
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(text)
+    files = HostFiles.of(str(tmp_path), "/proc")
+    places = ("etc/NetworkManager/conf.d/70-weft.conf", "etc/systemd/network/70-weft.network")
+    for check, place in zip(examine_managers(files, "wb7"), places, strict=True):
+        (tmp_path / place).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / place).write_text("\n".join(check.remedy.split("'")[1::2]))
+    assert [check.state for check in examine_managers(files, "wb7")] == [OK, OK]

@@ -53,8 +53,9 @@ def _network_manager(files: HostFiles, bridge: str) -> Iterator[Check]:
                 name,
                 WARN,
                 f"it runs here and may change {what}",
-                f"copy deploy/systemd/70-weft-networkmanager.conf to {_NETWORK_MANAGER_CONF[0]},"
-                f" with the name of your bridge ({bridge}) in it, and run: nmcli general reload",
+                f"write the lines '[device-weft]', 'match-device=interface-name:{bridge};"
+                f"interface-name:vethwe*' and 'managed=0' into {_NETWORK_MANAGER_CONF[0]}/"
+                "70-weft.conf, and run: nmcli general reload",
             )
             return
     yield Check(name, OK, "it leaves our links alone")
@@ -115,8 +116,9 @@ def _networkd(files: HostFiles, bridge: str) -> Iterator[Check]:
                 name,
                 WARN,
                 f"by {first.file} it manages {what}, and may take them off or set them down",
-                f"copy deploy/systemd/70-weft.network to {_NETWORKD_CONF[0]}, by a name that comes"
-                f" before {first.file.name}, and run: networkctl reload",
+                f"write the lines '[Match]', 'Name={bridge} vethwe*', '[Link]' and 'Unmanaged=yes'"
+                f" into a .network file in {_NETWORKD_CONF[0]} whose name sorts before"
+                f" {first.file.name}, and run: networkctl reload",
             )
             return
     yield Check(name, OK, "it leaves our links alone")

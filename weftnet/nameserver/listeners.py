@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import Iterable
+from typing import Final
 
 import anyio
 import msgspec
@@ -16,6 +18,27 @@ from weftnet.nameserver.server import Address, Served
 
 log = logging.getLogger(__name__)
 
+#: What helps if a socket cannot be opened, by the kernel's error.
+_REMEDIES: Final[dict[int | None, str]] = {
+    errno.EADDRINUSE: (
+        "stop the other DNS server there, or choose other addresses with --dns-listen-address"
+    ),
+    errno.EACCES: (
+        "give the node the capability CAP_NET_BIND_SERVICE (CapabilityBoundingSet= of its service)"
+    ),
+    errno.EADDRNOTAVAIL: "give --dns-listen-address an address that this host has",
+    errno.EMFILE: "raise the node's limit of open files (LimitNOFILE= of its service, ulimit -n)",
+    errno.ENFILE: "raise the host's limit of open files (sysctl fs.file-max)",
+}
+_OTHER_REMEDY: Final = "choose other addresses with --dns-listen-address, or turn DNS off: --no-dns"
+
+
+def explain(address: Address, error: OSError) -> str:
+    """Return why DNS is not served on an address, and the remedy for that error."""
+    reason = (error.strerror or str(error)).lower()
+    remedy = _REMEDIES.get(error.errno, _OTHER_REMEDY)
+    return f"cannot listen for DNS on {address[0]}:{address[1]}: {reason}; {remedy}"
+
 
 class _Running(msgspec.Struct):
     server: Served
@@ -26,7 +49,7 @@ class Listeners:
     """A server for each address."""
 
     def __init__(self, answers: Answers, forwarder: Forwarder) -> None:
-        #: Why names are not answered on an address, by address.
+        #: Why DNS is not served on an address, with the remedy, by address.
         self.problems: dict[Address, str] = {}
         self._answers = answers
         self._forwarder = forwarder
@@ -62,15 +85,15 @@ class Listeners:
             try:
                 server = Served(address, self._answers, self._forwarder)
             except OSError as err:
-                reason = self.problems[address] = (err.strerror or str(err)).lower()
-                if before.get(address) != reason:
+                self.problems[address] = explain(address, err)
+                if before.get(address) != self.problems[address]:
                     log.warning(
-                        "names not answered here",
-                        extra=kv(addr="{}:{}".format(*address), err=reason),
+                        "cannot listen for DNS",
+                        extra=kv(addr="{}:{}".format(*address), err=err.strerror or str(err)),
                     )
                 continue
             running = self._running[address] = _Running(server, anyio.CancelScope())
-            log.info("names are answered", extra=kv(addr="{}:{}".format(*address)))
+            log.info("listening for DNS", extra=kv(addr="{}:{}".format(*address)))
             tasks.start_soon(self._run, address, running)
 
     async def _run(self, address: Address, running: _Running) -> None:

@@ -40,7 +40,7 @@ from weftnet.nameserver.listeners import Listeners
 from weftnet.nameserver.local import Host, LocalNames
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.server import Address
-from weftnet.nameserver.status import NamesView
+from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
 
 #: Time for which changes are collected before other routers hear of them.
@@ -146,6 +146,11 @@ class NameService:
             served = self._on_bridges
         return next(iter(served), None)
 
+    def no_address(self) -> str:
+        """Return what is shown in place of an address while none is served, with the remedy."""
+        problem = next(iter(self._listeners.problems.values()), None)
+        return NO_ADDRESS if problem is None else f"none; {problem}"
+
     def search(self) -> tuple[str, ...]:
         """Return the domains in which containers should look for bare names."""
         return (self.domain.text, *self._resolvers.read(time.monotonic()).search)
@@ -173,6 +178,7 @@ class NameService:
                 "damaged": self._channel.damaged,
             },
             warnings=tuple(self._warnings()),
+            no_address=self.no_address(),
         )
 
     # --- inside ----------------------------------------------------------------------------------
@@ -214,11 +220,7 @@ class NameService:
         return any(host == address for host, _ in self._listeners.addresses)
 
     def _warnings(self) -> Iterator[str]:
-        for (host, port), reason in self._listeners.problems.items():
-            yield (
-                f"names are not answered on {host}:{port}: {reason}; stop the other DNS server "
-                "there, or choose other addresses with --dns-listen-address"
-            )
+        yield from self._listeners.problems.values()
         for server in self._forwarder.loops.looping():
             yield (
                 f"the resolver {server} of this host sends the node's questions back to it; let it "

@@ -9,7 +9,7 @@ import msgspec
 
 from weftnet.mesh.gossip.dns_wire import Name, State
 
-#: The text of a node that has no address on which it could answer, with the remedy.
+#: The text of a node that has no address on which it could listen, with the remedy.
 NO_ADDRESS: Final = "none; run 'weft expose'"
 
 
@@ -20,7 +20,8 @@ class NamesView(msgspec.Struct, frozen=True):
     (``IP:port``) those on which names are answered. ``ttl`` is in seconds. ``living`` and ``own``
     are the numbers of names that are not deleted, in the network and on this host. ``entries``
     returns all entries, sorted, which takes a while if they are many. ``counters`` maps names to
-    values for the metrics, ``warnings`` are sentences for operators.
+    values for the metrics, ``warnings`` are sentences for operators. ``no_address`` is shown in
+    place of ``addresses`` while there are none.
     """
 
     domain: str
@@ -32,3 +33,4 @@ class NamesView(msgspec.Struct, frozen=True):
     entries: Callable[[], list[tuple[Name, State]]]
     counters: dict[str, int]
     warnings: tuple[str, ...] = ()
+    no_address: str = NO_ADDRESS

@@ -202,8 +202,13 @@ async def test_a_port_in_use_is_a_warning_until_it_is_free() -> None:
         }
         async with served() as second:
             (warning,) = second.names.view().warnings
-            assert warning.startswith("names are not answered on 127.0.0.1:53: address already in")
+            assert warning.startswith("cannot listen for DNS on 127.0.0.1:53: address already in")
+            assert "; stop the other DNS server there" in warning
             assert second.names.resolver() is None
+            for path in ("/dns-address", "/dns-address-port", "/dns-args"):
+                answer = await second.client.get(path)
+                assert (answer.status_code, answer.text) == (503, f"none; {warning}\n")
+            assert f"Address: none; {warning}\n" in status.summary(node(names=second.names.view()))
 
 
 def test_a_node_without_names_has_no_pages() -> None:

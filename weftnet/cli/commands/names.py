@@ -132,6 +132,8 @@ def dns_lookup(
     from weftnet.cli.client import check, get
 
     answer = get(http_addr, "/dns-address-port")
+    if answer.status == 503:
+        raise ConfigError(f"dns-lookup: the node's DNS address: {answer.text.strip()}")
     check(answer)
     host, _, port = answer.text.partition(":")
     try:

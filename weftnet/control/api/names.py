@@ -32,7 +32,7 @@ from weftnet.control.api.views.printable import NIL, json_text, printable
 from weftnet.control.node import NodeView
 from weftnet.mesh.gossip.dns_wire import Name, State
 from weftnet.nameserver.service import NameService
-from weftnet.nameserver.status import NO_ADDRESS, NamesView
+from weftnet.nameserver.status import NamesView
 from weftnet.state.store import StateWriteError
 
 _JSON: Final = "application/json"
@@ -125,17 +125,17 @@ class _Pages:
     async def address(self, _: Request) -> Response:
         """Return the address that containers can ask."""
         found = self._names.resolver()
-        return _text(NO_ADDRESS, 503) if found is None else PlainTextResponse(found)
+        return _text(self._names.no_address(), 503) if found is None else PlainTextResponse(found)
 
     async def address_port(self, _: Request) -> Response:
         """Return the address that containers can ask, with its port."""
         found = self._names.view().addresses
-        return PlainTextResponse(found[0]) if found else _text(NO_ADDRESS, 503)
+        return PlainTextResponse(found[0]) if found else _text(self._names.no_address(), 503)
 
     async def arguments(self, _: Request) -> Response:
         """Return the options that let a container ask this node."""
         if (address := self._names.resolver()) is None:
-            return _text(NO_ADDRESS, 503)
+            return _text(self._names.no_address(), 503)
         search = [f"--dns-search={domain}" for domain in self._names.search()]
         return PlainTextResponse(" ".join((f"--dns={address}", *search)))
 
