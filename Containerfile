@@ -2,7 +2,7 @@
 #
 # `make image` builds it on a machine that reaches no registry of images. Elsewhere any builder does:
 #
-#     podman build -t localhost/weftnet .
+#     podman build --build-arg COMMIT=$(git rev-parse HEAD) -t localhost/weftnet .
 #
 # It starts whatever `weft` can do: `weft kube-init`, `weft kube-node`, `weft status`. The last stage
 # begins empty, so that neither compiler nor package manager reaches it.
@@ -10,51 +10,58 @@
 
 # Debian 12 with apt; nothing else of it is needed.
 ARG BASE=docker.io/library/debian:12-slim
+# The same for the CPU of the machine that builds, which compiles for the other one without emulation.
+ARG BUILD_BASE=${BASE}
 
 # ---- what the compiler and pip make: /opt/weft ----------------------------------------------------
-FROM ${BASE} AS build
+FROM --platform=$BUILDPLATFORM ${BUILD_BASE} AS build
 RUN apt-get -qq update \
-    && packages="gcc libc6-dev libsodium-dev libssl-dev python3-dev python3-venv" \
-    && if [ "$(dpkg --print-architecture)" = amd64 ]; then packages="$packages libipsec-mb-dev"; fi \
-    && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $packages \
-    && python3 -m venv /build && python3 -m venv --without-pip /opt/weft
+    && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
+        gcc libc6-dev libsodium-dev libssl-dev python3-dev python3-venv
+ARG TARGETARCH
+ENV ARCH=$TARGETARCH PIP_NO_CACHE_DIR=1
+WORKDIR /src
 # The dependencies first: their layer stays when only our own files change. The secrets are
 # optional: a pip.conf and certificates of the machine that builds.
-COPY pyproject.toml /src/
+COPY pyproject.toml requirements.lock ./
+COPY weftnet/base/version.py weftnet/base/
+COPY tools/common.sh tools/lock.py tools/setup.sh tools/sysroot.sh tools/wheels.sh tools/
 RUN --mount=type=secret,id=pip.conf,target=/etc/pip.conf \
     --mount=type=secret,id=certificates,target=/etc/ssl/certs/ca-certificates.crt \
-    python3 -c 'import tomllib; print(*tomllib.load(open("/src/pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
-        >/build/requirements.txt \
-    && /build/bin/pip --python /opt/weft/bin/python install --quiet --no-cache-dir --no-compile \
-        --requirement /build/requirements.txt
-COPY . /src/
-RUN --mount=type=secret,id=pip.conf,target=/etc/pip.conf \
-    --mount=type=secret,id=certificates,target=/etc/ssl/certs/ca-certificates.crt \
-    /build/bin/pip --python /opt/weft/bin/python install --quiet --no-cache-dir --no-compile --no-deps /src \
-    && find /opt/weft -name '*.so*' -exec strip --strip-unneeded {} + \
-    && find /opt/weft -path '*/pygments/lexers/*' ! -name '_*' -delete \
-    && python3 -m compileall -q -j 0 --invalidation-mode unchecked-hash /opt/weft/lib
+    tools/setup.sh install && tools/wheels.sh dependencies
+COPY . ./
+ARG COMMIT
+RUN if [ -n "$COMMIT" ]; then echo "$COMMIT" >weftnet/base/commit.txt; fi \
+    && tools/wheels.sh && tools/environment.sh /opt/weft
 
 # ---- what Debian has: everything else --------------------------------------------------------------
-FROM ${BASE} AS root
+FROM --platform=$TARGETPLATFORM ${BASE} AS root
 RUN apt-get -qq update \
     && packages="iptables kmod libsodium23 nftables python3" \
     && if [ "$(dpkg --print-architecture)" = amd64 ]; then packages="$packages libipsec-mb1"; fi \
     && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $packages \
     && cd /tmp && apt-get -qq download containernetworking-plugins \
     && dpkg-deb --extract containernetworking-plugins_*.deb plugins \
-    && mkdir -p /usr/lib/cni && cp plugins/usr/lib/cni/loopback plugins/usr/lib/cni/portmap /usr/lib/cni/
-# What a node never runs. Perl goes last, since others are removed by it.
+    && mkdir -p /usr/lib/cni && cp plugins/usr/lib/cni/loopback plugins/usr/lib/cni/portmap /usr/lib/cni/ \
+    && cp -r plugins/usr/share/doc/containernetworking-plugins /usr/share/doc/ \
+    && mkdir /var/lib/dpkg/status.d \
+    && dpkg-deb --field containernetworking-plugins_*.deb >/var/lib/dpkg/status.d/containernetworking-plugins
+# What a node never runs. Perl goes last, since others are removed by it. The licences stay.
 RUN dpkg --purge --force-all apt e2fsprogs gpgv libapt-pkg6.0 libdb5.3 libext2fs2 libgnutls30 \
         libhogweed6 libidn2-0 libnettle8 libp11-kit0 libunistring2 logsave tzdata \
     && dpkg --purge --force-all perl-base \
     && rm -rf /tmp/* /etc/apt /var/cache/* /var/lib/apt /var/log/* /usr/lib/*/gconv /usr/lib/*/perl-base \
-        /usr/lib/python3*/pydoc_data /usr/share/doc /usr/share/info /usr/share/locale /usr/share/man
+        /usr/lib/python3*/pydoc_data /usr/share/info /usr/share/locale /usr/share/man \
+    && find /usr/share/doc -type f ! -name copyright -delete && find /usr/share/doc -xtype l -delete
 
 FROM scratch
 COPY --from=root / /
 COPY --from=build /opt/weft /opt/weft
 ENV PATH=/opt/weft/bin:/usr/sbin:/usr/bin:/sbin:/bin
+ARG VERSION
+ARG COMMIT
 LABEL org.opencontainers.image.title="Weftnet" \
+      org.opencontainers.image.version="$VERSION" \
+      org.opencontainers.image.revision="$COMMIT" \
       org.opencontainers.image.description="A Layer-2 overlay network for containers that speaks Weave Net's wire protocols"
 ENTRYPOINT ["weft"]

@@ -1,26 +1,40 @@
 # Every target does all of its own set-up; see tools/setup.sh. The second run is quick.
-.PHONY: help demo demo-kubernetes image deb wheel install uninstall test test-kubernetes test-upstream test-package check bench lint clean
-.PHONY: test-all test-rest
+.PHONY: help demo demo-kubernetes image deb wheel install uninstall bench lint clean
+.PHONY: check test test-all test-rest test-kubernetes test-upstream test-package
 .NOTPARALLEL:
 
 PYTHON := .venv/bin/python
 
+define HELP
+Try (root)
+  demo             three nodes in network namespaces, real traffic, a table
+  demo-kubernetes  three nodes of a real Kubernetes, with Weftnet as their network
+  bench            the figures of docs/benchmarks.md, into bench/results
+Build; ARCH=arm64 for that CPU family
+  deb              the Debian package, build/weftnet_*.deb
+  image            the image for Kubernetes, build/weftnet.tar (root)
+  wheel            the Python package, dist/weftnet-*.whl
+  install          for this host, without a package: PREFIX=/usr/local (root); also uninstall
+  clean            remove everything that the others made
+Test: docs/testing.md
+  lint             ruff and mypy
+  check            lint, and every test that needs no root
+  test             that, and real nodes for every feature (root runs all of it)
+  test-all         that, the next four and other slow suites, with coverage (root)
+  test-kubernetes  the image under its manifest, on a real Kubernetes (root)
+  test-package     the Debian package on bare hosts that boot (root)
+  test-delivery    source distribution, zip, git URL, wheel, image, musl, workflows (root)
+  test-arm64       the wheel for arm64 and the tests of its C code, under qemu-user
+  test-upstream    Kubernetes' own suites for networks and policies (root)
+Release: docs/releasing.md
+  lock             renew requirements.lock; UPGRADE=1 takes the newest versions
+  version          set the version everywhere: NEW=1.2.3
+  release          every file of a release, into dist/release (root); publish uploads them
+endef
+
+help: export HELP := $(HELP)
 help:
-	@echo "make demo   three nodes in network namespaces, real traffic, a table (root)"
-	@echo "make check  lint, and every test that needs no root"
-	@echo "make test   that, and real nodes for every feature (root runs all of it)"
-	@echo "make test-all  that, and all slower suites, with coverage (root)"
-	@echo "make bench  the figures of docs/benchmarks.md, into bench/results (root)"
-	@echo "make image  the image for Kubernetes, build/weftnet.tar (root)"
-	@echo "make deb    the Debian package, build/weftnet_*.deb"
-	@echo "make wheel  the Python package, dist/weftnet-*.whl"
-	@echo "make install, make uninstall  for this host, without a package: PREFIX=/usr/local (root)"
-	@echo "make lint   ruff and mypy"
-	@echo "make clean  remove everything that the others made"
-	@echo "make demo-kubernetes  three nodes of a real Kubernetes, with Weftnet as their network (root)"
-	@echo "make test-kubernetes  the tests that need one, which make test-all includes (root)"
-	@echo "make test-upstream    Kubernetes' own suites for networks and policies (root)"
-	@echo "make test-package  the Debian package on bare hosts that boot (root)"
+	@echo "$$HELP"
 
 demo:
 	@tools/setup.sh demo
@@ -65,8 +79,8 @@ test-upstream: image
 	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/upstream)
 
 test-package:
-	@tools/setup.sh test
-	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/systemd)
+	@tools/setup.sh test-package
+	@$(PYTHON) -m pytest -n 3 --dist loadgroup $(or $(PYTEST_ARGS),tests/systemd)
 
 image:
 	@tools/setup.sh image
@@ -77,7 +91,7 @@ deb:
 	@tools/deb.sh
 
 wheel:
-	@tools/setup.sh install
+	@tools/setup.sh wheel
 	@tools/wheel.sh
 
 install:
@@ -100,3 +114,29 @@ clean:
 	rm -rf .venv build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks
 	rm -rf bench/results native/_datapath.* cni/stub/weft-cni
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+# ---- delivery and releases: docs/releasing.md ----------------------------------------------------
+.PHONY: test-delivery test-arm64 lock version release publish
+
+test-delivery: image
+	@tools/setup.sh test-delivery
+	@tools/wheel.sh
+	@$(PYTHON) -m pytest -n 2 --dist loadgroup $(or $(PYTEST_ARGS),tests/delivery)
+
+test-arm64:
+	@tools/setup.sh test-arm64
+	@tools/test-arm64.sh $(PYTEST_ARGS)
+
+lock:
+	@tools/setup.sh lock
+	@build/lock/bin/python tools/lock.py renew $(if $(UPGRADE),--upgrade)
+
+version:
+	@tools/version.sh $(NEW)
+
+release:
+	@tools/release.sh
+
+publish:
+	@tools/setup.sh publish
+	@tools/publish.sh

@@ -6,7 +6,8 @@ import re
 
 import typer
 
-from tests.tree import METADATA, ROOT
+from tests.tree import ROOT
+from weftnet.base.version import VERSION
 from weftnet.cli.main import app
 
 MANIFEST = (ROOT / "deploy" / "kubernetes" / "weave-net.yaml").read_text(encoding="utf-8")
@@ -15,7 +16,7 @@ WEB = (ROOT / "weftnet" / "lab" / "kubernetes" / "web.yaml").read_text(encoding=
 
 def test_the_image_is_the_one_that_is_built() -> None:
     images = set(re.findall(r"image: (\S+)", MANIFEST + WEB))
-    assert images == {f"localhost/weftnet:{METADATA['project']['version']}"}
+    assert images == {f"localhost/weftnet:{VERSION}"}
 
 
 def test_the_pods_run_commands_of_ours() -> None:

@@ -24,7 +24,9 @@ mirror=$(apt-get indextargets --format '$(RELEASE) $(REPO_URI)' 'Created-By: Pac
 [[ -n $mirror ]] || die "no apt source for $own_release on this machine"
 
 packages=$(IFS=, && echo "$*")
-debootstrap --variant=minbase ${packages:+--include="$packages"} "$release" "$root" "$mirror" \
+# debootstrap's mounts end with it, even if it is killed
+unshare --mount --propagation private \
+    debootstrap --variant=minbase ${packages:+--include="$packages"} "$release" "$root" "$mirror" \
     >"$root.log" 2>&1 || {
     tail -n 20 "$root.log" >&2
     die "debootstrap failed"

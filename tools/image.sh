@@ -3,82 +3,86 @@
 #
 #   tools/image.sh                                        based on a Debian 12 that debootstrap installs
 #   BASE=docker.io/library/debian:12-slim tools/image.sh  based on another image, local or of a registry
+#   ARCH=arm64 tools/image.sh                             for another CPU family: build/weftnet-arm64.tar
 #
 # Needs root. Run tools/setup.sh image first. podman keeps its files in build/image, apart from the
 # machine's other images, and its mounts in a namespace that ends with the script. Later runs reuse the
 # layers of the first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+source tools/common.sh
 if [[ -z ${WEFT_IMAGE_MOUNTS:-} ]]; then
-    [[ $(id -u) -eq 0 ]] || { echo "image: needs root: run it with sudo" >&2 && exit 1; }
-    WEFT_IMAGE_MOUNTS=private exec unshare --mount --propagation private "$0" "$@"
+    [[ $(id -u) -eq 0 ]] || die "needs root: run it with sudo"
+    export WEFT_IMAGE_MOUNTS=private
+    [[ -z $cross ]] || exec tools/emulate.sh "$0" "$@"
+    exec unshare --mount --propagation private "$0" "$@"
 fi
 release=bookworm # the Containerfile names packages of this release
-store=$PWD/build/image
+store=$PWD/build/image${cross:+-$arch}
+image=build/weftnet${cross:+-$arch}.tar
+podman() { podman_in "$store" "$@"; }
 mkdir -p "$store"
 exec 9>"$store/.lock"
 flock 9
-
-say() {
-    printf 'image: %s\n' "$*" >&2
-}
-
-podman() {
-    command podman --root "$store/storage" --runroot "$store/run" --tmpdir "$store/tmp" \
-        --cgroup-manager cgroupfs --events-backend none --runtime runc "$@"
-}
 
 # Print the address of a Debian archive from this machine's apt, or nothing if apt has none.
 archive_of() {
     apt-get indextargets --format '$(REPO_URI)' "Label: $1" 2>/dev/null | sort -u | head -n 1
 }
 
-# Import a Debian with the archives and the proxies of this machine's apt.
+# Import a Debian with the archives and the proxies of this machine's apt: make_base NAME ARCHITECTURE
 make_base() {
     local archive security root=$store/root
+    ! podman image exists "$1" || return 0
     archive=$(archive_of Debian)
     security=$(archive_of Debian-Security)
-    say "Debian $release by debootstrap"
+    say "Debian $release for $2 by debootstrap"
     rm -rf "$root"
-    debootstrap --variant=minbase "$release" "$root" ${archive:+"$archive"} >"$store/debootstrap.log" 2>&1 || {
+    # In the user namespace of tools/emulate.sh, debootstrap may not make devices, as in LXC.
+    env ${cross:+container=lxc} unshare --mount debootstrap --arch="$2" --variant=minbase "$release" "$root" \
+        ${archive:+"$archive"} >"$store/debootstrap.log" 2>&1 || {
         tail -n 20 "$store/debootstrap.log" >&2
-        say "debootstrap failed; see $store/debootstrap.log"
-        exit 1
+        die "debootstrap failed; see $store/debootstrap.log"
     }
     [[ -z $archive ]] || echo "deb $archive $release-updates main" >>"$root/etc/apt/sources.list"
     [[ -z $security ]] || echo "deb $security $release-security main" >>"$root/etc/apt/sources.list"
     apt-config dump | grep -E '^Acquire::(http|https|Check)[-:A-Za-z]* "[^"]+";$' \
         >"$root/etc/apt/apt.conf.d/90host" || true
     rm -rf "$root"/var/cache/apt/archives/*.deb
-    tar -C "$root" --one-file-system -c . | podman import --quiet - "$base" >/dev/null
+    tar -C "$root" --one-file-system -c . | podman import --quiet --os linux --arch "$2" - "$1" >/dev/null
     rm -rf "$root"
 }
 
-base=${BASE:-localhost/weftnet-base:$release}
-if [[ -z ${BASE:-} ]] && ! podman image exists "$base"; then
-    make_base
+base=${BASE:-localhost/weftnet-base:$release-$arch}
+build_base=${BASE:-localhost/weftnet-base:$release-$host_arch}
+if [[ -z ${BASE:-} ]]; then
+    make_base "$build_base" "$host_arch"
+    make_base "$base" "$arch"
+elif [[ -n $cross ]]; then
+    podman pull --quiet --platform "linux/$host_arch" "$BASE" >/dev/null
 fi
+# Given a name, podman 4 looks for an image of the target's CPU, whatever the stage asks for.
+[[ -z $cross ]] || build_base=$(podman image inspect --format '{{.Id}}' "$build_base")
 
 secrets=()
 [[ ! -r /etc/pip.conf ]] || secrets+=(--secret id=pip.conf,src=/etc/pip.conf)
 certificates=/etc/ssl/certs/ca-certificates.crt
 [[ ! -r $certificates ]] || secrets+=(--secret "id=certificates,src=$certificates")
 
-version=$(sed -n 's/^version = "\(.*\)"$/\1/p' pyproject.toml)
 name=localhost/weftnet:$version
-say "building $name"
-podman build --quiet --layers --build-arg BASE="$base" --network host --isolation oci \
+say "building $name for $arch"
+podman build --layers --platform "linux/$arch" --build-arg BASE="$base" --build-arg BUILD_BASE="$build_base" \
+    --build-arg VERSION="$version" --build-arg COMMIT="$(commit)" --network host --isolation oci \
     --ulimit nofile=1024:1024 --ulimit nproc=1000:1000 "${secrets[@]}" --tag "$name" . \
     >"$store/build.log" 2>&1 || {
     tail -n 30 "$store/build.log" >&2
-    say "the build failed; see $store/build.log"
-    exit 1
+    die "the build failed; see $store/build.log"
 }
 id=$(podman image inspect --format '{{.Id}}' "$name")
-if [[ ! -e build/weftnet.tar || ! -e $store/.saved || $(<"$store/.saved") != "$id" ]]; then
-    rm -f build/weftnet.tar
-    podman save --quiet --format oci-archive --output build/weftnet.tar "$name" >/dev/null
+if [[ ! -e $image ]] || ! stamp_is "$store/.saved" "$id"; then
+    rm -f "$image"
+    podman save --quiet --format oci-archive --output "$image" "$name" >/dev/null
     echo "$id" >"$store/.saved"
 fi
 size=$(podman image inspect --format '{{.Size}}' "$name")
-say "build/weftnet.tar: $name, $((size / 1000000)) MB unpacked, $(($(stat -c %s build/weftnet.tar) / 1000000)) MB packed"
+say "$image: $name, $((size / 1000000)) MB unpacked, $(($(stat -c %s "$image") / 1000000)) MB packed"

@@ -4,10 +4,12 @@
 #   tools/install.sh install|uninstall
 #
 # PREFIX (/usr/local) is where it goes: a Python environment of its own in lib/weftnet, the command, systemd
-# units, manual pages and completion. With DESTDIR everything is put below that folder, for a package. Run
-# tools/setup.sh install first. `install` starts nothing. `uninstall` takes the node off the network first.
+# units, manual pages, completion, the manual and the examples. With DESTDIR everything is put below that
+# directory, for a package. Run tools/setup.sh install first.
+# `install` starts nothing. `uninstall` takes the node off the network first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+source tools/common.sh
 prefix=${PREFIX:-/usr/local}
 stage=${DESTDIR:-}
 home=$prefix/lib/weftnet
@@ -19,37 +21,18 @@ if [[ $prefix == /usr ]]; then
     network_manager=/usr/lib/NetworkManager/conf.d/70-weft.conf
 fi
 
-say() {
-    printf 'install: %s\n' "$*"
-}
-
-[[ $prefix == /* && $stage != [!/]* ]] || { say "PREFIX and DESTDIR have to be absolute paths" >&2 && exit 1; }
-[[ -n $stage || $(id -u) -eq 0 ]] || { say "needs root: run it with sudo, or give DESTDIR" >&2 && exit 1; }
+[[ $prefix == /* && $stage != [!/]* ]] || die "PREFIX and DESTDIR have to be absolute paths"
+[[ -n $stage || $(id -u) -eq 0 ]] || die "needs root: run it with sudo, or give DESTDIR"
+[[ -n $stage || -z $cross ]] || die "ARCH=$arch is not this host's architecture: give DESTDIR"
 
 reload() { # let systemd know of new or removed units, unless this is for another machine
     [[ -n $stage || ! -d /run/systemd/system ]] || systemctl daemon-reload
 }
 
-# ---- the Python environment --------------------------------------------------------------------
-make_environment() {
-    local python builder=$PWD/build/install/pip fresh=$stage$home
-    python=$(<build/.python)
-    say "making $fresh"
-    rm -rf build/install build/lib build/bdist.* build/temp.* "$fresh"
-    mkdir -p build/install "$(dirname "$fresh")"
-    "$python" -m venv "$builder"
-    "$python" -m venv --without-pip "$fresh"
-    "$builder/bin/pip" --python "$fresh/bin/python" install --quiet --no-compile --disable-pip-version-check .
-    # every program of the dependencies goes, and what names the place where it was built
-    find "$fresh/bin" -mindepth 1 ! -name 'python*' ! -name weft -delete
-    sed -i "s|$stage$home|$home|g" "$fresh/bin/weft" "$fresh/pyvenv.cfg"
-    find "$fresh" -path '*weftnet-*.dist-info/direct_url.json' -delete
-    tools/slim.sh "$fresh" "${stage:-/}"
-}
-
 # ---- everything around it ------------------------------------------------------------------------
 install_files() {
-    local unit shell python=$stage$home/bin/python share=$stage$prefix/share
+    local unit shell python=("$stage$home/bin/python") share=$stage$prefix/share man=$work/man
+    [[ -z $cross ]] || python=(env PYTHONPATH="$(echo "$stage$home"/lib/python*/site-packages)" "$work/python")
     mkdir -p "$stage$prefix/bin"
     ln -sfn ../lib/weftnet/bin/weft "$stage$prefix/bin/weft"
     for unit in "${units[@]}"; do
@@ -57,25 +40,28 @@ install_files() {
             install -D -m 644 /dev/stdin "$stage$prefix/lib/systemd/system/$unit"
     done
     for unit in 70-weft.link 70-weft.network; do
-        install -D -m 644 "deploy/systemd/$unit" "$stage$prefix/lib/systemd/network/$unit"
+        install -D -m 644 "weftnet/host/dropins/$unit" "$stage$prefix/lib/systemd/network/$unit"
     done
-    install -D -m 644 deploy/systemd/70-weft-networkmanager.conf "$stage$network_manager"
-    "$python" -P tools/manual.py build/install/man
-    gzip -9nf build/install/man/*.1
-    install -D -m 644 -t "$share/man/man1" build/install/man/*.1.gz
+    install -D -m 644 weftnet/host/dropins/70-weft-networkmanager.conf "$stage$network_manager"
+    rm -rf "$man" "$share/doc/weftnet"
+    "${python[@]}" -P tools/manual.py "$man"
+    gzip -9nf "$man"/*.1
+    install -D -m 644 -t "$share/man/man1" "$man"/*.1.gz
+    # as in the source, so that links between the pages, and the example's kustomization, work
+    find ./*.md LICENSE docs examples deploy/kubernetes -type f -exec install -D -m 644 {} "$share/doc/weftnet/{}" \;
     # what "weft --show-completion" prints for the shell that it runs in
     local script='import sys; from typer.completion import get_completion_script as make
 print(make(prog_name="weft", complete_var="_WEFT_COMPLETE", shell=sys.argv[1]))'
     for shell in "bash $prefix/share/bash-completion/completions/weft" "zsh $zsh" \
         "fish $prefix/share/fish/vendor_completions.d/weft.fish"; do
-        "$python" -P -c "$script" "${shell%% *}" |
+        "${python[@]}" -P -c "$script" "${shell%% *}" |
             install -D -m 644 /dev/stdin "$stage${shell#* }"
     done
 }
 
 remove_files() {
     local unit
-    rm -rf "${stage:?}$home"
+    rm -rf "$stage$home" "$stage$prefix/share/doc/weftnet"
     for unit in "${units[@]}"; do rm -f "$stage$prefix/lib/systemd/system/$unit"; done
     rm -f "$stage$prefix"/{bin/weft,lib/systemd/network/70-weft.{link,network},share/man/man1/weft{,-*}.1.gz} \
         "$stage$prefix"/share/{bash-completion/completions/weft,fish/vendor_completions.d/weft.fish} \
@@ -84,7 +70,8 @@ remove_files() {
 
 case ${1:-} in
 install)
-    make_environment
+    tools/wheels.sh
+    tools/environment.sh "$stage$home" "$stage"
     install_files
     reload
     say "done; weft launch --detach starts a node"

@@ -4,10 +4,7 @@
 # memory on purpose. Arguments go to pytest.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-[[ -e build/sanitize/.weft-native ]] || {
-    echo "sanitize: run tools/setup.sh test first" >&2
-    exit 1
-}
+tools/setup.sh sanitize
 libasan=$(gcc -print-file-name=libasan.so)
 export PYTHONPATH=$PWD/build/sanitize
 export WEFT_SANITIZED=1

@@ -1,24 +1,23 @@
 #!/usr/bin/env bash
 # Install everything that one make target needs: Debian packages, .venv, the compiled module.
 #
-#   tools/setup.sh demo|lint|test|bench|image|install|kubernetes|package
+#   tools/setup.sh demo|lint|test|sanitize|bench|kubernetes        .venv, with this tree installed in it
+#   tools/setup.sh test-delivery|test-package                      the same, and the tools of these suites
+#   tools/setup.sh install|package|wheel|release|test-arm64|lock   build/tools, for making what is delivered
+#   tools/setup.sh image|publish                                   Debian packages only
+#
+# With ARCH of another CPU family, it also installs the cross compiler and tools/sysroot.sh's files.
 #
 # Later runs find the stamps of the first and take a fraction of a second. Root installs the missing
-# Debian packages; for other users the script prints which to install. Python packages come from the
-# index that this machine's pip is configured for.
+# Debian packages; for other users the script prints which to install, and goes on if only some tests
+# need them. Python packages come from the index that this machine's pip is configured for, in the
+# versions and with the hashes of requirements.lock.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-target=${1:?usage: tools/setup.sh demo|lint|test|bench|image|install|kubernetes|package}
+target=${1:?usage: tools/setup.sh TARGET; the head of this script lists them}
 root=$PWD
-
-die() {
-    printf 'setup: %s\n' "$*" >&2
-    exit 1
-}
-
-say() {
-    printf 'setup: %s\n' "$*"
-}
+[[ $target != test-arm64 ]] || export ARCH=arm64
+source tools/common.sh
 
 # ---- one set-up at a time -----------------------------------------------------------------------
 mkdir -p build
@@ -27,20 +26,29 @@ flock 9
 
 # ---- Debian packages ----------------------------------------------------------------------------
 packages=(python3 python3-venv python3-dev gcc libc6-dev make libsodium-dev libssl-dev)
+for_tests=()
 case $target in
 demo) packages+=(iproute2 iputils-ping iperf3 ethtool nftables) ;;
 bench) packages+=(iproute2 iputils-ping iperf3 ethtool nftables containernetworking-plugins dnsmasq-base socat
     iptables kmod openssl runc) ;;
-test) packages+=(git curl iproute2 iputils-ping iperf3 ethtool iptables nftables tcpdump procps clang
-    containernetworking-plugins containerd kmod podman runc binutils debootstrap dpkg-dev systemd-container
+test) for_tests=(git curl iproute2 iputils-ping iperf3 ethtool iptables nftables tcpdump procps clang
+    containernetworking-plugins containerd kmod podman runc binutils systemd
     bind9-dnsutils dnsmasq-base musl-tools openssl socat) ;;
 kubernetes) packages+=(iproute2 iputils-ping ethtool nftables iptables kmod openssl runc) ;;
 image) packages=(ca-certificates debootstrap podman runc) ;;
-install) packages+=(binutils) ;;
+publish) packages=(ca-certificates gh podman runc) ;;
+install | wheel) packages+=(binutils) ;;
 package) packages+=(binutils dpkg-dev) ;;
-lint) ;;
+release) packages+=(binutils dpkg-dev git) ;;
+test-delivery) packages+=(binutils dpkg-dev ethtool git iperf3 iproute2 iputils-ping musl-tools nftables) ;;
+test-package) packages+=(binutils debootstrap dpkg-dev iproute2 systemd-container) ;;
+test-arm64) packages+=(binutils) ;;
+lint | lock | sanitize) ;;
 *) die "unknown target $target" ;;
 esac
+[[ -z $cross || $target == image ]] || packages+=("gcc-${triplet//_/-}")
+# Debian's Go is new enough for actionlint
+[[ $target != test-delivery ]] || command -v go >/dev/null || packages+=(golang-go)
 
 missing_packages() {
     local name
@@ -64,7 +72,7 @@ install_packages() {
     [[ $(id -u) -eq 0 ]] || die "Debian packages are missing; install them as root: apt-get install ${missing[*]}"
     say "apt-get install ${missing[*]}"
     [[ -n ${apt_updated:-} ]] || update_lists
-    DEBIAN_FRONTEND=noninteractive apt-get -qq -y -o Dpkg::Use-Pty=0 install \
+    DEBIAN_FRONTEND=noninteractive apt-get -qq -y -o Dpkg::Use-Pty=0 -o DPkg::Lock::Timeout=300 install \
         --no-install-recommends "${missing[@]}" >>build/apt.log 2>&1 </dev/null || {
         tail -n 20 build/apt.log >&2
         die "apt-get install failed"
@@ -101,8 +109,14 @@ unpack_package() {
 }
 
 if command -v dpkg-query >/dev/null; then
+    [[ $(id -u) -ne 0 ]] || packages+=("${for_tests[@]}")
     install_packages "${packages[@]}"
-    [[ $target != image ]] || exit 0 # the image has its own Python and compiler
+    lacking=$(missing_packages "${for_tests[@]}" | xargs)
+    [[ -z $lacking ]] || say "some tests will be skipped; for them, install as root: apt-get install $lacking"
+    # installed, it would register its emulators for the whole machine
+    [[ -z $cross && $target != test-arm64 ]] || unpack_package qemu-user-static
+    [[ $target != image && $target != publish ]] || exit 0 # the image has its own Python and compiler
+    [[ -z $cross ]] || tools/sysroot.sh
     install_optional libipsec-mb-dev # faster AES-GCM with wide vectors; without it OpenSSL is used
     [[ $target != test && $target != bench ]] || install_optional user-mode-linux # Debian's own kernel
     if [[ $target == test ]]; then
@@ -112,12 +126,12 @@ if command -v dpkg-query >/dev/null; then
         unpack_package firewalld # installed, it would filter this machine's traffic
         unpack_package python3-firewall
         # libFuzzer is in clang's runtime package, or in clang itself on releases without that package
-        clang_version=$(clang -dumpversion)
+        clang_version=$(clang -dumpversion 2>/dev/null || true)
         runtime=libclang-rt-${clang_version%%.*}-dev
-        ! knows_package "$runtime" || install_packages "$runtime"
+        ! knows_package "$runtime" || install_optional "$runtime"
     fi
 else
-    say "not a Debian system; make sure that the programs of these packages are installed: ${packages[*]}"
+    say "not a Debian system; make sure that the programs of these packages are installed: ${packages[*]} ${for_tests[*]}"
 fi
 
 # ---- Python -------------------------------------------------------------------------------------
@@ -152,24 +166,60 @@ if [[ -z $python ]] && command -v dpkg-query >/dev/null; then
 fi
 [[ -n $python ]] || die "no Python >= 3.11 with venv and headers (packages python3-venv, python3-dev)"
 
-# An installation has an environment of its own, made by tools/install.sh.
-if [[ $target == install || $target == package ]]; then
-    # by its own name, since a later release of the system may give python3 to another version
-    "$python" -c 'import os, sys; print(os.path.realpath(sys.executable))' >build/.python
-    exit 0
-fi
+# Install groups of requirements.lock into a virtual environment: install_locked DIRECTORY GROUP...
+install_locked() {
+    local venv=$1 group pip=("$1/bin/python" -m pip --disable-pip-version-check install --quiet)
+    shift
+    if ! "$venv/bin/python" -c '' 2>/dev/null || ! stamp_is "$venv/.weft-root" "$root"; then
+        "$python" -m venv --clear "$venv"
+        echo "$root" >"$venv/.weft-root"
+    fi
+    # The build system comes first: with isolation, pip would fetch one that is not locked.
+    for group in build "$@"; do
+        ! stamp_is "$venv/.weft-lock-$group" "$lock" || continue
+        say "Python packages of the group $group, into $venv"
+        "$python" tools/lock.py select "$group" >build/.requirements
+        "${pip[@]}" --require-hashes --no-deps --no-build-isolation --use-pep517 --requirement build/.requirements
+        echo "$lock" >"$venv/.weft-lock-$group"
+    done
+}
 
 digest() { # print a checksum of the files named on standard input, and of the arguments
     { printf '%s\n' "$root" "$("$python" -VV)" "$@" && xargs -r cat; } | sha256sum | cut -c1-32
 }
 
+lock=$(printf '%s\n' pyproject.toml requirements.lock | digest)
+
+# ---- tools that make what is delivered ----------------------------------------------------------
+if [[ $target == lock ]]; then
+    # The lock file may not fit pyproject.toml now, so uv's entry is taken from it unchecked.
+    "$python" -m venv build/lock
+    sed -n '/^uv==/,/^$/p' requirements.lock >build/.requirements
+    exec build/lock/bin/pip --disable-pip-version-check install --quiet --require-hashes -r build/.requirements
+fi
+case $target in
+install | package | test-package) install_locked build/tools pack ;;
+wheel | test-arm64) install_locked build/tools pack repair ;;
+release | test-delivery) install_locked build/tools pack repair sbom ;;
+esac
+# by its own name, since a later release of the system may give python3 to another version
+"$python" -c 'import os, sys; print(os.path.realpath(sys.executable))' >build/.python.new
+mv build/.python.new build/.python
+case $target in install | package | wheel | release | test-arm64) exit 0 ;; esac
+
+if [[ $target == test-delivery && ! -x build/tools/bin/actionlint ]]; then
+    say "building actionlint"
+    GOBIN=$root/build/tools/bin CGO_ENABLED=0 go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.7 \
+        2>build/actionlint.log || die "$(tail -n 20 build/actionlint.log)"
+fi
+
 # Compiler warnings are errors for tests only: a user's newer compiler may have more of them.
-[[ $target != test ]] || export WEFT_WERROR=1
+[[ $target != test && $target != sanitize ]] || export WEFT_WERROR=1
 
 # ---- virtual environment ------------------------------------------------------------------------
-extras=dev
-[[ $target != bench && ! -e .venv/.weft-bench ]] || extras=dev,bench
-environment=$(printf '%s\n' pyproject.toml setup.py | digest "$extras")
+groups=(run dev)
+[[ $target != bench && ! -e .venv/.weft-lock-bench ]] || groups+=(bench)
+environment=$(printf '%s\n' pyproject.toml setup.py | digest "$version")
 native_files() {
     find native -path native/fuzz -prune -o \( -name '*.[ch]' -o -name build.py \) \
         ! -name _datapath.c -print | LC_ALL=C sort
@@ -178,21 +228,15 @@ ipsec_mb=without
 ! echo '#include <intel-ipsec-mb.h>' | gcc -E - >/dev/null 2>&1 || ipsec_mb=with
 native=$(native_files | digest "$ipsec_mb IPsec-MB")
 
-stamp_is() {
-    [[ -e $1 && $(<"$1") == "$2" ]]
-}
-
-if ! .venv/bin/python -c '' 2>/dev/null || ! stamp_is .venv/.weft-venv "$environment"; then
-    say "virtual environment .venv with [$extras], by $python"
-    if ! stamp_is .venv/.weft-root "$root"; then
-        "$python" -m venv --clear .venv
-        echo "$root" >.venv/.weft-root
-    fi
+install_locked .venv "${groups[@]}"
+if ! stamp_is .venv/.weft-venv "$environment"; then
+    say "this tree into .venv, by $python"
     rm -f .venv/.weft-native native/_datapath*.so
-    .venv/bin/python -m pip install --quiet --disable-pip-version-check --editable ".[$extras]"
+    # compat: by a line in a .pth file. The default is an import hook, which slows down every start of Python.
+    .venv/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation \
+        --config-settings editable_mode=compat --editable .
     echo "$environment" >.venv/.weft-venv
     echo "$native" >.venv/.weft-native
-    [[ $extras == dev ]] || touch .venv/.weft-bench
 fi
 
 # ---- compiled module ----------------------------------------------------------------------------
@@ -201,12 +245,10 @@ if ! stamp_is .venv/.weft-native "$native" || ! compgen -G 'native/_datapath*.so
     .venv/bin/python native/build.py
     echo "$native" >.venv/.weft-native
 fi
-if [[ $target == test ]]; then
-    if ! stamp_is build/sanitize/.weft-native "$native"; then
-        say "building native/_datapath with the address and undefined-behaviour sanitizers"
-        WEFT_SANITIZE=address,undefined .venv/bin/python native/build.py
-        echo "$native" >build/sanitize/.weft-native
-    fi
+if [[ $target == sanitize ]] && ! stamp_is build/sanitize/.weft-native "$native"; then
+    say "building native/_datapath with the address and undefined-behaviour sanitizers"
+    WEFT_SANITIZE=address,undefined .venv/bin/python native/build.py
+    echo "$native" >build/sanitize/.weft-native
 fi
 
 # ---- the CNI plugin that container runtimes call ----------------------------------------------------

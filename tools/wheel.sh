@@ -1,17 +1,22 @@
 #!/usr/bin/env bash
-# Build a wheel that brings its libraries along: dist/weftnet-VERSION-*.whl.
+# Build a wheel that brings its libraries along: dist/weftnet-VERSION-*_CPU.whl.
 #
-# It suits hosts with the same or a newer C library than this machine's. Run tools/setup.sh install first.
+# It suits hosts with the same or a newer C library than this machine's. Run tools/setup.sh wheel first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-tools=$PWD/build/wheel/tools
-rm -rf build/wheel build/lib build/lib.* build/bdist.* dist/weftnet-*.whl
-"$(<build/.python)" -m venv "$tools"
-pip=("$tools/bin/pip" --disable-pip-version-check)
-"${pip[@]}" install --quiet auditwheel patchelf
-"${pip[@]}" wheel --quiet --no-deps --wheel-dir build/wheel .
-PATH=$tools/bin:$PATH auditwheel repair --strip --wheel-dir dist build/wheel/weftnet-*.whl >build/wheel/log 2>&1 || {
-    cat build/wheel/log >&2
-    exit 1
-}
-echo "wheel: $(ls dist/weftnet-*.whl)"
+source tools/common.sh
+tools/wheels.sh
+one_at_a_time "wheel-$arch"
+if ! cmp -s "$work"/{product/.stamp,.wheel} || ! compgen -G "dist/weftnet-*_$cpu.whl" >/dev/null; then
+    rm -rf "$work/repaired" dist/weftnet-*_"$cpu".whl
+    # /usr/TRIPLET/bin has the strip for that CPU
+    PATH=$PWD/build/tools/bin:${cross:+/usr/$triplet/bin:}$PATH auditwheel repair --strip \
+        ${cross:+--ldpaths "$sysroot/usr/lib/$triplet:$sysroot/usr/lib"} \
+        --wheel-dir "$work/repaired" "$work"/product/*.whl >"$work/auditwheel.log" 2>&1 ||
+        die "auditwheel failed: $(<"$work/auditwheel.log")"
+    for_arch tools/licenses.sh "$work"/repaired/*.whl
+    mkdir -p dist
+    mv "$work"/repaired/*.whl dist/
+    cp "$work"/{product/.stamp,.wheel}
+fi
+say dist/weftnet-*_"$cpu".whl

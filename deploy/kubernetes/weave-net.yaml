@@ -126,7 +126,7 @@ spec:
       - operator: Exists
       initContainers:
       - name: weave-init
-        image: localhost/weftnet:0.1.0
+        image: localhost/weftnet:0.3.0.dev0
         args: [kube-init]
         env:
         - name: HOST_ROOT
@@ -144,7 +144,7 @@ spec:
           readOnly: true
       containers:
       - name: weave
-        image: localhost/weftnet:0.1.0
+        image: localhost/weftnet:0.3.0.dev0
         args: [kube-node, --standby, --ready-file=/run/weft.ready]
         env:
         - name: WEFT_SPARE_SOCKET
@@ -201,7 +201,7 @@ spec:
         - name: xtables-lock
           mountPath: /run/xtables.lock
       - name: weave-spare # runs the node while the kubelet starts a killed `weave` again
-        image: localhost/weftnet:0.1.0
+        image: localhost/weftnet:0.3.0.dev0
         args: [kube-spare]
         env: # all settings come from `weave`
         - name: WEFT_SPARE_SOCKET

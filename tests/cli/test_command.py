@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.control.processes import PEERS, ROOT, weft
-from weftnet.base.version import VERSION
+from weftnet.base.version import described
 from weftnet.cli.processes import router_argv
 from weftnet.control.options.node import RouterOptions
 from weftnet.control.run_lock import RunLock
@@ -61,7 +61,7 @@ def test_user_errors_are_one_line_and_exit_one(arguments: list[str], message: st
 def test_every_program_of_the_original_says_its_version() -> None:
     for words in (["version"], ["--version"], ["launch", "--version"], ["control", "--version"]):
         done = weft(*words)
-        assert (done.returncode, done.stdout) == (0, f"weft {VERSION}\n")
+        assert (done.returncode, done.stdout) == (0, f"weft {described()}\n")
 
 
 def test_nobody_listens_on_tcp() -> None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,7 +13,7 @@ import typer
 
 from tests.control.api.served import Served
 from tests.control.processes import ROOT
-from weftnet.base.version import VERSION
+from weftnet.base.version import VERSION, described
 from weftnet.cli import main, quick
 
 
@@ -86,9 +86,8 @@ def test_little_is_imported() -> None:
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=ROOT
     )
-    assert done.stdout == f"weft {VERSION}\n\n"
+    assert done.stdout == f"weft {described()}\n\n"
 
 
 def test_the_version_is_that_of_the_package() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    assert project["version"] == VERSION
+    assert importlib.metadata.version("weftnet") == VERSION

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import time
@@ -17,16 +18,29 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+import pytest
+
+NEEDS_MACHINES = [
+    pytest.mark.netns,
+    pytest.mark.optional,
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(
+        shutil.which("systemd-nspawn") is None or shutil.which("debootstrap") is None,
+        reason="install systemd-container and debootstrap",
+    ),
+]
+
 _GROUPS = ("/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup")
 _SWITCH = "switch0"
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: Mounts that end with the shell, and then the program that becomes the shell's process.
 _BOOT = """
 set -e
-for group in $GROUPS; do mkdir -p "$group/$NAME"; echo $$ >"$group/$NAME/cgroup.procs"; done
+for group in $GROUPS; do mkdir -p "$group/$ID"; echo $$ >"$group/$ID/cgroup.procs"; done
 cd "$FOLDER"
 mount -t overlay overlay -o "lowerdir=$LOWER,upperdir=upper,workdir=work" root
-exec systemd-nspawn --quiet --boot --directory=root --machine="$NAME" --hostname="$NAME" \\
+exec systemd-nspawn --quiet --boot --directory=root --machine="$ID" --hostname="$NAME" \\
+    --system-call-filter='@keyring bpf' \\
     --register=no --keep-unit --network-bridge="$BRIDGE" --link-journal=no --console=read-only
 """
 _NETWORK = """\
@@ -81,24 +95,32 @@ class Machine:
         for part in ("upper", "work", "root"):
             (self._folder / part).mkdir(parents=True)
         groups = [group for group in _GROUPS if Path(group, "cgroup.procs").exists()]
-        self._groups = [Path(group, name) for group in groups]
+        unique = f"{name[-2:]}-{os.getpid()}"  # other test processes have hosts of the same name
+        self._groups = [Path(group, unique) for group in groups]
         self._environ = {
             "PATH": _PATH,
             "GROUPS": " ".join(groups),
             "NAME": name,
+            "ID": unique,
+            "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1",  # cgroup v2, as Debian boots
             "LOWER": lower,
             "FOLDER": str(self._folder),
             "BRIDGE": _SWITCH,
         }
         self._nspawn: subprocess.Popen[bytes] | None = None
         self._leader = 0
+        self.write("/etc/hostname", f"{name}\n")
         self.set_address(address)
+
+    def path(self, *parts: str) -> Path:
+        """Return where this machine sees a file of the running host."""
+        return Path(f"/proc/{self._leader}/root", *(part.lstrip("/") for part in parts))
 
     def write(self, path: str, text: str) -> None:
         """Write a file of the host, which may be off."""
         file = self._folder / "upper" / path.lstrip("/")
         if self._leader:
-            file = Path(f"/proc/{self._leader}/root") / path.lstrip("/")
+            file = self.path(path)
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, encoding="utf-8")
 
@@ -154,19 +176,24 @@ class Machine:
         """Run a shell script that has to succeed; return its output."""
         return self.run("sh", "-ec", script)
 
+    def start(self, script: str) -> None:
+        """Start a command that stays in the foreground; it ends with the host at the latest."""
+        self.run("systemd-run", "--quiet", "--collect", "--setenv=HOME=/root", "sh", "-c", script)
+
     def is_active(self, unit: str) -> bool:
         """Whether systemd has started a unit completely."""
         return self.ask("systemctl", "is-active", "--quiet", unit).returncode == 0
 
-    def power_off(self) -> None:
-        """Shut the host down in order."""
+    def power_off(self, patience_s: float = 60) -> None:
+        """Shut the host down in order; after ``patience_s``, kill all its processes."""
         if self._nspawn is None:
             return
         self._nspawn.send_signal(signal.SIGTERM)
         try:
-            self._nspawn.wait(60)
+            self._nspawn.wait(patience_s)
         except subprocess.TimeoutExpired:
-            self._nspawn.kill()
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._leader or self._nspawn.pid, signal.SIGKILL)
             self._nspawn.wait()
         self._nspawn, self._leader = None, 0
         for group in self._groups:
@@ -191,4 +218,4 @@ class Machine:
     ) -> None:
         if error is not None and self._leader:
             print(self.ask("journalctl", "--no-pager", "--lines=60").stdout)
-        self.power_off()
+        self.power_off(patience_s=0)  # a container that ignores SIGTERM would hold it up for 90 s

@@ -1,84 +1,109 @@
-"""The root folder of the hosts: a bare Debian, and on top of it the package, installed by apt.
+"""The root directories of the hosts: a bare Debian, and layers on top of it that apt has installed.
 
-Both are kept under build/, as they take minutes. The package is built again when a file of the
-product is newer.
+All are kept under build/, as they take minutes. Several test processes may ask at once.
 """
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
-from tests.conftest import ROOT
+from tests.tree import ROOT
+from weftnet.base.version import VERSION
 
-_FOLDER = ROOT / "build" / "systemd"
-_DEBIAN = _FOLDER / "debian"
+_DIRECTORY = ROOT / "build" / "systemd"
+_DEBIAN = _DIRECTORY / "debian"
 _PACKAGES = ("systemd-sysv", "dbus", "iproute2", "iputils-ping", "ca-certificates")
-_SOURCES = ("pyproject.toml", "setup.py", "CHANGELOG.md", "weftnet", "deploy", "tools")
-_GENERATED = ("__pycache__", "*.so", "*.o", "_datapath.c", "weft-cni")
-#: What an operator types on a host with access to Debian's packages.
-_INSTALL = """
+#: What the guides' examples and their checks use besides Weftnet.
+_TOOLS = (
+    "busybox-static containerd containernetworking-plugins curl ethtool iperf3 iptables "
+    "openssh-client openssh-server podman runc sudo"
+)
+#: Run ``$SCRIPT`` in a new layer, with this machine's network. No service starts meanwhile.
+_IN_LAYER = """
 set -e
-mount -t overlay overlay -o "lowerdir=$DEBIAN,upperdir=$NEW/upper,workdir=$NEW/work" "$NEW/root"
+mount -t overlay overlay -o "lowerdir=$LOWER,upperdir=$NEW/upper,workdir=$NEW/work" "$NEW/root"
 mount -t proc proc "$NEW/root/proc"
-cp "$PACKAGE" "$NEW/root/root/"
-chroot "$NEW/root" sh -ec 'apt-get -qq update; apt-get -qq -y install /root/weftnet_*.deb'
-rm "$NEW"/root/root/weftnet_*.deb
-systemctl --root="$NEW/root" enable systemd-networkd
+mount -t tmpfs tmpfs "$NEW/root/mnt"
+cp "$PACKAGE" "$NEW/root/mnt/"
+printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin "$NEW/root/usr/sbin/policy-rc.d"
+chroot "$NEW/root" sh -ec "$SCRIPT"
+rm "$NEW/root/usr/sbin/policy-rc.d"
 """
+_APT = "apt-get -qq -y -o Dpkg::Options::=--force-unsafe-io"
 
 
+@cache
 def package() -> Path:
-    """Return the Debian package of this tree."""
-    found = sorted((ROOT / "build").glob("weftnet_*.deb"))
-    if not found or _is_older(found[0]):
-        for argv in (["tools/setup.sh", "package"], ["tools/deb.sh"]):
-            _run(argv, {})
-        found = sorted((ROOT / "build").glob("weftnet_*.deb"))
-    return found[-1]
+    """Return the Debian package of this tree, which is built if the tree has changed."""
+    with _locked("package"):
+        _run(["tools/deb.sh"], {})
+    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+    return ROOT / "build" / f"weftnet_{VERSION}_{architecture}.deb"
 
 
 def debian() -> Path:
-    """Return the root folder of a bare Debian with systemd."""
-    if not _DEBIAN.exists():
-        release = subprocess.check_output(
-            ["sh", "-c", '. /etc/os-release; echo "$VERSION_CODENAME"'], text=True
-        ).strip()
-        new = _FOLDER / "new"
-        shutil.rmtree(new, ignore_errors=True)
-        _FOLDER.mkdir(parents=True, exist_ok=True)
-        _run(["tools/bare-root.sh", str(new), release, *_PACKAGES], {})
-        new.rename(_DEBIAN)
+    """Return the root directory of a bare Debian with systemd."""
+    with _locked("debian"):
+        if not _DEBIAN.exists():
+            release = subprocess.check_output(
+                ["sh", "-c", '. /etc/os-release; echo "$VERSION_CODENAME"'], text=True
+            ).strip()
+            new = _DIRECTORY / "new"
+            shutil.rmtree(new, ignore_errors=True)
+            _run(["tools/bare-root.sh", str(new), release, *_PACKAGES], {})
+            new.rename(_DEBIAN)
     return _DEBIAN
 
 
 def installed() -> str:
-    """Return the layers of a Debian with the package, for an overlay mount."""
+    """Return the layers of a Debian with the package alone, for an overlay mount."""
     made = package()
-    name = hashlib.sha256(made.read_bytes()).hexdigest()[:16]
-    layer = _FOLDER / f"installed-{name}"
-    if not layer.exists():
-        for old in _FOLDER.glob("installed-*"):
-            shutil.rmtree(old)
-        for part in ("upper", "work", "root"):
-            (layer.with_suffix(".new") / part).mkdir(parents=True)
-        names = {"DEBIAN": debian(), "NEW": layer.with_suffix(".new"), "PACKAGE": made}
-        argv = ["unshare", "--mount", "--propagation", "private", "sh", "-c", _INSTALL]
-        _run(argv, {key: str(value) for key, value in names.items()})
-        layer.with_suffix(".new").rename(layer)
-    return f"{layer}/upper:{debian()}"
+    script = f"{_APT} update; {_APT} install /mnt/*.deb; systemctl enable systemd-networkd"
+    return _layer("installed", str(debian()), script, made)
 
 
-def _is_older(package: Path) -> bool:
-    """Whether a source file has changed since the package was built."""
-    argv = ["find", "-L", *_SOURCES]
-    for name in _GENERATED:
-        argv += ["-name", name, "-prune", "-o"]
-    argv += ["-type", "f", "-newer", str(package), "-print", "-quit"]
-    return subprocess.check_output(argv, cwd=ROOT) != b""
+@cache
+def equipped() -> str:
+    """Return the layers of a Debian with the package and the programs that the guides name."""
+    script = f"""
+        {_APT} update; {_APT} install --no-install-recommends {_TOOLS} python3 nftables libsodium23
+        systemctl enable systemd-networkd; systemctl disable containerd podman-restart ssh
+    """
+    tools = _layer("tools", str(debian()), script, Path(os.devnull))
+    return _layer("equipped", tools, f"{_APT} install /mnt/*.deb", package())
+
+
+def _layer(kind: str, lower: str, script: str, file: Path) -> str:
+    """Return ``lower`` with a layer that ``script`` has made, which finds ``file`` in /mnt."""
+    digest = hashlib.sha256(f"{lower}{script}".encode() + file.read_bytes()).hexdigest()
+    layer = _DIRECTORY / f"{kind}-{digest[:16]}"
+    with _locked(kind):
+        if not layer.exists():
+            for old in _DIRECTORY.glob(f"{kind}-*"):
+                shutil.rmtree(old)
+            new = layer.with_suffix(".new")
+            for part in ("upper", "work", "root"):
+                (new / part).mkdir(parents=True)
+            names = {"LOWER": lower, "NEW": str(new), "PACKAGE": str(file), "SCRIPT": script}
+            _run(["unshare", "--mount", "--propagation", "private", "sh", "-c", _IN_LAYER], names)
+            new.rename(layer)
+    return f"{layer}/upper:{lower}"
+
+
+@contextmanager
+def _locked(name: str) -> Iterator[None]:
+    _DIRECTORY.mkdir(parents=True, exist_ok=True)
+    with (_DIRECTORY / f".{name}.lock").open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def _run(argv: list[str], environ: dict[str, str]) -> None:

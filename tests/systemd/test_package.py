@@ -6,8 +6,8 @@ A test begins with hosts on which nothing was launched yet, and resets what it h
 from __future__ import annotations
 
 import json
-import os
-import shutil
+import re
+import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,18 +15,11 @@ from pathlib import Path
 import pytest
 
 from tests.systemd import roots
-from tests.systemd.machine import Machine, Switch, until
+from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch, until
+from tests.tree import ROOT, tracked
+from weftnet.base.version import VERSION, described
 
-pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.optional,
-    pytest.mark.timeout(1800),
-    pytest.mark.skipif(os.geteuid() != 0, reason="booting a host needs root"),
-    pytest.mark.skipif(
-        shutil.which("systemd-nspawn") is None or shutil.which("debootstrap") is None,
-        reason="install systemd-container and debootstrap",
-    ),
-]
+pytestmark = [*NEEDS_MACHINES, pytest.mark.xdist_group("package")]
 
 #: Services that start containers at boot. Each notes whether the node was ready before it.
 _STARTERS = ("docker.service", "podman-restart.service", "kubelet.service")
@@ -84,6 +77,55 @@ def test_installing_starts_nothing(hosts: tuple[Machine, Machine]) -> None:
         assert not host.is_active("weft")
         assert traces(host) == ""
         assert host.run("systemctl", "--failed", "--plain", "--no-legend") == ""
+
+
+def test_version_maintainer_and_documents(hosts: tuple[Machine, Machine]) -> None:
+    host, _ = hosts
+    assert host.run("weft", "version") == f"weft {described()}\n"
+    fields = host.run("dpkg-query", "--show", "--showformat=${Version} ${Maintainer}", "weftnet")
+    version, _, maintainer = fields.partition(" ")
+    release = re.findall(r"^\d+\.\d+\.\d+", VERSION)[0]
+    for relation in (("gt", "0.2.0"), ("eq" if release == VERSION else "lt", release)):
+        host.run("dpkg", "--compare-versions", version, *relation)
+    builder = ["bash", "-c", "source tools/common.sh; maintainer"]
+    assert f"{maintainer}\n" == subprocess.check_output(builder, cwd=ROOT, text=True)
+    files = set(host.run("dpkg", "--listfiles", "weftnet").splitlines())
+    documents = tracked("docs", "examples", "deploy/kubernetes", "README.md", "LICENSE")
+    assert {f"/usr/share/doc/weftnet/{file.relative_to(ROOT)}" for file in documents} <= files
+    assert [file for file in files if file.endswith("/licenses/bundled/libc6-dev/copyright")]
+
+
+def resolves(host: Machine, name: str, address: str) -> bool:
+    """Whether the node's DNS server answers a query."""
+    return host.ask("weft", "dns-lookup", name).stdout.split() == [address]
+
+
+@pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
+def test_dns_is_served(hosts: tuple[Machine, Machine], units: str) -> None:
+    host, _ = hosts
+    host.shell(f"systemctl start {units}")
+    assert "run 'weft expose'" in host.ask("weft", "dns-lookup", "gate.weave.local").stderr
+    address = host.run("weft", "expose", "-h", "gate").strip()
+    until(lambda: resolves(host, "gate.weave.local", address), "a DNS response", 60)
+    assert "cannot listen" not in host.run("weft", "status")
+    for unit in units.split():
+        assert host.run("systemctl", "show", "-P", "LimitNOFILESoft", unit) == "65536\n"
+    ends(host)
+
+
+def test_a_unit_without_the_capability_for_dns_names_it(hosts: tuple[Machine, Machine]) -> None:
+    """Such as a copy of an earlier release's unit in /etc."""
+    host, _ = hosts
+    override = "/run/systemd/system/weft.service.d/earlier.conf"
+    host.write(override, "[Service]\nCapabilityBoundingSet=~CAP_NET_BIND_SERVICE\n")
+    try:
+        host.shell("systemctl daemon-reload; weft launch --detach; weft expose")
+        until(lambda: "CAP_NET_BIND_SERVICE" in host.run("weft", "status"), "the warning", 60)
+        said = host.ask("weft", "dns-lookup", "gate.weave.local").stderr
+        assert "permission denied; give the node the capability CAP_NET_BIND_SERVICE" in said
+        assert "weft expose" not in said
+    finally:
+        host.shell(f"rm -r {Path(override).parent}; systemctl daemon-reload")
 
 
 def test_an_encrypted_network_survives_reboots(hosts: tuple[Machine, Machine]) -> None:

@@ -220,9 +220,9 @@ add_group(app, "policy", policy.app, "Diagnosis")
 
 
 def _print_version() -> None:
-    from weftnet.base.version import VERSION
+    from weftnet.base.version import described
 
-    typer.echo(f"weft {VERSION}")
+    typer.echo(f"weft {described()}")
 
 
 def _printed(options: ControlOptions) -> bool:

@@ -83,9 +83,9 @@ def run(words: list[str]) -> int | None:
 def _version(words: list[str]) -> str | None:
     if words != ["version"]:
         return None
-    from weftnet.base.version import VERSION
+    from weftnet.base.version import described
 
-    return f"weft {VERSION}\n"
+    return f"weft {described()}\n"
 
 
 def _status(words: list[str]) -> str | None:

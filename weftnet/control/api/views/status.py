@@ -24,7 +24,7 @@ from weftnet.control.api.views.printable import printable
 from weftnet.control.node import NodeView, PeerView
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, PeerShare
-from weftnet.nameserver.status import NO_ADDRESS, NamesView
+from weftnet.nameserver.status import NamesView
 
 #: The MTU of a bridge with Weave Net's fast datapath (docs/protocol/node.md#mtu).
 FAST_MTU: Final = 1376
@@ -133,7 +133,7 @@ def _names_summary(known: NamesView) -> str:
         + _line("Upstream", ", ".join(known.upstream) or "none")
         + _line("TTL", known.ttl)
         + _line("Entries", known.living)
-        + _line("Address", ", ".join(known.addresses) or NO_ADDRESS)
+        + _line("Address", ", ".join(known.addresses) or known.no_address)
     )
 
 

@@ -1,0 +1,1 @@
+"""Each delivered form, installed as its users do: make test-delivery."""

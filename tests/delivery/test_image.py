@@ -1,0 +1,94 @@
+"""The image of ``make image``, as podman runs it. tests/kubernetes runs it in a cluster."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.delivery.support import check_installation, head, locked, run
+from tests.tree import ROOT
+from weftnet.base.version import VERSION
+
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.timeout(600),
+    pytest.mark.xdist_group("image"),
+]
+
+NAME = f"localhost/weftnet:{VERSION}"
+RUN = ("run", "--rm", "--network=none", "--ulimit=nofile=1024:1024", "--ulimit=nproc=1000:1000")
+Podman = Callable[..., str]
+
+
+@pytest.fixture(scope="module")
+def podman(image: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
+    """Return a podman that has only this image, and whose mounts end with each command."""
+    store = tmp_path_factory.mktemp("podman")
+    script = 'source tools/common.sh; podman_in "$@"'
+
+    def command(*words: str | Path) -> str:
+        return run("unshare", "--mount", "bash", "-c", script, "-", store, *words, cwd=ROOT)
+
+    command("load", "--input", image)
+    yield command
+    command("rmi", "--all", "--force")
+
+
+def test_name_and_labels_follow_the_version(podman: Podman) -> None:
+    (found,) = json.loads(podman("image", "inspect", NAME))
+    assert found["Labels"]["org.opencontainers.image.version"] == VERSION
+    assert found["Labels"]["org.opencontainers.image.revision"] == head()
+
+
+def test_it_is_a_whole_installation(podman: Podman) -> None:
+    def inside(program: str | Path, *words: str) -> str:
+        return podman(*RUN, f"--entrypoint={program}", NAME, *words)
+
+    check_installation(inside, Path("/opt/weft"), head())
+
+
+def test_a_node_runs_in_it(podman: Podman) -> None:
+    script = """
+        weft launch --detach >&2
+        weft expose -h gate
+        until weft dns-lookup gate.weave.local | grep .; do sleep 0.2; done
+        weft stop >&2
+    """
+    rights = ("--cap-add=NET_ADMIN,NET_RAW,SYS_ADMIN", "--security-opt=unmask=/proc/sys")
+    argv = (*RUN, *rights, "--device=/dev/net/tun", "--timeout=200", "--entrypoint=sh", NAME)
+    exposed, resolved = podman(*argv, "-ec", script).split()
+    assert exposed == resolved
+
+
+def test_bill_of_materials_and_licences(image: Path, wheel: Path, tmp_path: Path) -> None:
+    run(ROOT / "build/tools/bin/python", ROOT / "tools/sbom.py", tmp_path, image, wheel)
+
+    def listed(file: Path, kind: str) -> dict[str, str]:
+        bill = json.loads((tmp_path / f"{file.name}.cdx.json").read_text())
+        parts = [each for each in bill["components"] if each["purl"].startswith(f"pkg:{kind}/")]
+        return {each["name"]: each["version"] for each in parts}
+
+    assert listed(wheel, "pypi") == {"weftnet": VERSION}
+    assert listed(wheel, "deb").keys() >= {"libc6-dev", "libsodium23"}
+    assert listed(image, "pypi") == locked("run") | {"weftnet": VERSION}
+    debian = listed(image, "deb").keys()
+    assert debian >= {"containernetworking-plugins", "libsodium23", "nftables", "python3"}
+    assert not debian & {"apt", "gcc", "perl-base"}
+
+    with tarfile.open(tmp_path / f"{image.name}.licenses.tar.gz") as archive:
+        directories = {name.split("/")[1].lower() for name in archive.getnames()}
+    for name, version in listed(image, "pypi").items():
+        assert f"{name.replace('-', '_')}-{version}.dist-info" in directories
+
+
+def test_every_debian_package_has_its_licence(podman: Podman) -> None:
+    script = """
+        for name in $(dpkg-query -W -f '${Package} ') containernetworking-plugins; do
+            test -s /usr/share/doc/$name/copyright && echo has || echo $name
+        done
+    """
+    assert set(podman(*RUN, "--entrypoint=sh", NAME, "-ec", script).split()) == {"has"}

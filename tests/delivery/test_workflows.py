@@ -1,0 +1,28 @@
+"""The workflows for the code host pass actionlint, and leave all work to make."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.delivery.support import run
+from tests.tree import ROOT, tracked
+
+WORKFLOWS = tracked(".github/workflows")
+
+
+def test_actionlint() -> None:
+    assert WORKFLOWS
+    assert run(ROOT / "build/tools/bin/actionlint", *WORKFLOWS, cwd=ROOT) == ""
+
+
+@pytest.mark.parametrize("path", WORKFLOWS, ids=lambda path: path.name)
+def test_steps_are_make_targets(path: Path) -> None:
+    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    for job in yaml.safe_load(path.read_text())["jobs"].values():
+        checkout, *steps = job["steps"]
+        assert checkout["uses"].startswith("actions/checkout@")
+        assert {step["run"] for step in steps} <= {f"make {target}" for target in targets}

@@ -1,0 +1,81 @@
+# What the scripts that build share. Source it in the root of the tree.
+#
+# ARCH, amd64 or arm64, chooses the CPU family to build for; the default is this machine's.
+
+say() {
+    printf '%s: %s\n' "$(basename "$0" .sh)" "$*"
+}
+
+die() {
+    say "$@" >&2
+    exit 1
+}
+
+stamp_is() { # succeed if the file $1 has the text $2
+    [[ -e $1 && $(<"$1") == "$2" ]]
+}
+
+commit() { # print the commit of this archive or checkout, or nothing
+    grep -xE '[0-9a-f]{40,}' weftnet/base/commit.txt || { [[ ! -e .git ]] || git_here rev-parse HEAD; }
+}
+
+git_here() { # also in a checkout of another user
+    git -c safe.directory="$PWD" "$@"
+}
+
+maintainer() { # print who builds, as for Debian's own tools, else by git's settings
+    local name=${DEBFULLNAME:-$(git_here config user.name 2>/dev/null)}
+    local address=${DEBEMAIL:-$(git_here config user.email 2>/dev/null)}
+    echo "${name:-The Weftnet authors}${address:+ <$address>}"
+}
+
+podman_in() { # run podman with its files in the directory $1, apart from the machine's other images
+    command podman --root "$1/storage" --runroot "$1/run" --tmpdir "$1/tmp" \
+        --cgroup-manager cgroupfs --events-backend none --runtime runc "${@:2}"
+}
+
+debian_name() { # print Debian's name of a CPU family
+    case $1 in
+    x86_64) echo amd64 ;;
+    aarch64) echo arm64 ;;
+    *) echo "$1" ;;
+    esac
+}
+
+version=$(sed -n 's/^VERSION: Final = "\(.*\)"$/\1/p' weftnet/base/version.py)
+host_arch=$(dpkg --print-architecture 2>/dev/null || debian_name "$(uname -m)")
+arch=$(debian_name "${ARCH:-$host_arch}")
+case $arch in
+amd64) cpu=x86_64 ;;
+arm64) cpu=aarch64 ;;
+"$host_arch") cpu=$(uname -m) ;;
+*) die "ARCH=$ARCH: choose amd64 or arm64" ;;
+esac
+triplet=$cpu-linux-gnu
+work=$PWD/build/$arch
+sysroot=$work/sysroot
+qemu=$PWD/build/packages/qemu-user-static/usr/bin/qemu-$cpu-static
+cross=
+[[ $arch == "$host_arch" ]] || cross=yes
+
+# Run a command of this machine so that it compiles for ARCH, and that pip chooses wheels for ARCH.
+for_arch() {
+    if [[ -z $cross ]]; then
+        "$@"
+        return
+    fi
+    local cc="$triplet-gcc --sysroot=$sysroot"
+    CC=$cc LDSHARED="$cc -shared" _PYTHON_HOST_PLATFORM=linux-$cpu "$@"
+}
+
+# Run the pip of build/tools for ARCH.
+pip_for_arch() {
+    for_arch build/tools/bin/python -m pip --quiet --disable-pip-version-check "$@"
+}
+
+one_at_a_time() { # wait until no other script holds the lock of this name, and hold it to the end
+    local fd
+    mkdir -p "$work"
+    exec {fd}>"build/.$1.lock"
+    flock "$fd"
+}

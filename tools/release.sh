@@ -1,0 +1,39 @@
+#!/usr/bin/env bash
+# Make every file of a release in dist/release; docs/releasing.md lists them. Needs root, for the images.
+#
+# IMAGE is the name, without a tag, under which the image will be published; the manifest gets it. TAG, if
+# set, is the git tag that is being released. ARCHES are the CPU families, by default amd64 and arm64.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+source tools/common.sh
+out=dist/release
+image=${IMAGE:-localhost/weftnet}
+image=${image,,} # registries want lower case, and the name of a repository need not have it
+
+[[ $image =~ ^[a-z0-9.-]+(:[0-9]+)?(/[a-z0-9._-]+)+$ ]] || die "IMAGE=$IMAGE: write REGISTRY/NAME, without a tag"
+[[ ${TAG:-v$version} == "v$version" ]] || die "the tag is $TAG, but the version is $version; see docs/releasing.md"
+[[ $version == *.dev* ]] || grep -qxF "## $version" CHANGELOG.md || die "CHANGELOG.md has no section \"## $version\""
+[[ $(maintainer) == *@* ]] || die "the package needs a maintainer's address: set DEBFULLNAME and DEBEMAIL"
+[[ ! -e .git || -z $(git_here status --porcelain) ]] || die "the tree has changes that are not committed"
+[[ $(id -u) -eq 0 ]] || die "needs root: run it with sudo"
+
+rm -rf "$out" "$out.new"
+mkdir -p "$out.new"
+for ARCH in ${ARCHES:-amd64 arm64}; do
+    export ARCH
+    source tools/common.sh
+    tools/setup.sh release
+    tools/setup.sh image
+    tools/wheel.sh
+    tools/deb.sh
+    tools/image.sh
+    cp dist/weftnet-*_"$cpu".whl "build/weftnet_${version}_$arch.deb" "$out.new"
+    cp "build/weftnet${cross:+-$arch}.tar" "$out.new/weftnet-$version-image-$arch.tar"
+done
+build/tools/bin/python tools/sbom.py "$out.new" "$out.new"/*.{whl,deb,tar}
+cp build/sdist/*.tar.gz deploy/kubernetes/weave-rights.yaml "$out.new"
+sed "s|image: localhost/weftnet:|image: $image:|" deploy/kubernetes/weave-net.yaml >"$out.new/weave-net.yaml"
+(cd "$out.new" && sums=$(sha256sum -- *) && echo "$sums" >SHA256SUMS)
+mv "$out.new" "$out"
+say "$out has the files of $version:"
+ls -1sh "$out"

@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# Unpack Debian's libraries, headers and Python for the CPU family ARCH: build/ARCH/sysroot.
+#
+# The cross compiler builds against these files, and build/ARCH/python runs that Python under qemu-user.
+# Nothing is installed, so this needs neither root nor a second architecture in the machine's dpkg.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+source tools/common.sh
+packages=(libc6-dev libpython3-dev libsodium-dev libssl-dev libstdc++6 python3)
+[[ $arch != amd64 ]] || packages+=(libipsec-mb-dev)
+[[ -x $qemu ]] || die "no emulator for $arch: Debian's package qemu-user-static is missing"
+! stamp_is "$work/.sysroot" "$PWD ${packages[*]}" || exit 0
+
+say "Debian's packages for $arch"
+apt=$work/apt
+database=$sysroot/var/lib/dpkg
+rm -rf "$apt" "$sysroot"
+mkdir -p "$apt"/{lists,archives}/partial "$database"/{info,updates} "$sysroot"/usr/lib{,64}
+ln -s usr/lib usr/lib64 "$sysroot"
+touch "$apt/status"
+# The hooks are about the machine's own packages.
+cat >"$apt/apt.conf" <<CONF
+#clear APT::Architectures;
+#clear APT::Update;
+APT::Architecture "$arch";
+APT::Architectures { "$arch"; };
+Dir::Cache "$apt";
+Dir::State "$apt";
+Dir::State::status "$apt/status";
+CONF
+{
+    apt-get -qq -c "$apt/apt.conf" update &&
+        apt-get -qq -c "$apt/apt.conf" -y install --download-only --no-install-recommends "${packages[@]}"
+} >"$work/apt.log" 2>&1 || die "apt has no packages for $arch: $(tail -n 20 "$work/apt.log")"
+
+# With the records that dpkg would keep: the licences and the package's dependencies are read from them.
+for file in "$apt"/archives/*.deb; do
+    name=$(dpkg-deb --field "$file" Package)
+    dpkg-deb --fsys-tarfile "$file" | tar -C "$sysroot" --keep-directory-symlink --no-same-owner -xv |
+        sed -e 's/^\.//' -e 's|/$||' -e '/^$/d' >"$database/info/$name.list"
+    { dpkg-deb --field "$file" | grep -v ^Multi-Arch && printf 'Status: install ok installed\n\n'; } >>"$database/status"
+    dpkg-deb --ctrl-tarfile "$file" | tar -xO ./shlibs >>"$work/shlibs.new" 2>/dev/null || true
+done
+mv "$work/shlibs.new" "$work/shlibs"
+find "$sysroot" -lname '/*' | while read -r link; do # they would lead to this machine's files
+    ln -sfnr "$sysroot$(readlink "$link")" "$link"
+done
+python3 -m compileall -q -j 0 "$sysroot"/usr/lib/python3.* >/dev/null # much faster than under emulation
+rm -rf "$apt"
+
+printf '#!/bin/sh\nexec "%s" -L "%s" "%s" "$@"\n' "$qemu" "$sysroot" "$sysroot/usr/bin/python3" >"$work/python"
+chmod +x "$work/python"
+echo "$PWD ${packages[*]}" >"$work/.sysroot"

@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# Set the version, and the image tag of every manifest: tools/version.sh NEW
+set -euo pipefail
+cd "$(dirname "$0")/.."
+source tools/common.sh
+new=${1:-}
+# forms that are also image tags, and that Debian sorts as Python does
+[[ $new =~ ^[0-9]+\.[0-9]+\.[0-9]+(\.dev[0-9]+|rc[0-9]+)?$ ]] ||
+    die "give the version as in NEW=1.2.3, NEW=1.2.3rc1 or NEW=1.2.3.dev0; it is $version now"
+sed -i "s/^VERSION: Final = .*/VERSION: Final = \"$new\"/" weftnet/base/version.py
+sed -i "s|image: localhost/weftnet:.*|image: localhost/weftnet:$new|" deploy/kubernetes/*.yaml weftnet/lab/kubernetes/*.yaml
+say "$version is now $new"

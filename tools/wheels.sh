@@ -1,0 +1,57 @@
+#!/usr/bin/env bash
+# Make what wheel, package, image and `make install` are made from, each only if its source has changed:
+#
+#   build/sdist/          the source distribution
+#   build/ARCH/run/       wheels of the dependencies, by requirements.lock
+#   build/ARCH/product/   Weftnet's wheel, built from the source distribution; it uses the system's libraries
+#
+# `tools/wheels.sh dependencies` makes only the second. Run tools/setup.sh install first.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+source tools/common.sh
+python=build/tools/bin/python
+
+make_dependencies() (
+    one_at_a_time "run-$arch"
+    "$python" tools/lock.py select run >"$work/run.txt"
+    stamp=$({ "$python" -VV && cat "$work/run.txt"; } | sha256sum)
+    ! stamp_is "$work/run/.stamp" "$stamp" || exit 0
+    say "the dependencies for $arch"
+    rm -rf "$work/run"
+    # python-pytun is compiled, and its file would be named after this machine's CPU
+    [[ -z $cross ]] || export SETUPTOOLS_EXT_SUFFIX=.so
+    pip_for_arch wheel --require-hashes --no-deps --no-build-isolation --use-pep517 --no-cache-dir \
+        --wheel-dir "$work/run" --requirement "$work/run.txt"
+    echo "$stamp" >"$work/run/.stamp"
+)
+
+make_sdist() (
+    one_at_a_time sdist
+    rm -rf build/sdist.new weftnet.egg-info # setuptools would add every file that it has ever listed there
+    "$python" -c 'from setuptools.build_meta import build_sdist; build_sdist("build/sdist.new")' \
+        >build/sdist.log 2>&1 || die "no source distribution: $(tail -n 20 build/sdist.log)"
+    rm -rf weftnet.egg-info
+    tar -xOf build/sdist.new/*.tar.gz | sha256sum >build/sdist.new/.stamp
+    ! cmp -s build/sdist{,.new}/.stamp || exit 0
+    rm -rf build/sdist
+    mv build/sdist{.new,}
+)
+
+make_product() (
+    one_at_a_time "product-$arch"
+    compiler=$(for_arch sh -c 'echo "${CC:-cc} ${CFLAGS:-} ${WEFT_IPSEC_MB:-}"; echo "#include <intel-ipsec-mb.h>" |
+        ${CC:-cc} -E - >/dev/null 2>&1; echo $?')
+    stamp="$(<build/sdist/.stamp) $compiler"
+    ! stamp_is "$work/product/.stamp" "$stamp" || exit 0
+    say "compiling Weftnet for $arch"
+    rm -rf "$work/product"
+    pip_for_arch wheel --no-index --no-deps --no-build-isolation --no-cache-dir \
+        --wheel-dir "$work/product" build/sdist/*.tar.gz
+    for_arch tools/licenses.sh "$work"/product/*.whl
+    echo "$stamp" >"$work/product/.stamp"
+)
+
+make_dependencies
+[[ ${1:-} != dependencies ]] || exit 0
+make_sdist
+make_product
