@@ -28,7 +28,7 @@ python=$work/python
 run_tests() {
     # -P, or the checkout's weftnet would come before the installed one. Rewriting assertions takes a minute.
     PYTHONPATH=$site/product:$site/run:$site/tests:$PWD PYTHONHASHSEED=${PYTHONHASHSEED:-0} \
-        "$python" -P -m pytest -q -m "not netns" -p no:cacheprovider --assert=plain \
+        "$python" -P -m pytest -q -m "not root" -p no:cacheprovider --assert=plain \
         -p tests.arm64.profile --timeout 600 "$@"
 }
 
@@ -39,9 +39,10 @@ fi
 # Two halves at once: an emulated Python cannot start the workers of pytest-xdist.
 run_tests tests/native/encapsulation >"$work/tests.log" 2>&1 &
 status=0
-# Left out: two files that need the source and this machine's compiler, and a test of a library for x86.
+# Left out: what needs the source and this machine's compilers, UDP's socket options, and a library for x86.
 run_tests tests/arm64 tests/crypto tests/native --ignore tests/native/encapsulation \
-    --ignore tests/native/test_binding.py --ignore tests/native/test_fuzz_seeds.py -k "not ipsec_mb" || status=1
+    --ignore tests/native/test_binding.py --ignore tests/native/test_fuzz_seeds.py \
+    --ignore tests/native/io/test_udp.py --ignore tests/native/fast_path -k "not ipsec_mb" || status=1
 wait $! || status=1
 cat "$work/tests.log"
 exit "$status"

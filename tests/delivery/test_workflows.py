@@ -21,7 +21,8 @@ def test_actionlint() -> None:
 
 @pytest.mark.parametrize("path", WORKFLOWS, ids=lambda path: path.name)
 def test_steps_are_make_targets(path: Path) -> None:
-    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    phony = re.findall(r"^\.PHONY:(.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    targets = " ".join(phony).split()
     for job in yaml.safe_load(path.read_text())["jobs"].values():
         checkout, *steps = job["steps"]
         assert checkout["uses"].startswith("actions/checkout@")

@@ -166,15 +166,12 @@ BROKEN = [
 
 
 @pytest.mark.parametrize(("damage", "name", "state"), BROKEN)
+@in_new_netns
 def test_what_is_broken_is_found(damage: str, name: str, state: str) -> None:
-    @in_new_netns
-    def run() -> None:
-        sh(WELL)
-        install()
-        sh(damage)
-        assert found() == {name: state}
-
-    run()
+    sh(WELL)
+    install()
+    sh(damage)
+    assert found() == {name: state}
 
 
 @in_new_netns

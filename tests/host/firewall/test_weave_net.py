@@ -34,21 +34,18 @@ def install(tool: str, table: str, rules: str) -> None:
 
 
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
+@in_new_netns
 def test_its_rules_go_and_others_stay(tool: str) -> None:
-    @in_new_netns
-    def run() -> None:
-        install(tool, "filter", OTHERS)
-        sh(f"{tool} -t nat -A POSTROUTING -s 172.17.0.0/16 -j MASQUERADE")
-        sh(f"{tool} -t mangle -A FORWARD -j ACCEPT")
-        before = state(tool)
-        install(tool, "filter", FILTER)
-        install(tool, "nat", NAT)
-        install(tool, "mangle", "-N WEAVE-CANARY")
-        assert reset.clean("weave") == [f"rules of Weave Net in {tool}"]
-        assert state(tool) == before
-        assert reset.clean("weave") == []
-
-    run()
+    install(tool, "filter", OTHERS)
+    sh(f"{tool} -t nat -A POSTROUTING -s 172.17.0.0/16 -j MASQUERADE")
+    sh(f"{tool} -t mangle -A FORWARD -j ACCEPT")
+    before = state(tool)
+    install(tool, "filter", FILTER)
+    install(tool, "nat", NAT)
+    install(tool, "mangle", "-N WEAVE-CANARY")
+    assert reset.clean("weave") == [f"rules of Weave Net in {tool}"]
+    assert state(tool) == before
+    assert reset.clean("weave") == []
 
 
 def state(tool: str) -> list[str]:

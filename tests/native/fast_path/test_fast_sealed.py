@@ -67,33 +67,27 @@ def test_nothing_in_clear_leaves_for_a_closed_address_whatever_the_kernel_is_tol
 
 
 @pytest.mark.parametrize("by_esp", [False, True])
+@in_new_netns
 def test_known_frames_of_an_encrypted_neighbour_come_by_esp_alone(by_esp: bool) -> None:
-    @in_new_netns
-    def run() -> None:
-        with fast_host() as host:
-            seal(host)
-            frame = frame_of(THERE, HERE)
-            arrive(host, frame, by_esp=by_esp)
-            if by_esp:
-                assert host.delivered() == frame
-            else:
-                assert frames_handed_up(host) == []
-
-    run()
+    with fast_host() as host:
+        seal(host)
+        frame = frame_of(THERE, HERE)
+        arrive(host, frame, by_esp=by_esp)
+        if by_esp:
+            assert host.delivered() == frame
+        else:
+            assert frames_handed_up(host) == []
 
 
 @pytest.mark.parametrize("by_esp", [False, True])
+@in_new_netns
 def test_new_senders_behind_an_encrypted_neighbour_come_by_esp_alone(by_esp: bool) -> None:
-    @in_new_netns
-    def run() -> None:
-        with fast_host() as host:
-            seal(host)
-            frame = frame_of(STRANGER, HERE)
-            arrive(host, frame, by_esp=by_esp)
-            assert frames_handed_up(host) == ([frame] if by_esp else [])
-            assert (mac_of(STRANGER) in host.world.fdb()) == by_esp
-
-    run()
+    with fast_host() as host:
+        seal(host)
+        frame = frame_of(STRANGER, HERE)
+        arrive(host, frame, by_esp=by_esp)
+        assert frames_handed_up(host) == ([frame] if by_esp else [])
+        assert (mac_of(STRANGER) in host.world.fdb()) == by_esp
 
 
 def frames_handed_up(host: FastHost) -> list[bytes]:
