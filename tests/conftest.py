@@ -70,6 +70,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Add the markers that follow from others, and from the test's directory."""
+    if item.get_closest_marker("sim"):  # tracing would make these three times slower
+        item.add_marker(pytest.mark.no_cover)
     if item.get_closest_marker("netns"):
         item.add_marker(pytest.mark.root)
     if item.get_closest_marker("root"):

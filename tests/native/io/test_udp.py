@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import select
 import socket
@@ -487,6 +488,7 @@ def test_a_full_queue_towards_one_host_delays_no_other() -> None:
 
 @in_new_netns
 def test_sockets_of_slow_hosts_receive_nothing_and_are_closed() -> None:
+    gc.collect()  # or descriptors of earlier tests may close meanwhile
     before = open_descriptors()
     with slow_neighbour() as (world, here, _):
         send(world, prepared(world, *[frame_of(1, 11, bytes(1400))] * 60), here)
