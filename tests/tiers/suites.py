@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 
@@ -28,12 +28,19 @@ _CORES: Final = len(os.sched_getaffinity(0))
 
 def _pytest(name: str, markers: str, workers: int, *, needs_root: bool = True) -> Suite:
     parallel = ("-n", str(workers), "--dist", "worksteal") if workers > 1 else ()
-    return Suite(name, (*_PYTEST, "-m", markers, *parallel), needs_root, coverable=True)
+    # system tests spend their time in other processes, which are not traced
+    coverable = not markers.startswith("system")
+    return Suite(name, (*_PYTEST, "-m", markers, *parallel), needs_root, coverable)
 
 
 def _make(target: str) -> Suite:
     command = ("make", "--no-print-directory", target)
     return Suite(target.removeprefix("test-"), command, needs_root=True)
+
+
+def _idle(suite: Suite) -> Suite:
+    """Give a suite without tight time limits only the CPU time that others leave."""
+    return replace(suite, command=("chrt", "--idle", "0", *suite.command))
 
 
 # More workers than cores, since tests also wait: for processes, and for timers.
@@ -48,15 +55,18 @@ ROOT: Final[tuple[Stage, ...]] = (
     (_pytest("smoke", "smoke and alone", 1),),
 )
 REST: Final[tuple[Stage, ...]] = (
-    (Suite("sanitizers", ("tools/sanitize.sh",)), _make("image")),
-    (Suite("fuzz", ("tools/fuzz.sh",)),),
+    (_pytest("system", "system and not smoke and not alone", _MOST_WAIT), _idle(_make("image"))),
     (
-        _pytest("system", "system and not smoke and not alone", _MOST_WAIT),
-        Suite("kernel", (*_PYTEST, "tests/kernel"), needs_root=True),
+        _pytest("system-alone", "system and not smoke and alone", 1),
+        _idle(Suite("kernel", (*_PYTEST, "tests/kernel"), needs_root=True)),
+        _idle(_make("test-arm64")),
     ),
-    (_pytest("system-alone", "system and not smoke and alone", 1),),
-    (_make("test-kubernetes"),),
-    (_make("test-package"), _make("test-delivery"), _make("test-arm64")),
+    (
+        _make("test-kubernetes"),
+        _idle(Suite("sanitizers", ("tools/sanitize.sh",))),
+        _idle(Suite("fuzz", ("tools/fuzz.sh",))),
+    ),
+    (_make("test-package"), _make("test-delivery")),
 )
 
 TIERS: Final = {
