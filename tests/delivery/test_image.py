@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import shutil
 import tarfile
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -25,9 +27,9 @@ Podman = Callable[..., str]
 
 
 @pytest.fixture(scope="module")
-def podman(image: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
+def podman(image: Path) -> Iterator[Podman]:
     """Return a podman that has only this image, and whose mounts end with each command."""
-    store = tmp_path_factory.mktemp("podman")
+    store = tempfile.mkdtemp()  # podman takes 50 characters, fewer than pytest's paths may have
     script = 'source tools/common.sh; podman_in "$@"'
 
     def command(*words: str | Path) -> str:
@@ -36,6 +38,7 @@ def podman(image: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Po
     command("load", "--input", image)
     yield command
     command("rmi", "--all", "--force")
+    shutil.rmtree(store)
 
 
 def test_name_and_labels_follow_the_version(podman: Podman) -> None:
