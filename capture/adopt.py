@@ -3,24 +3,23 @@
 The bridge with its addresses and the containers' veth pairs stay in use. The link between the
 bridge and the Weave Net router is removed, and the caller makes a new one. That link is the veth
 pair behind ``vethwe-bridge``, whose other end a packet socket read or an Open vSwitch datapath had
-as a port, and the datapath itself. While a router still reads its end, nothing is removed. These
-functions block on netlink; call them from a worker thread.
+as a port, and the datapath itself. While a router still reads its end, nothing is removed. With
+``--no-bridged-fastdp`` Weave Net has a datapath in the bridge's place, which a bridge replaces.
+These functions block on netlink; call them from a worker thread.
 
 Source of truth: docs/protocol/node.md#bridge.
 """
 
 from __future__ import annotations
 
-import errno
-from pathlib import Path
 from typing import Any
-
-from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
 from weftnet.base.errors import CaptureError
 from weftnet.capture.bridge import BridgeLayout
-from weftnet.linux.devices import FAST_DATAPATH, PACKET_END
-from weftnet.linux.netlink import find_link, kind_of, netlink
+from weftnet.linux import openvswitch
+from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, index_of
+from weftnet.linux.listeners import is_read
+from weftnet.linux.netlink import find_link, kind_of, netlink, remove_link
 
 
 def adopt(layout: BridgeLayout) -> list[str]:
@@ -34,11 +33,16 @@ def adopt(layout: BridgeLayout) -> list[str]:
     with netlink("configure", layout.port) as ip:
         port = find_link(ip, layout.port)
         if port is not None and _is_theirs(ip, port, layout):
-            _refuse_if_read(ip, layout)
+            _refuse_if_read(layout)
             ip.link("del", index=port["index"])
             done.append(f"{layout.port} of the router before us removed")
         if (datapath := find_link(ip, FAST_DATAPATH)) is not None:
-            done.append(_remove_datapath(ip, datapath))
+            remove_link(ip, datapath)
+            done.append(f"{FAST_DATAPATH} removed")
+        bridge = find_link(ip, layout.bridge)
+        if bridge is not None and kind_of(bridge) == openvswitch.KIND:
+            _replace_by_bridge(ip, bridge, layout.bridge)
+            done.append(f"datapath {layout.bridge} replaced by a bridge")
     return done
 
 
@@ -56,9 +60,8 @@ def _is_theirs(ip: Any, port: Any, layout: BridgeLayout) -> bool:
     return not master or (bridge is not None and master == bridge["index"])
 
 
-def _refuse_if_read(ip: Any, layout: BridgeLayout) -> None:
-    end = find_link(ip, PACKET_END)
-    if end is not None and end["index"] in _indexes_read():
+def _refuse_if_read(layout: BridgeLayout) -> None:
+    if is_read(index_of(PACKET_END)):
         raise CaptureError(
             "take over",
             layout.port,
@@ -66,18 +69,21 @@ def _refuse_if_read(ip: Any, layout: BridgeLayout) -> None:
         )
 
 
-def _indexes_read(table: Path = Path("/proc/thread-self/net/packet")) -> set[int]:
-    """Return the indexes of interfaces that packet sockets of this network namespace read."""
-    rows = table.read_text(encoding="ascii").splitlines()[1:]
-    return {int(row.split()[4]) for row in rows}
-
-
-def _remove_datapath(ip: Any, datapath: Any) -> str:
-    try:
-        ip.link("del", index=datapath["index"])
-    except KernelRefusal as err:
-        if err.code != errno.EOPNOTSUPP:
-            raise
-        # no port leads to the datapath any more, so it does no harm
-        return f"{FAST_DATAPATH} is left; remove it with `ovs-dpctl del-dp {FAST_DATAPATH}`"
-    return f"{FAST_DATAPATH} removed"
+def _replace_by_bridge(ip: Any, datapath: Any, name: str) -> None:
+    """Give a datapath's name, MAC address, IP addresses and containers to a new bridge."""
+    addresses = list(ip.get_addr(index=datapath["index"]))
+    ports = [
+        link["index"]
+        for link in ip.get_links()
+        if link.get_attr("IFLA_MASTER") == datapath["index"] and kind_of(link) == "veth"
+    ]
+    remove_link(ip, datapath)
+    ip.link("add", ifname=name, kind="bridge", address=datapath.get_attr("IFLA_ADDRESS"))
+    index = index_of(name)
+    for port in ports:
+        ip.link("set", index=port, master=index)
+    for each in addresses:
+        if not each["scope"]:  # the kernel makes link-local ones itself
+            address = each.get_attr("IFA_ADDRESS")
+            ip.addr("add", index=index, address=address, prefixlen=each["prefixlen"])
+    ip.link("set", index=index, state="up")

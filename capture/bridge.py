@@ -48,17 +48,15 @@ class BridgeLayout(msgspec.Struct, frozen=True):
         return TAP_MTU_MAX if self.capture == "tap" else MTU_MAX
 
 
-def check_foreign(layout: BridgeLayout, *, adopted: bool = False) -> None:
+def check_foreign(layout: BridgeLayout) -> None:
     """Refuse a host on which foreign devices have the layout's names; change nothing.
-
-    ``adopted`` is true after :func:`capture.adopt.adopt`, which may leave a datapath.
 
     Raises:
         CaptureError: a foreign device has one of the names; the text says which, and the remedy.
         NetlinkError: netlink itself failed.
     """
     with netlink("configure", layout.bridge) as ip:
-        if not adopted and find_link(ip, FAST_DATAPATH) is not None:
+        if find_link(ip, FAST_DATAPATH) is not None:
             raise CaptureError(
                 "use",
                 FAST_DATAPATH,

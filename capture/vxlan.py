@@ -2,18 +2,14 @@
 
 The VXLAN device accepts all network identifiers, learns nothing and joins no bridge: BPF programs
 forward its frames (native/bpf/fast.bpf.c). Frames from the underlay that these programs cannot
-forward reach the router by the TAP. Hooks are filters of the clsact qdisc with a priority of their
-own, next to the filters of other programs. These functions block on netlink; call them from a
-worker thread.
+forward reach the router by the TAP. Functions that make or remove devices block on netlink; call
+them from a worker thread.
 """
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
-import socket
-import struct
 from contextlib import suppress
 from typing import Any, Final
 
@@ -22,18 +18,15 @@ from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
 from weftnet.base.errors import CaptureError, NetlinkError, PlatformError
 from weftnet.capture.tap import TapDevice, open_device
+from weftnet.linux import links
 from weftnet.linux.devices import VXLAN
 from weftnet.linux.netlink import find_link, kind_of, netlink
+from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
+from weftnet.linux.tc import Hook, Side
 
 #: Longest IP packet that fits a UDP datagram with VXLAN's headers.
 _MTU: Final = 65470
-OUTWARDS: Final = "ffff:fff3"
-INWARDS: Final = "ffff:fff2"
-_PRIORITY: Final = 0x7766
-_HANDLE: Final = 1
-_PROGRAM: Final = "weft"
-_SIOCGIFFLAGS: Final = 0x8913
 
 
 def upcall_name(udp_port: int) -> str:
@@ -62,9 +55,6 @@ class FastDevices:
         self.upcall_fd: int = self._tap.fileno()
         #: Interface indices: VXLAN device, port of the bridge, TAP.
         self.indices = (0, 0, 0)
-        #: Interfaces of the underlay with a program that keeps VXLAN for encrypted neighbours from
-        #: leaving in clear.
-        self.guarded: frozenset[int] = frozenset()
         try:
             self.ensure()
         except PlatformError:
@@ -73,10 +63,12 @@ class FastDevices:
             raise
 
     def intact(self) -> bool:
-        """Return whether the devices are up and the same as at the last :meth:`ensure`; cheap."""
+        """Return whether the devices are as the last :meth:`ensure` left them; cheap."""
         names = (self._vxlan, self._port, upcall_name(self._udp_port))
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-            return self.indices == tuple(_index_if_up(any_socket, name) for name in names)
+        with RouteSocket() as host:
+            found = [links.find_link(host, name) for name in names]
+        usable = [link for link in found if link is not None and link.up]
+        return self.indices == tuple(link.index for link in usable) and usable[0].mtu == _MTU
 
     def ensure(self) -> None:
         """Make or repair devices and hooks.
@@ -86,38 +78,51 @@ class FastDevices:
         """
         with netlink("configure", self._vxlan) as ip:
             vxlan = ensure_vxlan(ip, self._udp_port)
-            port = _index(ip, self._port)
             upcall = _index(ip, upcall_name(self._udp_port))
-            attach(ip, vxlan, INWARDS, self._hooks[1])
-            attach(ip, port, OUTWARDS, self._hooks[0])
-        self.indices = (vxlan, port, upcall)
-
-    def guard_underlay(self, program: int) -> None:
-        """Attach a program to outgoing packets of each interface that has an IPv4 address.
-
-        Raises:
-            NetlinkError: the kernel refused.
-        """
-        with netlink("configure", "the underlay") as ip:
-            found = {int(each["index"]) for each in ip.get_addr(family=socket.AF_INET)}
-            for index in found:
+            ip.link("set", index=upcall, state="up")
+            self.indices = (vxlan, _index(ip, self._port), upcall)
+        with RouteSocket() as host:
+            for hook, program in self._places().items():
                 try:
-                    # the port as handle: another router of this host may have a guard here, too
-                    attach(ip, index, OUTWARDS, program, self._udp_port)
-                except KernelRefusal as err:
-                    if err.code != errno.ENODEV:
-                        raise  # ENODEV: the interface has just gone
-        self.guarded = frozenset(found)
+                    hook.attach(host, program)
+                except NetlinkError as err:
+                    if err.errno != errno.EEXIST:  # that one may go away; check_hooks names it
+                        raise
+
+    def check_hooks(self) -> tuple[list[str], str]:
+        """Attach the programs again where they were removed; does not block.
+
+        Returns the interfaces that were repaired, and what of another program may be in the way.
+        """
+        repaired, obstacle = [], ""
+        with RouteSocket() as host:
+            for hook, program in self._places().items():
+                try:
+                    if not hook.is_attached(host):
+                        hook.attach(host, program)
+                        repaired.append(hook.name)
+                    if (first := hook.ahead(host)) is not None:
+                        obstacle = (
+                            f"a tc filter of another program comes first on {hook.name} "
+                            f"{hook.side.name.lower()} ({first.kind}, pref {first.priority})"
+                        )
+                except NetlinkError as err:
+                    obstacle = str(err)
+        return repaired, obstacle
+
+    def _places(self) -> dict[Hook, int]:
+        vxlan, port, _ = self.indices
+        return {
+            Hook(vxlan, self._vxlan, Side.INGRESS): self._hooks[1],
+            Hook(port, self._port, Side.EGRESS): self._hooks[0],
+        }
 
     def close(self) -> None:
-        """Remove the devices, hooks and guards."""
+        """Remove the devices and hooks."""
         self._tap.close()
         remove_vxlan(self._udp_port)
-        with netlink("configure", self._port) as ip:
-            if (port := find_link(ip, self._port)) is not None:
-                _detach(ip, port["index"], OUTWARDS)
-        if self.guarded:
-            remove_guards(self._udp_port)
+        with RouteSocket() as host:
+            Hook(self.indices[1], self._port, Side.EGRESS).detach(host)
 
 
 def ensure_vxlan(ip: Any, udp_port: int) -> int:
@@ -148,6 +153,8 @@ def ensure_vxlan(ip: Any, udp_port: int) -> int:
     index = int(link["index"])
     if link.get_attr("IFLA_MTU") != _MTU:
         ip.link("set", index=index, mtu=_MTU)
+    # without an address on the device, this drops all that comes while the hook is gone
+    sysctl.settle(sysctl.NET / "ipv4" / "conf" / name / "rp_filter", "1")
     if not link["flags"] & 1:
         sysctl.settle(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")
         try:
@@ -167,55 +174,11 @@ def remove_vxlan(udp_port: int) -> None:
             ip.link("del", index=link["index"])
 
 
-def remove_guards(udp_port: int) -> None:
-    """Remove the guards that a router with this UDP port attached to the underlay's interfaces."""
-    with netlink("configure", "the underlay") as ip:
-        for link in ip.get_links():
-            _detach(ip, int(link["index"]), OUTWARDS, udp_port)
-
-
-def attach(ip: Any, index: int, parent: str, program: int, handle: int = _HANDLE) -> None:
-    """Attach a program to an interface; replace an earlier one with the same handle."""
-    try:
-        ip.tc("add", "clsact", index)
-    except KernelRefusal as err:
-        if err.code != errno.EEXIST:
-            raise
-    ip.tc(
-        "replace-filter",
-        "bpf",
-        index,
-        handle,
-        fd=program,
-        name=_PROGRAM,
-        parent=parent,
-        prio=_PRIORITY,
-        direct_action=True,
-    )
-
-
-def _detach(ip: Any, index: int, parent: str, handle: int = _HANDLE) -> None:
-    try:
-        ip.tc("del-filter", "bpf", index, handle, parent=parent, prio=_PRIORITY)
-    except KernelRefusal as err:
-        if err.code not in (errno.ENOENT, errno.EINVAL):
-            raise
-
-
 def _index(ip: Any, name: str) -> int:
     link = find_link(ip, name)
     if link is None:
         raise NetlinkError("find", name, "no such device", errno.ENODEV)
     return int(link["index"])
-
-
-def _index_if_up(any_socket: socket.socket, name: str) -> int:
-    request = struct.pack("16sH14x", name.encode(), 0)
-    try:
-        (flags,) = struct.unpack_from("16xH", fcntl.ioctl(any_socket, _SIOCGIFFLAGS, request))
-        return socket.if_nametoindex(name) if flags & 1 else 0
-    except OSError:
-        return 0
 
 
 def _open_tap(name: str) -> pytun.TunTapDevice:

@@ -52,7 +52,7 @@ from weftnet.containers.interfaces import read_addresses
 from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.foreign import Backend
-from weftnet.host.firewall.ruleset import Exposed, HostRules
+from weftnet.host.firewall.ruleset import Exposed
 from weftnet.host.gateways import give_gateway, given_gateways, take_gateway
 from weftnet.host.reset import remove_rules
 from weftnet.host.service import HostService
@@ -467,8 +467,7 @@ class HostExposure:
         async with self._lock:
             known = self._filters.get(bridge)
             if known is None:
-                # the node's own table guards the ports of the router and of the API
-                rules = HostRules(bridge, (exposed,), control_ports=(), pods_to_router=True)
+                rules = self._host.rules_for(bridge, exposed)
                 known = self._filters[bridge] = Firewall(rules, Backend.of(os.environ))
                 self._host.other_filters.append(known)
                 self._changed.set()

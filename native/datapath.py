@@ -59,6 +59,9 @@ class ForwarderStats(msgspec.Struct, frozen=True):
     port: int
     #: errno with which the kernel refused trains of datagrams; 0: it takes them.
     segments_err: int = 0
+    #: Source and time of the last frame that had the neighbour's name, but another address.
+    stray_addr: str = ""
+    stray_s: int = 0
 
 
 class Batch:
@@ -209,9 +212,16 @@ class Datapath:
             lib.wn_forwarder_set(self.c, forwarder, peer, name, addr_to_c(addr), port), "forwarder"
         )
 
-    def set_source(self, forwarder: int, addr: str) -> None:
-        """Set the source address of datagrams to a neighbour; "" for any of ours."""
-        _check(lib.wn_forwarder_set_source(self.c, forwarder, addr_to_c(addr)), "forwarder")
+    def set_source(self, forwarder: int, addr: str, *, only: bool = False) -> None:
+        """Set the source address of datagrams to a neighbour; "" for any of ours.
+
+        While the host lacks the address, any other is used, unless ``only`` is set.
+        """
+        _check(lib.wn_forwarder_set_source(self.c, forwarder, addr_to_c(addr), only), "forwarder")
+
+    def set_vxlan(self, forwarder: int, addr: str) -> None:
+        """Set the address from which a neighbour's VXLAN datagrams come; "" for none."""
+        _check(lib.wn_forwarder_set_vxlan(self.c, forwarder, addr_to_c(addr)), "forwarder")
 
     def set_mtu(
         self,
@@ -247,6 +257,8 @@ class Datapath:
             addr_from_c(out.addr),
             out.port,
             out.segments_err,
+            addr_from_c(out.stray_addr),
+            out.stray_s,
         )
 
     @property

@@ -54,6 +54,8 @@ class FastMaps:
                 reason = "permission denied; it needs CAP_BPF and CAP_NET_ADMIN, or root"
             raise PlatformError("load", _STEPS[step[0]], reason, code[0])
         self.c: Any = ffi.gc(handle, lib.wn_fast_free)
+        #: Whether the programs can set and read the local address of a datagram, as on Linux 6.0.
+        self.binds = bool(lib.wn_fast_binds(self.c))
 
     @property
     def hooks(self) -> tuple[int, int]:
@@ -78,13 +80,18 @@ class FastMaps:
             code = int(ffi.errno)
             raise PlatformError("guard", addr, os.strerror(code), code)
 
-    def start(self, ourself: int, vxlan: int, port: int, upcall: int, port_mtu: int) -> None:
+    def start(
+        self, ourself: int, vxlan: int, port: int, upcall: int, port_mtu: int, host: str = ""
+    ) -> None:
         """Start the programs with these interface indices; call it again after a change.
+
+        ``host`` is the only address at which datagrams are accepted, if the kernel :attr:`binds`.
 
         Raises:
             PlatformError: the kernel refused.
         """
-        if lib.wn_fast_start(self.c, ourself, vxlan, port, upcall, port_mtu) < 0:
+        only = addr_to_c(host if self.binds else "")
+        if lib.wn_fast_start(self.c, ourself, vxlan, port, upcall, port_mtu, only) < 0:
             code = int(ffi.errno)
             raise PlatformError("start", "BPF program", os.strerror(code), code)
 
@@ -93,18 +100,27 @@ class FastMaps:
         lib.wn_fast_stop(self.c)
 
     def set_peer(
-        self, peer: int, addr: str, ours: int, theirs: int, mtu: int, *, sealed: bool = False
+        self,
+        peer: int,
+        addr: str,
+        ours: int,
+        theirs: int,
+        mtu: int,
+        *,
+        source: str = "",
+        sealed: bool = False,
     ) -> None:
-        """Carry packets of up to ``mtu`` bytes to and from a neighbour.
+        """Forward packets of up to ``mtu`` bytes to and from a neighbour; with 0 only heartbeats.
 
-        ``ours`` and ``theirs`` are the short IDs of both ends. ``sealed``: packets from the
-        neighbour must have come by ESP.
+        ``ours`` and ``theirs`` are the short IDs of both ends. ``source`` is our address, if the
+        kernel :attr:`binds`. ``sealed``: packets from the neighbour must have come by ESP.
         """
-        if lib.wn_fast_set_peer(self.c, peer, addr_to_c(addr), ours, theirs, mtu, sealed) < 0:
+        ends = addr_to_c(addr), addr_to_c(source if self.binds else "")
+        if lib.wn_fast_set_peer(self.c, peer, *ends, ours, theirs, mtu, sealed) < 0:
             raise ValueError(f"no neighbour {peer} with short IDs {ours} and {theirs}")
 
     def clear_peer(self, peer: int) -> None:
-        """Stop carrying packets to and from a neighbour."""
+        """Stop forwarding packets to and from a neighbour."""
         self.set_peer(peer, "", 0, 0, 0)
 
     def counts(self, peer: int) -> FastCounts:

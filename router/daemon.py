@@ -111,12 +111,18 @@ class Router:
             self._udp,
             self._box,
             self._link.emit,
-            self._kernel_mtu,
+            path_mtu,
             self._udp.port,
+            settings.host,
             on_change=lambda name: self._fast.follow(name),
         )
         self._fast: FastPath = FastPath(
-            self._datapath, self._table, self._connections, self._link.emit, self._udp.port
+            self._datapath,
+            self._table,
+            self._connections,
+            self._link.emit,
+            self._udp.port,
+            settings.host,
         )
         self._state = ControlState(
             self._datapath,
@@ -165,7 +171,7 @@ class Router:
                 log.warning("host taken over", extra=kv(what=done))
         for done in restore_names((layout.bridge, layout.port)):
             log.warning("bridge repaired", extra=kv(reason=done))
-        check_foreign(layout, adopted=self._settings.adopt)
+        check_foreign(layout)
 
     async def _forward(self) -> None:
         """Set up bridge and port, and forward frames until cancelled."""
@@ -349,9 +355,6 @@ class Router:
         underlay = known or underlay_mtu(self._settings.host, self._settings.bridge)
         cipher = Cipher.SECRETBOX if self._state.sealed else Cipher.NONE
         return overlay_mtu(underlay, cipher.overhead)
-
-    def _kernel_mtu(self, addr: str, port: int) -> int:
-        return path_mtu(addr, port, self._settings.host)
 
 
 def _bridge_mac(name: bytes) -> str:

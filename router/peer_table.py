@@ -10,6 +10,7 @@ neighbour's, are added to it for a while (:mod:`router.retention`).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from ipaddress import ip_network
 from typing import Final
 
 import msgspec
@@ -284,10 +285,12 @@ class PeerTable:
         if before is not None and connection.conn and not addr:
             # most likely the old address is still right; a heartbeat will correct it
             stats = self._datapath.forwarder_stats(index)
-            addr, port = stats.addr, stats.port
+            if stats.addr and connection.trusts(stats.addr):
+                addr, port = stats.addr, stats.port
         # no address while the key changes: nothing must leave in clear or under the old one
         self._datapath.set_forwarder(index, peer, name, "", 0)
-        self._datapath.set_source(index, connection.source)
+        self._datapath.set_source(index, connection.source, only=bool(connection.trusted))
+        self._datapath.set_vxlan(index, "")
         self.keys_refused.discard(name)
         cipher = Cipher.of_label(connection.cipher)
         try:
@@ -354,6 +357,8 @@ def _check_connection(connection: Connection) -> None:
     try:
         addr_to_c(connection.addr)
         addr_to_c(connection.source)
+        for subnet in connection.trusted:
+            ip_network(subnet)
         cipher = Cipher.of_label(connection.cipher)
     except ValueError as err:
         raise RemoteProtocolError(f"control link: {err}") from err

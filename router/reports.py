@@ -18,6 +18,9 @@ from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.udp import SleeveSocket
 
+#: Time for which status names the source of frames that had a neighbour's name.
+_STRAYS_SHOWN_S: Final = 60.0
+
 
 def count_all(datapath: Datapath, udp: SleeveSocket) -> dict[str, int]:
     """Return all counters of the data path by name."""
@@ -89,13 +92,19 @@ def forwarder_reports(
             segments_refused=os.strerror(stats.segments_err) if stats.segments_err else "",
         )
         sleeve = connections.get(name)
-        out.append(report if sleeve is None else _with_sleeve(report, sleeve, now))
+        if sleeve is not None:
+            report = _with_sleeve(report, sleeve, now)
+        if not report.degraded and stats.stray_addr and now - stats.stray_s < _STRAYS_SHOWN_S:
+            strays = f"frames in its name are dropped, since they come from {stats.stray_addr}"
+            report = msgspec.structs.replace(report, degraded=strays)
+        out.append(report)
     return tuple(out)
 
 
 def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) -> ForwarderReport:
     forwarder = sleeve.forwarder
     heard_at = forwarder.heard_at
+    outside = f"its heartbeats come from {sleeve.untrusted}, outside --trusted-subnets"
     return msgspec.structs.replace(
         report,
         conn=sleeve.conn,
@@ -104,5 +113,5 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
         rtt_us=round(forwarder.rtt_s * 1e6),
         stack_frag=forwarder.stack_frag,
         heard_ago_s=-1.0 if heard_at is None else now - heard_at,
-        degraded=forwarder.degraded(now),
+        degraded=outside if sleeve.untrusted else forwarder.degraded(now),
     )

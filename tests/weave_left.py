@@ -5,7 +5,7 @@
 Weave Net itself is played by a router that is held to its protocol. Once that has stopped, this
 program runs in the host's network namespace and makes of its state what Weave Net would have left,
 by the specifications: the state file with the ring and the pods' addresses, the pair to a packet
-socket, the links of pods by the beginning of their ids, the rules of router and policy controller.
+socket, the links of pods by the beginning of their ids, the rules of :mod:`tests.weave_host`.
 STATE_PREFIX is that router's, ROOT the host's root. IDENT holds ADDRESS as well: a pod that ended
 while nobody could be told.
 
@@ -22,7 +22,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from tests.host.firewall.weave_rules import FILTER, NAT
+from tests import weave_host
 from tests.state.bolt_file import bolt_file, owned, ring
 from weftnet.base.go import gob
 from weftnet.ipam.database import IpamStore
@@ -81,9 +81,8 @@ def _change_links() -> None:
 def _change_rules() -> None:
     for family, table in (("ip", BRIDGE), ("bridge", BRIDGE)):
         _run("nft", "delete", "table", family, table, check=False)
-    for name, rules in (("filter", FILTER), ("nat", NAT)):
-        for line in rules.replace("\\\n", "").strip().splitlines():
-            _run("sh", "-c", f"iptables -w -t {name} {line}")
+    weave_host.add_sets()
+    weave_host.add_rules(weave_host.NODE)
 
 
 def _run(*argv: str, check: bool = True) -> str:

@@ -21,7 +21,7 @@ from typing import Final
 NATIVE: Final = Path(__file__).resolve().parent.parent / "native"
 SOURCE: Final = NATIVE / "bpf" / "fast.bpf.c"
 HEADER: Final = NATIVE / "src" / "fast_path" / "fast_bpf.h"
-PROGRAMS: Final = ("out", "in", "out_stub", "in_stub", "guard")
+PROGRAMS: Final = ("out", "in", "out_stub", "in_stub", "guard", "probe")
 _PREFIX: Final = "tc_"
 _FLAGS: Final = ("-O2", "-target", "bpf", "-mcpu=v2", "-Wall", "-Wextra", "-Werror")
 _RELOCATIONS: Final = 9  # SHT_REL

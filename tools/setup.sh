@@ -31,7 +31,7 @@ case $target in
 demo) packages+=(iproute2 iputils-ping iperf3 ethtool nftables) ;;
 bench) packages+=(iproute2 iputils-ping iperf3 ethtool nftables containernetworking-plugins dnsmasq-base socat
     iptables kmod openssl runc) ;;
-test) for_tests=(git curl iproute2 iputils-ping iperf3 ethtool iptables nftables tcpdump procps clang
+test) for_tests=(git curl iproute2 iputils-ping iperf3 ethtool ipset iptables nftables tcpdump procps clang
     containernetworking-plugins containerd kmod podman runc binutils systemd
     bind9-dnsutils dnsmasq-base musl-tools openssl socat) ;;
 kubernetes) packages+=(iproute2 iputils-ping ethtool nftables iptables kmod openssl runc) ;;

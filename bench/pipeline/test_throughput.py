@@ -103,8 +103,8 @@ def sockets_path(
     """Return a path with the system calls that the router makes for the same batch."""
     dp, batch = rig.datapath.c, rig.batch.c
     port = port_pair.ours.fileno()
+    sockets.lead_to(rig)
     if way == "egress":
-        sockets.lead_to(rig)
         captured = [rig.captured(SCALE_SIZE, numbers, one_flow=False) for numbers in batches]
 
         def load_port(turn: int) -> None:

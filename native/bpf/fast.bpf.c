@@ -7,8 +7,10 @@
  * They neither learn nor flood: whatever is not plain goes to the router, from the bridge by its port as ever, from
  * the underlay by a TAP device of its own ("upcall"), with the tunnel's key in front of the frame.
  *
+ * Heartbeats take the way of the frames: the router sends them out of its port, where "out" gives them the same key.
+ *
  * A hook holds a stub that calls the program through an array. The kernel empties the array when the router
- * ends, however it ends; the stubs then let every frame pass, and nothing is sent by old knowledge.
+ * ends, however it ends. Frames from the bridge then stay with the port, and those from the underlay are dropped.
  *
  * "guard" is a third program, on the underlay's interfaces, and no stub: it drops VXLAN datagrams in clear to
  * neighbours that are to get them by ESP, whatever became of the host's IPsec policies.
@@ -42,6 +44,7 @@ static long (*const set_tunnel_key)(void *skb, const void *key, __u32 size, __u6
     (void *)BPF_FUNC_skb_set_tunnel_key;
 static long (*const change_head)(void *skb, __u32 len, __u64 flags) = (void *)BPF_FUNC_skb_change_head;
 static long (*const redirect)(__u32 ifindex, __u64 flags) = (void *)BPF_FUNC_redirect;
+static long (*const clone_redirect)(void *skb, __u32 ifindex, __u64 flags) = (void *)BPF_FUNC_clone_redirect;
 
 /* Names for relocation; the router makes the maps. */
 struct map {
@@ -49,7 +52,7 @@ struct map {
 } macs SECTION("maps"), peers SECTION("maps"), counts SECTION("maps"), settings SECTION("maps"),
     programs SECTION("maps"), guarded SECTION("maps");
 
-/* The beginning of struct bpf_tunnel_key, which every kernel takes. */
+/* struct bpf_tunnel_key. Every kernel takes the first SHORT_KEY bytes; Linux 6.0 added the local address. */
 struct tunnel_key {
     __u32 id;
     __u32 remote[4];
@@ -57,7 +60,9 @@ struct tunnel_key {
     __u8 ttl;
     __u16 ext;
     __u32 label;
+    __u32 local[4];
 };
+#define SHORT_KEY __builtin_offsetof(struct tunnel_key, local)
 
 /* The beginning of an IPv4 header. */
 struct ipv4 {
@@ -166,6 +171,40 @@ INLINE void count(const __u32 *peer, struct __sk_buff *skb, int in)
     }
 }
 
+/* Address a frame to a neighbour; 0 on success. Its datagram is routed as the sleeve's are: from the connection's
+ * address, and without the mark that the host gave to the frame. */
+INLINE long address_to(struct __sk_buff *skb, const struct wn_fast_peer *via)
+{
+    const __u64 flags = BPF_F_ZERO_CSUM_TX | BPF_F_DONT_FRAGMENT;
+    struct tunnel_key key = {.id = via->vni_out, .remote = {via->remote}, .ttl = TTL, .local = {via->local}};
+    if (set_tunnel_key(skb, &key, via->local ? sizeof key : SHORT_KEY, flags))
+        return -1;
+    skb->mark = 0;
+    return 0;
+}
+
+/* Send a heartbeat of the router. Nobody else can put one here: a bridge forwards nothing from the MAC address 0. */
+INLINE int send_heartbeat(struct __sk_buff *skb)
+{
+    const struct wn_fast_settings *set = find_settings();
+    const __u32 zero = 0;
+    __u32 peer = 0;
+    if (!set || load_bytes(skb, WN_FAST_PEER_AT, &peer, sizeof peer) ||
+        store_bytes(skb, WN_FAST_PEER_AT, &zero, sizeof zero, 0))
+        return TC_ACT_SHOT;
+    const struct wn_fast_peer *via = map_lookup(&peers, &peer);
+    if (!via || !via->remote || address_to(skb, via))
+        return TC_ACT_SHOT;
+    /* a clone belongs to no socket, so rules about owners and cgroups treat it like a container's frame */
+    clone_redirect(skb, set->vxlan, 0);
+    return TC_ACT_STOLEN;
+}
+
+INLINE int is_zero(const __u8 *mac)
+{
+    return !(mac[0] | mac[1] | mac[2] | mac[3] | mac[4] | mac[5]);
+}
+
 /* On the egress of the router's port: what the bridge gives to the router. */
 SECTION("tc_out") int out(struct __sk_buff *skb)
 {
@@ -174,6 +213,8 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
     if ((const void *)(eth + 1) > end || (eth->h_dest[0] & 1))
         return TC_ACT_UNSPEC;
     __u16 type = eth->h_proto;
+    if (!type && is_zero(eth->h_source))
+        return send_heartbeat(skb);
     struct wn_fast_mac *to = find_mac(eth->h_dest);
     if (!to)
         return TC_ACT_UNSPEC;
@@ -194,8 +235,7 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
      * TCP segments take the same way as those, to stay in order. */
     if (skb->vlan_present && (skb->gso_size || protocol == IPPROTO_TCP))
         return TC_ACT_UNSPEC;
-    struct tunnel_key key = {.id = via->vni_out, .remote = {via->remote}, .ttl = TTL};
-    if (set_tunnel_key(skb, &key, sizeof key, BPF_F_ZERO_CSUM_TX | BPF_F_DONT_FRAGMENT))
+    if (address_to(skb, via))
         return TC_ACT_UNSPEC;
     touch(from);
     count(&peer, skb, 0);
@@ -207,9 +247,12 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
 {
     struct tunnel_key key = {};
     const struct wn_fast_settings *set = find_settings();
-    if (!set || get_tunnel_key(skb, &key, sizeof key, 0))
+    if (!set || get_tunnel_key(skb, &key, set->host ? sizeof key : SHORT_KEY, 0))
         return TC_ACT_SHOT;
+    if (set->host && key.local[0] != set->host)
+        key.remote[0] = 0; /* no neighbour has this address, so the router drops and counts it */
     const __u32 by_esp = skb->mark & WN_FAST_BY_ESP;
+    skb->mark = 0; /* the datagram's mark says nothing about the frame */
     const void *end = (void *)(long)skb->data_end;
     const struct ethhdr *eth = (void *)(long)skb->data;
     if ((const void *)(eth + 1) > end)
@@ -258,21 +301,29 @@ SECTION("tc_guard") int guard(struct __sk_buff *skb)
 
 /* Without a JIT compiler the called program runs on the stub's stack. Kernel 6.12 makes that only
  * as deep as the stub needs, and crashes. So a stub touches the last byte that any program may use. */
-INLINE int go_on(struct __sk_buff *skb, __u32 program)
+INLINE void go_on(struct __sk_buff *skb, __u32 program)
 {
     volatile __u8 stack[504]; /* the most that clang allows */
     stack[0] = 0;
     __asm__ volatile("" : : "r"(stack)); /* keeps the compiler from shrinking it */
     tail_call(skb, &programs, program);
-    return TC_ACT_UNSPEC;
 }
 
 SECTION("tc_out_stub") int out_stub(struct __sk_buff *skb)
 {
-    return go_on(skb, WN_FAST_OUT);
+    go_on(skb, WN_FAST_OUT);
+    return TC_ACT_UNSPEC;
 }
 
 SECTION("tc_in_stub") int in_stub(struct __sk_buff *skb)
 {
-    return go_on(skb, WN_FAST_IN);
+    go_on(skb, WN_FAST_IN);
+    return TC_ACT_SHOT; /* or anybody's frames would enter the host's own stack */
+}
+
+/* Run once by the router, on no hook: 0 if this kernel takes a key with a local address. */
+SECTION("tc_probe") int probe(struct __sk_buff *skb)
+{
+    struct tunnel_key key = {};
+    return find_settings() ? (int)set_tunnel_key(skb, &key, sizeof key, 0) : -1;
 }

@@ -43,6 +43,7 @@
     X(DROP_BAD_FRAGMENT, drop_bad_fragment)                                              \
     X(DROP_SHORT_DATAGRAM, drop_short_datagram)                                          \
     X(DROP_UNKNOWN_SENDER, drop_unknown_sender)                                          \
+    X(DROP_WRONG_ADDRESS, drop_wrong_address)                                            \
     X(DROP_TRUNCATED_RECORD, drop_truncated_record)                                      \
     X(DROP_TRAILING_BYTES, drop_trailing_bytes)                                          \
     X(DROP_UNKNOWN_PEER, drop_unknown_peer)                                              \

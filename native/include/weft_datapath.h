@@ -60,12 +60,17 @@ typedef struct wn_forwarder_stats {
     uint32_t addr; /* IPv4, network order */
     uint16_t port; /* host order */
     int32_t segments_err; /* errno with which the kernel refused trains of datagrams; 0: it accepts them */
+    uint32_t stray_addr, stray_s; /* source and time of the last frame counted as drop_wrong_address; 0: none */
 } wn_forwarder_stats;
 /* addr in network order, port in host order; addr 0: not known yet, so frames are dropped. */
 int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const uint8_t name[6],
                      uint32_t addr, uint16_t port);
-/* Set the source address of datagrams to this neighbour (network order); 0: the kernel chooses. */
-int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, uint32_t addr);
+/* Set the source address of datagrams to this neighbour (network order); 0: the kernel chooses. It also chooses
+ * while the host lacks the address, unless `only` is set. */
+int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, uint32_t addr, int only);
+/* Set the address from which this neighbour's VXLAN comes; 0: none. In clear it is accepted next to the sleeve's.
+ * For a neighbour with a key, an IPsec policy must admit nothing but ESP from there. */
+int wn_forwarder_set_vxlan(wn_datapath *dp, uint16_t forwarder, uint32_t addr);
 /* mtu: overlay MTU; the limit of UDP payloads becomes mtu + overhead - 28. */
 int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint32_t overhead,
                          int stack_frag);

@@ -14,8 +14,9 @@
 typedef struct wn_fast wn_fast;
 
 #define WN_SHORT_IDS 4096
-/* The mark's bit that an IPsec association sets on decrypted packets; the same as in fast_maps.h. */
+/* As in fast_maps.h. */
 #define WN_FAST_BY_ESP 0x20000
+#define WN_FAST_PEER_AT 24
 
 /* Make the maps and load the programs. NULL if the kernel refuses: *err is then its errno, and *step tells what
  * it refused (WN_FAST_STEP_). */
@@ -27,14 +28,19 @@ void wn_fast_free(wn_fast *fast);
  * or the egress of an underlay interface. The descriptor belongs to `fast`. */
 enum { WN_FAST_HOOK_OUT = 0, WN_FAST_HOOK_IN = 1, WN_FAST_HOOK_GUARD = 2 };
 int wn_fast_hook(const wn_fast *fast, int place);
-/* Start both programs with our peer index, the interface indices, and the longest IP packet that the bridge takes. */
-int wn_fast_start(wn_fast *fast, uint16_t ourself, uint32_t vxlan, uint32_t port, uint32_t upcall, uint32_t port_mtu);
-/* Stop carrying frames: both programs let all packets pass, or hand them up to the router. */
+/* Return 1 if this kernel lets the programs set and read the local address of a datagram, as Linux 6.0 does.
+ * Otherwise `host` and `source` below must be 0. All addresses are IPv4, in network order. */
+int wn_fast_binds(const wn_fast *fast);
+/* Start both programs with our peer index, the interface indices, the longest IP packet that the bridge takes, and
+ * the only address at which datagrams are accepted (0: all). */
+int wn_fast_start(wn_fast *fast, uint16_t ourself, uint32_t vxlan, uint32_t port, uint32_t upcall, uint32_t port_mtu,
+                  uint32_t host);
+/* Stop forwarding: frames from the bridge go to the router, and datagrams that arrive are dropped. */
 void wn_fast_stop(wn_fast *fast);
-/* Let the kernel carry frames to and from a neighbour, given its IPv4 address (network order), both short IDs, and
- * the longest IP packet. mtu 0: carry none. `sealed`: accept only frames that came by ESP. */
-int wn_fast_set_peer(wn_fast *fast, uint16_t peer, uint32_t addr, uint16_t ours, uint16_t theirs, uint32_t mtu,
-                     int sealed);
+/* Let the kernel forward frames to and from a neighbour, given its address and ours (0: any), both short IDs, and
+ * the longest IP packet. mtu 0: only heartbeats. `sealed`: accept only frames that came by ESP. */
+int wn_fast_set_peer(wn_fast *fast, uint16_t peer, uint32_t addr, uint32_t source, uint16_t ours, uint16_t theirs,
+                     uint32_t mtu, int sealed);
 /* Block unencrypted VXLAN datagrams to this UDP port of an IPv4 address (network order); port 0 ends the block. */
 int wn_fast_guard(wn_fast *fast, uint32_t addr, uint16_t port);
 typedef struct wn_fast_counts {

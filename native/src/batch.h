@@ -117,7 +117,7 @@ typedef struct wn_dgram {
     uint32_t gso_size;
     uint32_t addr;
     uint16_t port;
-    bool by_esp; /* it came by ESP, and the kernel has decrypted it */
+    bool by_esp; /* it has the mark that ESP sets: WN_FAST_BY_ESP */
 } wn_dgram;
 
 typedef struct wn_session wn_session; /* crypto/crypto.h */

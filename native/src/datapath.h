@@ -71,6 +71,10 @@ typedef struct wn_forwarder {
     uint8_t name[WN_NAME_LEN];
     struct sockaddr_in addr;
     uint32_t from;               /* atomic; source address of datagrams, 0: the kernel chooses */
+    bool from_only;              /* atomic; no other source may take its place */
+    uint32_t vxlan_addr;         /* atomic; see wn_forwarder_set_vxlan */
+    uint32_t stray_addr;         /* atomics: source and time of the last datagram that had its name from elsewhere */
+    uint32_t stray_s;
     uint32_t mtu;
     uint32_t overhead;
     uint32_t max_payload;
@@ -97,8 +101,8 @@ struct wn_datapath {
     uint32_t port_mtu;           /* atomic; the bridge's MTU, 0: no limit */
     wn_refusal joins_refused[WN_JOIN_KINDS]; /* kinds of super-frames, refused by the bridge port */
     wn_lanes lanes;
-    uint32_t special_epoch_s;    /* atomics: budget of special-frame events per second */
-    int32_t special_budget;
+    uint32_t special_epoch_s[2]; /* atomics: budgets of special frames per second, from strangers and neighbours */
+    int32_t special_budget[2];
     uint64_t counters[WN_C__COUNT];
     wn_moves moves;              /* under fdb_lock */
 };
@@ -107,6 +111,12 @@ static inline void wn_count(wn_datapath *dp, int counter, uint64_t n)
 {
     if (n)
         __atomic_fetch_add(&dp->counters[counter], n, __ATOMIC_RELAXED);
+}
+
+/* Return true if datagrams in clear from this address are the neighbour's. */
+static inline bool wn_is_address_of(const wn_forwarder *f, uint32_t addr)
+{
+    return addr && (addr == f->addr.sin_addr.s_addr || addr == __atomic_load_n(&f->vxlan_addr, __ATOMIC_RELAXED));
 }
 
 static inline void wn_add64(uint64_t *to, uint64_t n) { __atomic_fetch_add(to, n, __ATOMIC_RELAXED); }

@@ -13,10 +13,12 @@ from __future__ import annotations
 import sys
 
 from weftnet.base.errors import PlatformError
-from weftnet.capture.vxlan import INWARDS, attach, ensure_vxlan, remove_vxlan
-from weftnet.capture.xfrm import Ipsec
+from weftnet.capture.vxlan import ensure_vxlan, remove_vxlan
 from weftnet.linux.devices import VXLAN
 from weftnet.linux.netlink import find_link, netlink
+from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.linux.tc import Hook, Side
+from weftnet.linux.xfrm import Ipsec
 from weftnet.native.fast import FastMaps
 
 
@@ -29,7 +31,9 @@ def refusal(udp_port: int) -> str:
                 ensure_vxlan(ip, udp_port)
                 return ""
             try:
-                attach(ip, ensure_vxlan(ip, udp_port), INWARDS, maps.hooks[1])
+                hook = Hook(ensure_vxlan(ip, udp_port), VXLAN.format(udp_port), Side.INGRESS)
+                with RouteSocket() as host:
+                    hook.attach(host, maps.hooks[1])
             finally:
                 remove_vxlan(udp_port)
     except PlatformError as err:

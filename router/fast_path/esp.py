@@ -6,7 +6,10 @@ measures alone would prevent that:
 - the kernel carries no frames before both ends have associations;
 - a policy makes the kernel drop datagrams that have no association;
 - a program on the underlay's interfaces drops unencrypted VXLAN to such a neighbour
-  (native/bpf/fast.bpf.c, "guard"). It is loaded before the others and removed after them.
+  (:mod:`linux.guards`). It is attached before the others begin, and removed after them.
+
+Nothing is accepted unencrypted either: a second policy drops it, and so do the programs, which
+demand the mark that the incoming association sets.
 
 A removed association is not created again: its sequence numbers would start from zero under a key
 that was already used.
@@ -20,9 +23,10 @@ import anyio
 
 from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.base.ipc import Connection
-from weftnet.capture.xfrm import Direction, Ipsec, route
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.esp import Offer
+from weftnet.linux.routes import route
+from weftnet.linux.xfrm import Direction, Ipsec
 
 
 class EspLink:
@@ -43,6 +47,11 @@ class EspLink:
         self._spi_out = 0
         key = self._chosen.key(session_key, self._ours)
         ipsec.add(self._in, self._chosen.spi, key, inbound=True)
+        try:
+            ipsec.require(self._in, self._chosen.spi, inbound=True)
+        except NetlinkError:
+            ipsec.remove(self._in, self._chosen.spi)
+            raise
 
     @property
     def offer(self) -> bytes:
@@ -62,7 +71,7 @@ class EspLink:
             RemoteProtocolError: the message is not a valid offer.
         """
         chosen = Offer.decode(offer)
-        self._ipsec.require(self._out, chosen.spi)
+        self._ipsec.require(self._out, chosen.spi, inbound=False)
         key = chosen.key(self._session_key, self._theirs)
         self._ipsec.add(self._out, chosen.spi, key, inbound=False)
         self._spi_out = chosen.spi
@@ -70,18 +79,21 @@ class EspLink:
 
     def intact(self) -> bool:
         """Return True while the kernel still has all associations and policies."""
-        ipsec = self._ipsec
-        return ipsec.is_there(self._in, self._chosen.spi) and (
-            not self.ready
-            or (ipsec.is_there(self._out, self._spi_out) and ipsec.is_required(self._out))
+        return self._has(self._in, self._chosen.spi) and (
+            not self.ready or self._has(self._out, self._spi_out)
         )
+
+    def _has(self, direction: Direction, spi: int) -> bool:
+        required = self._ipsec.is_required(direction, inbound=direction is self._in)
+        return required and self._ipsec.is_there(direction, spi)
 
     def close(self) -> None:
         """Remove associations and policies. The kernel must have stopped carrying frames before."""
         self._ipsec.remove(self._in, self._chosen.spi)
         if self.ready:
             self._ipsec.remove(self._out, self._spi_out)
-        self._ipsec.allow(self._out)
+        self._ipsec.allow(self._out, inbound=False)
+        self._ipsec.allow(self._in, inbound=True)
 
 
 class Protection:
@@ -129,22 +141,28 @@ class Protection:
 
     def begin(
         self,
-        name: bytes,
         connection: Connection,
-        addr: str,
+        direction: Direction,
         ourself: bytes,
-        guarded: frozenset[int],
+        guard: Callable[[int], bool],
     ) -> EspLink:
-        """Create the incoming association of a neighbour.
+        """Create the incoming association of a neighbour. ``direction`` leads there.
+
+        Its source is "" for the kernel's choice. ``guard`` guards the interface with an index.
 
         Raises:
             NetlinkError: the interface towards the neighbour has no guard, or the kernel refused.
         """
         assert self.ipsec is not None
-        here, interface = route(addr)
-        if interface not in guarded:
-            raise NetlinkError("guard", addr, "its interface has no IPv4 address, or is new")
-        return EspLink(self.ipsec, here, addr, (ourself, name), connection.key)
+        there = direction.target
+        path = route(there, direction.source)
+        if not guard(path.interface):
+            raise NetlinkError("guard", there, "its interface takes no filter")
+        return EspLink(self.ipsec, path.source, there, (ourself, connection.peer), connection.key)
+
+    def admits_only_esp(self, addr: str) -> bool:
+        """Return whether a policy drops all VXLAN from an address that did not come by ESP."""
+        return self.ipsec is not None and self.ipsec.is_required(Direction(addr, ""), inbound=True)
 
     def give_up(self, name: bytes, conn: int, reason: str) -> None:
         """Let the router encrypt for a neighbour as long as this connection lasts."""

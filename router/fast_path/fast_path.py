@@ -29,13 +29,22 @@ from weftnet.base.ipc import Connection, OverlayFailed, OverlayMessage, ToContro
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.overlays import FAST, FAST_OFFER, FAST_SILENCE, VXLAN_PORT_STEP
+from weftnet.linux import tc
+from weftnet.linux.event_socket import watch_route_events
+from weftnet.linux.routes import ADDRESS_GROUP
+from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts
 from weftnet.router.fast_path import narrowing
 from weftnet.router.fast_path.esp import EspLink, esp_mtu
-from weftnet.router.fast_path.heartbeats import HeartbeatSender
 from weftnet.router.fast_path.kernel import NO_IPSEC, KernelPath
-from weftnet.router.fast_path.link import FastLink, FastState, SendHeartbeat, SendMessage
+from weftnet.router.fast_path.link import (
+    SLOW_HEARTBEAT_S,
+    FastLink,
+    FastState,
+    SendHeartbeat,
+    SendMessage,
+)
 from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
 from weftnet.router.paths.forwarder import State
 from weftnet.router.peer_table import Neighbour, PeerTable
@@ -46,23 +55,25 @@ log = logging.getLogger(__name__)
 class _Carried(msgspec.Struct):
     """A neighbour whose frames the kernel may carry.
 
-    ``told`` are the address, short IDs and MTU that the kernel was last given. ``esp`` is set for
-    an encrypted connection.
+    ``direction`` has the addresses of the sleeve, which VXLAN uses too. ``told`` is what the kernel
+    was last given: these, the short IDs and the MTU. ``esp`` is set for an encrypted connection.
+    ``untrusted`` is the source of the last heartbeat if that was outside the trusted subnets.
     """
 
-    conn: int
+    connection: Connection
     peer: int
+    forwarder: int
     link: FastLink
-    addr: str
+    direction: Direction
     ids: tuple[int, int]
     before: FastCounts
-    bridge_loses: bool
     esp: EspLink | None = None
-    told: tuple[str, int, int, int] | None = None
+    told: tuple[Direction, tuple[int, int], int] | None = None
+    untrusted: str = ""
 
 
 class FastPath:
-    """The VXLAN links of a router. ``port`` is the sleeve's UDP port."""
+    """The VXLAN links of a router. ``host`` and ``port`` are those of the sleeve's socket."""
 
     def __init__(
         self,
@@ -71,18 +82,19 @@ class FastPath:
         connections: SleeveConnections,
         emit: Callable[[ToControl], None],
         port: int,
+        host: str = "",
     ) -> None:
+        self._datapath = datapath
         self._table = table
         self._connections = connections
         self._emit = emit
         self._port = port
         self._links: dict[bytes, _Carried] = {}
         self._short_ids: dict[int, bytes] = {}
-        #: Neighbour → its connection and address, and the TUN device on the way to it.
-        self._tuns: dict[bytes, tuple[tuple[int, str], str]] = {}
+        #: The kernel's verdict on the path of each connection, renewed with the slow heartbeats.
+        self._paths: dict[tuple[int, Direction], str] = {}
         self._rearm = anyio.Event()
-        self._heartbeats: HeartbeatSender | None = None
-        self.kernel = KernelPath(datapath, table, port + VXLAN_PORT_STEP)
+        self.kernel = KernelPath(datapath, table, port + VXLAN_PORT_STEP, host)
 
     def start(self) -> None:
         """Begin to carry frames. Call it after :meth:`KernelPath.open`."""
@@ -90,16 +102,18 @@ class FastPath:
         if kernel.maps is None:
             log.info("no fast path; the router carries all frames", extra=kv(reason=kernel.refused))
             return
-        self._heartbeats = HeartbeatSender(kernel.vxlan_port)
         kernel.follow_fdb()
-        self.update()
+        for neighbour in self._table.neighbours.values():
+            # after a handover, neighbours go on with the old router's associations for a moment
+            addr = neighbour.connection.addr
+            if neighbour.connection.key and addr and kernel.protection.admits_only_esp(addr):
+                self._datapath.set_vxlan(neighbour.forwarder, addr)
         kernel.run_programs()
+        self.update()
 
     def close(self) -> None:
         """Leave all frames to the sleeve and remove devices and programs. Blocking."""
         self.kernel.close()
-        if self._heartbeats is not None:
-            self._heartbeats.close()
 
     # --- links begin and end ---------------------------------------------------------------------
 
@@ -108,36 +122,40 @@ class FastPath:
         for name, carried in list(self._links.items()):
             after = connections.get(name)
             sealed = carried.esp is not None
-            if after is None or after.conn != carried.conn or _in_clear(after) == sealed:
+            if after is None or after.conn != carried.connection.conn or _in_clear(after) == sealed:
                 self._end(name)
 
     def _end(self, name: bytes) -> None:
         carried = self._links.pop(name)
         if self.kernel.maps is not None:
             self.kernel.maps.clear_peer(carried.peer)
+        self._datapath.set_vxlan(carried.forwarder, "")
         if carried.esp is not None:
             carried.esp.close()
-            self.kernel.protection.give_up(name, carried.conn, "its IPsec keys were used before")
+            conn = carried.connection.conn
+            self.kernel.protection.give_up(name, conn, "its IPsec keys were used before")
 
     def _withdraw(self, name: bytes) -> None:
-        """End the link of a connection that goes on, and tell the neighbour."""
+        """End the link of a connection that goes on, and keep the neighbour from using it."""
         carried = self._links[name]
         self._end(name)
-        if carried.esp is None:
-            return
-        if carried.bridge_loses:
-            # Weave Net would go on sending ESP for a minute; a new connection gets new keys
-            reason = "the kernel does not encrypt for it any more"
-            self._emit(OverlayFailed(name, carried.conn, reason))
-        else:
-            self._emit(OverlayMessage(name, carried.conn, FAST_SILENCE, overlay=FAST))
+        conn = carried.connection.conn
+        if not carried.connection.bridge_loses:
+            self._emit(OverlayMessage(name, conn, FAST_SILENCE, overlay=FAST))
+        elif carried.esp is not None:
+            self._reconnect(name, carried, "the kernel does not encrypt for it any more")
+        elif carried.link.mtu:
+            self._reconnect(name, carried, "the kernel does not forward for it any more")
+
+    def _reconnect(self, name: bytes, carried: _Carried, reason: str) -> None:
+        # Weave Net keeps the flows in its kernel until routes change, as with a new connection.
+        self._emit(OverlayFailed(name, carried.connection.conn, reason))
 
     def update(self) -> None:
         """Adapt all links to changed tables or connections."""
         if self.kernel.maps is None:
             return
         self._update_short_ids()
-        self._tuns = {k: v for k, v in self._tuns.items() if k in self._table.neighbours}
         for name in dict.fromkeys((*self._links, *self._table.neighbours)):
             self.follow(name)
 
@@ -146,15 +164,20 @@ class FastPath:
         if self.kernel.maps is None:
             return
         neighbour = self._table.neighbour(name)
-        if neighbour is None or self._obstacle(name, neighbour):
+        sleeve = self._connections.get(name)
+        if neighbour is None or sleeve is None or self._obstacle(name, neighbour):
             if name in self._links:
                 self._withdraw(name)
             return
         now = time.monotonic()
         carried = self._links.get(name)
+        if carried is not None and carried.direction != _direction(sleeve):
+            self._move(name, carried, _direction(sleeve))
+            self.follow(name)
+            return
         try:
             if carried is None:
-                carried = self._links[name] = self._begin(name, neighbour.connection, now)
+                carried = self._links[name] = self._begin(neighbour, sleeve, now)
             if (
                 carried.esp is not None
                 and not carried.esp.ready
@@ -171,32 +194,30 @@ class FastPath:
         self._carry_out(name, carried)
         self._rearm.set()
 
-    def _begin(self, name: bytes, connection: Connection, now: float) -> _Carried:
-        peer = self._table.index_of(name)
-        sleeve = self._connections.get(name)
-        if self.kernel.maps is None or sleeve is None:
-            raise AssertionError("no link without maps and the sleeve's side")
-        addr = sleeve.forwarder.addr
+    def _begin(self, neighbour: Neighbour, sleeve: SleeveConnection, now: float) -> _Carried:
+        kernel, connection, direction = self.kernel, neighbour.connection, _direction(sleeve)
+        assert kernel.maps is not None
+        name = connection.peer
         esp: EspLink | None = None
         if _in_clear(connection):
-            self.kernel.maps.close_to(addr, 0)
+            kernel.maps.close_to(direction.target, 0)
         else:
-            self.kernel.maps.close_to(addr, self.kernel.vxlan_port)
-            ourself, guarded = self._table.name, self.kernel.guarded
-            esp = self.kernel.protection.begin(name, connection, addr, ourself, guarded)
+            kernel.maps.close_to(direction.target, kernel.vxlan_port)
+            esp = kernel.protection.begin(connection, direction, self._table.name, kernel.guard)
+            self._datapath.set_vxlan(neighbour.forwarder, direction.target)
             self._emit(OverlayMessage(name, connection.conn, FAST_OFFER, esp.offer, overlay=FAST))
         link = FastLink(connection.uid, now, heard_us=connection.fast_heard_us)
-        before = self.kernel.maps.counts(peer)
-        return _Carried(
-            connection.conn,
-            peer,
-            link,
-            addr,
-            self._ids(name),
-            before,
-            connection.bridge_loses,
-            esp,
-        )
+        peer = self._table.index_of(name)
+        ids, before = self._ids(name), kernel.maps.counts(peer)
+        return _Carried(connection, peer, neighbour.forwarder, link, direction, ids, before, esp)
+
+    def _move(self, name: bytes, carried: _Carried, direction: Direction) -> None:
+        """Follow the sleeve to other addresses. Associations cannot move."""
+        if carried.esp is not None:
+            self._withdraw(name)
+            return
+        carried.direction = direction
+        self._datapath.set_vxlan(carried.forwarder, "")
 
     def _ids(self, name: bytes) -> tuple[int, int]:
         """Return our short ID and the neighbour's, -1 for none."""
@@ -233,50 +254,60 @@ class FastPath:
             return f"the neighbour uses UDP port {sleeve.forwarder.port}, not {self._port}"
         if min(self._ids(name)) < 0:
             return "one end has no short ID"
-        # a Weave Net router (bridge_loses) keeps the fast path, since its sleeve has no trains
-        if not neighbour.connection.bridge_loses and (tun := self._tun(name, neighbour, sleeve)):
-            return f"the path leads through the TUN device {tun}, where the sleeve is faster"
-        return ""
-
-    def _tun(self, name: bytes, neighbour: Neighbour, sleeve: SleeveConnection) -> str:
-        """Return the TUN device towards a neighbour, or ""; the kernel is asked once for a path.
-
-        The kernel cuts VXLAN into single packets for the program behind such a device, but hands
-        over the sleeve's datagrams in whole trains if the program takes these.
-        """
-        path = neighbour.connection.conn, sleeve.forwarder.addr
-        if name not in self._tuns or self._tuns[name][0] != path:
-            self._tuns[name] = path, self.kernel.tun_towards(sleeve.forwarder.addr)
-        return self._tuns[name][1]
+        connection, direction = neighbour.connection, _direction(sleeve)
+        if (key := (connection.conn, direction)) not in self._paths:
+            ends = direction.target, direction.source
+            self._paths[key] = self.kernel.path_obstacle(connection, *ends)
+        return self._paths[key]
 
     # --- heartbeats ------------------------------------------------------------------------------
 
     def heard(self, event: Event) -> None:
         """Handle a heartbeat that arrived over VXLAN."""
-        now = time.monotonic()
-        for name, carried in self._links.items():
-            if carried.esp is not None and (not event.by_esp or event.addr != carried.addr):
-                continue  # the IPsec policy is for one address only
-            if carried.link.heartbeat(event.uid, event.frame_len, now):
-                carried.addr = event.addr
-                self._carry_out(name, carried)
-                self._rearm.set()
-                return
+        found = (each for each in self._links.items() if each[1].link.uid == event.uid)
+        name, carried = next(found, (b"", None))
+        if carried is None or not event.addr:
+            return
+        if carried.esp is not None:
+            if not event.by_esp or event.addr != carried.direction.target:
+                return  # the IPsec policy is for one address only
+        elif not carried.connection.trusts(event.addr):
+            carried.untrusted = event.addr
+            return
+        carried.untrusted = ""
+        # Behind NAT, or before Linux 6.0, its VXLAN may have another source than its sleeve.
+        self._datapath.set_vxlan(carried.forwarder, event.addr)
+        carried.link.heartbeat(event.uid, event.frame_len, time.monotonic())
+        self._carry_out(name, carried)
+        self._rearm.set()
 
     async def run(self) -> None:
-        """Send heartbeats and watch paths and IPsec, until cancelled."""
+        """Send heartbeats and watch hooks, paths and IPsec, until cancelled."""
         async with anyio.create_task_group() as tasks:
             if self.kernel.maps is not None:
                 tasks.start_soon(narrowing.watch, self._doubt_paths)
+                groups = tc.GROUP | ADDRESS_GROUP
+                tasks.start_soon(watch_route_events, groups, self._check_host, SLOW_HEARTBEAT_S)
             if self.kernel.protection.ipsec is not None:
                 tasks.start_soon(self.kernel.protection.watch, self.check_esp)
             await self._send_heartbeats()
+
+    def _check_host(self) -> None:
+        """Restore the hooks, and check again which paths VXLAN may take."""
+        guarded = any(each.esp is not None for each in self._links.values())
+        if self.kernel.check_hooks(guarded=guarded):
+            for carried in self._links.values():
+                if not carried.connection.bridge_loses:
+                    carried.link.probe(time.monotonic())
+        self._paths.clear()
+        self.update()
 
     def _doubt_paths(self, targets: Set[bytes]) -> None:
         # The kernel may ignore an ICMP message: by a setting, or since it quotes too little. So a
         # path that ICMP names is also tested by the sleeve.
         for name, carried in list(self._links.items()):
-            self._connections.doubt(name, test=socket.inet_aton(carried.addr) in targets)
+            named = socket.inet_aton(carried.direction.target) in targets
+            self._connections.doubt(name, test=named)
 
     def check_esp(self) -> None:
         """End the links whose IPsec associations were removed by another program."""
@@ -284,7 +315,8 @@ class FastPath:
             if carried.esp is None or carried.esp.intact():
                 continue
             self._withdraw(name)
-            self._leave_to_router(name, carried.conn, "IPsec was removed from the kernel")
+            conn = carried.connection.conn
+            self._leave_to_router(name, conn, "IPsec was removed from the kernel")
 
     def _leave_to_router(self, name: bytes, conn: int, reason: str) -> None:
         self.kernel.protection.give_up(name, conn, reason)
@@ -303,27 +335,36 @@ class FastPath:
                     self._carry_out(name, carried)
 
     def _carry_out(self, name: bytes, carried: _Carried) -> None:
+        self._tell_kernel(name, carried)  # first, since heartbeats are addressed by its entry
         for action in carried.link.take_actions():
             match action:
                 case SendHeartbeat():
                     self._send_heartbeat(name, carried)
+                case SendMessage(kind) if kind == FAST_SILENCE and carried.connection.bridge_loses:
+                    self._reconnect(name, carried, "no VXLAN heartbeat any more")
                 case SendMessage(kind):
-                    self._emit(OverlayMessage(name, carried.conn, kind, overlay=FAST))
-        self._tell_kernel(name, carried)
+                    self._emit(OverlayMessage(name, carried.connection.conn, kind, overlay=FAST))
 
     def _tell_kernel(self, name: bytes, carried: _Carried) -> None:
         assert self.kernel.maps is not None
         sleeve = self._connections.get(name)
         mtu = 0
-        if carried.link.mtu and carried.bridge_loses:
+        if carried.link.mtu and carried.connection.bridge_loses:
             self._connections.limit(name, carried.link.mtu)
         if carried.link.state is FastState.UP and sleeve is not None:
             mtu = min(carried.link.mtu, self._path_mtu(carried, sleeve))
-        told = (carried.addr, *carried.ids, mtu)
-        if told == carried.told or (carried.told is None and not mtu):
+        told = (carried.direction, carried.ids, mtu)
+        if told == carried.told:
             return
         was_up = carried.told is not None and carried.told[-1] > 0
-        self.kernel.maps.set_peer(carried.peer, *told, sealed=carried.esp is not None)
+        self.kernel.maps.set_peer(
+            carried.peer,
+            carried.direction.target,
+            *carried.ids,
+            mtu,
+            source=carried.direction.source,
+            sealed=carried.esp is not None,
+        )
         carried.told = told
         if was_up != (mtu > 0):
             log.info(
@@ -333,12 +374,12 @@ class FastPath:
 
     def _send_heartbeat(self, name: bytes, carried: _Carried) -> None:
         """Send a heartbeat as long as the longest data; a lost one is repeated soon."""
-        sleeve = self._connections.get(name)
-        if self._heartbeats is None or sleeve is None or (carried.esp and not carried.esp.ready):
+        sleeve, sender = self._connections.get(name), self.kernel.heartbeats
+        if sender is None or sleeve is None or (carried.esp and not carried.esp.ready):
             return
         mtu = min(self.kernel.port_mtu, self._path_mtu(carried, sleeve))
         try:
-            self._heartbeats.send(carried.addr, carried.ids, carried.link.uid, mtu)
+            sender.send(carried.peer, carried.link.uid, mtu)
         except OSError as err:
             log.debug("VXLAN heartbeat not sent", extra=kv(peer=PeerName(name), err=str(err)))
 
@@ -368,7 +409,14 @@ class FastPath:
             return self._obstacle(name, neighbour)
         if carried.link.state is FastState.UP:
             return ""
-        return carried.link.reason(time.monotonic()) or "VXLAN heartbeats have just begun"
+        if carried.untrusted:
+            return f"its VXLAN comes from {carried.untrusted}, outside --trusted-subnets"
+        reason = carried.link.reason(time.monotonic()) or "VXLAN heartbeats have just begun"
+        return f"{reason}; {self.kernel.obstruction}" if self.kernel.obstruction else reason
+
+
+def _direction(sleeve: SleeveConnection) -> Direction:
+    return Direction(sleeve.source, sleeve.forwarder.addr)
 
 
 def _in_clear(connection: Connection) -> bool:

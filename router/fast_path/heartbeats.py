@@ -1,7 +1,9 @@
-"""The sender of VXLAN heartbeats, datagrams like those of the kernel.
+"""The sender of VXLAN heartbeats, which take the way of the containers' frames.
 
-    VXLAN header   08 00 00 00 | receiver's short ID (12 bits) and sender's (12 bits) | 00
-    frame          14 zeros | UID of the connection (8) | length of the frame (2) | zeros
+    frame    14 zeros | UID of the connection (8) | length of the frame (2) | zeros
+
+A heartbeat leaves by the router's port like a frame from the bridge, and the same program sends it
+through the VXLAN device. So whatever stops the frames also stops the heartbeats.
 
 Source of truth: docs/protocol/sleeve.md#vxlan-heartbeats.
 """
@@ -9,40 +11,37 @@ Source of truth: docs/protocol/sleeve.md#vxlan-heartbeats.
 from __future__ import annotations
 
 import socket
-from typing import Final
+import struct
 
+from weftnet.base.errors import PlatformError
 from weftnet.native import lib
-
-_SO_NO_CHECK: Final = 11
-_IP_MTU_DISCOVER: Final = 10
-_IP_PMTUDISC_DO: Final = 2
-_VXLAN: Final = 0x08
-_ETH_ZEROS: Final = bytes(lib.WN_ETH_LEN)
-_FRAME_MIN: Final = 24
 
 
 class HeartbeatSender:
-    """A UDP socket without checksum and with DF, like the kernel's VXLAN datagrams."""
+    """A packet socket that sends on the router's port and receives nothing.
 
-    def __init__(self, vxlan_port: int) -> None:
-        self._port = vxlan_port
-        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        self._socket.setsockopt(socket.SOL_SOCKET, _SO_NO_CHECK, 1)
-        self._socket.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_DO)
+    Raises:
+        PlatformError: this process may not open one.
+    """
 
-    def send(self, addr: str, short_ids: tuple[int, int], uid: int, mtu: int) -> None:
-        """Send a heartbeat as long as the longest packet, ``mtu``.
+    def __init__(self, interface: str) -> None:
+        self._interface = interface
+        try:
+            self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
+        except OSError as err:
+            reason = f"{err.strerror}; it needs CAP_NET_RAW"
+            raise PlatformError("send", "VXLAN heartbeats", reason, err.errno or 0) from err
 
-        ``short_ids`` are ours and the neighbour's.
+    def send(self, peer: int, uid: int, mtu: int) -> None:
+        """Send a heartbeat as long as the longest packet, ``mtu``, to the peer with this index.
 
         Raises:
             OSError: the kernel refused.
         """
-        ours, theirs = short_ids
-        length = max(_FRAME_MIN, lib.WN_ETH_LEN + mtu)
-        header = bytes((_VXLAN, 0, 0, 0)) + (theirs << 20 | ours << 8).to_bytes(4, "big")
-        frame = _ETH_ZEROS + uid.to_bytes(8, "big") + length.to_bytes(2, "big")
-        self._socket.sendto(header + frame.ljust(length, b"\0"), (addr, self._port))
+        length = lib.WN_ETH_LEN + mtu
+        head = bytes(lib.WN_ETH_LEN) + struct.pack("!QH", uid, length)
+        frame = head.ljust(lib.WN_FAST_PEER_AT, b"\0") + struct.pack("=I", peer)
+        self._socket.sendto(frame.ljust(length, b"\0"), (self._interface, 0))
 
     def close(self) -> None:
         """Close the socket."""

@@ -33,6 +33,8 @@ SILENT_S: Final = scaled(25.0)
 
 #: A neighbour still sending fast heartbeats has missed the acknowledgement: repeat it after this.
 ACK_AGAIN_S: Final = 3.0
+#: Time for a probed neighbour's answer: it comes with the second of our fast heartbeats.
+PROBE_S: Final = 3.0
 
 _ETH_LEN: Final = 14
 
@@ -69,6 +71,8 @@ class FastLink:
         self._heard_us = heard_us
         self._began_at = now
         self._heard_at: float | None = None
+        self._silent_at = now
+        self._probing = False
         self._acked_at: float | None = None
         self._heartbeat_at = self._answer_from = now
         self._actions: list[FastAction] = []
@@ -88,8 +92,8 @@ class FastLink:
     @property
     def deadline(self) -> float:
         """Time at which :meth:`timeout` has something to do."""
-        if self.state is FastState.UP and self._heard_at is not None:
-            return min(self._heartbeat_at, self._heard_at + SILENT_S)
+        if self.state is FastState.UP:
+            return min(self._heartbeat_at, self._silent_at)
         return self._heartbeat_at
 
     def take_actions(self) -> list[FastAction]:
@@ -102,7 +106,7 @@ class FastLink:
         if uid != self.uid:
             return False
         fast = self._heard_at is not None and now - self._heard_at < 2 * FAST_HEARTBEAT_S
-        self._heard_at = now
+        self._heard_at, self._silent_at, self._probing = now, now + SILENT_S, False
         self.mtu = frame_len - _ETH_LEN
         again = self.state is FastState.ON_HOLD or (
             fast and self._acked_at is not None and now - self._acked_at >= ACK_AGAIN_S
@@ -117,6 +121,13 @@ class FastLink:
         self._settle(now)
         return True
 
+    def probe(self, now: float) -> None:
+        """Demand a heartbeat soon, since something may be in the way; not for Weave Net."""
+        if self.state is FastState.UP:
+            self._silent_at = min(self._silent_at, now + PROBE_S)
+            self._probing = True
+            self._send_heartbeat(now)
+
     def told(self, heard_us: bool, now: float) -> None:
         """Note whether the neighbour receives our heartbeats."""
         self._heard_us = heard_us
@@ -129,15 +140,15 @@ class FastLink:
             self._send_heartbeat(now)
 
     def _settle(self, now: float) -> None:
-        silent = self._heard_at is None or now >= self._heard_at + SILENT_S
+        silent = self._heard_at is None or now >= self._silent_at
         if self._heard_us and not silent:
             self.state = FastState.UP
         elif self.state is FastState.UP:
-            self.state = FastState.ON_HOLD
+            self.state, self._probing = FastState.ON_HOLD, False
             if silent:
                 self._actions.append(SendMessage(FAST_SILENCE))
 
     def _send_heartbeat(self, now: float) -> None:
         fast = self.state is FastState.TRYING and now < self._began_at + SLOW_DOWN_AFTER_S
-        self._heartbeat_at = now + (FAST_HEARTBEAT_S if fast else SLOW_HEARTBEAT_S)
+        self._heartbeat_at = now + (FAST_HEARTBEAT_S if fast or self._probing else SLOW_HEARTBEAT_S)
         self._actions.append(SendHeartbeat())

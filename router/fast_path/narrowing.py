@@ -23,9 +23,9 @@ import anyio.to_thread
 
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
-from weftnet.capture.xfrm import IPSEC_GROUPS, NETLINK_XFRM
 from weftnet.linux import socket_filter
 from weftnet.linux.event_socket import EventSocket
+from weftnet.linux.xfrm import IPSEC_GROUPS, NETLINK_XFRM
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ import anyio
 import msgspec
 
 from weftnet.base.counters import COUNTER_NAMES, Counter
-from weftnet.base.errors import UnderlayError
+from weftnet.base.errors import NetlinkError, UnderlayError
 from weftnet.base.ipc import (
     Connection,
     OverlayEstablished,
@@ -34,9 +34,12 @@ from weftnet.base.names import PeerName
 from weftnet.base.overlays import HEARTBEAT_ACK
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import put_records
+from weftnet.linux.event_socket import watch_route_events
+from weftnet.linux.routes import ADDRESS_GROUP, is_local, route
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.router.paths.forwarder import (
+    SLOW_HEARTBEAT_S,
     Action,
     AskKernel,
     Established,
@@ -52,6 +55,7 @@ from weftnet.router.peer_table import Neighbour, PeerTable
 from weftnet.router.pipeline.stages import Box, DatagramSocket
 
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
+_WRONG_ADDRESS: Final = COUNTER_NAMES.index(Counter.DROP_WRONG_ADDRESS)
 _ETH_ZEROS: Final = bytes(lib.WN_ETH_LEN)
 #: Lost datagrams are remembered for this long, longer than the pause before a peer is dialled
 #: again.
@@ -67,15 +71,19 @@ class SleeveConnection(msgspec.Struct):
     index: int
     cipher: Cipher
     forwarder: Forwarder
-    #: Longest IP packet that the neighbour's bridge takes, once a VXLAN heartbeat has shown it.
-    bridge_mtu: int = lib.WN_MTU_INITIAL
+    #: Longest IP packet that the neighbour's bridge takes; 0 if it drops none silently.
+    bridge_mtu: int = 0
+    #: Our address for this neighbour; "" for the kernel's choice.
+    source: str = ""
+    #: The source of the last heartbeat, if that was outside the trusted subnets.
+    untrusted: str = ""
 
 
 class SleeveConnections:
     """The datagram sides of a router's mesh connections, all on one event loop.
 
-    ``kernel_mtu`` returns the kernel's path MTU to an address and port, or raises UnderlayError
-    without a route. ``port`` is this router's own UDP port.
+    ``kernel_mtu`` returns the kernel's path MTU to an address and port from a source, or raises
+    UnderlayError without a route. ``host`` and ``port`` are those of this router's UDP socket.
     """
 
     def __init__(
@@ -85,8 +93,9 @@ class SleeveConnections:
         udp: DatagramSocket,
         box: Box,
         emit: Callable[[ToControl], None],
-        kernel_mtu: Callable[[str, int], int],
+        kernel_mtu: Callable[[str, int, str], int],
         port: int = 6783,
+        host: str = "",
         *,
         on_change: Callable[[bytes], None],
     ) -> None:
@@ -97,6 +106,7 @@ class SleeveConnections:
         self._emit = emit
         self._kernel_mtu = kernel_mtu
         self._port = port
+        self._host = host
         #: Neighbours that datagrams did not reach, with the time when their last connection ended.
         self._unreached: dict[bytes, float] = {}
         self._batch = Batch()
@@ -168,8 +178,9 @@ class SleeveConnections:
 
     def _set_mtu(self, name: bytes, sleeve: SleeveConnection) -> None:
         path = sleeve.forwarder.path
-        mtu = min(path.mtu, sleeve.bridge_mtu)
-        stack_frag = sleeve.forwarder.stack_frag
+        mtu = min(path.mtu, sleeve.bridge_mtu or path.mtu)
+        # the neighbour would reassemble the underlay's fragments, and its bridge drop the packet
+        stack_frag = sleeve.forwarder.stack_frag and not sleeve.bridge_mtu
         self._datapath.set_mtu(sleeve.index, mtu, sleeve.cipher.overhead, stack_frag=stack_frag)
         self._emit(PathMtuChanged(name, mtu, path.kernel_bytes))
 
@@ -188,7 +199,12 @@ class SleeveConnections:
             unreached_before=name in self._unreached,
         )
         sleeve = self._connections[name] = SleeveConnection(
-            connection.conn, neighbour.forwarder, cipher, forwarder
+            connection.conn,
+            neighbour.forwarder,
+            cipher,
+            forwarder,
+            connection.bridge_mtu,
+            self._host or connection.source,
         )
         if name in self._table.keys_refused:
             forwarder.fail("the session key was used before")
@@ -219,13 +235,41 @@ class SleeveConnections:
         now = time.monotonic()
         forwarder = sleeve.forwarder
         if event.special == lib.WN_SPECIAL_HEARTBEAT:
-            if not forwarder.heartbeat(event.uid, event.addr, event.port, now):
-                self._datapath.count(_STRAY, 1)
+            self._heartbeat(name, sleeve, event, now)
         elif event.special == lib.WN_SPECIAL_FRAG_TEST:
             forwarder.frag_test(event.all_zero, now)
         else:
             forwarder.mtu_test(event.frame_len, now)
         self._carry_out(name, sleeve, now)
+
+    def _heartbeat(self, name: bytes, sleeve: SleeveConnection, event: Event, now: float) -> None:
+        neighbour = self._table.neighbour(name)
+        if event.uid == sleeve.forwarder.uid and neighbour is not None:
+            sleeve.untrusted = "" if neighbour.connection.trusts(event.addr) else event.addr
+            if sleeve.untrusted:
+                self._datapath.count(_WRONG_ADDRESS, 1)
+                return
+        if not sleeve.forwarder.heartbeat(event.uid, event.addr, event.port, now):
+            self._datapath.count(_STRAY, 1)
+
+    def follow_own_addresses(self) -> None:
+        """Send from another address while the host lacks a connection's own, and announce that."""
+        if self._host:
+            return
+        neighbours = self._table.neighbours
+        sources = {each.connection.source for each in neighbours.values()}
+        lost = {each for each in sources if each and not is_local(each)}
+        for name, sleeve in list(self._connections.items()):
+            connection = neighbours[name].connection
+            source = connection.source
+            if source in lost and sleeve.forwarder.addr:
+                source = _substitute(connection, sleeve.forwarder.addr) or sleeve.source
+            if source != sleeve.source:
+                sleeve.source, now = source, time.monotonic()
+                self._datapath.set_source(sleeve.index, source, only=bool(connection.trusted))
+                sleeve.forwarder.announce()
+                self._carry_out(name, sleeve, now)
+                self._on_change(name)
 
     def ask_kernel(self, index: int) -> None:
         """Read the kernel's path MTU for a forwarder; ignore one of a static link."""
@@ -257,7 +301,13 @@ class SleeveConnections:
     # --- time ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Call each forwarder at its deadline, until cancelled."""
+        """Call each forwarder at its deadline, and follow the host's addresses, until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            follow = self.follow_own_addresses
+            tasks.start_soon(watch_route_events, ADDRESS_GROUP, follow, SLOW_HEARTBEAT_S)
+            await self._run_timers()
+
+    async def _run_timers(self) -> None:
         while True:
             self._rearm = anyio.Event()
             deadlines = (sleeve.forwarder.deadline for sleeve in self._connections.values())
@@ -328,10 +378,19 @@ class SleeveConnections:
 
     def _ask_kernel(self, name: bytes, sleeve: SleeveConnection) -> int | None:
         try:
-            return self._kernel_mtu(sleeve.forwarder.addr, sleeve.forwarder.port)
+            return self._kernel_mtu(sleeve.forwarder.addr, sleeve.forwarder.port, sleeve.source)
         except UnderlayError as err:
             log.debug("path MTU unknown", extra=kv(peer=PeerName(name), err=str(err)))
             return None
+
+
+def _substitute(connection: Connection, addr: str) -> str:
+    """Return the source that the kernel chooses for an address, if the connection may use it."""
+    try:
+        source = route(addr).source
+    except NetlinkError:
+        return ""
+    return source if connection.trusts(source) else ""
 
 
 def _same(sleeve: SleeveConnection, neighbour: Neighbour | None) -> bool:

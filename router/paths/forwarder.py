@@ -266,6 +266,11 @@ class Forwarder:
         if self.addr:
             self._follow_path(self.path.believed(kernel_bytes, now), now)
 
+    def announce(self) -> None:
+        """Send a heartbeat out of turn, by which the neighbour learns our new address."""
+        if self.addr and self.state is not State.FAILED:
+            self._send_heartbeat_frame()
+
     def doubt(self, now: float, *, test: bool) -> None:
         """Ask the kernel for the path MTU now. With ``test``, also test the MTU in use."""
         if self.state is not State.ESTABLISHED:

@@ -25,6 +25,7 @@ from weftnet.base.ipc import Connection
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.timer_scale import scaled
+from weftnet.linux.routes import is_local
 from weftnet.native.datapath import Datapath
 from weftnet.router.paths.path_mtu import fitting, too_narrow
 from weftnet.router.peer_table import Neighbour
@@ -117,8 +118,11 @@ class StaticLinks:
         connection = self._neighbours[name].connection
         if not connection.addr:
             return  # the address will come with another update
+        # behind NAT the address in the peers file is not this host's own
+        source = connection.source if connection.source and is_local(connection.source) else ""
+        self._datapath.set_source(self._neighbours[name].forwarder, self._host or source)
         try:
-            pmtu_bytes = path_mtu(connection.addr, connection.port, self._host)
+            pmtu_bytes = path_mtu(connection.addr, connection.port, self._host or source)
         except UnderlayError as err:
             log.warning("path MTU unknown", extra=kv(peer=PeerName(name), err=str(err)))
             return

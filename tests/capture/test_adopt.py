@@ -12,7 +12,7 @@ from pyroute2 import IPRoute
 
 from tests.capture.test_bridge import PACKET, TAP, add, attributes, change, link, links
 from tests.native.namespace import in_new_netns
-from weftnet.base.errors import CaptureError
+from weftnet.base.errors import CaptureError, NetlinkError
 from weftnet.capture.adopt import adopt
 from weftnet.capture.bridge import (
     check_foreign,
@@ -88,12 +88,12 @@ def test_a_pair_of_the_fast_datapath_goes_with_it() -> None:
 
 
 @in_new_netns
-def test_a_datapath_that_cannot_be_removed_is_told() -> None:
+def test_a_datapath_that_cannot_be_removed_ends_the_start() -> None:
+    """With it, the rules that encrypt its frames have to stay. tests/kernel has a real one."""
     weave_net("vethwe-datapath")
-    change("lo", ifname="datapath")  # the kernel deletes neither
-    (_, told) = adopt(TAP)
-    assert told == "datapath is left; remove it with `ovs-dpctl del-dp datapath`"
-    check_foreign(TAP, adopted=True)
+    change("lo", ifname="datapath")
+    with pytest.raises(NetlinkError, match="not supported"):
+        adopt(TAP)
 
 
 @in_new_netns

@@ -286,7 +286,6 @@ def test_a_fast_datapath_of_weave_net() -> None:
     add("datapath", kind="veth", peer={"ifname": "x"})
     with pytest.raises(CaptureError, match=r"fast datapath .* start with --adopt"):
         check_foreign(TAP)
-    check_foreign(TAP, adopted=True)
 
 
 @in_new_netns

@@ -55,7 +55,7 @@ async def _shows(host: Host, text: str) -> str:
 async def without_the_vxlan_module() -> None:
     """Check that the routers carry all frames, and say why."""
     modprobe = ("modprobe", "-d", "/run")
-    await anyio.run_process((*modprobe, "-r", "vxlan"))
+    await anyio.run_process((*modprobe, "-r", "vport-vxlan", "vxlan"))
     try:
         async with Lab(2) as lab:
             await _start(lab)
@@ -65,7 +65,7 @@ async def without_the_vxlan_module() -> None:
                 assert " sleeve " in found, found
                 assert "load the module vxlan" in found, found
     finally:
-        await anyio.run_process((*modprobe, "vxlan"))
+        await anyio.run_process((*modprobe, "-a", "vxlan", "vport-vxlan"))
 
 
 async def broken_ipsec() -> str:

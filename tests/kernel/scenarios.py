@@ -6,16 +6,20 @@ so. What is refused depends on the kernel's version, see docs/design/datapath.md
 
 from __future__ import annotations
 
+import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from tests.kernel import fast_path, underlays
+import anyio
+
+from tests import forged
+from tests.kernel import esp_end, fast_path, underlays
 from tests.kernel.esp import Talk, begin, by_esp, in_clear, says
 from tests.kernel.hosts import Hosts, kernel_before, offloads, status
 from tests.kernel.traffic import Datagrams, tcp_arrives
 from weftnet.lab.container import Container
-from weftnet.lab.host import weft_environment
+from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
 
 SCENARIOS: Final[dict[str, Callable[[Hosts], Awaitable[None]]]] = {}
@@ -251,14 +255,44 @@ async def the_kernel_encrypts(_: Hosts) -> None:
                     capture.clear()
                     talk.heard("10.9.0.2", 200)
                     assert by_esp(capture.packets()) >= 200
+                    await _only_esp_is_accepted(one, other)
                     await one.run("ip", "xfrm", flushed, "flush", timeout_s=60.0)
                     talk.send("10.9.0.2", 200)
                     await says(ends[0], "IPsec was removed")
                     await says(ends[1], "heartbeats do not arrive there")
                     talk.send("10.9.0.2", 20)
-                assert in_clear(capture.packets()) == []
+                ours = [each for each in capture.packets() if forged.WORDS not in each.data]
+                assert in_clear(ours) == []
                 for end in ends:
                     end.close()
+
+
+async def _only_esp_is_accepted(victim: Host, neighbour: Host) -> None:
+    """Send VXLAN in clear from the neighbour's address, to a host that marks all as ESP would."""
+    marks = "filter add dev eth0 ingress pref 5 matchall action skbedit mark 0x20000"
+    await victim.run("tc", *marks.split(), timeout_s=60.0)
+    frame = forged.frame(esp_end.mac(1), "10.9.0.1", source_mac=esp_end.mac(2))
+    before = victim.read("/sys/class/net/vethwe-vx6784/statistics/rx_packets")
+    packet = forged.underlay_packet(neighbour.address, victim.address, forged.vxlan(1, 2, frame))
+    link = bytes.fromhex(victim.read("/sys/class/net/eth0/address").strip().replace(":", ""))
+    with victim.capture() as underlay, victim.capture("port0") as port:
+        switch = victim._switch
+        with switch.call(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW)) as raw:
+            for _ in range(50):
+                switch.call(lambda: raw.sendto(link * 2 + b"\x08\0" + packet, (victim.port, 0)))
+        await anyio.sleep(1.0)
+        assert forged.count(underlay) == 50
+        assert forged.count(port) == 0
+    after = victim.read("/sys/class/net/vethwe-vx6784/statistics/rx_packets")
+    assert int(after) - int(before) < 50
+    await victim.run("tc", "filter", "del", "dev", "eth0", "ingress", timeout_s=60.0)
+
+
+@_scenario
+async def weave_net_is_taken_over_and_comes_back(hosts: Hosts) -> None:
+    """See tests/kernel/take_over.py."""
+    argv = (sys.executable, "-m", "tests.kernel.take_over")
+    await hosts.lab.new_node("weave").run(*argv, env=weft_environment(), timeout_s=400.0)
 
 
 @_scenario

@@ -46,7 +46,9 @@ class Reader:
     async def _carry_out(self, line: str, node: KubeNode) -> None:
         where = node if line.endswith(ON_NODE) else self.cluster.nodes[0]
         command = line.replace("NODE", node.name).replace(" weave-net-2.8", " /run/weave-net-2.8")
+        command = command.replace("IMAGE", weave_net.IMAGE)
         environment = programs.environment()
+        environment["PATH"] += f":{ROOT}/.venv/bin"
         environment["KUBECONFIG"] = settings.KUBECONFIG
         shell = ("sh", "-ec", f"cd {ROOT}; {command}")
         await where.host.run(*shell, env=environment, timeout_s=ROLLOUT_S)
@@ -121,8 +123,14 @@ async def test_there_and_back_and_there_again(reader: Reader) -> None:
     await reader.follow("The way back", first, last=1)
     for node in cluster.nodes:
         assert await is_ours(node)
-        await reader.follow("The way back", node, first=1, last=-1)
+        assert "weave_npc" in (await node.host.run("nft", "list", "tables")).stdout
+    await reader.follow("The way back", first, first=1, last=-1)
+    await reader.follow("The way back", second, first=1, last=3)
+    await reader.follow("A node without the package", second)
+    await reader.follow("The way back", second, first=4, last=-1)
+    for node in cluster.nodes:
         assert await is_weaves(node)
+        assert "weave_npc" not in (await node.host.run("nft", "list", "tables")).stdout
     await reader.follow("The way back", first, first=-1)
     await cluster.rolled_out()
     await cluster.until_ready()

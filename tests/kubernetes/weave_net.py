@@ -3,7 +3,7 @@
 The DaemonSet has the shape of Weave Net's: the containers weave and weave-npc with their commands,
 the init container, the names and places of its volumes. The commands are scripts of this test. They
 start a router that is held to Weave Net's protocol, and at its end leave what Weave Net leaves
-(:mod:`tests.weave_left`). Like that, the script refuses a host on which another router's port is.
+(:mod:`tests.weave_left`). Like that, the script refuses a host with the devices of another mode.
 
 Source of truth: docs/protocol/cni.md#installed-files, #kubernetes; docs/protocol/node.md#bridge.
 """
@@ -20,7 +20,7 @@ from weftnet.lab.kubernetes import programs, settings
 from weftnet.lab.kubernetes.cluster import Cluster
 
 MANIFEST: Final = programs.MANIFEST.read_text(encoding="utf-8")
-(_IMAGE,) = set(re.findall(r"image: (\S+)", MANIFEST))
+(IMAGE,) = set(re.findall(r"image: (\S+)", MANIFEST))
 #: Below /run of every host.
 _FOLDER: Final = "weave-scripts"
 _LIST: Final = {
@@ -39,10 +39,7 @@ list=/host/etc/cni/net.d/10-weave.conflist
 """
 _LAUNCH: Final = f"""\
 #!/bin/sh -e
-if [ -e /sys/class/net/vethwe-bridge/tun_flags ]; then
-    echo "Inconsistent bridge state detected" >&2
-    exit 1
-fi
+PYTHONPATH={ROOT} chroot /host {sys.executable} -m tests.weave_host no-fastdp
 # what its own last life has left
 [ ! -e /sys/class/net/vethwe-bridge ] || again=--adopt
 leave() {{ # its place is free only when all is as it leaves it
@@ -148,7 +145,7 @@ def manifest(cluster: Cluster) -> str:
 def _container(name: str, script: str, **more: Any) -> dict[str, Any]:
     return {
         "name": name,
-        "image": _IMAGE,
+        "image": IMAGE,
         "imagePullPolicy": "Never",
         "command": [f"/home/weave/{script}"],
         "securityContext": {"privileged": True},

@@ -165,3 +165,10 @@ def test_a_table_is_told_in_messages_that_say_all_of_it() -> None:
     many = [(WEB._replace(addr=at), State(at % 3, 0)) for at in range(2500)]
     ours.hear(*many)
     assert said(ours.channel.complete()) == sorted(many)
+
+
+def test_the_first_name_that_only_weave_net_takes_is_reported() -> None:
+    table = NameTable(1)
+    names = [Name(f"{each}.weave.local.", 2, "c", 5) for each in ("web", "*.wild", "a+b")]
+    merge = table.merge([(name, State(0, 0)) for name in names], 1000)
+    assert (merge.news, merge.refused, merge.invalid) == ([names[0]], 2, names[1])

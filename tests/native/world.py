@@ -162,6 +162,8 @@ class World:
                 forwarder_of(peer), peer, names(peer), address_of(peer), PORT
             )
             self.set_mtu(peer, mtu, stack_frag=stack_frag)
+            # its second address, for the tests that send by real sockets
+            self.datapath.set_vxlan(forwarder_of(peer), "127.0.0.1")
         self.peers = peers
         self.swap()
         self._before = self.datapath.counters()
@@ -223,12 +225,17 @@ class World:
         return int(lib.wn_lookup(self.datapath.c, batch.c, self.now_s))
 
     def receive(
-        self, *datagrams: bytes, sender: int = 1, gso_size: int = 0, join: bool = True
+        self, *datagrams: bytes, sender: int | None = None, gso_size: int = 0, join: bool = True
     ) -> Outcome:
-        """Split, deliver and relay one batch of received datagrams."""
+        """Split, deliver and relay one batch of received datagrams.
+
+        Each comes from the address of the peer ``sender``, by default of the one that it names.
+        """
         batch = Batch()
+        named = {self.name(peer): peer for peer in self.neighbours}
         for data in datagrams:
-            assert batch.put_datagram(data, address_of(sender), PORT, gso_size) == lib.WN_OK
+            addr = address_of(named.get(data[:6], 1) if sender is None else sender)
+            assert batch.put_datagram(data, addr, PORT, gso_size) == lib.WN_OK
         return self.ingress(batch, join=join)
 
     def ingress(self, batch: Batch, *, join: bool = True) -> Outcome:

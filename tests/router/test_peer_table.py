@@ -85,7 +85,9 @@ class Router:
     def receive(self, sender: bytes, src: bytes, mac: int) -> bool:
         """Whether a frame in a datagram of this sender is delivered."""
         batch = Batch()
-        batch.put_datagram(datagram(sender, record(src, self.table.name, frame_of(mac, 1))))
+        neighbour = self.table.neighbour(sender)
+        addr = "" if neighbour is None else self.datapath.forwarder_stats(neighbour.forwarder).addr
+        batch.put_datagram(datagram(sender, record(src, self.table.name, frame_of(mac, 1))), addr)
         return bool(lib.wn_decap(self.datapath.c, batch.c, NOW_S))
 
     def fdb(self) -> dict[bytes, bytes]:

@@ -84,6 +84,10 @@ class Counter(StrEnum):
         "drop_unknown_sender",
         "datagram from a name or address not connected to us",
     )
+    DROP_WRONG_ADDRESS = (
+        "drop_wrong_address",
+        "frame in clear with a neighbour's name, from an address that is not that neighbour's",
+    )
     DROP_TRUNCATED_RECORD = "drop_truncated_record", "record that runs past its datagram's end"
     DROP_TRAILING_BYTES = "drop_trailing_bytes", "stray bytes behind a datagram's last record"
     DROP_UNKNOWN_PEER = "drop_unknown_peer", "record whose source or destination peer is not known"

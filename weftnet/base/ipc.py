@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from ipaddress import IPv4Address, ip_network
 from typing import Final
 
 import msgspec
@@ -63,7 +64,10 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     ``fast_heard_us``: the neighbour has received one of our heartbeats there; ``fast_offer``: the
     neighbour's message about IPsec (:mod:`crypto.esp`), b"" before it arrives.
     ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that are too
-    long and sends no error.
+    long and sends no error; ``bridge_mtu`` is that bridge's likely MTU, 0 for no limit.
+
+    ``trusted`` are the subnets because of which a network with a password sends these datagrams in
+    clear. No address outside them may be used.
 
     ``cipher`` is a label of :class:`crypto.ciphers.Cipher` ("none", "secretbox", "aes-256-gcm") and
     ``key`` its 32 bytes, empty without encryption; ``repr`` does not show the key.
@@ -85,8 +89,15 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     fast_heard_us: bool = False
     fast_offer: bytes = b""
     bridge_loses: bool = False
+    bridge_mtu: int = 0
+    trusted: tuple[str, ...] = ()
     cipher: str = "none"
     key: bytes = b""
+
+    def trusts(self, addr: str) -> bool:
+        """Return whether this connection's datagrams may go to or come from an address."""
+        ip = IPv4Address(addr)
+        return not self.trusted or any(ip in ip_network(each) for each in self.trusted)
 
     def __repr__(self) -> str:
         shown = (f"{name}={getattr(self, name)!r}" for name in self.__struct_fields__[:-1])

@@ -9,7 +9,10 @@ import typer
 from typer.models import CommandInfo
 
 _GROUPS: Final = {
-    "Node": ("launch", "stop", "status", "ui", "report", "connect", "forget", "drain", "reset"),
+    "Node": (
+        *("launch", "stop", "status", "ui", "report", "connect", "forget"),
+        *("drain", "reset", "hand-back"),
+    ),
     "Containers": ("attach", "detach", "ps", "attach-bridge", "bridge-type"),
     "Addresses": ("prime", "rmpeer"),
     "Names of containers": ("dns-add", "dns-remove", "dns-lookup", "dns-args"),

@@ -27,7 +27,7 @@ PARTS: Final = ("targets", "connections", "peers", "ipam", "dns")
 COMMANDS: Final = (
     *("attach", "attach-bridge", "audit", "bridge-type", "connect", "control", "demo", "detach"),
     *("dns-add", "dns-args", "dns-lookup", "dns-remove"),
-    *("doctor", "drain", "expose", "forget", "help", "hide", "kube-init", "kube-node"),
+    *("doctor", "drain", "expose", "forget", "hand-back", "help", "hide", "kube-init", "kube-node"),
     *("kube-spare", "launch"),
     *("policy", "prime", "ps", "report", "reset", "rmpeer", "router", "setup-cni", "status"),
     *("stop", "ui", "version"),

@@ -375,6 +375,15 @@ class Attachments:
             raise ConfigError(NO_IPAM)
         return address.network == self.addresses.default_subnet
 
+    async def rewrite(self, record: Attachment) -> None:
+        """Store a changed record; the caller must hold the container's lock.
+
+        Raises:
+            ConfigError: the disk cannot be written.
+        """
+        await self.in_thread(partial(self.store.put, record))
+        self._set(record.key, record)
+
     async def forget(self, record: Attachment) -> None:
         """Release the addresses of a container that has ended, and delete its record.
 

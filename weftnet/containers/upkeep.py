@@ -6,10 +6,12 @@ from collections.abc import Callable
 
 import anyio
 from anyio.abc import TaskStatus
+from msgspec.structs import replace
 
-from weftnet.containers.attachments import Attachments
+from weftnet.containers.attachments import Attachments, AttachmentsView
 from weftnet.containers.ended import EndedContainers
 from weftnet.containers.gateways import GatewayKeeper
+from weftnet.containers.mtus import MtuKeeper
 from weftnet.containers.recovery import Found, release_leftovers, settle
 from weftnet.containers.watch import PortWatch
 from weftnet.linux.devices import index_of
@@ -35,6 +37,8 @@ class Upkeep:
         self._found = found
         self._ports = PortWatch(attachments)
         self.ended = EndedContainers(attachments)
+        #: Its owner runs it, since only that knows the MTU of new containers.
+        self.mtus = MtuKeeper(attachments, state, own_bridge)
         self._gateways = GatewayKeeper(attachments, state, own_bridge, on_gateway)
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
@@ -56,6 +60,12 @@ class Upkeep:
     def mend_soon(self) -> None:
         """Check all ports soon, because the bridge may have been made again and lost them."""
         self._ports.look_soon()
+        self.mtus.check_soon()
+
+    def view(self) -> AttachmentsView:
+        """Return the numbers of attachments and operations, with all warnings about them."""
+        view = self.attachments.view()
+        return replace(view, warnings=(*view.warnings, *self.mtus.warnings()))
 
     def look_at_bridges(self) -> None:
         """Check ports, gateways and ended containers after links or addresses have changed.

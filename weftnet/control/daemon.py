@@ -32,6 +32,7 @@ from weftnet.base.version import VERSION
 from weftnet.cni.codes import Code
 from weftnet.cni.request import Problem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
+from weftnet.control.adopt.clean_up import clean_up
 from weftnet.control.api.app import Tenants, build_app, build_metrics_app, build_status_app
 from weftnet.control.api.attach import ContainerHost
 from weftnet.control.api.server import ApiServer
@@ -42,7 +43,7 @@ from weftnet.control.node import NodeView
 from weftnet.control.options.node import ControlOptions
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.control.run_lock import RunLock
-from weftnet.control.wiring import Parts, enforces
+from weftnet.control.wiring import Parts, enforces, filters
 from weftnet.host.status import HostView
 from weftnet.ipam.node_addresses import owned_by
 from weftnet.linux.packet_filter.conntrack import forget_flows
@@ -86,6 +87,9 @@ async def _run(options: ControlOptions) -> None:
             await parts.start(tasks)
             if daemon.policy is not None:
                 await tasks.start(daemon.policy.run)
+            tasks.start_soon(daemon.replace_weave_net)
+            if parts.containers is not None:
+                tasks.start_soon(parts.containers.mtus.run, daemon.container_mtu)
             await _start_cni(options, daemon, held, tasks)
             api_done = anyio.Event()
             tasks.start_soon(_serve_api, servers, api_done)
@@ -206,6 +210,7 @@ class _Daemon:
         if options.kubernetes and isinstance(service, MeshService):
             self._join_kubernetes(service)
         self.notifier = Notifier()
+        self._router_ready = anyio.Event()
         self.link = LinkServer(service.snapshot(), self._on_readiness, service.router_news)
         service.attach(self.link)
 
@@ -224,6 +229,23 @@ class _Daemon:
         """Return the bridge's MTU, 0 without a router."""
         return 0 if self.link.core.ready is None else self.link.core.ready.mtu
 
+    def container_mtu(self) -> int:
+        """Return the MTU that new containers get, 0 while that is not known."""
+        if self.kube is None:
+            return self._mtu()
+        return (self.kube.pod_mtu() or self._mtu()) if self.kube.knows_mtus else 0
+
+    async def replace_weave_net(self) -> None:
+        """Remove what a Weave Net has left, as soon as this node does its work."""
+        options = self._options
+        if self.host is None or not (options.adopt or self.policy is not None):
+            return
+        ours = [self.host.rules_applied]
+        if self.policy is not None:
+            ours.append(self.policy.has_taken_over)
+        replaced = None if options.expect_npc else ours
+        await clean_up(options.bridge, self._router_ready, replaced, filters=filters(options))
+
     def _status(self) -> str:
         router = "router ready" if self.link.core.ready else "waiting for the router"
         return f"{self.service.summary()}, {router}"
@@ -233,6 +255,8 @@ class _Daemon:
         self.notifier.ready(self._status())
 
     def _on_readiness(self, ready: bool) -> None:
+        if ready:
+            self._router_ready.set()
         if ready and self.containers is not None:
             self.containers.mend_soon()  # the router has made the bridge, or found it
         self.notifier.send(
@@ -277,7 +301,7 @@ class _Daemon:
             now_s=time.time(),
             ipam=None if self.ipam is None else self.ipam.view(),
             host=self._host_view(),
-            containers=None if self.containers is None else self.containers.attachments.view(),
+            containers=None if self.containers is None else self.containers.view(),
             names=None if self.names is None else self.names.view(),
             policy=policy,
         )

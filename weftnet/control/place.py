@@ -7,8 +7,6 @@ router's port is free.
 from __future__ import annotations
 
 import contextlib
-import errno
-import socket
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +14,7 @@ import anyio
 
 from weftnet.base.errors import ConfigError
 from weftnet.control.run_lock import STANDBY_NAME, RunLock
+from weftnet.linux.listeners import is_port_taken
 
 _ASK_S: Final = 0.05
 
@@ -74,12 +73,4 @@ class Place:
         self._lock.release()
 
     def _port_is_free(self) -> bool:
-        if self._replaces is None:
-            return True
-        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(self._replaces)
-            except OSError as err:
-                return err.errno != errno.EADDRINUSE
-        return True
+        return self._replaces is None or not is_port_taken(self._replaces)

@@ -34,6 +34,7 @@ from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
 from weftnet.containers.runtimes.foreign import RuntimeContainers, sockets_of
 from weftnet.containers.upkeep import Upkeep
+from weftnet.control.adopt.in_the_way import refuse_running
 from weftnet.control.adopt.take_over import Adoption, open_state
 from weftnet.control.http_addr import loopback_ports
 from weftnet.control.identity import (
@@ -212,6 +213,10 @@ class _Wiring(MeshObserver):
         """Have the containers announced to new peers."""
         self._announcer.peers_changed(peers)
 
+    def neighbours_at(self, routers: list[tuple[str, int]]) -> None:
+        """Tell the packet filter, which keeps containers from them."""
+        self._host.set_routers(routers)
+
     def fell_silent(self, peer: PeerName) -> None:
         """Tell the names."""
         if self._names is not None:
@@ -231,8 +236,12 @@ class _Wiring(MeshObserver):
 
 def enforces(options: ControlOptions) -> bool:
     """Return whether the node itself enforces network policy."""
-    filters = not options.no_packet_filter and Backend.of(os.environ) is not Backend.NONE
-    return options.kubernetes and filters and not options.expect_npc
+    return options.kubernetes and filters(options) and not options.expect_npc
+
+
+def filters(options: ControlOptions) -> bool:
+    """Return whether the node may change the host's packet filter."""
+    return not options.no_packet_filter and Backend.of(os.environ) is not Backend.NONE
 
 
 def _mesh(
@@ -248,6 +257,7 @@ def _mesh(
     fresh = partial(weave_name, files) if options.adopt else random_name
     adoption = None
     if options.adopt:
+        refuse_running((options.host, options.port), loopback_ports(options.http_addr))
         bridge = bridge_mac(options.bridge)
         adoption = Adoption(
             files,
@@ -315,6 +325,4 @@ def _host_settings(options: ControlOptions) -> HostSettings:
         port_security=options.port_security,
         backend=Backend.of(os.environ),
         packet_filter=not options.no_packet_filter,
-        # with network policy of its own, the node replaces the old rules later
-        adopt=options.adopt and not enforces(options),
     )

@@ -23,6 +23,7 @@ from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import link_requests as req
+from weftnet.linux import listeners
 from weftnet.linux.devices import FAST_DATAPATH, PORT
 from weftnet.linux.links import read_whole
 from weftnet.linux.netlink import find_link, kind_of, netlink
@@ -118,14 +119,8 @@ def predecessor(port: str = PORT) -> Predecessor:
         if link is not None and pair and (index := link.get_attr("IFLA_LINK")):
             found = ip.link("get", index=index)
             other_end = str(found[0].get_attr("IFLA_IFNAME")) if found else ""
-            is_read = index in _indexes_read()
+            is_read = listeners.is_read(index)
         return Predecessor(pair, other_end, is_read, find_link(ip, FAST_DATAPATH) is not None)
-
-
-def _indexes_read(table: Path = Path("/proc/thread-self/net/packet")) -> set[int]:
-    """Return the indexes of interfaces that packet sockets of this network namespace read."""
-    rows = table.read_text(encoding="ascii").splitlines()[1:]
-    return {int(row.split()[4]) for row in rows}
 
 
 def settle(bridge: str, state: BridgeState, port: str = PORT) -> list[str]:

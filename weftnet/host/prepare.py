@@ -11,6 +11,7 @@ import shutil
 from pathlib import Path
 from typing import Final, Protocol
 
+from weftnet.base.errors import ConfigError
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 
@@ -24,6 +25,8 @@ _PLACES: Final = {
         "nmcli general reload",
     ),
 }
+#: An installation by ``make install``, which owns the same file for NetworkManager.
+_INSTALLED: Final = "/usr/local/lib/weftnet"
 _FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
 
 
@@ -73,3 +76,20 @@ def _install_drop_ins(files: HostFiles, into: Report) -> None:
             continue
         then = f"; now or at the next boot: {reload}" if reload else ""
         into.done.append(f"{shown} written{then}")
+
+
+def remove_drop_ins(files: HostFiles) -> None:
+    """Remove the drop-ins that :func:`prepare` wrote, unless somebody has changed them.
+
+    Raises:
+        ConfigError: a file cannot be removed.
+    """
+    for name, (folder, target, _) in _PLACES.items():
+        path = Path(files.path(folder), target)
+        if target.endswith(".conf") and Path(files.path(_INSTALLED)).exists():
+            continue
+        try:
+            if path.is_file() and path.read_bytes() == (DROP_INS / name).read_bytes():
+                path.unlink()
+        except OSError as err:
+            raise ConfigError(f"{folder}/{target} cannot be removed: {err.strerror}") from err

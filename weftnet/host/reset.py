@@ -1,7 +1,7 @@
-"""Removal of everything that a node has made on its host: links, tables and rules.
+"""Removal of everything that a node has made on its host: links, tables, rules and IPsec state.
 
-This works without a running node. It also removes what an earlier Weave Net has left
-(:mod:`host.firewall.weave_net`).
+This works without a running node. ``weft reset`` and ``weft hand-back`` share the one list of steps
+in :func:`remove`, and differ in what they :class:`Keep`.
 
 Kernel settings stay, since other programs may rely on them by now. Links of another bridge stay,
 and so do foreign tables and chains.
@@ -11,15 +11,17 @@ Source of truth: docs/protocol/node.md#start-and-stop.
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections.abc import Iterable, Iterator
+import enum
+import errno
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import anyio
 import anyio.to_thread
 
 from weftnet.base.errors import NetlinkError, PlatformError
+from weftnet.host import weave_net_ipsec
 from weftnet.host.firewall import (
     bridge_table,
     direct_access,
@@ -28,18 +30,33 @@ from weftnet.host.firewall import (
     ruleset,
     weave_net,
 )
-from weftnet.host.joined_bridges import THEIR_END
-from weftnet.linux.devices import VXLAN
-from weftnet.linux.netlink import netlink
+from weftnet.host.joined_bridges import OUR_END, THEIR_END
+from weftnet.linux import openvswitch
+from weftnet.linux.devices import FAST_DATAPATH, VXLAN
+from weftnet.linux.guards import Guards
+from weftnet.linux.interface_names import HOST_PREFIX
+from weftnet.linux.netlink import find_link, kind_of, netlink, remove_link
 from weftnet.linux.packet_filter import nft
+from weftnet.linux.xfrm import Ipsec
 
 #: Beginning of the names of all links that a node makes, at both ends of a pair.
 PREFIX: Final = "vethwe"
 DEFAULT_BRIDGE: Final = "weave"
-_PATIENCE_S: Final = 30
 
 
-def clean(bridge: str) -> list[str]:
+class Keep(enum.Flag):
+    """What stays on a host for Weave Net."""
+
+    NOTHING = 0
+    #: Weave Net's own rules, ipsets and IPsec state.
+    WEAVE_NET = enum.auto()
+    #: The bridge, with its containers and the bridges that are joined to it.
+    CONTAINERS = enum.auto()
+    #: All links, since a Weave Net router already uses them.
+    LINKS = enum.auto()
+
+
+def clean(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
     """Remove everything that a node has made for a bridge; describe what was removed.
 
     Each part is tried, even if another one fails. Stop the router first: a running router would
@@ -48,27 +65,23 @@ def clean(bridge: str) -> list[str]:
     Raises:
         PlatformError: the first failure.
     """
-    return anyio.run(remove, bridge)
+    return anyio.run(remove, bridge, keep)
 
 
-async def remove(bridge: str) -> list[str]:
+async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
     """Do the same as :func:`clean`, on an event loop."""
+    # links first: without its rules, a datapath of Weave Net would forward frames in clear
+    steps: list[Callable[[], Awaitable[list[str]]]] = [
+        partial(anyio.to_thread.run_sync, _remove_links, bridge, keep),
+        partial(remove_rules, bridge),
+    ]
+    if bridge == DEFAULT_BRIDGE and Keep.WEAVE_NET not in keep:  # its rules do not name a bridge
+        steps += [partial(weave_net_ipsec.remove, bridge), partial(weave_net.remove, bridge)]
     removed: list[str] = []
     errors: list[PlatformError] = []
-    try:
-        links = await anyio.to_thread.run_sync(_remove_links, bridge)
-        removed += links
-        for port in _vxlan_ports(links):
-            await anyio.to_thread.run_sync(_remove_ipsec, port)
-    except PlatformError as err:
-        errors.append(err)
-    try:
-        removed += await remove_rules(bridge)
-    except PlatformError as err:
-        errors.append(err)
-    if bridge == DEFAULT_BRIDGE:  # the rules of Weave Net do not tell their bridge
+    for step in steps:
         try:
-            removed += await weave_net.remove(bridge)
+            removed += await step()
         except PlatformError as err:
             errors.append(err)
     if errors:
@@ -116,38 +129,41 @@ async def _remove_table(family: str, name: str) -> list[str]:
     return [f"table {family} {name}"]
 
 
-def _remove_links(bridge: str) -> list[str]:
+def _remove_links(bridge: str, keep: Keep) -> list[str]:
+    if Keep.LINKS in keep:
+        return []
     removed: list[str] = []
     with netlink("remove links of", bridge) as ip:
-        for name in _ours(list(ip.get_links()), bridge):
+        names = list(_ours(list(ip.get_links()), bridge))
+        if Keep.CONTAINERS in keep:
+            stays = (HOST_PREFIX, OUR_END, THEIR_END)
+            names = [name for name in names if name != bridge and not name.startswith(stays)]
+        datapath = find_link(ip, FAST_DATAPATH) if bridge == DEFAULT_BRIDGE else None
+        if datapath is not None and kind_of(datapath) == openvswitch.KIND:
+            names.insert(0, FAST_DATAPATH)
+        for name in names:
             # a link may be gone already: with one end of a pair the kernel removes the other
-            index = ip.link_lookup(ifname=name)
-            if index:
-                ip.link("del", index=index[0])
-                removed.append(f"link {name}")
-    return removed
+            if (link := find_link(ip, name)) is not None:
+                remove_link(ip, link)
+                removed.append(name)
+    for port in _vxlan_ports(removed):
+        _remove_ipsec(port)
+    return [f"link {name}" for name in removed]
 
 
-def _vxlan_ports(removed: Iterable[str]) -> list[str]:
-    """Find the UDP ports of killed routers among the removed links.
-
-    Only a router that was killed leaves its VXLAN device.
-    """
-    before = f"link {VXLAN.format('')}"
-    return [each.removeprefix(before) for each in removed if each.startswith(before)]
+def _vxlan_ports(links: Iterable[str]) -> list[int]:
+    """Find the UDP ports of killed routers: only these leave their VXLAN devices."""
+    ends = (each.removeprefix(VXLAN.format("")) for each in links)
+    return [int(each) for each in ends if each.isdecimal()]
 
 
-def _remove_ipsec(port: str) -> None:
-    """Remove IPsec keys and guards for VXLAN, by a program of the router."""
-    argv = (sys.executable, "-m", "weftnet.router.fast_path.leftovers", port)
+def _remove_ipsec(port: int) -> None:
+    Guards(port).remove()
     try:
-        done = subprocess.run(
-            argv, capture_output=True, text=True, check=False, timeout=_PATIENCE_S
-        )
-    except subprocess.TimeoutExpired as err:
-        raise PlatformError("remove", "IPsec", f"no end after {_PATIENCE_S} s") from err
-    if done.returncode:
-        raise PlatformError("remove", "IPsec", done.stderr.strip()[-200:])
+        Ipsec(port).close()
+    except NetlinkError as err:
+        if err.errno != errno.EPROTONOSUPPORT:  # a kernel without IPsec has none to remove
+            raise
 
 
 def _ours(links: list[Any], bridge: str) -> Iterator[str]:
@@ -155,7 +171,7 @@ def _ours(links: list[Any], bridge: str) -> Iterator[str]:
     by_index = {link["index"]: link for link in links}
     names = {index: str(link.get_attr("IFLA_IFNAME")) for index, link in by_index.items()}
     found = next((index for index, name in names.items() if name == bridge), 0)
-    if found and not _is_bridge(by_index[found]):
+    if found and kind_of(by_index[found]) not in ("bridge", openvswitch.KIND):
         raise NetlinkError("remove", bridge, "it is not a bridge; it is left alone")
     for index, link in by_index.items():
         if not names[index].startswith(PREFIX):
@@ -168,11 +184,6 @@ def _ours(links: list[Any], bridge: str) -> Iterator[str]:
             yield names[index]
     if found:
         yield bridge
-
-
-def _is_bridge(link: Any) -> bool:
-    info = link.get_attr("IFLA_LINKINFO")
-    return info is not None and info.get_attr("IFLA_INFO_KIND") == "bridge"
 
 
 def _master(link: Any) -> int:

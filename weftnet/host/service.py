@@ -40,7 +40,7 @@ from weftnet.base.names import Mac
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.expose import Exposer
-from weftnet.host.firewall import ruleset, weave_net
+from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import CONTESTED, Firewall, IdleFirewall
 from weftnet.host.firewall.foreign import Backend
@@ -74,8 +74,7 @@ class HostSettings(msgspec.Struct, frozen=True):
 
     ``no_masq_local`` keeps the source addresses of packets to ranges that this peer owns.
     ``port_security`` makes containers send only with their own addresses. If ``packet_filter`` is
-    false, another program manages the packet filter, and the node does not touch it. ``adopt``
-    removes the rules of a former Weave Net router, unless its policy controller may still run.
+    false, another program manages the packet filter, and the node does not touch it.
     """
 
     bridge: str = "weave"
@@ -88,7 +87,6 @@ class HostSettings(msgspec.Struct, frozen=True):
     port_security: bool = False
     backend: Backend = Backend.AUTO
     packet_filter: bool = True
-    adopt: bool = False
 
     def rules(self) -> HostRules:
         """Return the packet filter's rules for a node without exposed addresses or owned ranges."""
@@ -129,6 +127,7 @@ class HostService:
         self._announcer = Announcer()
         self._wanted_ranges: list[tuple[int, int]] | None = None
         self._wanted_ports: Ports | None = None
+        self._routers: tuple[tuple[str, int], ...] = ()
         self._around: BridgePorts | None = None
         self._netfilter = BridgeNetfilter()
         #: Links that use the bridge as their lower device, such as VLANs.
@@ -147,7 +146,6 @@ class HostService:
             await self._adopt()
             async with anyio.create_task_group() as tasks:
                 await tasks.start(self._firewall.run)
-                await self._remove_predecessor()
                 tasks.start_soon(self._follow_wishes)
                 tasks.start_soon(self._lans.run)
                 tasks.start_soon(self._follow_owners)
@@ -167,6 +165,29 @@ class HostService:
         """Set the containers by the host ends of their links; applied soon."""
         self._wanted_ports = ports
         self._wishes.set()
+
+    def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
+        """Set the addresses and ports of the neighbours' routers; applied soon."""
+        usual = self._settings.router_port
+        routers = tuple(sorted({each for each in neighbours if each[1] not in (0, usual, 0xFFFF)}))
+        if routers != self._routers:
+            self._routers = routers
+            self._wishes.set()
+
+    def rules_for(self, bridge: str, gateway: Exposed) -> HostRules:
+        """Return the rules for a further bridge, whose containers must not reach routers either."""
+        settings = self._settings
+        return HostRules(
+            bridge,
+            (gateway,),
+            control_ports=(),  # the node's own table closes these
+            router_port=settings.router_port,
+            pods_to_router=settings.pods_to_router,
+        )
+
+    async def rules_applied(self) -> None:
+        """Wait until the node's own rules have been applied; for ever if they never are."""
+        await self._firewall.applied.wait()
 
     async def apply_ports(self, ports: Ports) -> None:
         """Put the rules for these containers in force now, before their programs start.
@@ -244,17 +265,6 @@ class HostService:
         except PlatformError as err:
             log.warning("state of the last run not taken over", extra=kv(err=str(err)))
 
-    async def _remove_predecessor(self) -> None:
-        """Remove Weave Net's rules, now that the node's own rules are in force."""
-        settings = self._settings
-        if not settings.adopt or not settings.packet_filter or settings.expect_npc:
-            return
-        try:
-            for what in await weave_net.remove(settings.bridge):
-                log.warning("host taken over", extra=kv(what=f"{what} removed"))
-        except PlatformError as err:
-            log.warning("rules of Weave Net not removed", extra=kv(err=str(err)))
-
     async def _follow_bridge(self, links: LinkEvents) -> None:
         started = False
         has_news = True
@@ -306,6 +316,8 @@ class HostService:
                     self._wanted_ranges = None
                     if (delta := self._owned.change(ranges)) is not None:
                         await self._firewall.change_local_ranges(delta)
+                if self._routers != self._firewall.rules.other_routers:
+                    await self._firewall.change(other_routers=self._routers)
                 if (around := self._around) is not None:
                     self._around = None
                     await self._follow_ports(around)

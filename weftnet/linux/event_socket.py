@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Self
 
+import anyio
+
+from weftnet.base.readiness import wait_readable
 from weftnet.linux import socket_filter
 from weftnet.linux.socket_filter import Instruction
 
 _RECEIVE_LEN: Final = 65536
+#: Limits the work that a flood of changes causes.
+_PAUSE_S: Final = 0.5
 
 
 class EventSocket:
@@ -68,3 +73,19 @@ class EventSocket:
                 if err.errno != errno.ENOBUFS:
                     raise
                 lost = True
+
+
+async def watch_route_events(groups: int, check: Callable[[], None], interval_s: float) -> None:
+    """Call ``check`` now, after events in these groups of rtnetlink, and at least so often.
+
+    Changes come in bursts, so the first call after a rest is at once, and one more follows.
+    """
+    with EventSocket(socket.NETLINK_ROUTE, groups) as events:
+        while True:
+            seen, lost = events.take(length=1)
+            check()
+            if seen or lost:
+                await anyio.sleep(_PAUSE_S)
+            else:
+                with anyio.move_on_after(interval_s):
+                    await wait_readable(events.fileno())

@@ -11,6 +11,7 @@ from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
 from weftnet.base.errors import NetlinkError
+from weftnet.linux import openvswitch
 
 
 @contextmanager
@@ -46,6 +47,14 @@ def find_link(ip: Any, name: str) -> Any | None:
             return None
         raise
     return found[0] if found else None
+
+
+def remove_link(ip: Any, link: Any) -> None:
+    """Remove a link; a datapath of Open vSwitch takes its own kind of request."""
+    if kind_of(link) == openvswitch.KIND:
+        openvswitch.remove_datapath(link.get_attr("IFLA_IFNAME"))
+    else:
+        ip.link("del", index=link["index"])
 
 
 def name_of(ip: Any, index: int) -> str:

@@ -39,6 +39,8 @@ DELADDR: Final = 21
 GETADDR: Final = 22
 NEWROUTE: Final = 24
 GETROUTE: Final = 26
+GETQDISC: Final = 38
+GETTFILTER: Final = 46
 GETNSID: Final = 90
 #: The packet filter's protocol, which has the same form, and its request for tracked flows.
 NETFILTER: Final = 12
@@ -246,7 +248,7 @@ def _encode(request: Request, sequence: int) -> bytes:
     return head + body + bytes(-len(body) % 4)
 
 
-_LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETFLOW)
+_LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETQDISC, GETTFILTER, GETFLOW)
 
 
 def split(datagram: bytes) -> Iterator[tuple[int, int, int, bytes]]:

@@ -408,6 +408,7 @@ class MeshCore:
                 connection.compatible,
                 tuple(features.extra.items()),
                 connection.source,
+                features.overlays or (),
             )
         )
 

@@ -56,7 +56,8 @@ class ConnectionAdded:
     trust the path. ``transcript`` is the digest from which the keys of other ciphers are derived,
     empty without a password. ``overlays`` are those that both ends have, in order. ``compatible``:
     control messages have the older form. ``features`` are the keys of the neighbour's introduction
-    that Weave Net does not have. ``source`` is the address of our end.
+    that Weave Net does not have. ``source`` is the address of our end. ``offered`` are all overlays
+    of the neighbour.
     """
 
     conn: int
@@ -72,6 +73,7 @@ class ConnectionAdded:
     compatible: bool = False
     features: tuple[tuple[str, str], ...] = ()
     source: str = ""
+    offered: tuple[str, ...] = ()
 
 
 class ConnectionEstablished(msgspec.Struct, frozen=True):

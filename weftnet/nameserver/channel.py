@@ -19,6 +19,7 @@ Source of truth: docs/protocol/dns.md#passing-messages-on; docs/protocol/mesh.md
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -26,6 +27,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.go.gob import GobError
+from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import (
     CLOCK_SKEW_MAX_S,
@@ -39,6 +41,8 @@ from weftnet.mesh.gossip.dns_wire import (
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.topology.peers import Peers
 from weftnet.nameserver.table import Merge, NameTable
+
+log = logging.getLogger(__name__)
 
 #: Entries of one round of periodic gossip.
 PART_ENTRIES: Final = 1000
@@ -113,6 +117,7 @@ class NameChannel:
         self.skew: Skew | None = None
         #: Number of messages that were not valid.
         self.damaged = 0
+        self._invalid_logged = False
         self._peers = peers
         self._clock = clock
         self._wake = wake
@@ -266,6 +271,13 @@ class NameChannel:
 
     def _merge(self, entries: Iterable[tuple[Name, State]]) -> Merge:
         merge = self.table.merge(entries, self.now())
+        if merge.invalid is not None and not self._invalid_logged:
+            self._invalid_logged = True
+            log.warning(
+                "a peer's DNS entry is neither kept nor passed on; a name may have letters, "
+                'digits, "-", "_" and "."',
+                extra=kv(hostname=merge.invalid.hostname[:255]),
+            )
         self._forget_encoded(merge.news)
         self._tell(merge.corrected)
         return merge

@@ -37,12 +37,13 @@ class Merge(msgspec.Struct):
 
     ``news`` are the entries that were new or have changed. ``corrected`` are entries of this router
     that others had in a wrong state; some of them it never had, or not since its start. ``refused``
-    is the number of entries that were not kept.
+    is the number of entries that were not kept, ``invalid`` the first whose content was the reason.
     """
 
     news: list[Name] = msgspec.field(default_factory=list)
     corrected: list[Name] = msgspec.field(default_factory=list)
     refused: int = 0
+    invalid: Name | None = None
 
     @property
     def all(self) -> list[Name]:
@@ -153,6 +154,7 @@ class NameTable:
                 continue
             if not is_sound(name, state, now):
                 merge.refused += 1
+                merge.invalid = merge.invalid or name
             elif name.origin == self.ourself:
                 self._merge_own(name, state, merge, now)
             elif known is None and self._is_full(name.origin):

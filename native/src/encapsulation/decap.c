@@ -37,6 +37,7 @@ typedef struct decoder {
     const wn_frame *last;  /* last frame whose MAC addresses were looked up */
     uint16_t forwarder;    /* the present datagram's */
     uint16_t sender;
+    bool proven;           /* it is authentic, or from the sender's address */
     uint32_t now_s;
     uint64_t frames, bytes, datagrams;
 } decoder;
@@ -50,12 +51,12 @@ static bool starts_with_14_zeros(const uint8_t *frame, uint32_t len)
 }
 
 /* Limit the special frames per second: Python handles each one, and any host can forge them. Real peers repeat
- * theirs, so none is lost for good. */
-bool wn_may_tell(wn_datapath *dp, uint32_t now_s)
+ * theirs, so none is lost for good. Those from `known` addresses have a budget that strangers cannot use up. */
+bool wn_may_tell(wn_datapath *dp, bool known, uint32_t now_s)
 {
-    if (__atomic_exchange_n(&dp->special_epoch_s, now_s, __ATOMIC_RELAXED) != now_s)
-        __atomic_store_n(&dp->special_budget, SPECIALS_PER_SECOND, __ATOMIC_RELAXED);
-    return __atomic_fetch_sub(&dp->special_budget, 1, __ATOMIC_RELAXED) > 0;
+    if (__atomic_exchange_n(&dp->special_epoch_s[known], now_s, __ATOMIC_RELAXED) != now_s)
+        __atomic_store_n(&dp->special_budget[known], SPECIALS_PER_SECOND, __ATOMIC_RELAXED);
+    return __atomic_fetch_sub(&dp->special_budget[known], 1, __ATOMIC_RELAXED) > 0;
 }
 
 static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *record, uint16_t src,
@@ -75,7 +76,7 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
     event.all_zero = all_zero != 0;
     if (event.special == WN_SPECIAL_HEARTBEAT)
         event.uid = ((uint64_t)wn_get32(record->frame + 14) << 32) | wn_get32(record->frame + 18);
-    if (!wn_may_tell(d->dp, d->now_s)) {
+    if (!wn_may_tell(d->dp, d->proven, d->now_s)) {
         stray(d, WN_C_DROP_SPECIAL_FLOOD);
         return;
     }
@@ -108,8 +109,21 @@ static void settle(decoder *d, wn_frame *frame)
     d->last = frame;
 }
 
+static bool is_heartbeat(const wn_record *record)
+{
+    return record->frame_len == WN_HEARTBEAT_LEN && starts_with_14_zeros(record->frame, record->frame_len);
+}
+
 static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *record)
 {
+    /* A neighbour that has moved proves it by the UID in a heartbeat, which Python checks. */
+    if (!d->proven && !is_heartbeat(record)) {
+        wn_forwarder *named = &d->dp->forwarders[d->forwarder];
+        __atomic_store_n(&named->stray_addr, dgram->addr, __ATOMIC_RELAXED);
+        __atomic_store_n(&named->stray_s, d->now_s, __ATOMIC_RELAXED);
+        stray(d, WN_C_DROP_WRONG_ADDRESS);
+        return;
+    }
     uint16_t src = find(&d->sources, record->src);
     uint16_t dst = find(&d->destinations, record->dst);
     if (src == WN_PEER_NONE || dst == WN_PEER_NONE) {
@@ -162,7 +176,7 @@ static void settle_all(decoder *d)
 }
 
 /* Find the sender of the datagram at `data`; false if we accept nothing from it. */
-static bool open_sender(decoder *d, const uint8_t *data, uint32_t len, uint8_t state)
+static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, uint32_t len, uint8_t state)
 {
     if (len < WN_NAME_LEN) {
         stray(d, WN_C_DROP_SHORT_DATAGRAM);
@@ -176,10 +190,14 @@ static bool open_sender(decoder *d, const uint8_t *data, uint32_t len, uint8_t s
         stray(d, WN_C_DROP_UNKNOWN_SENDER);
         return false;
     }
-    if (state == WN_OPEN_PLAIN && d->dp->forwarders[d->forwarder].session) {
+    const wn_forwarder *from = &d->dp->forwarders[d->forwarder];
+    const bool by_esp = state == WN_OPEN_BY_ESP && dgram->addr &&
+                        dgram->addr == __atomic_load_n(&from->vxlan_addr, __ATOMIC_RELAXED);
+    if (from->session && state != WN_OPEN_DONE && !by_esp) {
         stray(d, WN_C_DROP_PLAIN_ON_ENCRYPTED);
         return false;
     }
+    d->proven = from->session || wn_is_address_of(from, dgram->addr);
     return true;
 }
 
@@ -189,7 +207,7 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data
                           uint8_t state, uint32_t *off)
 {
     wn_record record;
-    if (state == WN_OPEN_DROPPED || !open_sender(d, data, len, state))
+    if (state == WN_OPEN_DROPPED || !open_sender(d, dgram, data, len, state))
         return true;
     uint32_t first = d->batch->n_frames;
     uint32_t at = *off ? *off : WN_NAME_LEN;
@@ -206,7 +224,7 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data
         stray(d, WN_C_DROP_TRAILING_BYTES);
     wn_forwarder *from = &d->dp->forwarders[d->forwarder];
     wn_add64(&from->rx_frames, d->batch->n_frames - first);
-    if (bytes) {
+    if (bytes && d->proven) {
         wn_add64(&from->rx_datagrams, 1);
         wn_add64(&from->rx_bytes, bytes);
     }

@@ -39,7 +39,7 @@ void wn_inject_parts(wn_batch *batch, uint8_t *head, uint32_t head_len, const ui
 bool wn_may_answer(wn_datapath *dp, uint32_t now_s);
 
 /* decap.c: return true while special frames are below the number per second that Python handles. */
-bool wn_may_tell(wn_datapath *dp, uint32_t now_s);
+bool wn_may_tell(wn_datapath *dp, bool known, uint32_t now_s);
 
 /* narrow.c: drop a frame that is longer than the bridge takes, or mark it to be fragmented. */
 void wn_narrow(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t ourself, uint32_t mtu,

@@ -16,8 +16,7 @@
 
 /* Fewer than the FDB has: the router carries frames to the addresses that find no room. */
 #define MACS_MAX 65536u
-#define PROGRAMS 5
-enum { OUT, IN, OUT_STUB, IN_STUB, GUARD };
+enum { OUT, IN, OUT_STUB, IN_STUB, GUARD, PROBE, PROGRAMS };
 
 static const struct {
     uint32_t type, key, value, entries, flags;
@@ -37,7 +36,8 @@ static const struct {
     size_t length;
     const wn_bpf_use *maps;
     size_t n_maps;
-} sources[PROGRAMS] = {[OUT] = CODE(out), [IN] = CODE(in), [OUT_STUB] = CODE(out_stub), [IN_STUB] = CODE(in_stub), [GUARD] = CODE(guard)};
+} sources[PROGRAMS] = {[OUT] = CODE(out),         [IN] = CODE(in),       [OUT_STUB] = CODE(out_stub),
+                       [IN_STUB] = CODE(in_stub), [GUARD] = CODE(guard), [PROBE] = CODE(probe)};
 
 static int bpf(int command, union bpf_attr *attr) { return (int)syscall(SYS_bpf, command, attr, sizeof *attr); }
 
@@ -135,6 +135,17 @@ int wn_fast_hook(const wn_fast *fast, int place)
     return fast->programs[programs[place]];
 }
 
+int wn_fast_binds(const wn_fast *fast)
+{
+    static const uint8_t frame[64];
+    union bpf_attr attr;
+    memset(&attr, 0, sizeof attr);
+    attr.test.prog_fd = (uint32_t)fast->programs[PROBE];
+    attr.test.data_in = address(frame);
+    attr.test.data_size_in = sizeof frame;
+    return bpf(BPF_PROG_TEST_RUN, &attr) == 0 && attr.test.retval == 0;
+}
+
 static int put(const wn_fast *fast, int map, const void *key, const void *value)
 {
     union bpf_attr attr = {.map_fd = (uint32_t)fast->maps[map], .key = address(key), .value = address(value)};
@@ -153,10 +164,11 @@ static int drop(const wn_fast *fast, int map, const void *key)
     return bpf(BPF_MAP_DELETE_ELEM, &attr) < 0 ? WN_ERR_SYSCALL : WN_OK;
 }
 
-int wn_fast_start(wn_fast *fast, uint16_t ourself, uint32_t vxlan, uint32_t port, uint32_t upcall, uint32_t port_mtu)
+int wn_fast_start(wn_fast *fast, uint16_t ourself, uint32_t vxlan, uint32_t port, uint32_t upcall, uint32_t port_mtu,
+                  uint32_t host)
 {
     const uint32_t first = 0;
-    const struct wn_fast_settings settings = {ourself, vxlan, port, upcall, port_mtu};
+    const struct wn_fast_settings settings = {ourself, vxlan, port, upcall, port_mtu, ntohl(host)};
     if (put(fast, WN_MAP_SETTINGS, &first, &settings) != WN_OK)
         return WN_ERR_SYSCALL;
     for (uint32_t place = WN_FAST_OUT; place <= WN_FAST_IN; place++)
@@ -171,13 +183,14 @@ void wn_fast_stop(wn_fast *fast)
         drop(fast, WN_MAP_PROGRAMS, &place);
 }
 
-int wn_fast_set_peer(wn_fast *fast, uint16_t peer, uint32_t addr, uint16_t ours, uint16_t theirs, uint32_t mtu,
-                     int sealed)
+int wn_fast_set_peer(wn_fast *fast, uint16_t peer, uint32_t addr, uint32_t source, uint16_t ours, uint16_t theirs,
+                     uint32_t mtu, int sealed)
 {
     if (peer >= WN_PEERS_MAX || ours >= WN_SHORT_IDS || theirs >= WN_SHORT_IDS)
         return WN_ERR_RANGE;
     const uint32_t key = peer;
     const struct wn_fast_peer value = {.remote = ntohl(addr),
+                                       .local = ntohl(source),
                                        .vni_out = ((uint32_t)theirs << 12) | ours,
                                        .vni_in = ((uint32_t)ours << 12) | theirs,
                                        .mtu = mtu,

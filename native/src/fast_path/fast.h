@@ -7,7 +7,7 @@
 
 struct wn_fast {
     int maps[WN_MAPS];
-    int programs[5];
+    int programs[6];
     struct {
         uint8_t known;
         uint8_t name[WN_NAME_LEN];

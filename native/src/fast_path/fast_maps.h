@@ -10,8 +10,12 @@
 /* Indices in the array of programs. */
 enum { WN_FAST_OUT = 0, WN_FAST_IN = 1 };
 
-/* The mark's bit for packets that came by ESP and are authentic. The security association sets it. */
+/* The mark's bit that a security association sets. Other programs may set it too, so it counts only for the address
+ * of a neighbour from which an IPsec policy admits nothing but ESP. */
 #define WN_FAST_BY_ESP 0x20000
+
+/* The place in a heartbeat at which the router tells "out" the peer index; it is sent as zeros. */
+#define WN_FAST_PEER_AT 24
 
 struct wn_fast_key {
     __u8 mac[8]; /* the address, and two zero bytes */
@@ -28,9 +32,10 @@ struct wn_fast_mac {
     __u32 flood_tick;     /* the last tick in which they were a flood */
 };
 
-/* A neighbour; mtu 0: the kernel carries nothing to and from it. */
+/* A neighbour; mtu 0: the kernel forwards nothing to and from it, but heartbeats. */
 struct wn_fast_peer {
     __u32 remote;         /* IPv4, host order */
+    __u32 local;          /* the source of datagrams to it; 0: the kernel chooses */
     __u32 vni_out;
     __u32 vni_in;
     __u32 mtu;            /* longest IP packet */
@@ -47,6 +52,7 @@ struct wn_fast_settings {
     __u32 port;
     __u32 upcall;
     __u32 port_mtu;       /* longest IP packet that the bridge takes */
+    __u32 host;           /* the only address at which datagrams are accepted, host order; 0: all */
 };
 
 /* The header before each frame that the kernel hands up. The TAP device writes a frame's VLAN tag after the first

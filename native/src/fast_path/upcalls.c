@@ -21,19 +21,20 @@ _Static_assert(UPCALL <= HEADER, "the sleeve's headers take the place of the upc
 _Static_assert(offsetof(struct wn_fast_upcall, vni) == WN_FAST_TAG_AT, "a VLAN tag comes before the VNI");
 
 /* Find the neighbour that sent a frame of the peer `source` from `addr` (network order): the peer itself if it is a
- * neighbour, else the neighbour at this address, which relays the frame. `source` is NULL if the owner of its short
- * ID is not known yet. NULL: no neighbour has this address. */
+ * neighbour at this address, else another one there, which relays the frame. If no neighbour has the address, it is
+ * the peer all the same, for decap to drop the frame. `source` is NULL if the owner of its short ID is not known. */
 static const wn_forwarder *find_sender(const wn_datapath *dp, const uint8_t *source, uint32_t addr)
 {
     uint16_t peer = source ? wn_tables_find(dp->tables, source) : (uint16_t)WN_PEER_NONE;
+    const wn_forwarder *named = NULL;
     if (peer != WN_PEER_NONE && dp->tables->peers[peer].forwarder != WN_FORWARDER_NONE)
-        return &dp->forwarders[dp->tables->peers[peer].forwarder];
-    for (uint32_t i = 0; i < WN_FORWARDERS_MAX; i++) {
-        const wn_forwarder *each = &dp->forwarders[i];
-        if (each->in_use && each->addr.sin_addr.s_addr == addr)
-            return each;
-    }
-    return NULL;
+        named = &dp->forwarders[dp->tables->peers[peer].forwarder];
+    if (named && wn_is_address_of(named, addr))
+        return named;
+    for (uint32_t i = 0; i < WN_FORWARDERS_MAX; i++)
+        if (dp->forwarders[i].in_use && wn_is_address_of(&dp->forwarders[i], addr))
+            return &dp->forwarders[i];
+    return named;
 }
 
 /* Read the header at `upcall`, and restore the frame after it, at upcall + UPCALL, to the form in which it was sent. */
@@ -57,7 +58,7 @@ static void heartbeat(wn_datapath *dp, wn_batch *batch, const uint8_t *frame, ui
 {
     if (len < HEARTBEAT_MIN || wn_get16(frame + 22) != (len & 0xffffu))
         return; /* truncated on its way */
-    if (!wn_may_tell(dp, now_s)) {
+    if (!wn_may_tell(dp, find_sender(dp, NULL, htonl(head->remote)) != NULL, now_s)) {
         wn_count(dp, WN_C_DROP_SPECIAL_FLOOD, 1);
         return;
     }

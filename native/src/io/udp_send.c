@@ -88,8 +88,10 @@ static void add_source(const wn_datapath *dp, const wn_msg *msg, struct msghdr *
 /* Return true if the host seems to have lost the source address: the message is to be sent again, from any other. */
 static bool from_another(const wn_datapath *dp, wn_msg *msg, int err)
 {
-    bool named = !msg->from_any && __atomic_load_n(&dp->forwarders[msg->forwarder].from, __ATOMIC_RELAXED);
-    if (!named || (err != EINVAL && err != ENETUNREACH && err != EADDRNOTAVAIL))
+    const wn_forwarder *to = &dp->forwarders[msg->forwarder];
+    bool named = !msg->from_any && __atomic_load_n(&to->from, __ATOMIC_RELAXED);
+    if (!named || __atomic_load_n(&to->from_only, __ATOMIC_RELAXED) ||
+        (err != EINVAL && err != ENETUNREACH && err != EADDRNOTAVAIL))
         return false;
     msg->from_any = 1;
     return true;

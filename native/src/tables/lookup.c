@@ -27,6 +27,11 @@ static bool finish_checksum(wn_frame *frame)
 
 static void decide(wn_datapath *dp, const wn_tables *tables, wn_frame *frame, uint32_t now_s)
 {
+    static const uint8_t zeros[WN_ETH_LEN];
+    if (memcmp(frame->data, zeros, WN_ETH_LEN) == 0) { /* a VXLAN heartbeat that the kernel did not take */
+        frame->drop = WN_C_DROP_STRAY_SPECIAL;
+        return;
+    }
     int learned = wn_fdb_learn_local(dp->fdb, frame->data + WN_MAC_LEN, tables->ourself, now_s);
     if (learned == WN_LEARN_CONFLICT) {
         frame->drop = WN_C_DROP_REMOTE_SOURCE;

@@ -247,11 +247,20 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
     return WN_OK;
 }
 
-int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, uint32_t addr)
+int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, uint32_t addr, int only)
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
+    __atomic_store_n(&dp->forwarders[forwarder].from_only, only != 0, __ATOMIC_RELAXED);
     __atomic_store_n(&dp->forwarders[forwarder].from, addr, __ATOMIC_RELAXED);
+    return WN_OK;
+}
+
+int wn_forwarder_set_vxlan(wn_datapath *dp, uint16_t forwarder, uint32_t addr)
+{
+    if (forwarder >= WN_FORWARDERS_MAX)
+        return WN_ERR_RANGE;
+    __atomic_store_n(&dp->forwarders[forwarder].vxlan_addr, addr, __ATOMIC_RELAXED);
     return WN_OK;
 }
 
@@ -307,6 +316,8 @@ int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_sta
     out->rx_datagrams = __atomic_load_n(&f->rx_datagrams, __ATOMIC_RELAXED);
     out->rx_bytes = __atomic_load_n(&f->rx_bytes, __ATOMIC_RELAXED);
     out->segments_err = __atomic_load_n(&f->segments.err, __ATOMIC_RELAXED);
+    out->stray_addr = __atomic_load_n(&f->stray_addr, __ATOMIC_RELAXED);
+    out->stray_s = __atomic_load_n(&f->stray_s, __ATOMIC_RELAXED);
     out->mtu = f->mtu;
     out->addr = f->addr.sin_addr.s_addr;
     out->port = ntohs(f->addr.sin_port);

@@ -90,9 +90,13 @@ def test_a_joined_bridge_keeps_its_sources() -> None:
     ]
 
 
+TO_ROUTERS = ("weave replies to ports of routers", "weave to routers")
+
+
 def test_nothing_is_exposed_at_first() -> None:
     assert comments(HostRules(), "postrouting") == []
     assert comments(HostRules(), "forward") == [
+        *TO_ROUTERS,
         "overlay to overlay",
         "overlay to elsewhere",
         "answers to overlay",
@@ -108,7 +112,7 @@ def test_exposed_subnets() -> None:
         "masquerade to 10.32.0.0/12",
         "masquerade from 10.32.0.0/12",
     ]
-    assert comments(rules, "forward")[1:3] == ["exposed 10.32.0.0/12", "exposed 10.2.0.0/16"]
+    assert comments(rules, "forward")[3:5] == ["exposed 10.32.0.0/12", "exposed 10.2.0.0/16"]
     assert {"masquerade": {"flags": "fully-random"}} in rule(rules, "masquerade to 10.32.0.0/12")
     elements = [
         each["add"]["element"]["elem"]
@@ -125,7 +129,7 @@ def test_two_addresses_of_one_subnet_make_one_set_of_rules() -> None:
 
 def test_with_a_policy_controller_we_accept_nothing_into_the_overlay() -> None:
     rules = HostRules(exposed=(OVERLAY,), expect_npc=True, strict=True)
-    assert comments(rules, "forward") == ["overlay to elsewhere", "answers to overlay"]
+    assert comments(rules, "forward") == [*TO_ROUTERS, "overlay to elsewhere", "answers to overlay"]
 
 
 def test_strict_drops_last() -> None:
@@ -142,7 +146,16 @@ def test_input_protects_the_router() -> None:
     assert len(comments(HostRules(pods_to_router=True), "input")) == 2
     docker = HostRules(docker_bridge="docker0")
     assert "docker0 to router, udp" in comments(docker, "input")
-    assert comments(docker, "forward")[0] == "docker to overlay"
+    assert comments(docker, "forward")[3:5] == ["docker0 to routers", "docker to overlay"]
+
+
+def test_forward_protects_the_routers_of_other_hosts() -> None:
+    rules = HostRules(joined=("br0",), other_routers=(("192.0.2.7", 7000),))
+    assert {"br0 to routers", "weave to routers"} <= set(comments(rules, "forward"))
+    ends = rule(rules, "weave to routers on other ports")[-2]["match"]["right"]["set"]
+    assert ends == [{"concat": ["192.0.2.7", port]} for port in (7000, 7001)]
+    assert comments(rules, "spoofed") == ["br0 to router, spoofed"]
+    assert "routers" not in str(comments(HostRules(pods_to_router=True), "forward"))
 
 
 def test_every_rule_has_a_comment_of_its_own() -> None:

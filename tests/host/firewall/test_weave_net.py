@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
+
 import anyio
 import pytest
 from pyroute2 import IPSet
 
+from tests import weave_host
 from tests.host.firewall.weave_rules import FILTER, NAT
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
+from weftnet.base.errors import NetlinkError
 from weftnet.doctor import examination as doctor
 from weftnet.doctor.check import WARN
 from weftnet.doctor.examination import DoctorOptions
@@ -120,3 +124,28 @@ def test_rules_that_were_moved_to_nft() -> None:
 def load(rules: str) -> None:
     text = f"*filter\n:INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n{rules}COMMIT\n"
     sh(f"printf '{text}' | iptables-restore-translate -f /dev/stdin | nft -f -")
+
+
+@pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
+@pytest.mark.parametrize("listing", [weave_host.HOST, weave_host.NODE], ids=["host", "kubernetes"])
+@in_new_netns
+def test_nothing_stays_of_the_real_one(tool: str, listing: str) -> None:
+    foreign = "src 192.0.2.1/32 dst 192.0.2.9/32 dir out mark 0x20000 mask 0x20000 tmpl proto esp"
+    sh(f"ip xfrm policy add {foreign} reqid 7")
+    policies = sh("ip xfrm policy")
+    weave_host.add_sets()
+    weave_host.add_rules(listing, tool)
+    weave_host.add_ipsec(tool)
+    reset.clean("weave")
+    assert not re.findall(r"(?m)^-[AN].*", "".join(state(tool)))
+    assert sh("ipset list -name") == ""
+    assert sh("ip xfrm policy") == policies
+
+
+@in_new_netns
+def test_a_set_that_others_use_is_named_and_the_rest_goes() -> None:
+    weave_host.add_sets()
+    sh("iptables -A INPUT -m set --match-set weaver-no-masq-local src -j ACCEPT")
+    with pytest.raises(NetlinkError, match="ipsets weaver-no-masq-local: a rule still uses"):
+        reset.clean("weave")
+    assert sh("ipset list -name").split() == ["weaver-no-masq-local"]

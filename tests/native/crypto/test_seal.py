@@ -43,7 +43,7 @@ class Node:
         self.other = 1 - ourself
         self.datapath = Datapath()
         self.batch = Batch()
-        self.datapath.set_forwarder(FORWARDER, self.other, NAMES[self.other], "10.0.0.9", 6783)
+        self.datapath.set_forwarder(FORWARDER, self.other, NAMES[self.other], "127.0.0.1", 6783)
         self.datapath.set_mtu(FORWARDER, mtu, lib.WN_OVERHEAD_ENCRYPTED)
         tables = Tables(3, ourself, 4)
         for peer, name in enumerate(NAMES):

@@ -192,10 +192,24 @@ def test_without_tables_nobody_may_speak() -> None:
     }
 
 
-def test_the_address_of_a_datagram_is_not_checked() -> None:
+@pytest.mark.parametrize("sender", [2, 200], ids=["another neighbour", "a stranger"])
+def test_from_another_address_only_a_heartbeat_counts(sender: int) -> None:
     world = triangle()
-    outcome = world.receive(datagram(1, record(1, 0, frame_of(THEIRS, OURS))), sender=200)
-    assert len(outcome.frames) == 1
+    frames = (frame_of(THEIRS, OURS), bytes(100), bytes(14) + (77).to_bytes(8, "big"))
+    outcome = world.receive(datagram(1, *(record(1, 0, each) for each in frames)), sender=sender)
+    assert outcome.frames == []
+    assert [event.uid for event in outcome.events] == [77]
+    assert world.drops() == {"drop_wrong_address": 2}
+    assert world.datapath.forwarder_stats(forwarder_of(1)).stray_addr == f"192.0.2.{sender}"
+
+
+def test_strangers_cannot_use_up_the_heartbeats_of_neighbours() -> None:
+    world = triangle()
+    heartbeat = datagram(1, record(1, 0, bytes(22)))
+    for _ in range(40):
+        world.receive(*[heartbeat] * 50, sender=200)
+    assert world.drops() == {"drop_special_flood": 1000}
+    assert len(world.receive(heartbeat).events) == 1
 
 
 # ---- 4.2: each row ----
@@ -386,6 +400,7 @@ def test_each_datagram_of_a_train_has_a_sender_of_its_own() -> None:
         datagram(sender, record(1, 0, frame_of(THEIRS, OURS, bytes([n]))))
         for n, sender in enumerate(senders)
     ]
+    world.datapath.set_vxlan(forwarder_of(2), "192.0.2.1")  # both are behind one NAT
     outcome = world.receive(b"".join(parts), gso_size=len(parts[0]))
     assert [frame[14] for frame in outcome.frames] == [0, 2]
     assert world.drops() == {"drop_unknown_sender": 2}

@@ -24,9 +24,9 @@ from tests.native.fast_path.test_fast import (
 )
 from tests.native.namespace import in_new_netns
 from tests.native.world import forwarder_of, frame_of, mac_of
-from weftnet.capture.vxlan import remove_guards
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import set_key
+from weftnet.linux.guards import Guards
 from weftnet.native import lib
 
 SO_MARK = 36
@@ -37,6 +37,7 @@ def seal(host: FastHost) -> None:
     key = b"k" * lib.WN_KEY_LEN
     set_key(host.datapath, forwarder_of(1), Cipher.SECRETBOX, key, outbound=True)
     host.maps.set_peer(1, LOOPBACK, OURS, THEIRS, MTU, sealed=True)
+    host.datapath.set_vxlan(forwarder_of(1), LOOPBACK)
 
 
 def arrive(host: FastHost, frame: bytes, *, by_esp: bool) -> None:
@@ -51,7 +52,7 @@ def arrive(host: FastHost, frame: bytes, *, by_esp: bool) -> None:
 @in_new_netns
 def test_nothing_in_clear_leaves_for_a_closed_address_whatever_the_kernel_is_told() -> None:
     with fast_host() as host:
-        host.devices.guard_underlay(host.maps.guard)
+        Guards(VXLAN_PORT).attach(host.maps.guard)
         host.bridge.send(frame_of(HERE, THERE))
         assert host.sent() is not None  # the test can fail
         host.maps.close_to(LOOPBACK, VXLAN_PORT)
@@ -110,15 +111,41 @@ def test_heartbeats_tell_whether_they_came_by_esp() -> None:
 
 
 @in_new_netns
-def test_the_guard_goes_with_the_router_or_after_it() -> None:
-    def hooked() -> str:
-        argv = ["tc", "filter", "show", "dev", "lo", "egress"]
-        return subprocess.run(argv, capture_output=True, text=True, check=True).stdout
-
+def test_the_mark_means_nothing_for_a_neighbour_without_esp() -> None:
+    """Other programs set that bit, too."""
     with fast_host() as host:
-        host.devices.guard_underlay(host.maps.guard)
-        assert "weft" in hooked()
-        remove_guards(VXLAN_PORT)  # as a reset does when the router was killed
-        assert hooked() == ""
-        host.devices.guard_underlay(host.maps.guard)
-    assert hooked() == ""
+        seal(host)
+        host.maps.clear_peer(1)
+        host.datapath.set_vxlan(forwarder_of(1), "")
+        arrive(host, frame_of(THERE, HERE), by_esp=True)
+        assert frames_handed_up(host) == []
+        assert host.world.drops() == {"drop_plain_on_encrypted": 1}
+
+
+def tc(words: str) -> str:
+    return subprocess.run(["tc", *words.split()], capture_output=True, text=True, check=True).stdout
+
+
+@in_new_netns
+def test_guards_go_with_their_qdisc_also_after_a_kill() -> None:
+    with fast_host() as host:
+        guards = Guards(VXLAN_PORT)
+        for remover in (guards, Guards(VXLAN_PORT)):
+            guards.attach(host.maps.guard)
+            assert "weft" in tc("filter show dev lo egress")
+            remover.remove()
+            assert "clsact" not in tc("qdisc show dev lo")
+
+
+@in_new_netns
+def test_qdiscs_of_others_stay_and_an_ingress_qdisc_is_not_guarded() -> None:
+    with fast_host() as host:
+        guards = Guards(VXLAN_PORT)
+        for kind, guarded in (("ingress", set()), ("clsact", {1})):
+            tc(f"qdisc add dev lo {kind}")
+            assert guards.can_guard(1) == bool(guarded)
+            guards.attach(host.maps.guard)
+            assert guards.interfaces == guarded
+            assert tc("filter show dev lo ingress") == ""
+            guards.remove()
+            tc(f"qdisc del dev lo {kind}")

@@ -7,11 +7,13 @@ docs/protocol/node.md#bridge; docs/protocol/addresses.md#start.
 from __future__ import annotations
 
 import json
+import socket
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests import weave_host
 from tests.netns.support import has_interface, netns, until
 from tests.state.bolt_file import CONTAINER, VALUES, bolt_file
 from weftnet.lab.host import BRIDGE, Host
@@ -68,6 +70,14 @@ async def ipam(host: Host) -> dict[str, Any]:
     return found
 
 
+async def until_no_rules_of_weave_net(host: Host) -> str:
+    async def are_gone() -> bool:
+        return "WEAVE" not in (await host.run("iptables-save")).stdout
+
+    await until(are_gone, "the rules are removed", 30.0)
+    return (await host.run("iptables-save")).stdout
+
+
 @pytest.mark.smoke
 async def test_a_weave_net_node_is_replaced_in_place() -> None:
     async with Lab(2) as lab:
@@ -88,9 +98,7 @@ async def test_a_weave_net_node_is_replaced_in_place() -> None:
 
         await start(first, second.address, adopt=True)
         assert not has_interface(first, "vethwe-pcap")
-        left = (await first.run("iptables-save")).stdout
-        assert "WEAVE" not in left
-        assert "-A FORWARD -i eth0 -j ACCEPT" in left
+        assert "-A FORWARD -i eth0 -j ACCEPT" in await until_no_rules_of_weave_net(first)
         await first.wait_established(1)
 
         async def settled() -> bool:
@@ -164,3 +172,51 @@ async def test_the_state_file_of_weave_net_is_gone_on_with() -> None:
         await first.stop_weft()
         await start(first)
         assert await api(first, "GET", "/ip/early") == "10.40.0.4/16"
+
+
+async def test_there_and_back_with_one_mtu_for_all() -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        host.ip(f"link add {BRIDGE} address {host.peer_name} type bridge")
+        old, new, narrow = (lab.new_guest(host, name) for name in ("old", "new", "narrow"))
+        pair = f"mtu {weave_host.MTU} type veth peer ethwe mtu {weave_host.MTU}"
+        host.ip(f"link add {LINK} {pair} netns {old.namespace.net_path}")
+        host.ip(f"link set {LINK} master {BRIDGE} up")
+        old.ip(f"addr add {USED}/16 dev ethwe", "link set ethwe up")
+        await host.start_weft("--adopt", "--ipalloc-range", "", peers=[], attach=False)
+        await new.attach("10.40.0.3/16")
+        await until(lambda: old.mtu("ethwe") == 1438, "the adopted container follows", 10.0)
+        assert (await new.ping(USED, size=3000)).ok
+        await narrow.attach("--mtu", "1300", "10.40.0.4/16")
+        assert "its MTU is 1300 and that of others 1438" in await host.weft_status()
+
+        await host.stop_weft()
+        await host.start_weft("--ipalloc-range", "", mtu=1400, peers=[], attach=False)
+        await until(lambda: {old.mtu("ethwe"), new.mtu("ethwe")} == {1400}, "both follow", 10.0)
+        assert narrow.mtu("ethwe") == 1300
+
+        places = ("--db-prefix", host.state_prefix, "--control-socket", host.control_socket)
+        nowhere = ("--plugin-dir", "/run/none", "--config-dir", "/run/none")
+        said = await host.weft_command("hand-back", "--no-fastdp", *places, *nowhere)
+        assert "WEAVE_NO_FASTDP=1 weave launch" in said
+        assert host.call(lambda: weave_host.refusal(no_fastdp=True)) == ""
+        assert "weave" not in (await host.run("nft", "list", "tables")).stdout
+        assert not list(host.run_path.glob("weft-data.db*"))
+        assert {each.mtu("ethwe") for each in (old, new, narrow)} == {host.mtu(BRIDGE)} == {65535}
+        assert "tx-checksumming: off" in (await new.run("ethtool", "-k", "ethwe")).stdout
+        assert (await new.ping(USED, size=3000)).ok
+
+
+async def test_a_start_next_to_a_running_router_changes_nothing() -> None:
+    async with Lab(1) as lab:
+        (host,) = lab.hosts
+        await weave_net_was_here(host)
+        before = (await host.run("ip", "link", "show", LINK)).stdout.splitlines()[1:]
+        with (
+            host.call(lambda: socket.create_server(("", 6783))),
+            pytest.raises(CommandError, match="port 6783 is in use; stop Weave Net first"),
+        ):
+            await start(host, adopt=True)
+        assert (await host.run("ip", "link", "show", LINK)).stdout.splitlines()[1:] == before
+        assert has_interface(host, "vethwe-pcap")
+        assert not list(host.run_path.glob("weft-data.db*"))

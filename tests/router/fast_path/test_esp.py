@@ -19,9 +19,9 @@ from tests.router.fast_path.test_fast_path import (
 )
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ipc import Connection, OverlayFailed, OverlayMessage, Peer
-from weftnet.capture.vxlan import FastDevices
-from weftnet.capture.xfrm import Direction, Ipsec
 from weftnet.crypto.esp import Offer
+from weftnet.linux.routes import Path
+from weftnet.linux.xfrm import Direction, Ipsec
 from weftnet.native import lib
 from weftnet.native.datapath import Event
 from weftnet.router.fast_path import esp as fast_esp
@@ -47,23 +47,24 @@ class RecordedIpsec:
         if self.refuses:
             raise NetlinkError("add association", "IPsec", "no")
         assert inbound == (direction == IN)
-        assert inbound or self.required == {direction: spi}  # never one without its policy
+        assert inbound or self.required.get(direction) == spi  # never one without its policy
         assert (direction, spi) not in self.keys
         self.keys[direction, spi] = bytes(key)
 
-    def require(self, direction: Direction, spi: int) -> None:
+    def require(self, direction: Direction, spi: int, *, inbound: bool) -> None:
+        assert inbound == (direction == IN)
         self.required[direction] = spi
 
     def remove(self, direction: Direction, spi: int) -> None:
         self.keys.pop((direction, spi), None)
 
-    def allow(self, direction: Direction) -> None:
+    def allow(self, direction: Direction, *, inbound: bool) -> None:
         self.required.pop(direction, None)
 
     def is_there(self, direction: Direction, spi: int) -> bool:
         return (direction, spi) in self.keys
 
-    def is_required(self, direction: Direction) -> bool:
+    def is_required(self, direction: Direction, *, inbound: bool) -> bool:
         return direction in self.required
 
     def close(self) -> None:
@@ -79,13 +80,11 @@ class Maps(RecordedMaps):
     def close_to(self, addr: str, port: int) -> None:
         self.guarded = addr, port
 
-    def set_peer(
-        self, peer: int, addr: str, ours: int, theirs: int, mtu: int, *, sealed: bool = False
-    ) -> None:
+    def set_peer(self, peer, addr, ours, theirs, mtu, *, source="", sealed=False):
         if mtu:
             assert sealed
             assert self.guarded == (ADDR, 6784)
-            assert OUT in self.ipsec.required
+            assert set(self.ipsec.required) == {IN, OUT}
         super().set_peer(peer, addr, ours, theirs, mtu)
 
 
@@ -99,13 +98,13 @@ class SealedNode(Node):
     """A router on a kernel with IPsec; ``connection`` is its only one."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, connection: Connection = SEALED) -> None:
-        monkeypatch.setattr(fast_esp, "route", lambda _: (HERE, INTERFACE))
+        monkeypatch.setattr(fast_esp, "route", lambda *_: Path(HERE, INTERFACE))
         super().__init__(msgspec.structs.replace(SNAPSHOT, connections=(), unicast=()))
         self.ipsec = RecordedIpsec()
         self.kernel = self.fast.kernel.maps = Maps(self.datapath)
         self.kernel.ipsec = self.ipsec
         self.fast.kernel.protection.ipsec = cast("Ipsec", self.ipsec)
-        self.fast.kernel._devices = cast("FastDevices", Devices())
+        self.fast.kernel.guard = Devices.guarded.__contains__
         self.delta(connections=(connection,))
 
     def offers(self) -> list[Offer]:

@@ -11,6 +11,7 @@ from tests.router.fakes import FakeSocket
 from weftnet.base.ipc import (
     Connection,
     Delta,
+    OverlayFailed,
     OverlayMessage,
     Peer,
     Snapshot,
@@ -57,13 +58,12 @@ class RecordedMaps(FastMaps):
         #: For each change: whether the neighbour's key was in force then.
         self.sealed_when_cleared: list[bool] = []
 
-    def set_peer(
-        self, peer: int, addr: str, ours: int, theirs: int, mtu: int, *, sealed: bool = False
-    ) -> None:
+    def set_peer(self, peer, addr, ours, theirs, mtu, *, source="", sealed=False):
         assert not sealed
-        self.carried[peer] = (addr, ours, theirs, mtu)
-        if not mtu:
-            del self.carried[peer]
+        self.source = source
+        if mtu:
+            self.carried[peer] = (addr, ours, theirs, mtu)
+        elif self.carried.pop(peer, None):
             self.sealed_when_cleared.append(has_key(self._datapath))
 
     def close_to(self, addr: str, port: int) -> None:
@@ -215,3 +215,44 @@ def test_acknowledgement_over_tcp_is_enough_for_the_sleeve_alone() -> None:
     assert node.kernel.carried == {}
     node.delta(connections=(CLEAR,))
     assert node.kernel.carried == {1: (ADDR, 0x123, 0x456, 1438)}
+
+
+def test_vxlan_leaves_from_and_goes_to_the_sleeves_addresses() -> None:
+    node = Node(with_connection(source="192.0.2.9"))
+    node.heartbeat(addr="198.51.100.1")  # as from release 0.2.0 on a host with two links
+    assert node.kernel.carried == {1: (ADDR, 0x123, 0x456, 1438)}
+    assert node.kernel.source == "192.0.2.9"
+
+
+def test_a_heartbeat_from_outside_the_trusted_subnets_does_not_count() -> None:
+    node = Node(with_connection(trusted=("192.0.2.0/29", "fd00::/8")))
+    node.heartbeat(addr="192.0.2.200")
+    assert node.kernel.carried == {}
+    assert "from 192.0.2.200, outside --trusted-subnets" in node.fast.not_fast(P1)
+    node.heartbeat()
+    assert node.kernel.carried
+
+
+def test_a_new_connection_in_clear_does_not_inherit_an_untrusted_address() -> None:
+    node = Node(with_connection(cipher="secretbox", key=b"i" * 32))
+    clear = msgspec.structs.replace(CLEAR, conn=6, addr="", port=0, trusted=("198.51.100.0/24",))
+    node.delta(connections=(clear,))
+    assert node.datapath.forwarder_stats(0).addr == ""
+
+
+@pytest.mark.parametrize("weave_net", [True, False])
+def test_after_a_loss_of_vxlan_only_weave_net_is_connected_to_again(weave_net, monkeypatch) -> None:
+    """It ignores the news, and keeps its flows until the routes change."""
+    node = Node(with_connection(bridge_loses=weave_net))
+    node.heartbeat()
+    later = time.monotonic() + 3600
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    node.fast.update()
+    assert node.kernel.carried == {}
+    assert any(isinstance(said, OverlayFailed) for said in node.said) == weave_net
+    assert (OverlayMessage(P1, 5, 2, overlay="fastdp") in node.said) != weave_net
+
+
+def with_connection(**changes: object) -> Snapshot:
+    connection = msgspec.structs.replace(CLEAR, **changes)
+    return msgspec.structs.replace(SNAPSHOT, connections=(connection,))

@@ -135,3 +135,15 @@ def test_two_ends_do_not_answer_each_other_for_ever(delay_s: float) -> None:
             break
         answers += 1
     assert answers == 2
+
+
+@pytest.mark.parametrize("answered", [True, False])
+def test_a_probe_finds_a_closed_path_within_seconds(answered: bool) -> None:
+    link = FastLink(7, 0.0, heard_us=True)
+    link.heartbeat(7, 1400, 0.0)
+    link.probe(1.0)
+    assert link.deadline == 1.5
+    if answered:
+        link.heartbeat(7, 1400, 1.6)
+    link.timeout(4.0)
+    assert link.state is (FastState.UP if answered else FastState.ON_HOLD)

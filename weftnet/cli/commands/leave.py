@@ -1,4 +1,4 @@
-"""Commands by which a host leaves the network: drain, reset.
+"""Commands by which a host leaves the network: drain, reset, hand-back.
 
 Source of truth: docs/protocol/node.md#start-and-stop, docs/protocol/node.md#commands,
 docs/protocol/addresses.md#leaving.
@@ -6,7 +6,6 @@ docs/protocol/addresses.md#leaving.
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import time
 from pathlib import Path
@@ -33,6 +32,7 @@ _EXPOSE: Final = "weave:expose"
 _USUAL: Final = "weave"
 #: Weave Net's state file on a node of Kubernetes, in the same folder as this node's.
 _WEAVE_NET_STATE: Final = "weave-netdata.db"
+_WEAVE_NET_PORT: Final = 6783
 
 _DRAIN = """
 Hand this host's addresses over to another router, and give out no more. The node keeps running.
@@ -65,6 +65,20 @@ Examples:
   weft reset --force
 
   weft reset --kubernetes
+"""
+
+_HAND_BACK = """
+Hand this host back to Weave Net: stop the node, and remove its state and all that it created.
+Its part of the address range stays under its name, for Weave Net to go on with.
+
+Containers stay attached, and the command prints how to start Weave Net. With --kubernetes the pods
+lose their network instead: drain the node and delete its pod of weave-net first.
+
+Examples:
+
+  weft hand-back
+
+  weft hand-back --kubernetes
 """
 
 _Force = Annotated[
@@ -128,67 +142,122 @@ def reset(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Remove this host from the network for good."""
-    import anyio
-
-    from weftnet.cli.commands.stop import stop
-    from weftnet.cli.launch import service
-    from weftnet.cni import install
-    from weftnet.cni.gateway import withdraw
-    from weftnet.cni.server import Served
-    from weftnet.cni.service import CNI_SOCKET
+    from weftnet.cli.removal import Removal
+    from weftnet.cni.install import plugin_folder
     from weftnet.control.adopt.take_over import aside_of
-    from weftnet.control.run_lock import RunLock
-    from weftnet.host.reset import clean
-    from weftnet.policy.knowledge import memory
+    from weftnet.host.files import HostFiles
+    from weftnet.host.prepare import remove_drop_ins
+    from weftnet.host.reset import Keep
     from weftnet.state.own_bridge import last_bridge
-    from weftnet.state.store import StateInUseError, remove_state, state_path
+    from weftnet.state.store import StateInUseError
 
+    node = Removal("reset", db_prefix, control_socket)
     if not yes and sys.stdin is not None and sys.stdin.isatty():
         _ask(http_addr)
     bridge = weave_bridge or running_bridge(http_addr) or last_bridge(db_prefix)
     handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or _USUAL))
     if kubernetes:  # before all else, so that no new pods come
-        if count := len([*Path(db_prefix).parent.glob("cni-pods/[!.]*@*")]):
-            _say(
-                f"weft: reset: {count} pods of this host are still on the network and cannot be "
-                "deleted without it; run kubectl drain first, or delete their sandboxes"
+        if count := len([*node.directory.glob("cni-pods/[!.]*@*")]):
+            node.say(
+                f"{count} pods of this host are still on the network and cannot be deleted without "
+                "it; run kubectl drain first, or delete their sandboxes"
             )
-        into = install.Installed()
-        install.uninstall(install.plugin_folder(plugin_dir), config_dir, into)
-        for line in into.warnings:
-            _say(f"weft: reset: {line}")
+        node.remove_plugins(plugin_folder(plugin_dir), config_dir)
     if handed_over:
         time.sleep(GOSSIP_S)
-    if control_socket == opt.DEFAULT_CONTROL_SOCKET:
-        service.end()
-    stop(control_socket, _say)
-    RunLock(control_socket).forget()
-    Served(control_socket.with_name(CNI_SOCKET)).forget()
-    bridge = (
-        bridge or last_bridge(db_prefix) or _USUAL
-    )  # a node without a router does not report its bridge
+    node.stop()
+    # a node without a router does not report its bridge
+    bridge = bridge or last_bridge(db_prefix) or _USUAL
     try:
-        _detach_elsewhere(db_prefix, bridge)
-        remove_state(db_prefix)
-        folder = Path(db_prefix).parent
-        install.remove_records(folder)
-        (folder / memory.FILE).unlink(missing_ok=True)
-        # a later --adopt would take this file for a state that is still to be taken over
-        aside_of(state_path(db_prefix)).unlink(missing_ok=True)
-        if kubernetes:
-            left = folder / _WEAVE_NET_STATE
-            for path in (left, aside_of(left)):
-                path.unlink(missing_ok=True)
+        node.remove_state(bridge)
     except StateInUseError as err:
         done = "addresses were handed over; now " if handed_over else ""
         raise ConfigError(
             f"reset: {done}stop the node, which weft launch did not start, and run "
             "weft reset --force"
         ) from err
+    if kubernetes:
+        left = node.directory / _WEAVE_NET_STATE
+        for path in (left, aside_of(left)):
+            path.unlink(missing_ok=True)
+        remove_drop_ins(HostFiles())
+    node.clean_host(bridge, Keep.NOTHING)
+
+
+@app.command("hand-back", help=_HAND_BACK)
+def hand_back(
+    *,
+    kubernetes: Annotated[
+        bool, typer.Option("--kubernetes", help="Also remove the bridge and the links of pods.")
+    ] = False,
+    no_fastdp: Annotated[
+        bool,
+        typer.Option("--no-fastdp", help="Weave Net will be started with WEAVE_NO_FASTDP."),
+    ] = False,
+    mtu: Annotated[
+        int | None,
+        typer.Option(
+            "--mtu",
+            metavar="BYTES",
+            min=576,
+            max=65535,
+            show_default="Weave Net's",
+            help="The WEAVE_MTU that Weave Net will be started with.",
+        ),
+    ] = None,
+    plugin_dir: PluginDir = None,
+    config_dir: ConfigDir = DEFAULT_CONFIG_DIR,
+    host_root: opt.HostRoot = "",
+    db_prefix: opt.DbPrefix = opt.DEFAULT_PREFIX,
+    weave_bridge: opt.NodeBridge = None,
+    control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET,
+) -> None:
+    """Hand this host back to Weave Net."""
+    from weftnet.cli.removal import Removal
+    from weftnet.cni.install import PLUGIN_FOLDERS
+    from weftnet.containers.hand_back import fit_containers, make_datapath
+    from weftnet.control.adopt.take_over import aside_of
+    from weftnet.control.run_lock import RunLock
+    from weftnet.host.files import PROC, HostFiles
+    from weftnet.host.prepare import remove_drop_ins
+    from weftnet.host.reset import Keep
+    from weftnet.linux.devices import index_of
+    from weftnet.linux.listeners import is_port_taken
+    from weftnet.state.own_bridge import last_bridge
+    from weftnet.state.store import StateInUseError
+
+    files = HostFiles.of(host_root, PROC)
+    node = Removal("hand-back", files.path(db_prefix), Path(files.path(str(control_socket))))
+    if kubernetes and RunLock(node.control_socket).holder() is not None:
+        raise ConfigError(
+            "hand-back: the node runs, and the kubelet would start it again; apply Weave Net's "
+            "manifest and delete this node's pod of weave-net first"
+        )
+    node.stop()
+    bridge = weave_bridge or last_bridge(node.db_prefix) or _USUAL
     try:
-        anyio.run(withdraw)
-    finally:
-        clean(bridge)
+        node.remove_state(bridge)
+    except StateInUseError as err:
+        raise ConfigError("hand-back: stop the node, which weft launch did not start") from err
+    for folder in PLUGIN_FOLDERS if plugin_dir is None else (plugin_dir,):
+        node.remove_plugins(Path(files.path(str(folder))), Path(files.path(str(config_dir))))
+    keep = Keep.WEAVE_NET if kubernetes else Keep.WEAVE_NET | Keep.CONTAINERS
+    if kubernetes:
+        aside_of(node.directory / _WEAVE_NET_STATE).unlink(missing_ok=True)
+        remove_drop_ins(files)
+    if is_port_taken(("", _WEAVE_NET_PORT)):
+        node.say(f"a router has TCP port {_WEAVE_NET_PORT} already, so all links stay as they are")
+        keep |= Keep.LINKS
+    node.clean_host(bridge, keep)
+    if kubernetes or Keep.LINKS in keep:
+        return
+    fast = not no_fastdp
+    if index_of(bridge):
+        fast = fast and make_datapath()
+        for line in fit_containers(bridge, files, mtu, fast=fast):
+            node.say(line)
+    settings = ("" if fast else "WEAVE_NO_FASTDP=1 ") + (f"WEAVE_MTU={mtu} " if mtu else "")
+    print(f"Start Weave Net with its options of before: {settings}weave launch PEER...")
 
 
 def _ask(http_addr: str) -> None:
@@ -221,34 +290,6 @@ def _is_absent(db_prefix: str, bridge: str) -> bool:
     from weftnet.host.bridge import read
 
     return not Path(f"{db_prefix}data.db").exists() and read(bridge) is None
-
-
-def _detach_elsewhere(db_prefix: str, bridge: str) -> None:
-    """Detach containers from other bridges, where only our records identify this node's links.
-
-    Raises:
-        StateInUseError: another process has the records.
-        NetlinkError: the kernel refused.
-    """
-    from weftnet.containers.interfaces import Attacher
-    from weftnet.containers.records import AttachmentStore
-    from weftnet.state.store import StateInUseError, StateStore, state_path
-
-    if not state_path(db_prefix).exists():
-        return
-    try:
-        with StateStore.open(db_prefix) as state:
-            records = AttachmentStore(state).load()
-    except StateInUseError:
-        raise
-    except ConfigError:
-        return  # a damaged file has no usable records
-    with contextlib.closing(Attacher()) as attacher:
-        for record in records:
-            if record.bridge != bridge:
-                attacher.detach(
-                    record.container, record.ifname, host_name=record.host_ifname, mac=record.mac
-                )
 
 
 def _hand_over(http_addr: str, force: bool) -> bool:

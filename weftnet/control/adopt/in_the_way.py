@@ -9,12 +9,14 @@ Source of truth: docs/protocol/node.md#bridge.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 from weftnet.base.errors import ConfigError
 from weftnet.control.adopt.left_behind import PLACES, is_left
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import FAST_DATAPATH, PORT, USUAL_NAME
+from weftnet.linux.listeners import is_port_taken
 
 
 def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
@@ -24,6 +26,20 @@ def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
     except ConfigError:
         return True
     return any(is_left(Path(files.path(place))) for place in PLACES)
+
+
+def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:
+    """Refuse to take over while a router listens where this node will; call it before any change.
+
+    Raises:
+        ConfigError: one does.
+    """
+    for address in (mesh, *(("127.0.0.1", port) for port in http_ports)):
+        if is_port_taken(address):
+            raise ConfigError(
+                f"--adopt: a router is running, TCP port {address[1]} is in use; stop Weave Net "
+                "first: weave stop"
+            )
 
 
 def check_place(

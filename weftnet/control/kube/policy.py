@@ -1,12 +1,7 @@
-"""Network policy as a part of the node: its surroundings, and what has to follow it.
-
-Old rules of Weave Net's policy controller are removed once our own are in force, so there is no
-moment without any.
-"""
+"""Network policy as a part of the node: its surroundings, and what has to follow it."""
 
 from __future__ import annotations
 
-import logging
 from ipaddress import IPv4Interface
 from pathlib import Path
 from typing import Final
@@ -15,8 +10,7 @@ import anyio
 import anyio.to_thread
 from anyio.abc import TaskStatus
 
-from weftnet.base.errors import CniError, NftError, PlatformError
-from weftnet.base.log import kv
+from weftnet.base.errors import CniError, NftError
 from weftnet.cni.codes import Code
 from weftnet.cni.request import Request
 from weftnet.cni.weave_net import Memo
@@ -26,14 +20,11 @@ from weftnet.control.kube.service import KubeService
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.options.node import ControlOptions
 from weftnet.doctor.kubernetes import policy_controller
-from weftnet.host.firewall import weave_net
 from weftnet.host.service import HostService
 from weftnet.linux.packet_filter.conntrack import forget_addresses
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.roster import Attached
 from weftnet.policy.service import NotInForceError, PolicyService, PolicySettings
-
-log = logging.getLogger(__name__)
 
 _RETRY_S: Final = 60.0
 #: The part of CNI_ARGS that only runtimes of Kubernetes send.
@@ -52,7 +43,6 @@ class PolicyPart:
         host: HostService | None,
     ) -> None:
         self._attachments = attachments
-        self._bridge = options.bridge
         self._host = host
         self._kube = kube
         self.service = PolicyService(
@@ -66,7 +56,6 @@ class PolicyPart:
         async with anyio.create_task_group() as tasks:
             await tasks.start(self.service.run)
             self._attachments.watch(lambda _: self._tell())
-            tasks.start_soon(self._take_down)
             task_status.started()
 
     async def admit(self, request: Request) -> None:
@@ -97,16 +86,11 @@ class PolicyPart:
         exposed = () if self._host is None else self._host.exposed
         return self._kube.node_address, [str(each.address.ip) for each in exposed]
 
-    async def _take_down(self) -> None:
-        """Remove the rules of Weave Net's policy controller, once ours are in force."""
+    async def has_taken_over(self) -> None:
+        """Wait until our policies are enforced, and no controller of Weave Net runs any more."""
         await self.service.established.wait()
         while policy_controller() is not None:  # noqa: ASYNC110  it would put its rules back
             await anyio.sleep(_RETRY_S)
-        try:
-            for what in await weave_net.remove(self._bridge):
-                log.warning("host taken over", extra=kv(what=f"{what} removed"))
-        except PlatformError as err:
-            log.warning("rules of Weave Net not removed", extra=kv(err=str(err)))
 
 
 def _attached(record: Attachment) -> Attached:

@@ -77,6 +77,11 @@ class KubeService:
         """The address of this host's Node; "" while it is not known."""
         return self._cluster.node_address
 
+    @property
+    def knows_mtus(self) -> bool:
+        """Whether the MTUs of the cluster's nodes have been read."""
+        return self._cluster.narrowest is not None
+
     def pod_mtu(self) -> int:
         """Return the MTU for new pods, the smallest of the cluster; 0 stands for the bridge's."""
         narrowest, ours = self._cluster.narrowest, self._mtu()

@@ -36,7 +36,15 @@ from weftnet.base.ipc import (
     UnicastRoute,
 )
 from weftnet.base.names import PeerName
-from weftnet.base.overlays import FAST, FAST_ACK, FAST_OFFER, FAST_SILENCE, HEARTBEAT_ACK, SLEEVE
+from weftnet.base.overlays import (
+    FAST,
+    FAST_ACK,
+    FAST_OFFER,
+    FAST_SILENCE,
+    HEARTBEAT_ACK,
+    SLEEVE,
+    WEAVE_NET_MTU,
+)
 from weftnet.crypto.ciphers import FEATURE, Cipher, choose, datagram_key
 from weftnet.mesh import events
 from weftnet.mesh.core import MeshCore
@@ -67,6 +75,8 @@ class Link:
     fast_heard_us: bool = False
     fast_offer: bytes = b""
     bridge_loses: bool = False
+    bridge_mtu: int = 0
+    trusted: tuple[str, ...] = ()
 
     @property
     def survives_router(self) -> bool:
@@ -91,6 +101,8 @@ class Link:
             fast_heard_us=self.fast_heard_us,
             fast_offer=self.fast_offer,
             bridge_loses=self.bridge_loses,
+            bridge_mtu=self.bridge_mtu,
+            trusted=self.trusted,
             cipher=self.cipher.label,
             key=self.key,
         )
@@ -170,6 +182,10 @@ class MeshLinks:
         link = Link(event.conn, event.peer, event.nick, event.outbound, event.uid)
         link.source = event.source if _is_ipv4(event.source) else ""
         link.bridge_loses = FEATURE not in dict(event.features)
+        if link.bridge_loses and FAST in event.offered:
+            link.bridge_mtu = WEAVE_NET_MTU  # until a VXLAN heartbeat shows the real one
+        if event.key is None and self._core.options.password is not None:
+            link.trusted = tuple(map(str, self._core.options.trusted_subnets))
         if event.outbound:
             # datagrams go to the port dialled for TCP; a peer that dialled us has to be heard first
             link.addr, link.port = host, port

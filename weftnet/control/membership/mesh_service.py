@@ -102,6 +102,9 @@ class MeshObserver:
     def reachable(self, peers: frozenset[bytes]) -> None:
         """Take the names of all peers that frames reach, at each new state for the router."""
 
+    def neighbours_at(self, routers: list[tuple[str, int]]) -> None:
+        """Take the addresses and UDP ports of all neighbours, at each new state for the router."""
+
     def fell_silent(self, peer: PeerName) -> None:
         """Handle a neighbour that does not answer any more."""
 
@@ -449,6 +452,7 @@ class MeshService:
                 snapshot = self._links.take_snapshot()
                 self._link.publish(snapshot)
                 self._observer.reachable(frozenset(route.dst for route in snapshot.unicast))
+                self._observer.neighbours_at([(to.addr, to.port) for to in snapshot.connections])
 
 
 def _of(conn: int, peer: PeerName, addr: str | None = None) -> dict[str, object]:

@@ -386,6 +386,7 @@ def snapshot_of(table: PeerTable, ourself: StaticPeer, seq: int = 1) -> Snapshot
                 uid=connection_uid(ourself.name, peer.name),
                 outbound=ourself.name < peer.name,
                 mtu=mtus[peer.name],
+                source=ourself.addr,  # neighbours accept no other
             )
             for peer in table.peers
             if peer.name in mtus

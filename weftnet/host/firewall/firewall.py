@@ -84,6 +84,8 @@ class Firewall:
         self._read: set[tuple[str, str]] = set()
         #: Reason why the packet filter is incomplete; "" if it is complete.
         self.problem = ""
+        #: Set when the node's own rules have been applied for the first time.
+        self.applied = anyio.Event()
 
     @property
     def rules(self) -> HostRules:
@@ -312,6 +314,7 @@ class Firewall:
                 tables.append(ruleset.replace_ipv6_table(self._rules))
             await _replace(tables)
             self._installed = True
+            self.applied.set()
             await self._remember()
         except NftError as err:
             self._installed = False  # the next check tries again

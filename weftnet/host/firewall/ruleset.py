@@ -53,6 +53,7 @@ class HostRules(msgspec.Struct, frozen=True):
       is off.
     - ``control_ports``: TCP ports of the HTTP API on 127.0.0.1.
     - ``router_port``: port of mesh and data path; the router also uses the next one.
+    - ``other_routers``: addresses and ports of the neighbours that use another port than that.
     - ``expect_npc``: true if a network policy controller decides about packets to containers.
     - ``docker_bridge``: name of Docker's bridge, "" for none.
     - ``strict``: true if a foreign chain that drops packets was opened for the bridge. The node's
@@ -70,6 +71,7 @@ class HostRules(msgspec.Struct, frozen=True):
     local_ranges: tuple[IPv4Network, ...] | None = None
     control_ports: tuple[int, ...] = (6784,)
     router_port: int = 6783
+    other_routers: tuple[tuple[str, int], ...] = ()
     pods_to_router: bool = False
     expect_npc: bool = False
     docker_bridge: str = ""
@@ -108,6 +110,8 @@ def replace_table(rules: HostRules) -> list[Command]:
     commands += _chain(rules, "postrouting", "postrouting", "nat", _SRCNAT, _postrouting(rules))
     commands += _chain(rules, "forward", "forward", "filter", _FILTER, _forward(rules))
     commands += _chain(rules, "input", "input", "filter", _FILTER, _input(rules))
+    if rules.joined and not rules.pods_to_router:
+        commands += _chain(rules, "spoofed", "prerouting", "filter", _FILTER, _spoofed(rules))
     if rules.untracked:
         commands += _chain(rules, "arriving", "prerouting", "filter", _RAW, _arriving(rules))
         commands += _chain(rules, "leaving", "output", "filter", _RAW, _leaving(rules))
@@ -182,21 +186,67 @@ def _from_joined(rules: HostRules, family: str = FAMILY) -> Iterator[_Rule]:
 
 def _forward(rules: HostRules) -> Iterator[_Rule]:
     into, out_of = _meta("oifname", rules.bridge), _meta("iifname", rules.bridge)
+    yield from _to_other_routers(rules)
     if rules.docker_bridge and rules.docker_bridge != rules.bridge:
         yield "docker to overlay", [_meta("iifname", rules.docker_bridge), into, {"drop": None}]
     if not rules.expect_npc:
-        yield "overlay to overlay", [out_of, into, {"accept": None}]
+        yield "overlay to overlay", [out_of, into, _ACCEPT]
         for network in _networks(rules.exposed):
-            yield f"exposed {network}", [into, _daddr(prefix(network)), {"accept": None}]
+            yield f"exposed {network}", [into, _daddr(prefix(network)), _ACCEPT]
     elsewhere = _meta("oifname", rules.bridge, "!=")
-    yield "overlay to elsewhere", [out_of, elsewhere, {"accept": None}]
-    yield "answers to overlay", [into, _ESTABLISHED, {"accept": None}]
+    yield "overlay to elsewhere", [out_of, elsewhere, _ACCEPT]
+    yield "answers to overlay", [into, _ESTABLISHED, _ACCEPT]
     if rules.strict and not rules.expect_npc:
         yield "what the host's policy drops", [into, {"drop": None}]
 
 
+def _to_other_routers(rules: HostRules) -> Iterator[_Rule]:
+    """Yield the rules that keep containers from the routers of other hosts.
+
+    Masquerade would give their packets this host's address, which those routers trust. A host has
+    addresses that no other knows of, so the usual ports are closed at every destination.
+    """
+    if rules.pods_to_router:
+        return
+    ports = _router_ports(rules.router_port)
+    targets = {"routers": [match(payload("th", "dport"), ports)]}
+    if rules.other_routers:
+        ends = sorted(
+            {(addr, port + step) for addr, port in rules.other_routers for step in (0, 1)}
+        )
+        pair = {"concat": [payload("ip", "daddr"), payload("th", "dport")]}
+        listed = {"set": [{"concat": list(end)} for end in ends]}
+        targets["routers on other ports"] = [match(pair, listed)]
+    for bridge in filter(None, dict.fromkeys((rules.bridge, rules.docker_bridge, *rules.joined))):
+        routed = [_meta("iifname", bridge), _meta("oifname", bridge, "!="), _TCP_OR_UDP]
+        if bridge != rules.bridge:
+            routed.append(_meta("oifname", rules.bridge, "!="))
+        for name, target in targets.items():
+            yield f"{bridge} replies to ports of {name}", [*routed, *target, _REPLY, _ACCEPT]
+            yield f"{bridge} to {name}", [*routed, *target, {"drop": None}]
+
+
+def _spoofed(rules: HostRules) -> Iterator[_Rule]:
+    """Yield the rules against containers of joined bridges that pose as neighbours.
+
+    The router's ports cannot be closed there: a joined LAN may also be the underlay.
+    """
+    to_router = [
+        _TCP_OR_UDP,
+        match(payload("th", "dport"), _router_ports(rules.router_port)),
+        match({"fib": {"result": "type", "flags": ["daddr"]}}, "local"),
+        match({"fib": {"result": "oif", "flags": ["saddr", "iif"]}}, False),
+    ]
+    for bridge in rules.joined:
+        yield f"{bridge} to router, spoofed", [_meta("iifname", bridge), *to_router, {"drop": None}]
+
+
+def _router_ports(port: int) -> Command:
+    return {"set": [port, port + 1]}
+
+
 def _input(rules: HostRules) -> Iterator[_Rule]:
-    yield "answers", [_ESTABLISHED, {"accept": None}]
+    yield "answers", [_ESTABLISHED, _ACCEPT]
     # route_localnet lets neighbours on the wire reach 127.0.0.1 (CVE-2020-8558)
     for port in rules.control_ports:
         yield (
@@ -205,7 +255,7 @@ def _input(rules: HostRules) -> Iterator[_Rule]:
         )
     if rules.pods_to_router:
         return
-    ports = {"set": [rules.router_port, rules.router_port + 1]}
+    ports = _router_ports(rules.router_port)
     for bridge in dict.fromkeys((rules.bridge, rules.docker_bridge)):
         if not bridge:
             continue
@@ -239,7 +289,14 @@ def _networks(exposed: Iterable[Exposed]) -> list[IPv4Network]:
 
 # Expressions -------------------------------------------------------------------------------------
 
+_ACCEPT: Final[Command] = {"accept": None}
 _NOTRACK: Final[Command] = {"notrack": None}
+_TCP_OR_UDP: Final[Command] = {
+    "match": {"op": "==", "left": {"meta": {"key": "l4proto"}}, "right": {"set": ["tcp", "udp"]}}
+}
+_REPLY: Final[Command] = {
+    "match": {"op": "==", "left": {"ct": {"key": "direction"}}, "right": "reply"}
+}
 _MASQUERADE: Final[Command] = {"masquerade": {"flags": "fully-random"}}
 _ESTABLISHED: Final[Command] = {
     "match": {

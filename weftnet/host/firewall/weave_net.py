@@ -12,13 +12,16 @@ Source of truth: docs/protocol/node.md#rules-of-weave-net, #start-and-stop
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 import anyio.to_thread
 from pyroute2 import IPSet
+from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
-from weftnet.base.errors import NftError
+from weftnet.base.errors import NetlinkError, NftError
 from weftnet.host.firewall.ruleset import LOCAL_SET, match, payload
 from weftnet.linux.netlink import map_refusals
 from weftnet.linux.packet_filter import nft
@@ -29,10 +32,12 @@ from weftnet.linux.packet_filter.iptables import (
     split_words,
 )
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.xfrm import MARK
 
 TABLES: Final = ("filter", "nat", "mangle")
 _FAMILY: Final = "ip"
 CHAIN_PREFIX: Final = "WEAVE"
+IPSEC_PREFIX: Final = "WEAVE-IPSEC"
 SET_PREFIX: Final = "weave-"
 _PORTS: Final = ("6783", "6784")
 #: Port of weaveDNS, which Weave Net opens for containers of Docker.
@@ -41,24 +46,30 @@ _PROTOCOLS: Final = ("tcp", "udp")
 _TARGETS: Final = ("-j", "-g")
 #: Word in the error of iptables-nft about rules that it cannot express.
 _INCOMPATIBLE: Final = "incompatible"
+#: The rule in OUTPUT that drops marked packets for which there is no IPsec policy.
+_UNPROTECTED: Final = frozenset(
+    {"!-p=esp", "--dir=out", "--pol=none", f"--mark={MARK:#x}/{MARK:#x}", "-j=DROP"}
+)
+_IPSEC_PAIR: Final = re.compile(rf"^-A {IPSEC_PREFIX}\S* -s (\S+)/32 -d (\S+)/32 ", re.MULTILINE)
 
 
 # Pure --------------------------------------------------------------------------------------------
 
 
-def plan(listing: str, bridge: str) -> list[list[str]]:
+def plan(listing: str, bridge: str, prefix: str = CHAIN_PREFIX) -> list[list[str]]:
     """Return the iptables commands that remove Weave Net's rules and chains from one table.
 
     ``listing`` is the output of ``iptables -S``. Without chains of Weave Net there are no commands.
+    With :data:`IPSEC_PREFIX` only the chains and rules for IPsec are removed.
     """
     lines = [words for line in listing.splitlines() if (words := _words(line))]
-    chains = [words[1] for words in lines if words[0] == "-N" and _is_chain(words[1])]
+    chains = [words[1] for words in lines if words[0] == "-N" and words[1].startswith(prefix)]
     if not chains:
         return []
     rules = [
         ["-D", *words[1:]]
         for words in lines
-        if words[0] == "-A" and not _is_chain(words[1]) and _is_weaves(words, bridge)
+        if words[0] == "-A" and not _is_chain(words[1]) and _is_weaves(words, bridge, prefix)
     ]
     emptied = [["-F", chain] for chain in chains]
     return rules + emptied + [["-X", chain] for chain in chains]
@@ -73,11 +84,13 @@ def _is_chain(name: str) -> bool:
     return name.startswith(CHAIN_PREFIX)
 
 
-def _is_weaves(words: list[str], bridge: str) -> bool:
+def _is_weaves(words: list[str], bridge: str, prefix: str) -> bool:
     chain, rule = words[1], words[2:]
-    if any(flag in _TARGETS and _is_chain(target) for flag, target in _pairs(rule)):
+    if any(flag in _TARGETS and target.startswith(prefix) for flag, target in _pairs(rule)):
         return True
-    return _matches(rule) in _known(chain, bridge, rule)
+    if chain == "OUTPUT":
+        return _matches(rule) == _UNPROTECTED
+    return prefix == CHAIN_PREFIX and _matches(rule) in _known(chain, bridge, rule)
 
 
 def _pairs(words: list[str]) -> Iterator[tuple[str, str]]:
@@ -133,7 +146,7 @@ def _known(chain: str, bridge: str, rule: list[str]) -> list[frozenset[str]]:
             return []
 
 
-def plan_nft(listing: nft.Listing, bridge: str) -> list[Command]:
+def plan_nft(listing: nft.Listing, bridge: str, prefix: str = CHAIN_PREFIX) -> list[Command]:
     """Return the nft transaction that removes Weave Net's rules and chains from one table.
 
     This is for tables that iptables refuses, since another program has moved them to nft.
@@ -141,25 +154,29 @@ def plan_nft(listing: nft.Listing, bridge: str) -> list[Command]:
     chains = [
         {"chain": {key: chain[key] for key in ("family", "table", "name")}}
         for each in listing
-        if (chain := each.get("chain")) is not None and _is_chain(chain["name"])
+        if (chain := each.get("chain")) is not None and chain["name"].startswith(prefix)
     ]
     rules = [
         {"delete": {"rule": {key: rule[key] for key in ("family", "table", "chain", "handle")}}}
         for each in listing
         if (rule := each.get("rule")) is not None
         and not _is_chain(rule["chain"])
-        and _is_weaves_nft(rule["expr"], bridge)
+        and _is_weaves_nft(rule["expr"], bridge, prefix)
     ]
     emptied = [{"flush": chain} for chain in chains]
     return [*rules, *emptied, *({"delete": chain} for chain in chains)] if chains else []
 
 
-def _is_weaves_nft(expression: list[Command], bridge: str) -> bool:
+def _is_weaves_nft(expression: list[Command], bridge: str, prefix: str) -> bool:
     """Return whether a rule jumps to a chain of Weave Net, or is one of its rules elsewhere."""
     for verdict in ("jump", "goto"):
-        if any(_is_chain(each.get(verdict, {}).get("target", "")) for each in expression):
+        if any(each.get(verdict, {}).get("target", "").startswith(prefix) for each in expression):
             return True
     plain = [each for each in expression if "counter" not in each]
+    if plain[-2:] == [match({"&": [{"meta": {"key": "mark"}}, MARK]}, MARK), {"drop": None}]:
+        return bool(plain[0].get("match", {}).get("right") == "esp")
+    if prefix != CHAIN_PREFIX:
+        return False
     into, state = _place("oifname", bridge), {"ct": {"key": "state"}}
     if len(plain) == 3 and plain[1].get("match", {}).get("left") == state:
         return [plain[0], plain[2]] == [into, {"accept": None}]
@@ -198,17 +215,35 @@ async def leftovers() -> list[str]:
 
 async def remove(bridge: str) -> list[str]:
     """Remove Weave Net's rules and ipsets; describe them. Raises as :func:`leftovers`."""
+    removed = await remove_rules(bridge, CHAIN_PREFIX)
+    return removed + [f"ipset {name}" for name in await anyio.to_thread.run_sync(_remove_sets)]
+
+
+async def remove_rules(bridge: str, prefix: str) -> list[str]:
+    """Remove the chains with a prefix, and their rules elsewhere. Raises as :func:`leftovers`."""
+    what = "IPsec rules" if prefix == IPSEC_PREFIX else "rules"
     removed: list[str] = []
     for tool, listings in await _tools_with_rules():
-        for table, listing in listings.items():
-            for command in plan(listing, bridge):
-                await run_iptables(tool, "-t", table, *command)
-        removed.append(f"rules of Weave Net in {tool}")
+        commands = [
+            ("-t", table, *command)
+            for table, listing in listings.items()
+            for command in plan(listing, bridge, prefix)
+        ]
+        for command in commands:
+            await run_iptables(tool, *command)
+        if commands:
+            removed.append(f"{what} of Weave Net in {tool}")
     for table in await _moved_tables():
-        await nft.transact(plan_nft(await nft.list_table(_FAMILY, table) or [], bridge))
-        removed.append(f"rules of Weave Net in table ip {table}")
-    names = await anyio.to_thread.run_sync(_remove_sets)
-    return removed + [f"ipset {name}" for name in names]
+        if transaction := plan_nft(await nft.list_table(_FAMILY, table) or [], bridge, prefix):
+            await nft.transact(transaction)
+            removed.append(f"{what} of Weave Net in table ip {table}")
+    return removed
+
+
+async def ipsec_pairs() -> set[frozenset[str]]:
+    """Return the pairs of hosts that Weave Net's rules for IPsec name."""
+    listings = [each for _, found in await _tools_with_rules() for each in found.values()]
+    return {frozenset(pair) for listing in listings for pair in _IPSEC_PAIR.findall(listing)}
 
 
 async def _tools_with_rules() -> list[tuple[str, dict[str, str]]]:
@@ -262,8 +297,13 @@ def _sets() -> list[str]:
 def _remove_sets() -> list[str]:
     names = _sets()
     with map_refusals("remove", "ipsets"), IPSet() as ipset:
+        for name in names:  # a set cannot go while a set of sets has it as a member
+            ipset.flush(name)
         for name in names:
-            ipset.destroy(name)
+            with suppress(KernelRefusal):
+                ipset.destroy(name)
+    if kept := _sets():
+        raise NetlinkError("remove", f"ipsets {', '.join(kept)}", "a rule still uses them")
     return names
 
 

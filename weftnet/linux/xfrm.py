@@ -2,8 +2,9 @@
 
 Weave's fast datapath encrypts VXLAN in this way. Each direction between two neighbours has an
 association. A policy makes the kernel encrypt UDP to the neighbour's VXLAN port with the outgoing
-association, or drop it. Packets that the incoming association has decrypted get a bit in their
-mark, which tells the fast path's programs that they did not arrive in clear.
+association, or drop it. Another drops UDP from the neighbour to our VXLAN port unless the incoming
+association has decrypted it. That association also sets a bit of the mark, which the fast path's
+programs demand, in case somebody has removed the policy.
 
 Keys are wiped from this module's buffers once the kernel has them. Calls take microseconds and do
 not block, so the main loop may make them.
@@ -17,23 +18,25 @@ import errno
 import os
 import socket
 import struct
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
 from weftnet.base.errors import NetlinkError
-from weftnet.linux.rtnetlink import attribute
-from weftnet.native import lib
+from weftnet.linux.rtnetlink import attribute, read_attributes
 
+#: The bit of the mark for ESP, as in Weave Net and native/src/fast_path/fast_maps.h.
+MARK: Final = 0x20000
 NETLINK_XFRM: Final = 6
 IPSEC_GROUPS: Final = 1 << 2 | 1 << 3  # XFRMNLGRP_SA, XFRMNLGRP_POLICY
 _NEWSA, _DELSA, _GETSA, _DELPOLICY, _GETPOLICY, _UPDPOLICY = 0x10, 0x11, 0x12, 0x14, 0x15, 0x19
 _REQUEST, _ACK, _CREATE, _EXCL, _DUMP = 0x1, 0x4, 0x400, 0x200, 0x300
 _ERROR, _DONE = 2, 3
-_TMPL, _AEAD, _ESN, _SET_MARK, _SET_MARK_MASK = 5, 18, 23, 29, 30
-_OUT: Final = 1
-_ESP: Final = socket.IPPROTO_ESP
+_TMPL, _AEAD, _MARK, _ESN, _SET_MARK, _SET_MARK_MASK = 5, 18, 21, 23, 29, 30
+_IN, _OUT = 0, 1
+_ESP, _UDP = socket.IPPROTO_ESP, socket.IPPROTO_UDP
 _FLAG_ESN: Final = 128
 _WINDOW: Final = 256
 _ALGORITHM: Final = b"rfc4106(gcm(aes))"
@@ -42,13 +45,13 @@ _ICV_BITS: Final = 128
 _KEY_LEN: Final = 36
 _NO_LIMIT: Final = struct.pack("=8Q", *[2**64 - 1] * 4, 0, 0, 0, 0)
 _HEADER: Final = struct.Struct("=IHHII")
-#: Offset of the request ID in struct xfrm_usersa_info, and in struct xfrm_user_tmpl.
-_SA_REQID_AT, _TMPL_REQID_AT = 208, 44
-_SA_ID_AT, _POLICY_LEN, _SELECTOR_LEN = 56, 168, 56
+#: Offsets in struct xfrm_usersa_info, xfrm_user_tmpl, xfrm_userpolicy_info and xfrm_selector.
+_SA_ID_AT, _SA_SOURCE_AT, _SA_REQID_AT, _SA_MODE_AT = 56, 80, 208, 214
+_TMPL_REQID_AT: Final = 44
+_POLICY_DIRECTION_AT, _POLICY_LEN = 160, 168
+_SELECTOR_PROTOCOL_AT, _SELECTOR_LEN = 44, 56
 #: Request ID of this node's associations; its low half is filled with the UDP port.
 _REQID: Final = 0x7765_0000
-_ROUTE_GET: Final = 26
-_RTA_DST, _RTA_OIF, _RTA_PREFSRC = 1, 4, 7
 
 
 class Direction(msgspec.Struct, frozen=True):
@@ -56,6 +59,23 @@ class Direction(msgspec.Struct, frozen=True):
 
     source: str
     target: str
+
+
+class Association(msgspec.Struct, frozen=True):
+    """A security association in the kernel; ``transport``: it is ESP in transport mode."""
+
+    direction: Direction
+    reqid: int
+    transport: bool
+
+
+class Policy(msgspec.Struct, frozen=True):
+    """A policy in the kernel that demands IPsec; ``mark`` is the value and mask that it selects."""
+
+    direction: Direction
+    protocol: int
+    reqid: int
+    mark: tuple[int, int]
 
 
 class Ipsec:
@@ -118,7 +138,7 @@ class Ipsec:
         aead = bytearray(algorithm) + key
         key[:] = bytes(len(key))
         info = (
-            _selector()
+            bytes(_SELECTOR_LEN)
             + _ident(direction.target, spi)
             + _address(direction.source)
             + _NO_LIMIT
@@ -128,7 +148,7 @@ class Ipsec:
         window = struct.pack("=6I", _WINDOW // 32, 0, 0, 0, 0, _WINDOW) + bytes(_WINDOW // 8)
         body = bytearray(info) + attribute(_ESN, window)
         if inbound:
-            mark = struct.pack("=I", lib.WN_FAST_BY_ESP)
+            mark = struct.pack("=I", MARK)
             body += attribute(_SET_MARK, mark) + attribute(_SET_MARK_MASK, mark)
         body += attribute(_AEAD, aead)
         try:
@@ -137,17 +157,17 @@ class Ipsec:
             aead[:] = bytes(len(aead))
             body[:] = bytes(len(body))
 
-    def require(self, direction: Direction, spi: int) -> None:
-        """Make the kernel encrypt VXLAN datagrams with an association, or drop them.
+    def require(self, direction: Direction, spi: int, *, inbound: bool) -> None:
+        """Make the kernel drop VXLAN datagrams that cannot use, or did not use, an association.
 
         Raises:
             NetlinkError: the kernel refused.
         """
         info = (
-            self._selected(direction)
+            _selector(direction, self._port, inbound=inbound)
             + _NO_LIMIT
             + bytes(32)
-            + struct.pack("=IIBBBB4x", 0, 0, _OUT, 0, 0, 0)
+            + struct.pack("=IIBBBB4x", 0, 0, _IN if inbound else _OUT, 0, 0, 0)
         )
         template = (
             _ident(direction.target, spi)
@@ -163,18 +183,19 @@ class Ipsec:
         with suppress(NetlinkError):
             self._ask("remove association", direction, _DELSA, 0, _sa_id(direction, spi))
 
-    def allow(self, direction: Direction) -> None:
-        """Remove the policy that :meth:`require` made: VXLAN datagrams may leave in clear."""
+    def allow(self, direction: Direction, *, inbound: bool) -> None:
+        """Remove the policy that :meth:`require` made: VXLAN datagrams may pass in clear."""
         with suppress(NetlinkError):
-            self._ask("remove policy", direction, _DELPOLICY, 0, self._policy_id(direction))
+            ident = self._policy_id(direction, inbound=inbound)
+            self._ask("remove policy", direction, _DELPOLICY, 0, ident)
 
     def is_there(self, direction: Direction, spi: int) -> bool:
         """Return whether the kernel still has an association."""
         return self._has(_GETSA, _sa_id(direction, spi))
 
-    def is_required(self, direction: Direction) -> bool:
+    def is_required(self, direction: Direction, *, inbound: bool) -> bool:
         """Return whether the kernel still has the policy of :meth:`require`."""
-        return self._has(_GETPOLICY, self._policy_id(direction))
+        return self._has(_GETPOLICY, self._policy_id(direction, inbound=inbound))
 
     def test_support(self) -> None:
         """Test the kernel's IPsec by making an unused association and removing it.
@@ -192,29 +213,53 @@ class Ipsec:
         Raises:
             NetlinkError: the kernel refused.
         """
-        for body in self._dump(_GETPOLICY):
-            at = _POLICY_LEN
-            while at + 4 <= len(body):
-                length, kind = struct.unpack_from("=HH", body, at)
-                if kind == _TMPL and _number(body, at + 4 + _TMPL_REQID_AT) == self._reqid:
-                    ident = body[:_SELECTOR_LEN] + struct.pack("=IB3x", 0, _OUT)
-                    self._ask("remove policy", None, _DELPOLICY, 0, ident)
-                at += max(4, (length + 3) & ~3)
-        for body in self._dump(_GETSA):
-            if _number(body, _SA_REQID_AT) == self._reqid:
-                target, spi = (
-                    body[_SA_ID_AT : _SA_ID_AT + 16],
-                    body[_SA_ID_AT + 16 : _SA_ID_AT + 20],
+        self.remove_policies(lambda each: each.reqid == self._reqid)
+        self.remove_associations(lambda each: each.reqid == self._reqid)
+
+    def policies(self) -> dict[Policy, bytes]:
+        """List the policies of all programs, each with the request that names it."""
+        found = {}
+        for body in map(bytes, self._dump(_GETPOLICY)):
+            more = read_attributes(body[_POLICY_LEN:])
+            if _TMPL in more:
+                mark = more.get(_MARK, bytes(8))
+                policy = Policy(
+                    Direction(_dotted(body, 16), _dotted(body, 0)),
+                    body[_SELECTOR_PROTOCOL_AT],
+                    _number(more[_TMPL], _TMPL_REQID_AT),
+                    (_number(mark, 0), _number(mark, 4)),
                 )
-                ident = target + spi + struct.pack("=HBx", socket.AF_INET, _ESP)
-                self._ask("remove association", None, _DELSA, 0, ident)
+                ident = body[:_SELECTOR_LEN] + struct.pack("=IB3x", 0, body[_POLICY_DIRECTION_AT])
+                found[policy] = ident + attribute(_MARK, mark)
+        return found
+
+    def remove_policies(self, chosen: Callable[[Policy], bool]) -> int:
+        """Remove some policies, of any program; return their number. Raises NetlinkError."""
+        idents = [ident for policy, ident in self.policies().items() if chosen(policy)]
+        for ident in idents:
+            self._ask("remove policy", None, _DELPOLICY, 0, ident)
+        return len(idents)
+
+    def remove_associations(self, chosen: Callable[[Association], bool]) -> int:
+        """Remove some associations, of any program; return their number. Raises NetlinkError."""
+        idents = []
+        for body in self._dump(_GETSA):
+            association = Association(
+                Direction(_dotted(body, _SA_SOURCE_AT), _dotted(body, _SA_ID_AT)),
+                _number(body, _SA_REQID_AT),
+                body[_SA_ID_AT + 20] == _ESP and body[_SA_MODE_AT] == 0,
+            )
+            if chosen(association):
+                spi = int.from_bytes(body[_SA_ID_AT + 16 : _SA_ID_AT + 20], "big")
+                idents.append(_sa_id(association.direction, spi))
             body[:] = bytes(len(body))
+        for ident in idents:
+            self._ask("remove association", None, _DELSA, 0, ident)
+        return len(idents)
 
-    def _selected(self, direction: Direction) -> bytes:
-        return _selector(direction, self._port)
-
-    def _policy_id(self, direction: Direction) -> bytes:
-        return self._selected(direction) + struct.pack("=IB3x", 0, _OUT)
+    def _policy_id(self, direction: Direction, *, inbound: bool) -> bytes:
+        selector = _selector(direction, self._port, inbound=inbound)
+        return selector + struct.pack("=IB3x", 0, _IN if inbound else _OUT)
 
     # --- messages --------------------------------------------------------------------------------
 
@@ -268,32 +313,6 @@ class Ipsec:
             raise _refusal("list", None, err.errno or 0) from err
 
 
-def route(target: str) -> tuple[str, int]:
-    """Return the source address and the interface index by which datagrams to an address leave.
-
-    Raises:
-        NetlinkError: there is no route.
-    """
-    head = struct.pack("=BBBBBBBBI", socket.AF_INET, 32, 0, 0, 0, 0, 0, 0, 0)
-    body = head + attribute(_RTA_DST, socket.inet_aton(target))
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as asked:
-        asked.send(_HEADER.pack(_HEADER.size + len(body), _ROUTE_GET, _REQUEST, 1, 0) + body)
-        data = asked.recv(4096)
-    length, kind = struct.unpack_from("=IH", data)
-    if kind == _ERROR:
-        code = -struct.unpack_from("=i", data, _HEADER.size)[0]
-        raise NetlinkError("find a route to", target, os.strerror(code), code)
-    source, index, at = "", 0, _HEADER.size + len(head)
-    while at + 4 <= length:
-        size, name = struct.unpack_from("=HH", data, at)
-        if name == _RTA_OIF:
-            index = _number(data, at + 4)
-        elif name == _RTA_PREFSRC:
-            source = socket.inet_ntoa(data[at + 4 : at + 8])
-        at += max(4, (size + 3) & ~3)
-    return source, index
-
-
 def _open(groups: int) -> socket.socket:
     try:
         opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_XFRM)
@@ -323,6 +342,10 @@ def _number(data: bytes | bytearray, at: int) -> int:
     return int(struct.unpack_from("=I", data, at)[0]) if len(data) >= at + 4 else 0
 
 
+def _dotted(data: bytes | bytearray, at: int) -> str:
+    return socket.inet_ntoa(data[at : at + 4])
+
+
 def _address(address: str) -> bytes:
     return socket.inet_aton(address) + bytes(12)
 
@@ -339,12 +362,11 @@ def _sa_id(direction: Direction, spi: int) -> bytes:
     )
 
 
-def _selector(direction: Direction | None = None, port: int = 0) -> bytes:
-    if direction is None:
-        return bytes(_SELECTOR_LEN)
+def _selector(direction: Direction, port: int, *, inbound: bool) -> bytes:
+    """Select UDP to a port. Inbound that is at any address, since a VXLAN device hears on all."""
     return (
-        _address(direction.target)
+        (bytes(16) if inbound else _address(direction.target))
         + _address(direction.source)
         + struct.pack("!HHHH", port, 0xFFFF, 0, 0)
-        + struct.pack("=HBBB3xiI", socket.AF_INET, 32, 32, socket.IPPROTO_UDP, 0, 0)
+        + struct.pack("=HBBB3xiI", socket.AF_INET, 0 if inbound else 32, 32, _UDP, 0, 0)
     )

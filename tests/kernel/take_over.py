@@ -1,0 +1,66 @@
+"""Take-over from Weave Net and the way back, with a real datapath of Open vSwitch and real keys.
+
+    python -m tests.kernel.take_over
+
+It runs on a host of its own. Whole nodes start too slowly on that kernel, so it calls their steps.
+"""
+
+from __future__ import annotations
+
+import anyio
+
+from tests import weave_host
+from tests.weave_host import run
+from weftnet.capture.adopt import adopt
+from weftnet.capture.bridge import BridgeLayout, check_foreign
+from weftnet.containers.hand_back import fit_containers, make_datapath
+from weftnet.host import reset, weave_net_ipsec
+from weftnet.host.files import HostFiles
+from weftnet.linux.devices import index_of
+from weftnet.router.fast_path.check import refusal
+
+MAC = "ce:01:00:00:00:01"
+LAYOUT = BridgeLayout("weave", MAC, 1438, "tap")
+
+
+def default_mode() -> None:
+    run("ip", "link", "add", "weave", "address", MAC, "type", "bridge")
+    weave_host.add_fast_datapath()
+    weave_host.add_ipsec("iptables-legacy", keys=True)
+    assert "UDP port 6784 is in use" in refusal(6784)
+    adopt(LAYOUT)
+    check_foreign(LAYOUT)
+    assert refusal(6784) == ""
+    anyio.run(weave_net_ipsec.remove, "weave")
+    assert run("ip", "xfrm", "state") == run("ip", "xfrm", "policy") == ""
+
+
+def way_back() -> None:
+    assert weave_host.refusal(no_fastdp=False)
+    assert make_datapath()
+    assert fit_containers("weave", HostFiles(), None, fast=True) == []
+    assert weave_host.refusal(no_fastdp=False) == ""
+    weave_host.run("ip", "link", "delete", "weave")
+    reset._remove_links("weave", reset.Keep.NOTHING)  # this kernel has no nftables for the rest
+    assert not index_of("datapath")
+
+
+def datapath_as_bridge() -> None:
+    """As with Weave Net's --no-bridged-fastdp."""
+    run("ip", "link", "add", "vethwepl1", "type", "veth", "peer", "name", "inner")
+    weave_host.add_datapath("weave", "vethwepl1")
+    run("ip", "link", "set", "weave", "address", MAC)
+    run("ip", "address", "add", "10.32.0.1/12", "dev", "weave")
+    adopt(LAYOUT)
+    check_foreign(LAYOUT)
+    assert "master weave" in run("ip", "link", "show", "vethwepl1")
+    shown = run("ip", "address", "show", "weave")
+    assert MAC in shown
+    assert "10.32.0.1/12" in shown
+    assert not index_of("vxlan-6784")
+
+
+if __name__ == "__main__":
+    default_mode()
+    way_back()
+    datapath_as_bridge()

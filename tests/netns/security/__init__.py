@@ -1,0 +1,1 @@
+"""Tests of who gets frames into the network, and of where frames go, on both paths."""

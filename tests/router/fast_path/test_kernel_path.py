@@ -1,0 +1,41 @@
+"""Which paths VXLAN may take, on kernels that can and cannot bind its source address."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from tests.host.netns_host import sh
+from tests.native.namespace import in_new_netns
+from tests.router.fast_path.test_fast_path import CLEAR
+from weftnet.capture.tap import open_tap
+from weftnet.native.datapath import Datapath
+from weftnet.router.fast_path.kernel import KernelPath
+from weftnet.router.peer_table import PeerTable
+
+TRUSTED = msgspec.structs.replace(CLEAR, trusted=("192.0.2.0/24",))
+
+
+@pytest.mark.parametrize(
+    ("binds", "connection", "source", "obstacle"),
+    [
+        (True, TRUSTED, "192.0.2.8", ""),
+        (True, CLEAR, "192.0.2.77", "this host has lost the connection's address"),
+        (False, CLEAR, "192.0.2.9", ""),
+        (False, CLEAR, "192.0.2.8", "VXLAN may leave from another address"),
+        (False, TRUSTED, "192.0.2.9", "VXLAN may leave from another address"),
+    ],
+)
+@in_new_netns
+def test_paths(binds, connection, source, obstacle) -> None:
+    sh("ip link add eth0 up type veth; ip address add 192.0.2.9/24 dev eth0")
+    sh("ip address add 192.0.2.8/24 dev eth0")
+    datapath, port = Datapath(), open_tap("port0")
+    kernel = KernelPath(datapath, PeerTable(datapath), 6784, "")
+    kernel.open("port0", 1438)
+    kernel.maps.binds = binds
+    found = kernel.path_obstacle(connection, "192.0.2.1", source)
+    kernel.close()
+    port.close()
+    assert found.startswith(obstacle)
+    assert bool(found) == bool(obstacle)

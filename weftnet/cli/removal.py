@@ -1,0 +1,97 @@
+"""The steps by which ``weft reset`` and ``weft hand-back`` take a node off its host."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from pathlib import Path
+
+import anyio
+import msgspec
+
+from weftnet.base.errors import ConfigError
+from weftnet.cli.commands.stop import stop
+from weftnet.cli.launch import service
+from weftnet.cni import install
+from weftnet.cni.gateway import withdraw
+from weftnet.cni.server import Served
+from weftnet.cni.service import CNI_SOCKET
+from weftnet.containers.interfaces import Attacher
+from weftnet.containers.records import AttachmentStore
+from weftnet.control.adopt.take_over import aside_of
+from weftnet.control.options.common import DEFAULT_CONTROL_SOCKET
+from weftnet.control.run_lock import RunLock
+from weftnet.host.reset import Keep, clean
+from weftnet.policy.knowledge import memory
+from weftnet.state.store import StateInUseError, StateStore, remove_state, state_path
+
+
+class Removal(msgspec.Struct, frozen=True):
+    """A node to be removed. ``command`` names the command in messages."""
+
+    command: str
+    db_prefix: str
+    control_socket: Path
+
+    @property
+    def directory(self) -> Path:
+        """The directory of the node's state."""
+        return Path(self.db_prefix).parent
+
+    def say(self, line: str) -> None:
+        """Print a warning."""
+        print(f"weft: {self.command}: {line}", file=sys.stderr)
+
+    def remove_plugins(self, plugin_dir: Path, config_dir: Path) -> None:
+        """Remove the CNI plugins and their network list. Raises ConfigError."""
+        into = install.Installed()
+        install.uninstall(plugin_dir, config_dir, into)
+        for line in into.warnings:
+            self.say(line)
+
+    def stop(self) -> None:
+        """Stop the node, and keep it from starting at the next boot. Raises ConfigError."""
+        if self.control_socket == DEFAULT_CONTROL_SOCKET:
+            service.end()
+        stop(self.control_socket, lambda line: print(line, file=sys.stderr))
+        RunLock(self.control_socket).forget()
+        Served(self.control_socket.with_name(CNI_SOCKET)).forget()
+
+    def remove_state(self, bridge: str) -> None:
+        """Remove the node's files, and the links on other bridges that only these identify.
+
+        Raises:
+            StateInUseError: a process of the node still runs.
+            WeftError: a file cannot be removed, or the kernel refused.
+        """
+        self._detach_elsewhere(bridge)
+        remove_state(self.db_prefix)
+        install.remove_records(self.directory)
+        (self.directory / memory.FILE).unlink(missing_ok=True)
+        # a later --adopt would take this file for a state that is still to be taken over
+        aside_of(state_path(self.db_prefix)).unlink(missing_ok=True)
+
+    @staticmethod
+    def clean_host(bridge: str, keep: Keep) -> None:
+        """Remove links, rules and addresses. Raises PlatformError."""
+        try:
+            anyio.run(withdraw)
+        finally:
+            clean(bridge, keep)
+
+    def _detach_elsewhere(self, bridge: str) -> None:
+        if not state_path(self.db_prefix).exists():
+            return
+        try:
+            with StateStore.open(self.db_prefix) as state:
+                records = AttachmentStore(state).load()
+        except StateInUseError:
+            raise
+        except ConfigError:
+            return  # a damaged file has no usable records
+        with contextlib.closing(Attacher()) as attacher:
+            for each in records:
+                if each.bridge != bridge:
+                    attacher.detach(
+                        each.container, each.ifname, host_name=each.host_ifname, mac=each.mac
+                    )

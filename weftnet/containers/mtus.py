@@ -1,0 +1,167 @@
+"""One MTU for the containers on the node's bridge.
+
+A bridge drops a packet that is too long for a port, and tells nobody. So the containers that Weave
+Net attached get the MTU of new containers, and all follow when that changes. Only an MTU that a
+user has chosen stays; status warns of it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import anyio
+from msgspec.structs import replace
+
+from weftnet.base.errors import PlatformError, WeftError
+from weftnet.base.log import kv
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.records import Attachment
+from weftnet.host.files import HostFiles
+from weftnet.linux import link_requests as req
+from weftnet.linux.links import Link, find_link, find_link_of, set_mtu
+from weftnet.linux.netns import Netns
+from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.state.store import SET_SETTING, StateStore
+
+log = logging.getLogger(__name__)
+
+#: The setting with the MTU that containers were last given.
+_SETTING: Final = "container_mtu"
+_POLL_S: Final = 5.0
+#: Where runtimes keep namespaces, and where processes show theirs.
+_PLACES: Final = (
+    ("/var/run/netns", "*"),
+    ("/var/run/docker/netns", "*"),
+    ("/proc", "[0-9]*/ns/net"),
+)
+
+
+class Namespaces:
+    """The network namespaces of a host, for the containers of which only the host end is known."""
+
+    def __init__(self, host: RouteSocket, files: HostFiles) -> None:
+        self._host = host
+        self._paths: dict[int, str] = {}
+        self._unread = _namespace_paths(files)
+
+    def of(self, end: Link) -> Netns:
+        """Open the namespace with the other end of a link.
+
+        Raises:
+            WeftError: it was not found, or cannot be opened.
+        """
+        while end.peer_nsid not in self._paths:
+            if (path := next(self._unread, None)) is None:
+                raise PlatformError("enter", f"the namespace behind {end.name}", "it has no path")
+            try:
+                with Netns.open(path) as netns:
+                    (found,) = self._host.one(req.get_nsid(netns.fileno())).found
+            except WeftError:  # a process has ended, or a file is no namespace
+                continue
+            self._paths.setdefault(found.get_attr("NETNSA_NSID"), path)
+        return Netns.open(self._paths[end.peer_nsid or 0])
+
+
+def _namespace_paths(files: HostFiles) -> Iterator[str]:
+    for directory, pattern in _PLACES:
+        # a pod without the host's processes sees them below the host's root
+        for place in dict.fromkeys((files.path(directory), f"{files.root}{directory}")):
+            yield from map(str, Path(place).glob(pattern))
+
+
+def resize(host: RouteSocket, end: Link, netns: Netns, mtu: int) -> str:
+    """Set the MTU at both ends of a container's veth pair; return the name of the inner one.
+
+    Raises:
+        PlatformError: the kernel refused, or the container has gone.
+    """
+    with netns.run(RouteSocket) as inside:
+        inner = find_link_of(inside, end.peer_index)
+        if inner is None or inner.peer_index != end.index:
+            raise PlatformError("find", f"the other end of {end.name}", "it has gone")
+        inside.one(set_mtu(inner.index, inner.name, mtu))
+    host.one(set_mtu(end.index, end.name, mtu))
+    return inner.name
+
+
+class MtuKeeper:
+    """The task that keeps the MTUs of containers on ``bridge`` equal."""
+
+    def __init__(self, attachments: Attachments, state: StateStore, bridge: str) -> None:
+        self._attachments = attachments
+        self._state = state
+        self._bridge = bridge
+        self._mtu = 0
+        self._due = anyio.Event()
+
+    def check_soon(self) -> None:
+        """Ask for the MTU at once, since the router may have another."""
+        self._due.set()
+
+    async def run(self, usual: Callable[[], int]) -> None:
+        """Follow ``usual``, the MTU of new containers or 0 for unknown, until cancelled."""
+        while True:
+            self._due = anyio.Event()
+            if (mtu := usual()) not in (0, self._mtu):
+                try:
+                    await self._follow(mtu)
+                except WeftError as err:
+                    log.warning("MTU of containers not changed", extra=kv(err=str(err)))
+            with anyio.move_on_after(_POLL_S):
+                await self._due.wait()
+
+    def warnings(self) -> tuple[str, ...]:
+        """Return a warning if containers have a smaller MTU than the others send with."""
+        narrow = [each for each in self._ours() if 0 < each.mtu < self._mtu]
+        if not narrow:
+            return ()
+        more = f" and {len(narrow) - 1} more" if len(narrow) > 1 else ""
+        text = (
+            f"container {narrow[0].label or narrow[0].container}{more}: its MTU is {narrow[0].mtu} "
+            f"and that of others {self._mtu}, so longer packets to it are lost, except TCP; attach "
+            "it again without an MTU of its own"
+        )
+        return (text,)
+
+    def _ours(self) -> list[Attachment]:
+        return [each for each in self._attachments.records if each.bridge == self._bridge]
+
+    async def _follow(self, mtu: int) -> None:
+        attachments = self._attachments
+        before = await attachments.in_thread(partial(self._state.setting, _SETTING))
+        with RouteSocket() as host:
+            namespaces = Namespaces(host, attachments.files)
+            for key in [each.key for each in self._ours()]:
+                async with attachments.alone_with(key[0]):
+                    record = attachments.get(*key)
+                    # an adopted container's record has no namespace
+                    if record is None or (record.netns and str(record.mtu) != before):
+                        continue
+                    if record.mtu != mtu:
+                        await self._change(host, namespaces, replace(record, mtu=mtu))
+        if before != str(mtu):
+            await attachments.in_thread(partial(self._remember, mtu))
+        self._mtu = mtu
+
+    async def _change(self, host: RouteSocket, namespaces: Namespaces, record: Attachment) -> None:
+        def change() -> None:
+            if (end := find_link(host, record.host_ifname)) is not None:
+                with namespaces.of(end) as netns:
+                    resize(host, end, netns, record.mtu)
+
+        fields = partial(kv, container=record.container, ifname=record.ifname, mtu=record.mtu)
+        try:
+            await self._attachments.in_thread(change)
+        except WeftError as err:
+            log.warning("MTU of a container not changed", extra=fields(err=str(err)))
+            return
+        await self._attachments.rewrite(record)
+        log.info("MTU of a container changed", extra=fields())
+
+    def _remember(self, mtu: int) -> None:
+        with self._state.change() as connection:
+            connection.execute(SET_SETTING, (_SETTING, str(mtu)))

@@ -1,0 +1,78 @@
+"""The guards on the underlay's interfaces, which drop VXLAN in clear to neighbours that use ESP.
+
+They exist only while they are needed, since a clsact qdisc excludes the ingress qdisc that traffic
+shaping begins with. The program is "guard" in native/bpf/fast.bpf.c.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from typing import Final
+
+from weftnet.base.errors import NetlinkError
+from weftnet.linux import rtnetlink as rt
+from weftnet.linux import tc
+from weftnet.linux.rtnetlink import Request, RouteSocket
+
+#: ifaddrmsg: family and interface.
+_ADDRESS: Final = struct.Struct("=B3xI")
+_ADDRESS_AT: Final = 16
+
+
+class Guards:
+    """The guards of the router with this VXLAN port. Methods raise NetlinkError."""
+
+    def __init__(self, udp_port: int) -> None:
+        self._port = udp_port
+        #: Indices of the interfaces that are guarded.
+        self.interfaces: frozenset[int] = frozenset()
+        self._foreign_qdiscs: set[int] = set()
+        self._may_exist = True  # an earlier router may have left some
+
+    def attach(self, program: int) -> None:
+        """Guard each interface with an IPv4 address, unless its qdisc is of another kind."""
+        self._may_exist = True
+        request = Request(rt.GETADDR, _ADDRESS.pack(socket.AF_INET, 0), "addresses", rt.DUMP)
+        with RouteSocket() as netlink:
+            found = netlink.listed(request, lambda each: _ADDRESS.unpack_from(each, _ADDRESS_AT)[1])
+            self.interfaces = frozenset(
+                index for index in set(found) if self._attach(netlink, index, program)
+            )
+
+    def can_guard(self, index: int) -> bool:
+        """Return whether an interface is guarded; without any guard yet, whether it could be."""
+        if self.interfaces:
+            return index in self.interfaces
+        with RouteSocket() as netlink:
+            return tc.qdiscs(netlink).get(index, tc.CLSACT) == tc.CLSACT
+
+    def _attach(self, netlink: RouteSocket, index: int, program: int) -> bool:
+        hook = self._hook(index)
+        was_there = hook.is_attached(netlink)
+        if was_there and index in self.interfaces:
+            return True
+        try:
+            if not hook.attach(netlink, program) and not was_there:
+                self._foreign_qdiscs.add(index)
+        except NetlinkError as err:
+            if err.errno not in (errno.EEXIST, errno.ENODEV):
+                raise
+            return False
+        return True
+
+    def remove(self) -> None:
+        """Remove all guards, also those that a killed router has left."""
+        if not self._may_exist:
+            return
+        self.interfaces = frozenset()
+        with RouteSocket() as netlink:
+            for index in tc.qdiscs(netlink):
+                self._hook(index).detach(netlink, keep_qdisc=index in self._foreign_qdiscs)
+        self._foreign_qdiscs.clear()
+        self._may_exist = False
+
+    def _hook(self, index: int) -> tc.Hook:
+        # the port as handle: another router of this host may have a guard here, too
+        return tc.Hook(index, f"interface {index}", tc.Side.EGRESS, self._port)

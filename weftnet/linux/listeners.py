@@ -1,0 +1,24 @@
+"""Whether other programs listen on a TCP port, or read an interface."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from pathlib import Path
+
+
+def is_port_taken(address: tuple[str, int]) -> bool:
+    """Return whether a server could not listen on an address and TCP port, since another does."""
+    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(address)
+        except OSError as err:
+            return err.errno == errno.EADDRINUSE
+    return False
+
+
+def is_read(index: int) -> bool:
+    """Return whether a packet socket of this network namespace reads the interface."""
+    rows = Path("/proc/thread-self/net/packet").read_text(encoding="ascii").splitlines()[1:]
+    return index != 0 and any(int(row.split()[4]) == index for row in rows)

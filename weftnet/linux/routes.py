@@ -1,0 +1,57 @@
+"""Route lookups for IPv4, as by ``ip route get``. They take microseconds, so any thread may ask."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from typing import Final
+
+import msgspec
+
+from weftnet.base.errors import NetlinkError
+from weftnet.linux import rtnetlink as rt
+from weftnet.linux.rtnetlink import Request, RouteSocket, attribute, read_attributes
+
+#: The netlink group with changes of the host's IPv4 addresses.
+ADDRESS_GROUP: Final = 0x10
+#: rtmsg: family, prefix lengths of destination and source, type.
+_HEAD: Final = struct.Struct("=BBB4xB4x")
+_HEAD_AT: Final = 16
+_RTA_DST, _RTA_SRC, _RTA_OIF, _RTA_PREFSRC = 1, 2, 4, 7
+_RTN_LOCAL: Final = 2
+
+
+class Path(msgspec.Struct, frozen=True):
+    """The source address and the interface by which packets leave; ``local``: they stay here."""
+
+    source: str
+    interface: int
+    local: bool = False
+
+
+def route(target: str, source: str = "") -> Path:
+    """Return the path to an address, from ``source`` or from the address that the kernel chooses.
+
+    Raises:
+        NetlinkError: there is no route, or the host lacks ``source``.
+    """
+    body = _HEAD.pack(socket.AF_INET, 32, 32 if source else 0, 0)
+    body += attribute(_RTA_DST, socket.inet_aton(target))
+    if source:
+        body += attribute(_RTA_SRC, socket.inet_aton(source))
+    with RouteSocket() as netlink:
+        (message,) = netlink.listed(Request(rt.GETROUTE, body, f"a route to {target}"), bytes)
+    found = read_attributes(message[_HEAD_AT + _HEAD.size :])
+    return Path(
+        source or socket.inet_ntoa(found.get(_RTA_PREFSRC, bytes(4))),
+        struct.unpack("=I", found.get(_RTA_OIF, bytes(4)))[0],
+        _HEAD.unpack_from(message, _HEAD_AT)[3] == _RTN_LOCAL,
+    )
+
+
+def is_local(address: str) -> bool:
+    """Return whether an address is one of this host's."""
+    try:
+        return route(address).local
+    except NetlinkError:
+        return False

@@ -1,0 +1,130 @@
+"""The node's BPF programs on tc hooks: filters of the clsact qdisc, with a priority of their own.
+
+Calls take microseconds unless another program holds the kernel's lock for links. Each raises
+NetlinkError if the kernel refuses. Ref: linux/pkt_sched.h, linux/pkt_cls.h.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+import socket
+import struct
+from typing import Final
+
+import msgspec
+
+from weftnet.base.errors import NetlinkError
+from weftnet.linux import rtnetlink as rt
+from weftnet.linux.rtnetlink import Request, RouteSocket, attribute, read_attributes, text_of
+
+#: The netlink group with changes of qdiscs and filters.
+GROUP: Final = 0x8
+CLSACT: Final = "clsact"
+_PRIORITY: Final = 0x7766
+_NAME: Final = "weft"
+_NEWQDISC, _DELQDISC, _NEWTFILTER, _DELTFILTER = 36, 37, 44, 45
+_CREATE: Final = 0x400
+#: tcmsg: interface, handle, parent, and a filter's priority and protocol.
+_HEAD: Final = struct.Struct("=4xiIII")
+_HEAD_AT: Final = 16
+#: Handle and parent of a clsact or ingress qdisc; an interface has one of the two at most.
+_QDISC, _QDISC_PARENT = 0xFFFF_0000, 0xFFFF_FFF1
+_KIND, _OPTIONS, _CHAIN = 1, 2, 11
+_BPF_FD, _BPF_NAME, _BPF_FLAGS = 6, 7, 8
+_DIRECT_ACTION: Final = 1
+_OURS: Final = _PRIORITY << 16 | socket.htons(3)  # ETH_P_ALL
+
+
+class Side(enum.IntEnum):
+    """The two sides of a clsact qdisc, by their handles."""
+
+    INGRESS = 0xFFFF_FFF2
+    EGRESS = 0xFFFF_FFF3
+
+
+class Filter(msgspec.Struct, frozen=True):
+    """A filter. Those with lower ``priority`` numbers run first."""
+
+    kind: str
+    priority: int
+    handle: int
+
+
+class Hook(msgspec.Struct, frozen=True):
+    """The place of one of the node's programs; ``name`` is the interface's, for messages."""
+
+    index: int
+    name: str
+    side: Side
+    handle: int = 1
+
+    def filters(self, netlink: RouteSocket) -> list[Filter]:
+        """List all filters on this side of the interface."""
+        body = _HEAD.pack(self.index, 0, self.side, 0) + attribute(_CHAIN, 0)
+        return netlink.listed(Request(rt.GETTFILTER, body, self.name, rt.DUMP), _read_filter)
+
+    def is_attached(self, netlink: RouteSocket) -> bool:
+        """Return whether a program of the node is here."""
+        return Filter("bpf", _PRIORITY, self.handle) in self.filters(netlink)
+
+    def ahead(self, netlink: RouteSocket) -> Filter | None:
+        """Return the first filter of another program that runs before the node's."""
+        return next((each for each in self.filters(netlink) if each.priority < _PRIORITY), None)
+
+    def attach(self, netlink: RouteSocket, program: int) -> bool:
+        """Attach a program in place of an earlier one; return whether the qdisc had to be made.
+
+        Raises:
+            NetlinkError: with EEXIST if an ingress qdisc keeps the egress side from existing.
+        """
+        made = not netlink.one(self._qdisc(_NEWQDISC, rt.MAKE), errno.EEXIST).errno
+        # an ingress qdisc would take the filter, and run it for the wrong direction
+        if not made and self.side is Side.EGRESS and qdiscs(netlink).get(self.index) != CLSACT:
+            reason = "it has an ingress qdisc; replace that by clsact"
+            raise NetlinkError("attach a filter to", self.name, reason, errno.EEXIST)
+        options = (
+            attribute(_BPF_FD, program)
+            + attribute(_BPF_NAME, _NAME)
+            + attribute(_BPF_FLAGS, _DIRECT_ACTION)
+        )
+        body = self._filter() + attribute(_OPTIONS, options)
+        netlink.one(Request(_NEWTFILTER, body, self.name, _CREATE))
+        return made
+
+    def detach(self, netlink: RouteSocket, *, keep_qdisc: bool = False) -> None:
+        """Remove the program if it is there, and the qdisc if no other filter needs it."""
+        if not self.is_attached(netlink):
+            return
+        gone = (errno.ENOENT, errno.EINVAL, errno.ENODEV)
+        netlink.one(Request(_DELTFILTER, self._filter(), self.name), *gone)
+        sides = (Hook(self.index, self.name, side) for side in Side)
+        if not keep_qdisc and not any(each.filters(netlink) for each in sides):
+            netlink.one(self._qdisc(_DELQDISC), *gone)
+
+    def _filter(self) -> bytes:
+        return _HEAD.pack(self.index, self.handle, self.side, _OURS) + attribute(_KIND, "bpf")
+
+    def _qdisc(self, kind: int, flags: int = 0) -> Request:
+        body = _HEAD.pack(self.index, _QDISC, _QDISC_PARENT, 0) + attribute(_KIND, CLSACT)
+        return Request(kind, body, self.name, flags)
+
+
+def qdiscs(netlink: RouteSocket) -> dict[int, str]:
+    """Return "clsact" or "ingress" for each interface that has such a qdisc, by its index."""
+    found = {}
+    request = Request(rt.GETQDISC, _HEAD.pack(0, 0, 0, 0), "qdiscs", rt.DUMP)
+    for message in netlink.listed(request, bytes):
+        index, _, parent, _ = _HEAD.unpack_from(message, _HEAD_AT)
+        if parent == _QDISC_PARENT:
+            found[index] = _kind(message)
+    return found
+
+
+def _read_filter(message: bytes) -> Filter:
+    _, handle, _, info = _HEAD.unpack_from(message, _HEAD_AT)
+    return Filter(_kind(message), info >> 16, handle)
+
+
+def _kind(message: bytes) -> str:
+    return text_of(read_attributes(message[_HEAD_AT + _HEAD.size :]).get(_KIND, b""))
