@@ -26,6 +26,12 @@ pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(1800)]
 DOCUMENT = (ROOT / "docs" / "kubernetes-migration.md").read_text(encoding="utf-8")
 ROLLOUT_S = 300
 ON_NODE = "# on the node"
+POLICY = {
+    "apiVersion": "networking.k8s.io/v1",
+    "kind": "NetworkPolicy",
+    "metadata": {"name": "closed", "namespace": "default"},
+    "spec": {"podSelector": {}},
+}
 
 
 class Reader:
@@ -98,6 +104,10 @@ async def is_weaves(node: KubeNode) -> bool:
     return done.returncode == 0 and not await is_ours(node)
 
 
+async def has_policy_tables(node: KubeNode) -> bool:
+    return "weave_npc" in (await node.host.run("nft", "list", "tables")).stdout
+
+
 async def test_there_and_back_and_there_again(reader: Reader) -> None:
     cluster = reader.cluster
     first, second = cluster.nodes
@@ -120,17 +130,19 @@ async def test_there_and_back_and_there_again(reader: Reader) -> None:
     await all_answer(cluster, servers)
     assert await pods(cluster) == before, "they are the same, with the same addresses"
 
+    await cluster.apply(json.dumps(POLICY))
     await reader.follow("The way back", first, last=1)
     for node in cluster.nodes:
         assert await is_ours(node)
-        assert "weave_npc" in (await node.host.run("nft", "list", "tables")).stdout
+        await until(lambda node=node: has_policy_tables(node), "the policy is enforced", 60.0)
     await reader.follow("The way back", first, first=1, last=-1)
     await reader.follow("The way back", second, first=1, last=3)
     await reader.follow("A node without the package", second)
     await reader.follow("The way back", second, first=4, last=-1)
     for node in cluster.nodes:
         assert await is_weaves(node)
-        assert "weave_npc" not in (await node.host.run("nft", "list", "tables")).stdout
+        assert not await has_policy_tables(node)
+    await cluster.kubectl("delete", "networkpolicy", "closed")
     await reader.follow("The way back", first, first=-1)
     await cluster.rolled_out()
     await cluster.until_ready()
