@@ -50,8 +50,9 @@ def test_an_interrupted_run_has_not_passed(tmp_path: Path) -> None:
 
 
 def test_each_test_is_in_exactly_one_suite() -> None:
-    commands = [suite.command for stage in TIERS["all"] for suite in stage if suite.coverable]
-    expressions = [command[command.index("-m", 2) + 1] for command in commands]
+    commands = [suite.command for stage in TIERS["all"] for suite in stage]
+    arguments = [each[each.index("pytest") :] for each in commands if "pytest" in each]
+    expressions = [each[each.index("-m") + 1] for each in arguments if "-m" in each]
     possible = [{}, {"root": True}] + [
         {"root": True, "system": True, "smoke": smoke, "alone": alone}
         for smoke, alone in itertools.product((False, True), repeat=2)

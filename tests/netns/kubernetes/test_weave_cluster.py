@@ -61,6 +61,15 @@ async def held(host: Host) -> dict[str, list[str]]:
     return {each["containerid"]: each["addrs"] for each in found["owned"]}
 
 
+async def rules_removed(host: Host) -> None:
+    """Wait for the removal of Weave Net's rules, which follows the node's own network policy."""
+
+    async def are_gone() -> bool:
+        return "WEAVE" not in (await host.run("iptables-save")).stdout
+
+    await until(are_gone, f"Weave Net's rules are removed from {host.name}", 30.0, 0.2)
+
+
 async def test_a_cluster_is_taken_over_node_by_node(tmp_path: Path, pods: list[Pod]) -> None:
     async with Lab(3) as lab:
         with Cluster(lab, tmp_path) as cluster:
@@ -92,7 +101,7 @@ async def test_a_cluster_is_taken_over_node_by_node(tmp_path: Path, pods: list[P
                     LOST,
                 }
                 assert not has_interface(host, "vethwe-pcap")
-                assert "WEAVE" not in (await host.run("iptables-save")).stdout
+                await rules_removed(host)
                 shape = json.loads((host.run_path / "net.d" / CONFLIST).read_text())
                 assert shape["plugins"][0][MARKER], "the network list is ours"
                 await reach(running, f"after {host.name} was taken over")
