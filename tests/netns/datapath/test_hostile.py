@@ -1,4 +1,4 @@
-"""Tests of malformed, truncated and forged datagrams from a host that is not in the mesh.
+"""Tests of malformed, truncated and forged datagrams, from a stranger or a neighbour's address.
 
 No process may crash, each datagram is counted under its reason, and real traffic goes on.
 bench/system/hostile.py measures how fast real traffic remains, with the same program.
@@ -36,7 +36,8 @@ pytestmark = [*netns(60), pytest.mark.alone]
 PORT = 6783
 EVIL_ADDRESS = "10.99.0.200"
 FLOOD_PER_SECOND = 200_000
-#: What each kind of datagram counts as at the router that gets it.
+#: What each kind of datagram counts as, if it comes from the address of the neighbour that it
+#: names.
 REASONS: dict[str, tuple[str, ...]] = {
     "drop_short_datagram": ("empty", "short"),
     "drop_unknown_sender": ("garbage", "unknown_sender"),
@@ -48,6 +49,15 @@ REASONS: dict[str, tuple[str, ...]] = {
     "drop_stray_special": ("stray_special",),
     "special_frames": ("heartbeat",),
 }
+#: From other addresses, records are dropped before their peers are looked up.
+STRANGERS_REASONS = (
+    "drop_short_datagram",
+    "drop_unknown_sender",
+    "drop_truncated_record",
+    "drop_trailing_bytes",
+    "drop_wrong_address",
+    "special_frames",
+)
 FDB_CAPACITY: int = lib.WN_FDB_CAPACITY
 
 
@@ -73,12 +83,10 @@ def _argv(tool: Path, lab: Lab, seconds: float, per_second: int) -> list[str]:
     return [str(tool), *target, neighbour, victim, third]
 
 
-async def test_everything_is_counted_under_its_reason(
-    lab: Lab, evil: Node, hostile_tool: Path
-) -> None:
-    victim = lab.hosts[1]
+async def test_everything_is_counted_under_its_reason(lab: Lab, hostile_tool: Path) -> None:
+    neighbour, victim, _ = lab.hosts
     before = await counters(victim)
-    done = await evil.run(*_argv(hostile_tool, lab, 1.0, 10_000))
+    done = await neighbour.run(*_argv(hostile_tool, lab, 1.0, 10_000))
     sent = msgspec.json.decode(done.stdout, type=dict[str, float])
     assert sent["datagrams"] > 5000
 
@@ -128,14 +136,14 @@ async def test_real_traffic_goes_on_beside_a_flood(
     found = grown(before, await counters(victim))
     # What the router did not get to read is counted too.
     assert found["received_datagrams"] + found.get("drop_socket_buffer", 0) > sent["datagrams"]
-    for name in REASONS:
+    for name in STRANGERS_REASONS:
         assert found.get(name, 0) > 0, name
     assert (await one.ping(other, count=20)).lost == 0
     assert (await victim.report())["Ready"]
 
 
-def _forge(evil: Node, victim: Host, datagrams: list[bytes]) -> None:
-    sender = evil.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+def _forge(origin: Node, victim: Host, datagrams: list[bytes]) -> None:
+    sender = origin.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     with sender:
         for datagram in datagrams:
             sender.sendto(datagram, (victim.address, PORT))
@@ -145,19 +153,19 @@ def _name(host: Host) -> bytes:
     return bytes.fromhex(host.peer_name.replace(":", ""))
 
 
-async def test_datagrams_of_every_length(lab: Lab, evil: Node) -> None:
+async def test_datagrams_of_every_length(lab: Lab) -> None:
     """Datagrams with the name of a known sender and random bytes of any length do no harm."""
     seeded = random.Random(1)
     victim, neighbour = lab.hosts[1], _name(lab.hosts[0])
     lengths = [*range(200), *range(1000, 65502, 1500), 65500, 65501]
     routers = victim.pids("router")
-    _forge(evil, victim, [neighbour + seeded.randbytes(length) for length in lengths])
+    _forge(lab.hosts[0], victim, [neighbour + seeded.randbytes(length) for length in lengths])
     one, other, _ = lab.containers
     assert (await one.ping(other, count=10)).lost == 0
     assert victim.pids("router") == routers
 
 
-async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab, evil: Node) -> None:
+async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab) -> None:
     """Forged frames cannot fill the FDB beyond its limit."""
     victim, neighbour, ourself = lab.hosts[1], _name(lab.hosts[0]), _name(lab.hosts[1])
     one, other, third = lab.containers
@@ -166,7 +174,7 @@ async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab, evil: Node) ->
     per_datagram = 50
     for first in range(0, wanted, per_datagram * 100):
         _forge(
-            evil,
+            lab.hosts[0],
             victim,
             [
                 neighbour
