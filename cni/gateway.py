@@ -414,7 +414,7 @@ class HostExposure:
         if bridge == self.own:
             if all(each.address != address for each in self._host.exposed):
                 await self._host.expose_address(address)
-        elif self._filters_packets:
+        elif self._host.filters_packets:
             await self._open_other(bridge, Exposed(address))
 
     def look_soon(self) -> None:
@@ -457,11 +457,6 @@ class HostExposure:
             for bridge, known in self._filters.items()
             if known.problem
         ]
-
-    @property
-    def _filters_packets(self) -> bool:
-        """True while the node manages the packet filter, so has looked at it at least once."""
-        return self._host.view().counters["reconciles"] > 0
 
     async def _open_other(self, bridge: str, exposed: Exposed) -> None:
         async with self._lock:

@@ -30,9 +30,9 @@ from weftnet.base.errors import (
     ClaimConflictError,
     CniError,
     ConfigError,
-    NoAddressError,
     NotStoredError,
     OutOfBoundsError,
+    PoolExhaustedError,
     RemoteProtocolError,
     WeftError,
 )
@@ -463,9 +463,8 @@ def translate(error: WeftError) -> CniError:
             code = Code.IO_FAILURE
         case OutOfBoundsError() | ConfigError():
             code = Code.INVALID_CONFIG
-        case NoAddressError():
-            # only the error's text tells whether the allocator waited for space or for peers
-            code = Code.POOL_EXHAUSTED if "free address" in str(error) else Code.TRY_AGAIN
+        case PoolExhaustedError():
+            code = Code.POOL_EXHAUSTED
         case ClaimConflictError():
             code = Code.ADDRESS_IN_USE
         case AllocationError():

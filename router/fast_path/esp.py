@@ -121,7 +121,7 @@ class Protection:
             ipsec.test_support()
             self.ipsec = ipsec
         except PlatformError as err:
-            self.refused = str(err).removeprefix("use IPsec: ")
+            self.refused = err.reason if err.operation == "use" else str(err)
             if ipsec is not None:
                 ipsec.close()
 

@@ -7,9 +7,17 @@ carry the numbers that a caller needs to act.
 
 from __future__ import annotations
 
+from errno import EACCES, EPERM
+
 
 class WeftError(Exception):
-    """Base class of all errors that this program raises on purpose."""
+    """Base class of all errors that this program raises on purpose.
+
+    Code decides by an error's class and attributes, never by its text.
+    """
+
+    #: Whether the cause is a lack of privilege.
+    denied = False
 
 
 class ConfigError(WeftError):
@@ -23,6 +31,12 @@ class ConfigError(WeftError):
             char if char.isprintable() else char.encode("unicode_escape").decode("ascii")
             for char in super().__str__()
         )
+
+
+class AccessDeniedError(ConfigError):
+    """A file, socket or process that this user may not use."""
+
+    denied = True
 
 
 class ProtocolError(WeftError):
@@ -76,7 +90,9 @@ class PlatformError(WeftError):
         super().__init__(f"{operation} {subject}: {reason}")
         self.operation = operation
         self.subject = subject
+        self.reason = reason
         self.errno = errno
+        self.denied = errno in (EPERM, EACCES)
 
 
 class CaptureError(PlatformError):
@@ -127,6 +143,10 @@ class NotHeldError(AllocationError):
 
 class NoAddressError(AllocationError):
     """The end of the caller's deadline without an address; the text names the missing event."""
+
+
+class PoolExhaustedError(NoAddressError):
+    """The same, while every address of the subnet is in use, so that waiting does not help."""
 
 
 class TakeOverRefusedError(AllocationError):

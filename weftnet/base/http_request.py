@@ -75,3 +75,8 @@ def request(
             extensions={"timeout": dict.fromkeys(("connect", "read", "write", "pool"), timeout_s)},
         )
     return Answer(answer.status, answer.content, urlsplit(target).path)
+
+
+def is_denied(error: Exception) -> bool:
+    """Return whether a request failed because this user may not open the socket."""
+    return any(isinstance(cause, PermissionError) for cause in error.args)

@@ -16,8 +16,17 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from weftnet.base.api_texts import NO_CONTAINERS
 from weftnet.base.errors import ConfigError, WeftError
-from weftnet.base.http_request import CUT_OFF, NO_ANSWER, TARGET_LEN_MAX, UNREACHED, Answer, request
+from weftnet.base.http_request import (
+    CUT_OFF,
+    NO_ANSWER,
+    TARGET_LEN_MAX,
+    UNREACHED,
+    Answer,
+    is_denied,
+    request,
+)
 from weftnet.control.http_addr import OPTION, HttpAddr, UnixAddr, parse_http_addrs
 from weftnet.control.run_lock import LOCK_NAME, RunLock
 
@@ -33,8 +42,9 @@ _CHANGE_TIMEOUT_S: Final = 60.0
 class NodeUnreachableError(WeftError):
     """The error of a node that does not answer: ``exit_code`` 1 if never launched, 2 if stopped."""
 
-    def __init__(self, message: str, exit_code: int) -> None:
+    def __init__(self, message: str, exit_code: int, *, denied: bool = False) -> None:
         super().__init__(message)
+        self.denied = denied
         self.exit_code = exit_code
 
 
@@ -55,9 +65,8 @@ class _Failures(msgspec.Struct):
 
     def error(self, launcher: str) -> NodeUnreachableError:
         if self.denied:
-            return NodeUnreachableError(
-                f"{OPTION}: {self.denied[0]}: permission denied; run as root", EXIT_NOT_LAUNCHED
-            )
+            text = f"{OPTION}: {self.denied[0]}: permission denied; run as root"
+            return NodeUnreachableError(text, EXIT_NOT_LAUNCHED, denied=True)
         if launcher and not self.absent:
             return NodeUnreachableError(
                 f"{OPTION}: the node ({launcher}) does not answer at "
@@ -187,7 +196,7 @@ def check(answer: Answer) -> None:
     if answer.is_success:
         return
     said = "; ".join(line for line in answer.text.splitlines() if line.strip())
-    if answer.status == HTTPStatus.NOT_FOUND and "--static" not in said:
+    if answer.status == HTTPStatus.NOT_FOUND and said != NO_CONTAINERS:
         said = f"the node does not know {answer.path}"
     raise AnswerError(said or f"the node answered {answer.status}", answer.status)
 
@@ -232,8 +241,7 @@ def _request(
                 break  # only users who may open the socket get this page
             return answer
         except UNREACHED as err:
-            denied = "Permission denied" in str(err)
-            (failures.denied if denied else failures.dead).append(str(address))
+            (failures.denied if is_denied(err) else failures.dead).append(str(address))
         except CUT_OFF:
             failures.dead.append(str(address))
         except NO_ANSWER as err:

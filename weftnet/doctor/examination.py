@@ -101,7 +101,7 @@ async def _guarded(
     try:
         return await look(options)
     except PlatformError as err:
-        if os.geteuid() != 0 and "run as root" in str(err):
+        if os.geteuid() != 0 and err.denied:
             return []  # the first check says so
         return [Check(name, FAIL, str(err), "solve this problem, then run weft doctor again")]
 
@@ -338,8 +338,7 @@ async def _overlap(options: DoctorOptions) -> list[Check]:
     try:
         overlap.check_range(options.range_, routes, options.allowed)
     except overlap.OverlapError as err:
-        detail, _, remedy = str(err).partition("; ")
-        return [Check("overlap", FAIL, detail, remedy)]
+        return [Check("overlap", FAIL, err.detail, err.remedy)]
     return [Check("overlap", OK, f"no route of this host into {options.range_}")]
 
 

@@ -36,6 +36,11 @@ SUGGESTIONS: Final = 3
 class OverlapError(ConfigError):
     """A range or an address to which the host has a route already."""
 
+    def __init__(self, detail: str, remedy: str = "") -> None:
+        super().__init__(f"{detail}; {remedy}" if remedy else detail)
+        self.detail = detail
+        self.remedy = remedy
+
 
 class HostRoute(msgspec.Struct, frozen=True):
     """A route of the host to ``network``; ``device`` is "" if the route has none."""
@@ -88,8 +93,8 @@ def check_range(
     free = ", ".join(str(each) for each in free_ranges(range_.prefixlen, routes))
     other = f"give {option} one of those that are free here: {free}" if free else "none is free"
     raise OverlapError(
-        f"Network {range_} overlaps with existing route {route.network} on host;"
-        f" {other}; or accept it with --allow-overlap {route.network}"
+        f"Network {range_} overlaps with existing route {route.network} on host",
+        f"{other}; or accept it with --allow-overlap {route.network}",
     )
 
 

@@ -174,6 +174,11 @@ class HostService:
             self._routers = routers
             self._wishes.set()
 
+    @property
+    def filters_packets(self) -> bool:
+        """Whether the node manages the host's packet filter."""
+        return self._settings.packet_filter and self._settings.backend is not Backend.NONE
+
     def rules_for(self, bridge: str, gateway: Exposed) -> HostRules:
         """Return the rules for a further bridge, whose containers must not reach routers either."""
         settings = self._settings

@@ -18,7 +18,8 @@ from weftnet.base.names import PeerName
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.outside import OUTSIDE_CHANNEL, Outside
 from weftnet.ipam.options import CHANNEL, KnownPeer
-from weftnet.mesh.core import CONNECT_TO_SELF, MeshCore
+from weftnet.mesh.connection.close_reason import CloseReason
+from weftnet.mesh.core import MeshCore
 from weftnet.mesh.gossip.gossip import Blobs, GossipData
 from weftnet.mesh.node import MeshNode
 
@@ -185,7 +186,7 @@ def count_targets(core: MeshCore) -> int:
 
     def may_be_another(addr: str) -> bool:
         target = targets.get(addr)
-        return target is None or target.last_error != CONNECT_TO_SELF
+        return target is None or target.last_error is not CloseReason.OURSELF
 
     addrs = map(core.dialer.addrs, core.dialer.direct.values())
     return sum(not each or any(map(may_be_another, each)) for each in addrs)

@@ -293,7 +293,7 @@ class IpamService:
             raise NoAddressError("the node stops; try again when it runs")
         error = ticket.answer.error
         if isinstance(error, NoAddressError) and ticket.cause:
-            raise NoAddressError(f"gave up waiting for {ticket.cause}") from error
+            raise type(error)(f"gave up waiting for {ticket.cause}") from error
         if error is not None:
             raise error
         return ticket.answer.value

@@ -5,6 +5,7 @@ Source of truth: docs/protocol/addresses.md#status.
 
 from __future__ import annotations
 
+import enum
 from enum import Enum
 
 import msgspec
@@ -71,15 +72,28 @@ class PeerShare(msgspec.Struct, frozen=True):
     is_ourself: bool
 
 
-class Waiting(msgspec.Struct, frozen=True):
-    """A waiting request: its ident, "" for ``weft prime``, and the cause of its wait.
+class WaitReason(enum.Enum):
+    """What a request waits for."""
 
-    ``stuck`` is true if the wait does not end by itself.
-    """
+    RING = enum.auto()
+    RESPONSE = enum.auto()
+    HOLD_DOWN = enum.auto()
+    UNREACHABLE_PEER = enum.auto()
+    DUPLICATE_NAME = enum.auto()
+    EXHAUSTED = enum.auto()
+
+
+class Waiting(msgspec.Struct, frozen=True):
+    """A waiting request: its ident, "" for ``weft prime``, and its reason, also in words."""
 
     ident: str
     cause: str
-    stuck: bool
+    reason: WaitReason
+
+    @property
+    def stuck(self) -> bool:
+        """True if the wait does not end by itself."""
+        return self.reason not in (WaitReason.RING, WaitReason.RESPONSE, WaitReason.HOLD_DOWN)
 
 
 class IpamStatus(msgspec.Struct, frozen=True):

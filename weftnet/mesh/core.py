@@ -27,9 +27,9 @@ from weftnet.base.errors import CryptoError, PasswordMismatchError, ProtocolErro
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.connection.admission import ANSWER_S, GUEST_S, Admission, longest_waiting
+from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.connection import (
     QUEUE_FULL,
-    READ_TIMEOUT,
     Connection,
     ConnectionState,
     Message,
@@ -57,8 +57,6 @@ from weftnet.mesh.topology.topology import CHANNEL
 
 #: Limit of inbound connections that have not introduced themselves yet.
 HANDSHAKES_MAX: Final = 64
-GAVE_NO_ANSWER: Final = "gave no answer when its peer connected again"
-CONNECT_TO_SELF: Final = "cannot connect to ourself"
 
 
 class MeshCore:
@@ -300,7 +298,7 @@ class MeshCore:
         if (refused := self._refusal(connection, features)) is not None:
             never = features.name == self.options.name
             self._end(connection, refused, now, never_again=never)
-            if refused == CONNECT_TO_SELF:
+            if refused is CloseReason.OURSELF:
                 # the other end is ours too, and would only see an end of the stream
                 for other in self.connections():
                     if other.conn_id == features.conn_id:
@@ -349,7 +347,7 @@ class MeshCore:
         """Ask a connection's other end for a sign of life; without one the connection ends."""
         if connection.ident not in self._undecided.values():
             connection.queue.add_message(Tag.HEARTBEAT)
-            connection.end_at(now + ANSWER_S, GAVE_NO_ANSWER)
+            connection.end_at(now + ANSWER_S, CloseReason.NO_RESPONSE)
             self._timers.set_by(connection.ident, connection.deadline)
             self._events.append(events.AwaitAck(connection.ident))
 
@@ -374,7 +372,7 @@ class MeshCore:
                 return None
             return f"Found unknown remote name: {features.name} at {connection.addr}"
         if features.uid == ours.uid:
-            return CONNECT_TO_SELF
+            return CloseReason.OURSELF
         self._events.append(events.NameCollision(features.name, features.nick, connection.addr))
         theirs = f"{features.name}({features.nick})"
         return f'local "{ours}" and remote "{theirs}" peer names collision'
@@ -503,7 +501,7 @@ class MeshCore:
                 self._events.append(events.ConnectionGone(connection.ident, peer.name, reason, cut))
             else:
                 self._changes.collect_soon(now)
-        if reason != CONNECT_TO_SELF:
+        if reason is not CloseReason.OURSELF:
             self.dialer.terminations += 1
         soon = soon or (cut and established)
         self.dialer.ended(connection.target, reason, now, never_again=never_again, soon=soon)
@@ -538,7 +536,7 @@ class MeshCore:
             return
         if (reason := connection.check_time(now)) is not None:
             # a silent peer has not closed the connection: datagrams may still get through
-            silent = reason in (READ_TIMEOUT, GAVE_NO_ANSWER)
+            silent = reason is CloseReason.READ_TIMEOUT or reason is CloseReason.NO_RESPONSE
             farewell = Farewell(reason, full=connection.guest)
             self._end(connection, reason, now, cut=silent, farewell=farewell)
         else:

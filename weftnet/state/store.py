@@ -330,7 +330,7 @@ class StateStore:
             execute("BEGIN IMMEDIATE")  # fails now if another process has the file
             execute("COMMIT")
         except sqlite3.OperationalError as err:
-            if "locked" in str(err):
+            if err.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
                 raise StateInUseError(f"--db-prefix: {say_in_use(self.path)}") from err
             raise ConfigError(f"--db-prefix: cannot use {self.path}: {err}") from err
         except (sqlite3.DatabaseError, UnicodeDecodeError) as err:  # the latter: in SQLite's text

@@ -15,10 +15,10 @@ import anyio
 
 from weftnet.base.errors import (
     ClaimConflictError,
-    NoAddressError,
     NotHeldError,
     NotStoredError,
     OutOfBoundsError,
+    PoolExhaustedError,
 )
 
 
@@ -54,7 +54,7 @@ class Book:
         for address in network.hosts():
             if address not in taken:
                 return self._put(ident, IPv4Interface(f"{address}/{network.prefixlen}"))
-        raise NoAddressError(f"no free address in {network}")
+        raise PoolExhaustedError(f"no free address in {network}")
 
     async def claim(
         self,

@@ -311,7 +311,7 @@ def test_a_deadline_says_what_was_waited_for() -> None:
     late = one.last()
     cluster.pass_time(4)
     assert said(one.answers[late]) == (
-        "NoAddressError: gave up waiting for a free address in 10.32.0.0/29"
+        "PoolExhaustedError: gave up waiting for a free address in 10.32.0.0/29"
     )
 
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.ipam.cluster import Cluster, name_of
+from weftnet.cni.codes import Code
+from weftnet.cni.server import translate
 from weftnet.ipam.options import Mode
 
 
@@ -81,3 +85,17 @@ def test_an_observer_says_who_has_to_begin() -> None:
     cluster = Cluster(1, mode=Mode.OBSERVER)
     cluster.hosts[0].allocate("c")
     assert "run 'weft prime' there" in causes(cluster)[0]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "dead", "code"),
+    [(1, (), Code.POOL_EXHAUSTED), (3, (3,), Code.TRY_AGAIN)],
+    ids=["all in use", "owner unreachable"],
+)
+def test_a_runtime_is_told_to_give_up_only_if_all_are_in_use(hosts, dead, code) -> None:
+    cluster = full(hosts, *dead)
+    one = cluster.hosts[0]
+    one.allocate("late", deadline=cluster.now + 3)
+    late = one.last()
+    cluster.pass_time(4)
+    assert translate(one.answers[late].error).code == code

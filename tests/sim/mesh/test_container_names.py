@@ -11,7 +11,7 @@ import pytest
 from tests.sim.mesh.net import Host, Net
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
-from weftnet.mesh.connection.connection import READ_TIMEOUT
+from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.gossip.dns_wire import CHANNEL, TOMBSTONE_LIFE_S, Name, State, decode
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.nameserver.channel import NameChannel
@@ -36,7 +36,10 @@ class Names:
 
         def with_names(event: events.Event, now: float) -> None:
             act(event, now)
-            if isinstance(event, events.ConnectionGone) and event.reason == READ_TIMEOUT:
+            if (
+                isinstance(event, events.ConnectionGone)
+                and event.reason == CloseReason.READ_TIMEOUT
+            ):
                 self.channel.fell_silent(event.peer)
                 self._settle()
             if isinstance(event, events.RoutesChanged | events.PeersGone):

@@ -142,12 +142,12 @@ def _still_dialled(http_addr: str) -> list[str]:
 
 def silent_targets(router: dict[str, Any]) -> list[str]:
     """Return a report's targets that do not answer, without the node itself."""
-    from weftnet.mesh.core import CONNECT_TO_SELF
+    from weftnet.mesh.connection.close_reason import CloseReason
 
     silent = {
         each["Address"]
         for each in router["Connections"] or ()
-        if each["State"] in _SILENT and each["Error"] != CONNECT_TO_SELF
+        if each["State"] in _SILENT and each["Error"] != CloseReason.OURSELF
     }
     silent |= {address.rpartition(":")[0] for address in silent}
     return [target for target in router["Targets"] or () if target in silent]

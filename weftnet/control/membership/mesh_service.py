@@ -44,7 +44,7 @@ from weftnet.control.router_link.link_core import OverlayNews, RouterJoined
 from weftnet.crypto.ciphers import FEATURE
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.mesh import events
-from weftnet.mesh.connection.connection import READ_TIMEOUT
+from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.dialer import DirectPeer, TargetState
 from weftnet.mesh.gossip.dns_relay import DnsRelay
@@ -390,7 +390,7 @@ class MeshService:
     def _gone(self, event: events.ConnectionGone) -> None:
         log.info("connection gone", extra=kv(peer=event.peer, reason=event.reason))
         self._links.gone(event)
-        if event.reason == READ_TIMEOUT:
+        if event.reason is CloseReason.READ_TIMEOUT:
             self._observer.fell_silent(event.peer)
         self._dirty.set()
 

@@ -9,7 +9,8 @@ import msgspec
 
 from weftnet.base.names import PeerName, format_peer
 from weftnet.mesh import events
-from weftnet.mesh.core import CONNECT_TO_SELF, MeshCore
+from weftnet.mesh.connection.close_reason import CloseReason
+from weftnet.mesh.core import MeshCore
 
 #: Most warnings of one kind; each is about one peer.
 _EACH_MAX: Final = 3
@@ -72,7 +73,7 @@ def unreached(core: MeshCore, now: float) -> Iterator[str]:
     """Yield warnings about given peers that were never reached, or that have long been away."""
     found = [(text, "was never reached", why) for text, why in core.dialer.unreached().items()]
     found += [(text, "has been away for long", why) for text, why in core.dialer.away(now).items()]
-    found = [each for each in found if each[2] != CONNECT_TO_SELF]
+    found = [each for each in found if each[2] is not CloseReason.OURSELF]
     for text, what, why in found[:_EACH_MAX]:
         yield f"peer {text} {what} ({why}); if it is gone, run 'weft forget {text}'"
     if len(found) > _EACH_MAX:

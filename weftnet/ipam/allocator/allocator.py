@@ -38,7 +38,7 @@ from weftnet.ipam.events import Event
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.report import make_status
 from weftnet.ipam.ring.election import Election
-from weftnet.ipam.status import IpamStatus, Waiting
+from weftnet.ipam.status import IpamStatus, Waiting, WaitReason
 from weftnet.ipam.store import Change, Holding, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
@@ -353,7 +353,7 @@ class Allocator:
     def timeout(self, now: float) -> None:
         """Do everything that is due."""
         self._now = now
-        self._requests.expire(now)
+        self._requests.expire(now, self._is_exhausted)
         self._lifecycle.release_expired(now)
         self._lifecycle.expire(now)
         self.outside.timeout(now)
@@ -450,6 +450,9 @@ class Allocator:
     def waiting(self, request: int | None = None) -> tuple[Waiting, ...]:
         """List what requests wait for: all waiting requests, or only ``request`` if it waits."""
         return list_waiting(self._context, self._requests, request)
+
+    def _is_exhausted(self, request: int) -> bool:
+        return any(each.reason is WaitReason.EXHAUSTED for each in self.waiting(request))
 
     def owned(self) -> Iterator[tuple[str, tuple[Cidr, ...]]]:
         """Iterate over all held addresses by ident (``GET /ip``), the oldest first."""

@@ -22,6 +22,7 @@ from weftnet.base.errors import (
     NoAddressError,
     NotHeldError,
     OutOfBoundsError,
+    PoolExhaustedError,
     RequestCancelledError,
 )
 from weftnet.base.names import PeerName
@@ -376,15 +377,19 @@ class Requests:
             heapq.heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else None
 
-    def expire(self, now: float) -> None:
-        """Answer the requests whose deadline has passed with an error."""
+    def expire(self, now: float, is_exhausted: Callable[[int], bool]) -> None:
+        """Fail the requests whose deadline has passed.
+
+        ``is_exhausted`` returns whether the request with a number waits for a full subnet.
+        """
         while self._deadlines and self._deadlines[0][0] <= now:
             _, request = heapq.heappop(self._deadlines)
             one = self._find(request)
             if one is not None and one.deadline is not None and one.deadline <= now:
+                error = PoolExhaustedError if is_exhausted(request) else NoAddressError
                 for queue in (self.primes, self.claims, self.allocates):
                     queue.pop(request, None)
-                self._fail(one, NoAddressError(f"gave up waiting for {one.waits_for}"))
+                self._fail(one, error(f"gave up waiting for {one.waits_for}"))
 
     def _find(self, request: int) -> Pending | None:
         return self.allocates.get(request) or self.claims.get(request) or self.primes.get(request)

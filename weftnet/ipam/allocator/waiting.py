@@ -14,7 +14,7 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.requests import Pending, Requests
 from weftnet.ipam.options import Mode
-from weftnet.ipam.status import Waiting
+from weftnet.ipam.status import Waiting, WaitReason
 
 #: The number of peers that a line names.
 NAMES_MAX: Final = 8
@@ -28,7 +28,7 @@ def list_waiting(
     """Explain what each waiting request waits for, or only the request with the number ``only``."""
     found = []
     for queue in (requests.primes, requests.claims, requests.allocates):
-        known: dict[Cidr | None, tuple[str, bool]] = {}
+        known: dict[Cidr | None, tuple[str, WaitReason]] = {}
         for one in queue.values() if only is None else filter(None, [queue.get(only)]):
             if one.cidr not in known:
                 known[one.cidr] = _explain(context, one, is_claim=queue is requests.claims)
@@ -36,12 +36,12 @@ def list_waiting(
     return tuple(found)
 
 
-def _explain(context: Context, one: Pending, *, is_claim: bool) -> tuple[str, bool]:
-    """Explain one request; also return whether only an operator can end its wait."""
+def _explain(context: Context, one: Pending, *, is_claim: bool) -> tuple[str, WaitReason]:
+    """Return why one request waits, in words and as a value."""
     if not context.state.ring:
-        return f"the first division of the range; {_division(context)}", False
+        return f"the first division of the range; {_division(context)}", WaitReason.RING
     if one.cidr is None:
-        return "an answer", False  # the answer is on its way
+        return "an answer", WaitReason.RESPONSE  # the answer is on its way
     if is_claim:
         return _owner(context, one.cidr)
     return _space(context, one.cidr)
@@ -66,29 +66,35 @@ def _division(context: Context) -> str:
     return "; ".join(parts) or "the nodes are voting"
 
 
-def _owner(context: Context, cidr: Cidr) -> tuple[str, bool]:
+def _owner(context: Context, cidr: Cidr) -> tuple[str, WaitReason]:
     """Explain a claim by the owner of its address."""
     owner = context.state.ring.owner(cidr.addr)
     if context.peers.reachable(owner):
-        return f"{cidr}; {names(context, [owner])} owns it and is asked for it", False
-    return f"{cidr}; it belongs to {_lost(context, [owner])}", True
+        return f"{cidr}; {names(context, [owner])} owns it and is asked for it", WaitReason.RESPONSE
+    return f"{cidr}; it belongs to {_lost(context, [owner])}", WaitReason.UNREACHABLE_PEER
 
 
-def _space(context: Context, subnet: Cidr) -> tuple[str, bool]:
+def _space(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
     """Explain an allocation by the peers that have free addresses of the subnet."""
-    text = f"a free address in {subnet}"
+    detail, reason = _shortage(context, subnet)
+    return f"a free address in {subnet}; {detail}", reason
+
+
+def _shortage(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
     if context.contest.has_duplicate_name:
-        return f"{text}; another host has this one's name: give one of them another --name", True
+        text = "another host has this one's name: give one of them another --name"
+        return text, WaitReason.DUPLICATE_NAME
     if context.contest.holds(subnet.range):
-        return f"{text}; for some seconds other hosts may still claim those that are free", False
+        text = "for some seconds other hosts may still claim those that are free"
+        return text, WaitReason.HOLD_DOWN
     free = _free(context, subnet)
     away = sorted(peer for peer in free if not context.peers.reachable(peer))
     if away:
         count = sum(free[peer] for peer in away)
-        return f"{text}; {count} of them belong to {_lost(context, away)}", True
+        return f"{count} of them belong to {_lost(context, away)}", WaitReason.UNREACHABLE_PEER
     if free:
-        return f"{text}; {names(context, sorted(free))} has some and is asked for them", False
-    return f"{text}; all are in use: detach containers, or use another subnet", True
+        return f"{names(context, sorted(free))} has some and is asked for them", WaitReason.RESPONSE
+    return "all are in use: detach containers, or use another subnet", WaitReason.EXHAUSTED
 
 
 def _free(context: Context, subnet: Cidr) -> dict[int, int]:

@@ -27,6 +27,7 @@ from weftnet.base.errors import (
 )
 from weftnet.base.names import PeerName
 from weftnet.crypto.tcp import TAG_LEN
+from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.farewell import Farewell
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import BODY_LEN_MAX
@@ -37,7 +38,6 @@ from weftnet.mesh.topology.peer import Peer
 
 HEADER_TIMEOUT_S: Final = 10.0
 READ_TIMEOUT_S: Final = 60.0
-READ_TIMEOUT: Final = "read timeout"
 #: The likely reasons of a peer that closes before its first message and gives no reason.
 REFUSED: Final = "refused: too many connections there, or another router has our name"
 HEARTBEAT_S: Final = 30.0
@@ -264,7 +264,7 @@ class Connection:
     def check_time(self, now: float) -> str | None:
         """Queue a heartbeat if one is due; return a reason if the connection has to be closed."""
         if now >= self._read_deadline:
-            return READ_TIMEOUT
+            return CloseReason.READ_TIMEOUT
         if self._end_at is not None and now >= self._end_at[0]:
             return self._end_at[1]
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
