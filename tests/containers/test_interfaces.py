@@ -303,7 +303,7 @@ def test_an_interface_of_somebody_else() -> None:
 def test_an_interface_of_another_container() -> None:
     with Wire.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
-        with pytest.raises(InterfaceExistsError, match="run 'weft detach --all --name ethwe c1'"):
+        with pytest.raises(InterfaceExistsError, match="shares its network namespace"):
             wire.attacher.attach(inner, Wanted("c2", (interface("10.32.0.3/12"),)))
         assert addresses_in(inner) == ["10.32.0.2/12"]
 

@@ -54,10 +54,19 @@ EXIT_USER_ERROR: Final = 1
 
 logger = logging.getLogger(__name__)
 
+_HELP = """
+A flat Ethernet for containers across hosts, compatible with Weave Net. To begin, as root:
+
+\b
+  weft launch --detach [PEER]    on each host; PEER is any host that runs already
+  weft attach CONTAINER          connect a running container
+  weft status                    see the node and its peers
+"""
+
 app = typer.Typer(
     name="weft",
     suggest_commands=False,
-    help="A flat Ethernet for containers across hosts, compatible with Weave Net.",
+    help=_HELP,
     add_completion=True,
     no_args_is_help=False,
     pretty_exceptions_enable=False,
@@ -66,11 +75,11 @@ app = typer.Typer(
 )
 
 _LAUNCH_EXAMPLES = """
-Start this node: control and router, restarted when they die. With --detach it runs in the
+Start Weftnet on this host, and join the hosts that you name. With --detach it runs in the
 background, else until Ctrl-C.
 
-To join a network, name one of its routers; start the first router without a name. All routers need
-the same password, or none. SIGTERM, Ctrl-C and weft stop end both processes.
+One host of a network is enough to join it; on the first host, name none. All hosts need the same
+password, or none. The node restarts its own processes if they fail, and ends on weft stop.
 
 Examples:
 

@@ -131,8 +131,20 @@ def _shown(row: dict[str, Any]) -> str:
 
 def complain(err: Exception) -> int:
     """Print an error as ``weft`` does, in one line; return its exit code."""
-    print(f"weft: {' '.join(str(err).split())}", file=sys.stderr)
+    line = " ".join(str(err).split())
+    if getattr(err, "denied", False) and os.geteuid() != 0:
+        line += f" ({_with_sudo(sys.argv[1:])})"
+    print(f"weft: {line}", file=sys.stderr)
     return int(getattr(err, "exit_code", EXIT_USAGE))
+
+
+def _with_sudo(words: list[str]) -> str:
+    """Return the command to repeat; without its arguments if one may be a password."""
+    import shlex
+
+    if any("password" in word or not word.isprintable() for word in words):
+        return "repeat it with sudo"
+    return shlex.join(["sudo", "weft", *words])
 
 
 def _get(path: str) -> str | None:

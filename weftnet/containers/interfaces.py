@@ -194,9 +194,11 @@ class Attacher:
         ):
             reason = "it exists and was not made for this container"
             known = None if host is None else Alias.parse(host.alias)
-            if known is not None:  # for example a container of Weave Net whose id was not known
-                command = f"weft detach --all --name {known.ifname} {known.container}"
-                reason += f", but for {known.container}; run '{command}' first"
+            if known is not None:  # a sidecar, or a container of Weave Net whose id was not known
+                reason += (
+                    f", but for {known.label or known.container}, which shares its network "
+                    "namespace and is attached already; nothing more is needed"
+                )
             raise InterfaceExistsError("create", wanted.ifname, reason, errno.EEXIST)
         return host
 

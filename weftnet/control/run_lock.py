@@ -21,7 +21,7 @@ from typing import Final, Self
 
 import anyio
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.linux.lock_holder import lock_holder
 
 LOCK_NAME: Final = "launch.lock"
@@ -123,6 +123,8 @@ class RunLock:
             os.close(fd)
 
     def _no_access(self, err: OSError) -> ConfigError:
+        if isinstance(err, PermissionError):
+            return AccessDeniedError(f"permission denied for {self.path}; run as root")
         reason = err.strerror or str(err)
         return ConfigError(
             f"{_OPTION}: cannot lock {self.path} ({reason}); run as root or name another path"

@@ -104,7 +104,9 @@ def test_who_may_not_open_the_socket_is_told_that(served: Served) -> None:
             cwd=ROOT,
         )
     assert done.returncode == 1
-    assert done.stderr == f"weft: --http-addr: {served.unix}: permission denied; run as root\n"
+    hint = f"sudo weft ps --http-addr {where}"
+    said = f"weft: --http-addr: {served.unix}: permission denied; run as root ({hint})\n"
+    assert done.stderr == said
 
 
 def test_credentials_of_ourselves() -> None:

@@ -126,7 +126,7 @@ _Name = Annotated[str, typer.Option("--name", metavar="IFNAME", help="Interface 
 _Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
-@app.command(help=_ATTACH)
+@app.command(help=_ATTACH, context_settings={"help_option_names": ["--help"]})
 def attach(
     words: Annotated[
         list[str] | None,
@@ -155,6 +155,7 @@ def attach(
         list[str] | None,
         typer.Option(
             "--hostname",
+            "-h",
             metavar="NAME",
             show_default="none",
             help="One more name for the container; may be repeated.",
@@ -314,6 +315,10 @@ def _split(words: list[str] | None, command: str) -> tuple[list[str], str]:
     if not words:
         raise ConfigError(f"{command}: no container; see 'weft {command} --help'")
     *addresses, container = words
+    if names := [each for each in addresses if each[:1].isalpha() and ":" not in each]:
+        raise ConfigError(
+            f'{command}: "{names[0]}" is not an address; give one container, after its addresses'
+        )
     parse_specs(addresses)
     return addresses, container
 

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final
 import typer
 from msgspec.structs import replace
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.cli.commands.own_bridge import running_bridge
 from weftnet.control.options import common as opt
 
@@ -116,7 +116,7 @@ def setup_cni(
 
     folder = install.plugin_folder(plugin_dir)
     if plugin_dir is None and os.geteuid() != 0:
-        raise ConfigError(f"setup-cni: only root may write to {folder}; run as root")
+        raise AccessDeniedError(f"setup-cni: only root may write to {folder}; run as root")
     into = install.Installed()
     if uninstall:
         install.uninstall(folder, config_dir, into)

@@ -82,7 +82,11 @@ def expose(
     fqdn: Annotated[
         str | None,
         typer.Option(
-            "-h", metavar="NAME", show_default="none", help="Name of the addresses in the network."
+            "-h",
+            "--hostname",
+            metavar="NAME",
+            show_default="none",
+            help="DNS name of these addresses.",
         ),
     ] = None,
     as_json: _Json = False,

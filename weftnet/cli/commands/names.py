@@ -32,8 +32,9 @@ _ADD: Final = """
 Give a container, or an address, one more name. Containers have names by themselves, which 'weft
 status dns' shows.
 
-Without ADDRESS the name leads to all addresses of CONTAINER, and goes with it. Without CONTAINER it
-stays until it is removed. Without -h the container gets the names back that it had by itself.
+Without ADDRESS the name resolves to the container's addresses, and is removed when the container
+stops. Without CONTAINER it stays until you remove it. Without -h the container gets its default
+names back.
 
 Examples:
 
@@ -77,7 +78,7 @@ Examples:
 _Words = Annotated[
     list[str] | None, typer.Argument(metavar="[ADDRESS]... [CONTAINER]", show_default=False)
 ]
-_Name = Annotated[str | None, typer.Option("-h", metavar="NAME", help="The name.")]
+_Name = Annotated[str | None, typer.Option("-h", "--hostname", metavar="NAME", help="The name.")]
 _HELP: Final = {"help_option_names": ["--help"]}
 
 
@@ -166,6 +167,9 @@ def _split(command: str, words: list[str] | None, name: str | None) -> tuple[lis
     given = list(words or ())
     container = given.pop() if given and not _ADDRESS.fullmatch(given[-1]) else None
     if wrong := [word for word in given if not _ADDRESS.fullmatch(word)]:
+        if container is not None and name is None and wrong == given[-1:]:
+            example = f"weft {command} {' '.join(given)} -h {container}"
+            raise ConfigError(f"{command}: give the name with -h: {example}")
         raise ConfigError(f'{command}: "{wrong[0]}" is not an address; the container comes last')
     if container is None and (not given or name is None):
         raise ConfigError(

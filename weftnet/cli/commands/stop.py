@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.control.run_lock import RunLock
 
 QUIET_S: Final = 1.0
@@ -78,7 +78,7 @@ def _end(
     except ProcessLookupError:
         return
     except PermissionError as err:
-        raise ConfigError(f"stop: not allowed to stop process {pid}; run as root") from err
+        raise AccessDeniedError(f"stop: not allowed to stop process {pid}; run as root") from err
     if _ended(pidfd, quiet_s):
         return
     say(f"weft: waiting for process {pid} to end")

@@ -35,6 +35,10 @@ class NoAnswerError(WeftError):
     """A runtime that does not answer; the message is a few words for a longer one."""
 
 
+class SocketDeniedError(NoAnswerError):
+    """A runtime's socket that this user may not open."""
+
+
 class RefusalError(WeftError):
     """A runtime's refusal to describe a container; the message is the runtime's own."""
 
@@ -71,11 +75,14 @@ def ask_socket(socket: Path, name: str) -> dict[str, Any] | None:
         NoAnswerError: nobody answers, or the answer is not HTTP.
         RefusalError: the answer is neither a container nor "there is no such container".
     """
-    from weftnet.base.http_request import NO_ANSWER, request  # hosts without a runtime save 1 MB
+    # hosts without a runtime save 1 MB
+    from weftnet.base.http_request import NO_ANSWER, is_denied, request
 
     try:
         answer = request(socket, "GET", f"/containers/{quote(name)}/json", timeout_s=_TIMEOUT_S)
     except NO_ANSWER as err:
+        if is_denied(err):
+            raise SocketDeniedError("permission denied") from err
         raise NoAnswerError("nobody answers") from err
     if answer.status == HTTPStatus.NOT_FOUND:
         return None

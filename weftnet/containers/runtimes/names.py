@@ -18,10 +18,11 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.containers.runtimes.docker import (
     NoAnswerError,
     RefusalError,
+    SocketDeniedError,
     User,
     ask_podman,
     ask_socket,
@@ -67,6 +68,7 @@ class Container(msgspec.Struct, frozen=True):
     netns: str
     label: str = ""
     names: tuple[str, ...] = ()
+    on_host_network: bool = False
 
 
 class _Search(msgspec.Struct):
@@ -75,6 +77,8 @@ class _Search(msgspec.Struct):
     name: str
     asked: list[str] = msgspec.field(default_factory=list)
     refusals: list[str] = msgspec.field(default_factory=list)
+    #: A socket that this user may not open; "" if there was none.
+    denied: str = ""
 
     def ask(self, who: str, inspect: Callable[[], dict[str, Any] | None]) -> Container | None:
         """Ask one Docker or podman, called ``who`` in messages; return None if it finds nothing."""
@@ -82,6 +86,8 @@ class _Search(msgspec.Struct):
             found = inspect()
         except NoAnswerError as err:
             self.asked.append(f"{who} ({err})")
+            if isinstance(err, SocketDeniedError):
+                self.denied = who
             return None
         except RefusalError as err:
             self.refusals.append(f'{who} says "{err}"')
@@ -99,6 +105,8 @@ def find(name: str) -> Container:
     found = look_up(name)
     if not found.netns:
         raise ConfigError(f'container "{name}" is not running; start it first')
+    if found.on_host_network:
+        raise ConfigError(f'container "{name}" uses the host\'s network; run weft expose instead')
     return found
 
 
@@ -119,6 +127,8 @@ def look_up(name: str) -> Container:
     found = found or _look_among_pods(search)
     if found is not None:
         return found
+    if search.denied:
+        raise AccessDeniedError(f"permission denied for {search.denied}; run as root")
     if search.refusals:
         raise ConfigError(
             f'container "{name}" cannot be looked up: {"; ".join(search.refusals)}; {_REMEDY}'
@@ -248,4 +258,6 @@ def _container(found: dict[str, Any]) -> Container:
     pid = state.get("Pid") if isinstance(state, dict) else None
     runs = isinstance(pid, int) and pid > 0
     netns = f"/proc/{pid}/ns/net" if runs else ""
-    return Container(ident, netns, names=hostnames(found))
+    settings = found.get("HostConfig")
+    mode = str(settings.get("NetworkMode", "")) if isinstance(settings, dict) else ""
+    return Container(ident, netns, names=hostnames(found), on_host_network=mode == "host")

@@ -15,6 +15,7 @@ DEFAULT_HTTP_ADDR: Final = "/run/weave/weave.sock,127.0.0.1:6784"
 #: The value of state.store, whose import would delay short commands; tested.
 DEFAULT_PREFIX: Final = "/var/lib/weave/weft-"
 
+COMMON: Final = "Common options"
 IDENTITY: Final = "Peers and identity"
 SECURITY: Final = "Encryption"
 ADDRESSES: Final = "Addresses"
@@ -23,7 +24,7 @@ HOST: Final = "Host"
 DATA_PATH: Final = "Data path"
 SERVICE: Final = "Service"
 #: All panels, in the order in which the help shows them.
-PANELS: Final = (IDENTITY, SECURITY, ADDRESSES, NAMES, HOST, DATA_PATH, SERVICE)
+PANELS: Final = (COMMON, IDENTITY, SECURITY, ADDRESSES, NAMES, HOST, DATA_PATH, SERVICE)
 
 
 def _bridge_name(name: str) -> str:
@@ -84,6 +85,7 @@ ControlSocket = Annotated[
     typer.Option(
         "--control-socket",
         metavar="PATH",
+        readable=False,  # or a forgotten sudo is reported as a wrong option
         help="Unix socket between control and router.",
         rich_help_panel=SERVICE,
     ),
@@ -94,7 +96,18 @@ HttpAddr = Annotated[
         "--http-addr",
         metavar="PATH|IP:PORT,...",
         envvar="WEAVE_HTTP_ADDR",
-        help='HTTP API: absolute paths of Unix sockets and IP:PORT; "" for none.',
+        help="Where to reach the node.",
+        rich_help_panel=SERVICE,
+    ),
+]
+#: The same option for the node itself.
+HttpListenAddr = Annotated[
+    str,
+    typer.Option(
+        "--http-addr",
+        metavar="PATH|IP:PORT,...",
+        envvar="WEAVE_HTTP_ADDR",
+        help='Where the HTTP API listens: paths of Unix sockets, and IP:PORT; "" for none.',
         rich_help_panel=SERVICE,
     ),
 ]

@@ -25,7 +25,7 @@ class NameOptions:
 
     no_dns: Annotated[
         bool,
-        _names("--no-dns", help="Neither answer for names nor register any; only pass them on."),
+        _names("--no-dns", help="Turn off DNS on this host."),
     ] = False
     dns_domain: Annotated[
         str,

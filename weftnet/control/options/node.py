@@ -49,6 +49,7 @@ def _offer(choices: Sequence[str]) -> Callable[[], list[str]]:
     return lambda: list(choices)
 
 
+_common = partial(typer.Option, rich_help_panel=opt.COMMON)
 _identity = partial(typer.Option, rich_help_panel=opt.IDENTITY)
 _security = partial(typer.Option, rich_help_panel=opt.SECURITY)
 _addresses = partial(typer.Option, rich_help_panel=opt.ADDRESSES)
@@ -79,7 +80,7 @@ class NodeOptions:
     ] = DEFAULT_PORT
     adopt: Annotated[
         bool,
-        _data_path(
+        _common(
             "--adopt",
             help="Take the place of a Weave Net router that has stopped: its port on the bridge is "
             "replaced and its packet filter removed; bridge, containers and addresses stay. "
@@ -249,7 +250,7 @@ class ControlOptions(NodeOptions, NameOptions):
     ] = False
     password_file: Annotated[
         Path | None,
-        _security(
+        _common(
             "--password-file",
             metavar="FILE",
             help="Encrypt: the file's one line is the password of all routers. "
@@ -294,7 +295,7 @@ class ControlOptions(NodeOptions, NameOptions):
     ] = False
     ipalloc_range: Annotated[
         str | None,
-        _addresses(
+        _common(
             "--ipalloc-range",
             metavar="CIDR",
             show_default=DEFAULT_RANGE,
@@ -395,7 +396,7 @@ class ControlOptions(NodeOptions, NameOptions):
     ] = PROC
     host_root: opt.HostRoot = ""
     db_prefix: opt.DbPrefix = opt.DEFAULT_PREFIX
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
+    http_addr: opt.HttpListenAddr = opt.DEFAULT_HTTP_ADDR
     http_group: Annotated[
         str,
         _service(
@@ -445,7 +446,7 @@ class LaunchOptions(RouterOptions, ControlOptions):
     ] = None
     detach: Annotated[
         bool,
-        _service(
+        _common(
             "--detach",
             "-d",
             help="Return when the node is ready. With the systemd unit weft installed, the node "
