@@ -34,6 +34,7 @@ from msgspec.structs import replace
 from weftnet.base.errors import CniError, NetlinkError, NftError
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cni import fields
 from weftnet.cni.codes import Code, unsupported
 from weftnet.cni.fields import Address, Interface, Network
@@ -450,10 +451,14 @@ class HostExposure:
                 with suppress(NftError):  # the firewall logs the error, and its watch tries again
                     await self.open(bridge, address)
 
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[NodeWarning]:
         """Return a warning for each other bridge whose rules are not as they should be."""
         return [
-            f"packet filter of bridge {bridge}: {known.problem}"
+            NodeWarning(
+                WarningCode.PACKET_FILTER_FAILED,
+                f"packet filter of bridge {bridge}: {known.problem}",
+                subject=bridge,
+            )
             for bridge, known in self._filters.items()
             if known.problem
         ]

@@ -17,6 +17,7 @@ from tests.control.api.served import Served
 from tests.control.api.views import forwarder, live, member, node, target
 from tests.control.processes import ROOT, weft
 from tests.control.router_link.fake_router import READY
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.control.api.views import status
 from weftnet.control.options import common as options
@@ -190,7 +191,7 @@ def test_report_on_a_terminal(served: Served) -> None:
                 live(nick="[bold]x[/bold]\x1b[2J", sealed=True),
                 target("failed", "no route to host", 5.0),
             ),
-            warnings=("there is no password",),
+            warnings=(NodeWarning(WarningCode.NO_PASSWORD, "there is no password"),),
         ),
         forwarders=(forwarder(cipher="aes-256-gcm", rtt_us=400, degraded="fragments are lost"),),
     )

@@ -13,6 +13,7 @@ import pytest
 from tests.cluster.server import ApiServer, listen
 from tests.cluster.test_api import until
 from weftnet.base.errors import TakeOverRefusedError
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster import registry, service, upkeep
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.service import ClusterService
@@ -49,8 +50,8 @@ class FakeNode:
         self.taken.append(peer)
         return 1000
 
-    def warnings(self) -> list[str]:
-        return self.said
+    async def warnings(self) -> list[NodeWarning]:
+        return [NodeWarning(WarningCode.FORWARDING_DISABLED, text) for text in self.said]
 
 
 @pytest.fixture
@@ -174,3 +175,4 @@ async def test_warnings_are_events_once(server: ApiServer) -> None:
         node.said = ["another"]
         await until(lambda: len(server.events) == 2, "the next one")
     assert [event["type"] for event in server.events] == ["Warning", "Warning"]
+    assert server.events[0]["message"] == "net.ipv4.ip_forward is 0 [forwarding-disabled]"

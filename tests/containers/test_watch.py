@@ -159,7 +159,7 @@ async def test_whoever_undoes_it_again_and_again_is_named(tmp_path: Path) -> Non
 
 
 def warnings(node: Node) -> tuple[str, ...]:
-    return node.attachments.view().warnings
+    return tuple(map(str, node.attachments.view().warnings))
 
 
 def test_a_quarrel_is_answered_less_often_and_forgotten() -> None:

@@ -46,7 +46,7 @@ def test_a_byte_order_mark_is_no_part_of_it(tmp_path: Path) -> None:
     path = _file(tmp_path, "correct horse\r\n".encode("utf-8-sig"))
     password = find_password(path, {})
     assert password.value == b"correct horse"
-    assert password.warnings == (
+    assert tuple(map(str, password.warnings)) == (
         f"{path} begins with a byte order mark, which is not part of the password",
     )
     longest = b"\xef\xbb\xbf" + b"x" * 4096 + b"\r\n"
@@ -69,13 +69,13 @@ def test_a_file_that_is_not_there(tmp_path: Path) -> None:
 def test_a_file_that_others_can_read_is_warned_of(tmp_path: Path) -> None:
     password = find_password(_file(tmp_path, b"correct horse", 0o644), {})
     assert password.value == b"correct horse"
-    assert "chmod 600" in password.warnings[0]
+    assert "chmod 600" in str(password.warnings[0])
 
 
 def test_the_variable_counts_as_it_is() -> None:
     password = find_password(None, {"WEAVE_PASSWORD": "weave", "CREDENTIALS_DIRECTORY": "/none"})
     assert password.value == b"weave"
-    assert "shorter than 8" in password.warnings[0]
+    assert "shorter than 8" in str(password.warnings[0])
     assert find_password(None, {"WEAVE_PASSWORD": " spaces stay \n"}).value == b" spaces stay \n"
 
 
@@ -92,11 +92,11 @@ def test_the_variable_counts_as_it_is() -> None:
 def test_what_nobody_sees_is_named(tmp_path: Path, value: bytes, says: str | None) -> None:
     password = find_password(None, {"WEAVE_PASSWORD": os.fsdecode(value)})
     assert password.value == value
-    assert [says in text for text in password.warnings if says] == [True] * (says is not None)
+    assert [says in str(text) for text in password.warnings if says] == [True] * (says is not None)
     assert bool(password.warnings) == (says is not None)
     if says is not None and "newline" not in says and "mark" not in says:
         (text,) = find_password(_file(tmp_path, value + b"\n"), {}).warnings
-        assert says in text
+        assert says in str(text)
 
 
 def test_the_old_password_needs_a_new_one(tmp_path: Path) -> None:

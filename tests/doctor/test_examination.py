@@ -14,6 +14,7 @@ from tests.control.processes import ROOT, weft
 from tests.host.netns_host import ruleset, sh
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import ConfigError, NetlinkError
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.doctor import examination as doctor
 from weftnet.doctor.check import OK
 from weftnet.doctor.examination import DoctorOptions
@@ -185,17 +186,13 @@ def test_joined_bridges() -> None:
     assert found() == {"joined LANs": "warn"}
     # the running node knows more
     remedy = "run 'ip link delete vethwebllan'"
-    told = {"Warnings": (f"bridge lan is not joined: a loop; {remedy}", "no password; give one")}
-    checks = doctor.examine(DoctorOptions("weave", IPv4Network("10.32.0.0/12"), node=told))
-    (check,) = (each for each in checks if each.state != OK)
+    loop = NodeWarning(WarningCode.LAN_LOOP, "bridge lan is not joined", remedy, "vethwebllan")
+    (check,) = faults(loop, NodeWarning(WarningCode.NO_PASSWORD, "no password", "give one"))
     assert (check.name, check.state, check.remedy) == ("joined LANs", "fail", remedy)
     # it is named as the reason why another bridge is not joined
     sh("bridge link set dev vethwebllan state 3")
-    other = "vethwebllan of this host joins it, too; run 'ip link delete vethweblan2'"
-    checks = doctor.examine(
-        DoctorOptions("weave", IPv4Network("10.32.0.0/12"), node={"Warnings": (other,)})
-    )
-    assert [each for each in checks if each.state != OK] == []
+    other = NodeWarning(WarningCode.LAN_LOOP, "vethwebllan joins it, too", subject="vethweblan2")
+    assert [check.name for check in faults(other)] == ["node"]
     sh("bridge link set dev vethwebllan state 3; nft delete table bridge weave")
     assert found() == {"advertisements": "fail"}
     sh("echo 0 > /proc/sys/net/ipv6/conf/lan/accept_ra")
@@ -344,3 +341,10 @@ def test_the_remedies_for_network_managers_need_no_file_of_ours(tmp_path: Path) 
         (tmp_path / place).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / place).write_text("\n".join(check.remedy.split("'")[1::2]))
     assert [check.state for check in examine_managers(files, "wb7")] == [OK, OK]
+
+
+def faults(*warnings):
+    """Return the checks that do not pass while the running node has these warnings."""
+    report = {"WarningDetails": [each.record() for each in warnings]}
+    checks = doctor.examine(DoctorOptions("weave", IPv4Network("10.32.0.0/12"), node=report))
+    return [each for each in checks if each.state != OK]

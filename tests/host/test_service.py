@@ -187,18 +187,20 @@ async def test_an_address_that_nobody_knows_is_named_until_somebody_does() -> No
     async with anyio.create_task_group() as tasks:
         await tasks.start(host.run)
         await until(lambda: len(host.exposed) == 2, "restored")
-        found = [each for each in host.view().warnings if "does not know what for" in each]
+        found = [
+            each for each in map(str, host.view().warnings) if "no request accounts for" in each
+        ]
         assert len(found) == 2
         assert f"'weft hide {one}'" in found[0]
         assert f"'weft hide {other}'" in found[1]
         await host.expose([FixedAddress(one)])
         await host.hide([FixedAddress(other)])
-        assert "does not know what for" not in " ".join(host.view().warnings)
+        assert "no request accounts for" not in " ".join(map(str, host.view().warnings))
         tasks.cancel_scope.cancel()
 
 
 def _outdated(host: HostService) -> list[str]:
-    return [each for each in host.view().warnings if "had before" in each]
+    return [each for each in map(str, host.view().warnings) if "had before" in each]
 
 
 @in_netns
@@ -362,7 +364,7 @@ async def test_without_privilege_it_says_so() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", "/nonexistent")
         async with running() as host:
-            assert any("packet filter" in each for each in host.view().warnings)
+            assert any("packet filter" in each for each in map(str, host.view().warnings))
 
 
 @in_netns
@@ -440,7 +442,7 @@ async def test_two_bridges_of_one_lan_are_not_both_joined() -> None:
         await until(lambda: states() == ["listening", "listening"], "both are tested")
         await until(lambda: states() == ["forwarding", "listening"], "one is joined")
         await until(lambda: host.view().counters["loops"] == 1, "the other is refused")
-        (warning,) = (each for each in host.view().warnings if "not joined" in each)
+        (warning,) = (each for each in map(str, host.view().warnings) if "not joined" in each)
         assert "of this host joins the same LAN" in warning
     # it stays so without a node, and for the next one
     assert states() == ["forwarding", "listening"]

@@ -155,7 +155,7 @@ async def test_no_pod_starts_before_the_policies_are_known() -> None:
                 with pytest.raises(NotInForceError, match=r"not known yet: .*apply the manifest's"):
                     await node.service.in_force()
             (warning,) = (await node.service.view()).warnings
-            assert "no pod starts" in warning
+            assert "no pod starts" in warning.text
             api.refuses = 0
             await until(node.service.established.is_set, "the API answers")
             await node.service.in_force()
@@ -175,7 +175,7 @@ async def test_the_last_known_policies_after_a_restart() -> None:
             assert "10.32.0.1 : jump" in ruleset()
             await until(lambda: bool(node.service._copies.problem()), "the API refuses")
             assert "changes of network policy do not arrive" in "".join(
-                (await node.service.view()).warnings
+                map(str, (await node.service.view()).warnings)
             )
 
 
@@ -235,7 +235,7 @@ async def test_bridged_packets_that_nobody_judges() -> None:
             await until(lambda: "ether type != ip ether type != arp" in ruleset(), "judged")
             sh("ip link set weave type bridge nf_call_iptables 0")
             await until(lambda: "\tether type != arp" in ruleset(), "closed")
-            assert "cut off" in "".join((await node.service.view()).warnings)
+            assert "isolated" in "".join(map(str, (await node.service.view()).warnings))
             sh("ip link set weave type bridge nf_call_iptables 1")
             await until(lambda: "ether type != ip ether type != arp" in ruleset(), "judged again")
 
@@ -248,7 +248,7 @@ async def test_another_controller_is_named() -> None:
         async with running(api) as node:
             await until(lambda: bool(node.service._rivals), "it was found")
             assert "kube-network-policies enforces network policy here, too" in "".join(
-                (await node.service.view()).warnings
+                map(str, (await node.service.view()).warnings)
             )
 
 

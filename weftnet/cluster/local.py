@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from weftnet.base.warnings import NodeWarning
+
 
 class LocalNode(Protocol):
     """This host's peer and its addresses."""
@@ -39,5 +41,5 @@ class LocalNode(Protocol):
             AllocationError: the addresses cannot be taken over now.
         """
 
-    def warnings(self) -> list[str]:
-        """Return warnings for the operator, one sentence each."""
+    async def warnings(self) -> list[NodeWarning]:
+        """Return the warnings that are worth an Event."""

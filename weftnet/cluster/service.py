@@ -157,7 +157,7 @@ class ClusterService:
         known: set[str] = set()
         while True:
             await anyio.sleep(_TELL_S)
-            texts = self._local.warnings()
+            texts = [each.line for each in await self._local.warnings()]
             for text in texts:
                 if text not in known:
                     log.warning("pod network", extra=kv(warning=text))

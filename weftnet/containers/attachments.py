@@ -40,6 +40,7 @@ from weftnet.base.errors import (
     WeftError,
 )
 from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.warnings import NodeWarning
 from weftnet.containers.attaching import NO_IPAM, Attaching, AttachRequest
 from weftnet.containers.interfaces import Attacher, logged
 from weftnet.containers.records import Attachment, AttachmentStore, Key, besides
@@ -123,8 +124,7 @@ class AttachmentsView(msgspec.Struct, frozen=True):
     """The state of the attachment service at one moment.
 
     ``attached`` is the number of attachments, ``pending`` the number of those that are being made
-    or extended. ``repairs`` counts the repairs of ports so far. ``warnings`` are sentences for
-    operators.
+    or extended. ``repairs`` counts the repairs of ports so far.
     """
 
     attached: int
@@ -132,7 +132,7 @@ class AttachmentsView(msgspec.Struct, frozen=True):
     attach: Durations
     detach: Durations
     repairs: int = 0
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[NodeWarning, ...] = ()
 
 
 class Attachments:

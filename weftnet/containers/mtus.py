@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
 from weftnet.host.files import HostFiles
@@ -114,7 +115,7 @@ class MtuKeeper:
             with anyio.move_on_after(_POLL_S):
                 await self._due.wait()
 
-    def warnings(self) -> tuple[str, ...]:
+    def warnings(self) -> tuple[NodeWarning, ...]:
         """Return a warning if containers have a smaller MTU than the others send with."""
         narrow = [each for each in self._ours() if 0 < each.mtu < self._mtu]
         if not narrow:
@@ -122,10 +123,10 @@ class MtuKeeper:
         more = f" and {len(narrow) - 1} more" if len(narrow) > 1 else ""
         text = (
             f"container {narrow[0].label or narrow[0].container}{more}: its MTU is {narrow[0].mtu} "
-            f"and that of others {self._mtu}, so longer packets to it are lost, except TCP; attach "
-            "it again without an MTU of its own"
+            f"and that of others {self._mtu}, so longer packets to it are lost, except TCP"
         )
-        return (text,)
+        remedy = "attach it again without an MTU of its own"
+        return (NodeWarning(WarningCode.CONTAINER_MTU, text, remedy),)
 
     def _ours(self) -> list[Attachment]:
         return [each for each in self._attachments.records if each.bridge == self._bridge]

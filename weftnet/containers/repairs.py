@@ -10,6 +10,8 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.warnings import NodeWarning, WarningCode
+
 #: With this many repairs of one port within a minute, some other program keeps changing the port.
 OFTEN: Final = 5
 _PERIOD_S: Final = 60.0
@@ -47,8 +49,8 @@ class Repairs:
             return now
         return max(now, known.repaired_s[-1] + _REST_S)
 
-    def warnings(self, now: float) -> tuple[str, ...]:
-        """Return a sentence for operators about ports whose repairs are undone again and again."""
+    def warnings(self, now: float) -> tuple[NodeWarning, ...]:
+        """Return a warning about ports whose repairs are undone repeatedly."""
         for port, known in list(self._ports.items()):
             if now - known.repaired_s[-1] >= _PERIOD_S:
                 del self._ports[port]
@@ -58,8 +60,8 @@ class Repairs:
         port, known = undone[0]
         more = f" and {len(undone) - 1} more" if len(undone) > 1 else ""
         text = (
-            f"port {port} of container {known.container}{more}: somebody on this host keeps "
-            f"changing it, the node has to repair it again and again (last: {known.what}); have "
-            "NetworkManager or systemd-networkd leave vethwe* alone"
+            f"port {port} of container {known.container}{more}: another program keeps changing it, "
+            f"and the node keeps repairing it (last: {known.what})"
         )
-        return (text,)
+        remedy = "have NetworkManager or systemd-networkd leave vethwe* alone"
+        return (NodeWarning(WarningCode.PORT_CHANGED, text, remedy, port),)

@@ -220,7 +220,9 @@ class _Daemon:
         from weftnet.control.kube.service import KubeService
 
         options = self._options
-        self.kube = KubeService(options, mesh, self.ipam, self.host, self.cni_problem, self._mtu)
+        self.kube = KubeService(
+            options, mesh, self.ipam, self.host, self.cni_problem, self._mtu, self.observe
+        )
         if self.containers is not None and enforces(options):
             attachments = self.containers.attachments
             self.policy = PolicyPart(options, self.kube, mesh, attachments, self.host)
@@ -286,7 +288,7 @@ class _Daemon:
         membership = self.service.membership(core.snapshot, report)
         policy = None if self.policy is None else await self.policy.service.view()
         if self.kube is not None:
-            more = (*self.kube.warnings(), *(() if policy is None else policy.warnings))
+            more = self.kube.warnings()
             membership = replace(membership, warnings=(*membership.warnings, *more))
         return NodeView(
             version=VERSION,
@@ -304,6 +306,7 @@ class _Daemon:
             containers=None if self.containers is None else self.containers.view(),
             names=None if self.names is None else self.names.view(),
             policy=policy,
+            in_pod=self.kube is not None,
         )
 
     def _host_view(self) -> HostView | None:

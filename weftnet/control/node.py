@@ -11,6 +11,7 @@ import msgspec
 
 from weftnet.base.ipc import ForwarderReport, PathMtuChanged, RouterReady, RouterReport, Snapshot
 from weftnet.base.names import PeerName
+from weftnet.base.warnings import NodeWarning
 from weftnet.containers.attachments import AttachmentsView
 from weftnet.host.status import HostView
 from weftnet.ipam.status import IpamView, State
@@ -66,9 +67,8 @@ class Membership(msgspec.Struct, frozen=True):
     """The peers of the network and the connections of this node.
 
     ``protocol`` holds the lowest and highest version spoken, None with a peers file. ``targets``
-    are the user's peers as given. ``terminations`` counts connections that ended. ``warnings`` are
-    sentences that an operator should read, such as that there is no password. ``remembered`` are
-    the addresses at which peers were reached, also those that are away now.
+    are the user's peers as given. ``terminations`` counts connections that ended. ``remembered``
+    are the addresses at which peers were reached, also those that are away now.
     """
 
     protocol: tuple[int, int] | None
@@ -79,7 +79,7 @@ class Membership(msgspec.Struct, frozen=True):
     connections: tuple[ConnectionView, ...]
     trusted_subnets: tuple[str, ...] = ()
     terminations: int = 0
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[NodeWarning, ...] = ()
     remembered: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
 
 
@@ -108,6 +108,7 @@ class NodeView(msgspec.Struct, frozen=True):
     containers: AttachmentsView | None = None
     names: NamesView | None = None
     policy: PolicyView | None = None
+    in_pod: bool = False
 
     @property
     def is_ready(self) -> bool:

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.text import EncodingError, without_mark
+from weftnet.base.warnings import NodeWarning, WarningCode
 
 VARIABLE: Final = "WEAVE_PASSWORD"
 CREDENTIAL: Final = "weave-password"
@@ -30,9 +31,10 @@ _LENGTH_MAX: Final = 4096
 #: Room for a byte order mark before the password and for the end of the line after it.
 _AROUND_LEN: Final = 5
 
-NO_PASSWORD: Final = (
-    "no password: whoever reaches the port can join, read and change everything; "
-    "give --password-file"
+NO_PASSWORD: Final = NodeWarning(
+    WarningCode.NO_PASSWORD,
+    "no password: anyone who reaches the port can join, read and change everything",
+    "give --password-file",
 )
 
 
@@ -43,7 +45,7 @@ class Password(NamedTuple):
     """
 
     value: bytes | None
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[NodeWarning, ...] = ()
     old: bytes | None = None
 
     def __repr__(self) -> str:
@@ -89,7 +91,8 @@ def find_password(file: Path | None, environ: Mapping[str, str]) -> Password:
         short = len(value) < LENGTH_MIN
         warnings = _odd_ends(value, VARIABLE)
         if short:
-            warnings += (f"{VARIABLE} is shorter than {LENGTH_MIN} bytes, which is easily guessed",)
+            said = f"{VARIABLE} is shorter than {LENGTH_MIN} bytes, which is easily guessed"
+            warnings += (NodeWarning(WarningCode.WEAK_PASSWORD, said, "use a longer one"),)
         return Password(value, warnings)
     folder = environ.get("CREDENTIALS_DIRECTORY", "")
     if folder and (credential := Path(folder, CREDENTIAL)).exists():
@@ -129,19 +132,23 @@ def _read(file: Path, source: str, *, shared: bool) -> Password:
         raise ConfigError(f"{source}: {file} is longer than {_LENGTH_MAX} bytes")
     warnings = []
     if shared:
-        warnings.append(f"{file} can be read by others; chmod 600 {file}")
+        text = f"{file} can be read by others"
+        warnings.append(NodeWarning(WarningCode.WEAK_PASSWORD, text, f"chmod 600 {file}"))
     if marked:
-        warnings.append(f"{file} begins with a byte order mark, which is not part of the password")
+        text = f"{file} begins with a byte order mark, which is not part of the password"
+        warnings.append(NodeWarning(WarningCode.PASSWORD_WHITESPACE, text))
     return Password(value, (*warnings, *_odd_ends(value, str(file))))
 
 
-def _odd_ends(value: bytes, source: str) -> tuple[str, ...]:
+def _odd_ends(value: bytes, source: str) -> tuple[NodeWarning, ...]:
     """Warn of invisible characters at the ends of a password, which other nodes may not have."""
     if value.startswith(codecs.BOM_UTF8):
-        return (f"the password of {source} begins with a byte order mark, which is part of it",)
+        text = f"the password of {source} begins with a byte order mark, which is part of it"
+        return (NodeWarning(WarningCode.PASSWORD_WHITESPACE, text),)
     if value == value.strip():
         return ()
     kind = "a newline" if value.endswith((b"\n", b"\r")) else "white space"
     where = "begins" if value[:1].isspace() and not value[-1:].isspace() else "ends"
     text = f"the password of {source} {where} with {kind}, which is part of it"
-    return (f"{text}: nodes whose password lacks it refuse this one",)
+    text += ": nodes whose password lacks it refuse this one"
+    return (NodeWarning(WarningCode.PASSWORD_WHITESPACE, text),)

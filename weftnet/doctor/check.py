@@ -6,6 +6,8 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.warnings import NodeWarning, Severity, WarningCode
+
 OK: Final = "ok"
 WARN: Final = "warn"
 FAIL: Final = "fail"
@@ -13,20 +15,31 @@ _NAME_LEN: Final = 16
 
 
 class Check(msgspec.Struct, frozen=True):
-    """The result of one check; ``remedy`` is empty if nothing has to be done."""
+    """The result of one check; ``remedy`` is empty if nothing has to be done.
+
+    ``code`` is that of the warning by which a running node reports the same fault.
+    """
 
     name: str
     state: str
     detail: str
     remedy: str = ""
+    code: WarningCode | None = None
+
+    @classmethod
+    def of(cls, name: str, warning: NodeWarning) -> Check:
+        """Return a warning of the running node as a check that has not passed."""
+        state = FAIL if warning.code.severity is Severity.ERROR else WARN
+        return cls(name, state, warning.text, warning.remedy, warning.code)
 
     def line(self) -> str:
         """Return the check as text for people, with the remedy on a line of its own."""
         text = f"{self.state:<5} {self.name:<{_NAME_LEN}} {self.detail}"
+        text += "" if self.code is None else f" [{self.code}]"
         return f"{text}\n{'':<{_NAME_LEN + 7}}→ {self.remedy}" if self.remedy else text
 
     def sentence(self) -> str:
-        """Return the check as a warning of ``weft status``."""
+        """Return the check as one sentence."""
         return f"{self.detail}; {self.remedy}" if self.remedy else self.detail
 
     def record(self) -> dict[str, str]:
@@ -36,12 +49,21 @@ class Check(msgspec.Struct, frozen=True):
             "State": self.state,
             "Detail": self.detail,
             "Remedy": self.remedy,
+            "Code": self.code or "",
         }
 
 
-def either(good: bool, name: str, yes: str, no: str, otherwise: str, remedy: str) -> Check:
+def either(
+    good: bool,
+    name: str,
+    yes: str,
+    no: str,
+    otherwise: str,
+    remedy: str,
+    code: WarningCode | None = None,
+) -> Check:
     """Return a check with the text ``yes`` if ``good``, else with ``no`` and the remedy.
 
     ``otherwise`` is the state of a check that is not good.
     """
-    return Check(name, OK, yes) if good else Check(name, otherwise, no, remedy)
+    return Check(name, OK, yes) if good else Check(name, otherwise, no, remedy, code)

@@ -18,8 +18,8 @@ import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import ConfigError, PlatformError
-from weftnet.base.notices import REFUSED, SAME_PASSWORD
 from weftnet.base.offloads import refusals
+from weftnet.base.warnings import Severity, WarningCode, from_report
 from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
@@ -92,7 +92,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     checks += await _guarded("overlap", _overlap, options)
     checks += examine_cluster(options.files, options.range_, os.environ)
     node = options.node
-    return [*checks, *_password(node), *_offloads(node), *_fast_path(node)]
+    return [*checks, *_node_warnings(node, checks), *_offloads(node), *_fast_path(node)]
 
 
 async def _guarded(
@@ -123,6 +123,7 @@ def _forwarding(bridge: str) -> list[Check]:
             FAIL,
             f"{setting} is 0: {effect}",
             f"sysctl -w {setting}=1, and keep it in /etc/sysctl.d",
+            WarningCode.FORWARDING_DISABLED,
         )
         for setting, effect in closed_forwarding(bridge)
     ]
@@ -149,6 +150,7 @@ def _bridge_netfilter() -> Check:
         f"the kernel module is not loaded, so these do not work: {bridge_netfilter.LACKING}",
         FAIL,
         bridge_netfilter.REMEDY,
+        WarningCode.BRIDGE_NETFILTER_MISSING,
     )
 
 
@@ -156,7 +158,15 @@ def _kernel_tables() -> Iterator[Check]:
     """Check the kernel tables that fill up with the number of containers against their limits."""
     for table in kernel_tables():
         detail = table.detail
-        yield either(not table.is_small, table.what, detail, detail, FAIL, table.remedy)
+        yield either(
+            not table.is_small,
+            table.what,
+            detail,
+            detail,
+            FAIL,
+            table.remedy,
+            WarningCode.KERNEL_TABLE_FULL,
+        )
 
 
 async def _bridge(options: DoctorOptions) -> list[Check]:
@@ -232,8 +242,8 @@ async def _bridge(options: DoctorOptions) -> list[Check]:
 
 
 async def _lans(options: DoctorOptions) -> list[Check]:
-    told = None if options.node is None else options.node.get("Warnings") or ()
-    return await examine_lans(options.bridge, told)
+    reported = None if options.node is None else from_report(options.node)
+    return await examine_lans(options.bridge, reported)
 
 
 async def _predecessor(_: DoctorOptions) -> list[Check]:
@@ -342,13 +352,13 @@ async def _overlap(options: DoctorOptions) -> list[Check]:
     return [Check("overlap", OK, f"no route of this host into {options.range_}")]
 
 
-def _password(node: dict[str, Any] | None) -> list[Check]:
-    """Name the peers that the running node refused, or that refused it, for their password."""
-    told = () if node is None else node.get("Warnings") or ()
+def _node_warnings(node: dict[str, Any] | None, checks: list[Check]) -> list[Check]:
+    """Add the faults that the running node reports and no check has found."""
+    found = {check.code for check in checks}
     return [
-        Check("password", FAIL, text.removesuffix(f"; {SAME_PASSWORD}"), SAME_PASSWORD)
-        for text in told
-        if text.startswith(REFUSED)
+        Check.of("password" if each.code is WarningCode.PASSWORD_MISMATCH else "node", each)
+        for each in from_report(node or {})
+        if each.code not in found and each.code.severity is not Severity.INFO
     ]
 
 

@@ -11,6 +11,7 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final
 
+from weftnet.base.warnings import WarningCode
 from weftnet.cni.install import CONFLIST, WRITABLE, plugin_folder
 from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.host.files import HostFiles
@@ -52,6 +53,7 @@ def first_network(folder: Path) -> Check | None:
         FAIL,
         f"{names[0]} in {folder} comes before {CONFLIST}, so pods get the network of that file",
         f"remove {names[0]} if it is left from another pod network, and start its pods again",
+        WarningCode.OTHER_CNI_NETWORK,
     )
 
 
@@ -106,4 +108,5 @@ def policy_controller(readers: Path = _LOG_READERS) -> Check | None:
         "weave-npc of Weave Net still runs here, but no traffic passes its rules any more",
         "remove its container: kubectl -n kube-system delete daemonset weave-net --cascade=orphan,"
         " then apply the manifest again",
+        WarningCode.WEAVE_NPC_RUNNING,
     )

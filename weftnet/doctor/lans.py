@@ -10,22 +10,21 @@ from typing import Final
 
 import anyio.to_thread
 
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.host.firewall import advertisements, bridge_table, direct_access, ruleset
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
-from weftnet.host.lans.joined_lans import is_about
 from weftnet.host.needed_settings import sysctl
 from weftnet.linux.packet_filter import nft
 
 _JOINED: Final = "joined LANs"
-_REMEDY_BEGINS: Final = "; "
 
 
-async def examine_lans(bridge: str, told: Sequence[str] | None) -> list[Check]:
+async def examine_lans(bridge: str, reported: Sequence[NodeWarning] | None) -> list[Check]:
     """Check the joined LANs and the ports of the network's bridge.
 
-    ``told`` holds the warnings of the running node, None if no node runs.
+    ``reported`` holds the warnings of the running node, None if no node runs.
 
     Raises:
         PlatformError: netlink or nft failed.
@@ -35,7 +34,7 @@ async def examine_lans(bridge: str, told: Sequence[str] | None) -> list[Check]:
     if not ports.index:
         return []
     lans = [each for each in ports.ports.values() if each.role is not Role.GUEST]
-    checks = [_loop(each, told) for each in sorted(lans, key=lambda port: port.name)]
+    checks = [_loop(each, reported) for each in sorted(lans, key=lambda port: port.name)]
     return [*checks, *await _docker(bridge, ports), *await _advertisements(bridge, ports)]
 
 
@@ -47,11 +46,10 @@ async def _docker(bridge: str, ports: BridgePorts) -> list[Check]:
     return [Check("Docker", FAIL, detail, direct_access.remedy(bridge))] if shut else []
 
 
-def _loop(port: BridgePort, told: Sequence[str] | None) -> Check:
-    for warning in told or ():
-        if is_about(warning, port.name):
-            detail, _, remedy = warning.rpartition(_REMEDY_BEGINS)
-            return Check(_JOINED, FAIL, detail, remedy)
+def _loop(port: BridgePort, reported: Sequence[NodeWarning] | None) -> Check:
+    for warning in reported or ():
+        if warning.code is WarningCode.LAN_LOOP and warning.subject == port.name:
+            return Check.of(_JOINED, warning)
     if port.role is Role.CABLE:
         if port.vlans == frozenset():
             far = THEIR_END + port.name.removeprefix(OUR_END)
@@ -71,7 +69,7 @@ def _loop(port: BridgePort, told: Sequence[str] | None) -> Check:
             " other host",
         )
     return either(
-        told is not None,
+        reported is not None,
         _JOINED,
         f"{port.name} is a port of the network's bridge, and no loop is seen",
         f"{port.name} is a port of the network's bridge; only a running node sees whether another"

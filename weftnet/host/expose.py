@@ -35,6 +35,7 @@ from weftnet.base.errors import (
     RequestCancelledError,
 )
 from weftnet.base.log import kv
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, check_length
 from weftnet.host.firewall.firewall import Firewall
@@ -294,20 +295,33 @@ class Exposer:
                 log.warning("address taken off the bridge", extra=fields)
                 await self._install()
 
-    def warnings(self) -> list[str]:
-        """Return warnings for the operator, one sentence each."""
-        where = f"on bridge {self._bridge}"
+    def warnings(self) -> list[NodeWarning]:
+        """Return a warning for each address on the bridge that is probably stale."""
         outdated = [
-            f"{each} {where} is from a range that this network had before, and so are addresses of "
-            f"containers here: start these again, or remove it with 'weft hide {each}'"
+            self._stale(
+                each,
+                "is from a range that this network had before, as are addresses of containers here",
+                "restart these, or",
+            )
             for each in sorted(self._outdated)
         ]
         unknown = [
-            f"{each} {where} is outside of the network's range, and this node does not know what "
-            f"for: if nothing needs it any more, remove it with 'weft hide {each}'"
+            self._stale(
+                each,
+                "is outside the allocation range, and no request accounts for it",
+                "if nothing needs it any more,",
+            )
             for each in sorted(self._unknown & self._known.entries.keys() - self._outdated)
         ]
         return outdated + unknown
+
+    def _stale(self, address: IPv4Interface, why: str, advice: str) -> NodeWarning:
+        return NodeWarning(
+            WarningCode.STALE_BRIDGE_ADDRESS,
+            f"{address} on bridge {self._bridge} {why}",
+            f"{advice} remove it with 'weft hide {address}'",
+            str(address),
+        )
 
     # ---------------------------------------------------------------------------------------------
 

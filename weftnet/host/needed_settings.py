@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host.kernel_tables import kernel_tables
 from weftnet.linux.settings.sysctl import read
 
@@ -49,14 +50,24 @@ def closed_forwarding(
             yield setting, f"the host does not forward what arrives by {interface}"
 
 
-def warnings_of(bridge: str, root: Path = _SYS, routes: Path = _ROUTES) -> list[str]:
+def warnings_of(bridge: str, root: Path = _SYS, routes: Path = _ROUTES) -> list[NodeWarning]:
     """Return a warning with its remedy for each setting that is not right."""
     found = [
-        f"{setting} is 0: {effect}; run 'sysctl -w {setting}=1'"
+        NodeWarning(
+            WarningCode.FORWARDING_DISABLED,
+            f"{setting} is 0: {effect}",
+            f"run 'sysctl -w {setting}=1'",
+            setting,
+        )
         for setting, effect in closed_forwarding(bridge, root, routes)
     ]
     return found + [
-        f"{table.detail}, and refuses new ones when it is full; {table.remedy}"
+        NodeWarning(
+            WarningCode.KERNEL_TABLE_FULL,
+            f"{table.detail}, and refuses new ones when it is full",
+            table.remedy,
+            table.settings[-1],
+        )
         for table in kernel_tables(root / "net")
         if table.is_small
     ]

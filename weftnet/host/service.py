@@ -37,6 +37,7 @@ from anyio.abc import TaskStatus
 from weftnet.base.errors import NetlinkError, NftError, PlatformError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.expose import Exposer
@@ -231,9 +232,17 @@ class HostService:
         """Return the present state for status, report and metrics; never waits."""
         counted = self._firewall.statistics
         filters = (self._firewall, *self.other_filters)
-        found = [f"packet filter: {each.problem}" for each in filters if each.problem]
-        found += [f"packet filter: {CONTESTED}" for each in filters if each.is_contested]
-        found += [self._netfilter.problem] if self._netfilter.problem else []
+        found = [
+            NodeWarning(WarningCode.PACKET_FILTER_FAILED, f"packet filter: {each.problem}")
+            for each in filters
+            if each.problem
+        ]
+        if any(each.is_contested for each in filters):
+            found.append(
+                NodeWarning(WarningCode.PACKET_FILTER_CONFLICT, f"packet filter: {CONTESTED}")
+            )
+        if self._netfilter.problem:
+            found.append(NodeWarning(WarningCode.BRIDGE_NETFILTER_MISSING, self._netfilter.problem))
         return HostView(
             exposed=tuple(str(each.address) for each in self.exposed),
             counters={

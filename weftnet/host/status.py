@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import msgspec
 
+from weftnet.base.warnings import NodeWarning
+
 
 class HostView(msgspec.Struct, frozen=True):
     """The state of :class:`host.service.HostService` at one moment.
 
     ``exposed`` are the bridge's own addresses with prefix lengths. ``counters`` maps names to
-    values for the metrics. ``warnings`` are sentences for the operator.
+    values for the metrics.
     """
 
     exposed: tuple[str, ...]
     counters: dict[str, int]
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[NodeWarning, ...] = ()

@@ -28,6 +28,7 @@ import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from weftnet.base.names import PeerName
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.linux.addresses import addresses_of
 from weftnet.linux.link_events import LinkEvents
 from weftnet.mesh.gossip.dns_wire import CHANNEL
@@ -219,18 +220,23 @@ class NameService:
     def _serves(self, address: str) -> bool:
         return any(host == address for host, _ in self._listeners.addresses)
 
-    def _warnings(self) -> Iterator[str]:
-        yield from self._listeners.problems.values()
+    def _warnings(self) -> Iterator[NodeWarning]:
+        for problem in self._listeners.problems.values():
+            yield NodeWarning(WarningCode.DNS_LISTEN_FAILED, problem)
         for server in self._forwarder.loops.looping():
-            yield (
-                f"the resolver {server} of this host sends the node's questions back to it; let it "
-                f"ask the node for {self.domain.text} alone, or name other servers by --resolv-conf"
+            yield NodeWarning(
+                WarningCode.DNS_LOOP,
+                f"the resolver {server} of this host sends the node's queries back to it",
+                f"have it forward only {self.domain.text} to the node, or name other resolvers "
+                "with --resolv-conf",
             )
         skew = self._channel.skew
         if skew is not None and time.time() - skew.at < SKEW_SHOWN_S:
             who = "another host" if skew.source is None else str(skew.source)
             direction = "ahead of" if skew.seconds > 0 else "behind"
-            yield (
-                f"the clock of {who} is {abs(skew.seconds)} s {direction} this one's, so its names "
-                "are ignored; set the clocks right"
+            yield NodeWarning(
+                WarningCode.CLOCK_SKEW,
+                f"the clock of {who} is {abs(skew.seconds)} s {direction} this host's, so its "
+                "DNS records are ignored",
+                "synchronise the clocks",
             )

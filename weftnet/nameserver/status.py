@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.warnings import NodeWarning
 from weftnet.mesh.gossip.dns_wire import Name, State
 
 #: The text of a node that has no address on which it could listen, with the remedy.
@@ -20,7 +21,7 @@ class NamesView(msgspec.Struct, frozen=True):
     (``IP:port``) those on which names are answered. ``ttl`` is in seconds. ``living`` and ``own``
     are the numbers of names that are not deleted, in the network and on this host. ``entries``
     returns all entries, sorted, which takes a while if they are many. ``counters`` maps names to
-    values for the metrics, ``warnings`` are sentences for operators. ``no_address`` is shown in
+    values for the metrics. ``no_address`` is shown in
     place of ``addresses`` while there are none.
     """
 
@@ -32,5 +33,5 @@ class NamesView(msgspec.Struct, frozen=True):
     own: int
     entries: Callable[[], list[tuple[Name, State]]]
     counters: dict[str, int]
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[NodeWarning, ...] = ()
     no_address: str = NO_ADDRESS

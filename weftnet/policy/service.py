@@ -26,6 +26,7 @@ from anyio.abc import TaskStatus
 
 from weftnet.base.errors import NetlinkError, NftError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.host import bridge as bridges
 from weftnet.host.firewall.bridge_netfilter import REMEDY
@@ -217,23 +218,29 @@ class PolicyService:
             tuple(self._warnings()),
         )
 
-    def _warnings(self) -> Iterator[str]:
+    def _warnings(self) -> Iterator[NodeWarning]:
         if self._enforcer.problem:
-            yield f"network policy is not in force: {self._enforcer.problem}"
+            text = f"network policy is not enforced: {self._enforcer.problem}"
+            yield NodeWarning(WarningCode.POLICY_NOT_ENFORCED, text)
         if not self._copies.is_known:
-            yield f"network policy is not known yet, so no pod starts: {self._copies.problem()}"
+            text = f"network policy is not known yet, so no pod starts: {self._copies.problem()}"
+            yield NodeWarning(WarningCode.POLICY_UNKNOWN, text)
         elif problem := self._copies.problem():
-            yield f"changes of network policy do not arrive: {problem}"
+            text = f"changes of network policy do not arrive: {problem}"
+            yield NodeWarning(WarningCode.POLICY_STALE, text)
         if not self._filtered and self._picture.tables.pods:
-            yield (
-                "pods under a policy are cut off from other pods: bridged packets do not pass "
-                f"the packet filter; {REMEDY}"
+            yield NodeWarning(
+                WarningCode.POLICY_ISOLATES_PODS,
+                "pods under a policy are isolated from all other pods: bridged packets bypass the "
+                "packet filter",
+                REMEDY,
             )
-
         for name in self._rivals:
-            yield (
-                f"{name} enforces network policy here, too, so both have to allow a connection; "
-                "remove it, or start Weftnet with EXPECT_NPC=1"
+            yield NodeWarning(
+                WarningCode.OTHER_POLICY_CONTROLLER,
+                f"{name} enforces network policy here, too, so both have to allow a connection",
+                "remove it, or start Weftnet with EXPECT_NPC=1",
+                name,
             )
 
     def _situation(self) -> tuple[Rules, dict[str, Pod]]:

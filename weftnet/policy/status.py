@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from weftnet.base.warnings import NodeWarning
 from weftnet.policy.rules.model import Policy
 
 
@@ -19,10 +20,10 @@ class PolicyView(msgspec.Struct, frozen=True):
     """The state of the enforcement at one moment.
 
     ``pods`` is the number of this host's pods that policies are about. ``repairs`` counts how often
-    another program had changed the rules. ``warnings`` are sentences for the operator.
+    another program had changed the rules.
     """
 
     policies: tuple[PolicyCount, ...]
     pods: int
     repairs: int
-    warnings: tuple[str, ...]
+    warnings: tuple[NodeWarning, ...]

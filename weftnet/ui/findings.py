@@ -18,7 +18,7 @@ def findings(view: Overview) -> list[tuple[Level, str]]:
 
     Commands in the sentences are in single quotes.
     """
-    found = [*_scarce(view), *_slow(view), *((Level.WARN, text) for text in view.warnings)]
+    found = [*_scarce(view), *_slow(view), *((Level.WARN, each.line) for each in view.warnings)]
     return sorted(found, key=lambda each: each[0] is not Level.BAD)
 
 

@@ -12,6 +12,8 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.warnings import NodeWarning
+
 #: A path is slow if its latency is this many times the median of all paths, and at least SLOW_MS.
 SLOW_TIMES: Final = 3
 SLOW_MS: Final = 5.0
@@ -135,7 +137,7 @@ class Overview(msgspec.Struct, frozen=True):
     ready: bool
     hosts: tuple[Host, ...]
     links: frozenset[tuple[str, str]] = frozenset()
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[NodeWarning, ...] = ()
     addresses: Addresses | None = None
     containers: tuple[Container, ...] | None = None
 

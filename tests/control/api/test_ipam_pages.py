@@ -43,8 +43,8 @@ READY = replace(
     paxos=None,
     active_ips=1,
     entries=(
-        EntryStatus(RANGE.addr, 32768, US, "host1", True, 1),
-        EntryStatus(RANGE.addr + 32768, 32768, THEM, "host2", True, 0),
+        EntryStatus(RANGE.addr, 32768, US, "host1", True, 1, 32767),
+        EntryStatus(RANGE.addr + 32768, 32768, THEM, "host2", True, 0, 32768),
     ),
     shares=(
         PeerShare(US, "host1", 32768, True, True),
@@ -119,9 +119,9 @@ def test_every_node_has_a_line_and_lost_owners_have_a_remedy() -> None:
     assert page is not None
     assert "(host2)                     0 IPs (00.0% of total) \n" in page
     lost = tuple(PeerShare(PeerName(bytes(5) + bytes([n])), "", 9, False, False) for n in range(5))
-    found = status.warnings(seen(replace(READY, shares=(*alone, *lost))))
+    found = report.build(seen(replace(READY, shares=(*alone, *lost))))["Warnings"]
     assert all(f"run 'weft rmpeer {lost[n].peer}'" in found[n] for n in range(3))
-    assert found[-1] == "2 more owners of addresses are away: weft status ipam"
+    assert found[3] == "2 more owners of addresses are unreachable; see 'weft status ipam'"
 
 
 def test_a_range_that_is_not_divided_yet() -> None:
@@ -146,7 +146,7 @@ def test_who_has_voted_and_who_has_not() -> None:
 def test_what_an_operator_should_read() -> None:
     view = seen(replace(READY, conflicts=("10.32.0.5 is c1's",)), trouble="disk is full")
     for line in ("addresses cannot be recorded: disk is full", "10.32.0.5 is c1's"):
-        assert f"        Warning: {line}\n" in status.summary(view)
+        assert f"        Warning: {line} [" in status.summary(view)
         assert line in report.build(view)["Warnings"]
 
 

@@ -201,7 +201,7 @@ async def test_a_port_in_use_is_a_warning_until_it_is_free() -> None:
             "search": ["weave.local."],
         }
         async with served() as second:
-            (warning,) = second.names.view().warnings
+            (warning,) = map(str, second.names.view().warnings)
             assert warning.startswith("cannot listen for DNS on 127.0.0.1:53: address already in")
             assert "; stop the other DNS server there" in warning
             assert second.names.resolver() is None

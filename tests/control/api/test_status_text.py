@@ -12,6 +12,7 @@ from tests.control.api.views import THEM, US, forwarder, live, member, node, pai
 from tests.control.router_link.fake_router import READY
 from weftnet.base.ipc import PathMtuChanged
 from weftnet.base.names import PeerName
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.attachments import AttachmentsView, Durations
 from weftnet.control.api.views import report, status
 from weftnet.control.api.views.printable import json_bytes, json_text, printable
@@ -67,7 +68,10 @@ def test_summary_in_full() -> None:
                 *(target("retrying", "x"), live(), live(state="pending"), live()),
             ),
             trusted_subnets=("10.0.0.0/8", "192.0.2.0/24"),
-            warnings=("there is no password", "forged\n  Encryption: enabled"),
+            warnings=(
+                NodeWarning(WarningCode.NO_PASSWORD, "there is no password"),
+                NodeWarning(WarningCode.NAME_COLLISION, "forged\n  Encryption: enabled"),
+            ),
         ),
         up=False,
     )
@@ -85,8 +89,8 @@ def test_summary_in_full() -> None:
         "          Peers: 3 (with 2 pending connections)\n"
         " TrustedSubnets: 10.0.0.0/8, 192.0.2.0/24\n"
         "         Router: not running\n"
-        "        Warning: there is no password\n"
-        "        Warning: forged\\x0a  Encryption: enabled\n"
+        "        Warning: forged\\x0a  Encryption: enabled [name-collision]\n"
+        "        Warning: there is no password [no-password]\n"
     )
 
 
@@ -209,7 +213,7 @@ def test_records_say_what_the_text_says() -> None:
         member(
             encryption=True,
             connections=(live(sealed=True), target("failed", "refused", 12.0)),
-            warnings=("beware",),
+            warnings=(NodeWarning(WarningCode.UDP_BLOCKED, "beware"),),
         ),
         forwarders=(forwarder(cipher="secretbox", rtt_us=1500, pmtu_bytes=1500, degraded="x"),),
     )
@@ -226,16 +230,17 @@ def test_records_say_what_the_text_says() -> None:
 
 
 def test_peers_that_the_host_warns_of_have_their_nicknames() -> None:
-    host = HostView((), {}, ("ce:02:00:00:00:02 joins the same LAN, as ce:09:00:00:00:09 does",))
+    text = "ce:02:00:00:00:02 joins the same LAN, as ce:09:00:00:00:09 does"
+    host = HostView((), {}, (NodeWarning(WarningCode.LAN_LOOP, text),))
     said = "ce:02:00:00:00:02(host2) joins the same LAN, as ce:09:00:00:00:09 does"
-    assert f"Warning: {said}\n" in status.summary(node(host=host))
+    assert f"Warning: {said} [lan-loop]\n" in status.summary(node(host=host))
     assert said in report.build(node(host=host))["Warnings"]
 
 
 def test_ports_that_somebody_keeps_changing() -> None:
-    told = ("port vethwepl1 of container c1: somebody on this host keeps changing it",)
+    told = (NodeWarning(WarningCode.PORT_CHANGED, "port vethwepl1 keeps changing"),)
     view = node(containers=AttachmentsView(1, 0, Durations(), Durations(), 9, told))
-    assert f"        Warning: {told[0]}\n" in status.summary(view)
+    assert f"        Warning: {told[0]} [port-changed]\n" in status.summary(view)
 
 
 def test_json_is_safe_on_a_terminal() -> None:

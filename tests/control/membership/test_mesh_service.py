@@ -331,7 +331,7 @@ async def test_a_name_that_is_taken_ends_the_start(tmp_path: Path) -> None:
         assert not clone.store.crashed()
         clone.store.close()
         # the router that was there first goes on, and says so
-        assert "has the name" in one.service.membership(one.router.snapshot, None).warnings[0]
+        assert "has the name" in one.service.membership(one.router.snapshot, None).warnings[0].text
 
 
 async def test_peers_are_remembered_as_the_original_does(tmp_path: Path) -> None:
@@ -443,7 +443,7 @@ async def test_neighbours_are_remembered_for_a_start_without_the_peers_given(
         one = await mesh.start(1, 9)  # nobody is there
         await _until(lambda: one.to(two))
         warnings = one.service.membership(one.router.snapshot, None).warnings
-        assert any(f"peer {HOST.format(9)} was never reached" in text for text in warnings)
+        assert any(f"peer {HOST.format(9)} was never reached" in each.text for each in warnings)
 
 
 async def test_a_name_that_nobody_can_be_asked_about_does_not_end_the_start(
@@ -530,5 +530,5 @@ async def test_versions_of_the_protocol_in_status(
     member = Member(1, 0, tmp_path, password, OFFER, version_min=version_min)
     view = member.service.membership(member.router.snapshot, None)
     assert view.protocol == versions
-    assert any("--min-protocol-version" in text for text in view.warnings) == warned
+    assert any("--min-protocol-version" in each.text for each in view.warnings) == warned
     member.store.close()

@@ -15,24 +15,24 @@ def test_a_blocked_port_is_named_as_long_as_it_is_blocked() -> None:
     for conn in range(3):  # each is given up after a minute and made again
         at = 70.0 * conn
         silent.handle(events.ConnectionAdded(conn, TWO, "two", "192.0.2.2:6783", True, 1, None), at)
-        assert len(list(silent.texts(at + 1))) == (conn > 0)
-        (text,) = silent.texts(at + 30)
-        assert "(two) at 192.0.2.2: UDP port 6783 " in text
+        assert len(list(silent.warnings(at + 1))) == (conn > 0)
+        (text,) = silent.warnings(at + 30)
+        assert "(two) at 192.0.2.2; open UDP port 6783 " in str(text)
         silent.handle(events.ConnectionGone(conn, TWO, "no heartbeat"), at + 60)
-        assert len(list(silent.texts(at + 65))) == 1
+        assert len(list(silent.warnings(at + 65))) == 1
     silent.handle(events.ConnectionAdded(9, TWO, "two", "192.0.2.2:4444", False, 1, None), 220.0)
-    (text,) = silent.texts(221.0)
-    assert "UDP port 7000 " in text  # it dialled us, so it is our port
+    (text,) = silent.warnings(221.0)
+    assert "UDP port 7000 " in str(text)  # it dialled us, so it is our port
     silent.handle(events.ConnectionEstablished(9, TWO), 222.0)
-    assert list(silent.texts(250.0)) == []
+    assert list(silent.warnings(250.0)) == []
 
 
 def test_a_peer_that_went_away_is_no_warning() -> None:
     silent = SilentNeighbours(6783)
     silent.handle(events.ConnectionAdded(1, TWO, "two", "192.0.2.2:6783", True, 1, None), 0.0)
     silent.handle(events.ConnectionGone(1, TWO, "EOF"), 1.0)
-    assert len(list(silent.texts(20.0))) == 1
-    assert list(silent.texts(40.0)) == []
+    assert len(list(silent.warnings(20.0))) == 1
+    assert list(silent.warnings(40.0)) == []
 
 
 def test_rmpeer_names_the_addresses_that_are_dialled_in_vain() -> None:

@@ -222,7 +222,7 @@ async def test_with_systemd_resolved() -> None:
         failed = await web.run("dig", "+time=5", "+tries=1", "www.example.org", check=False)
         assert time.monotonic() - start < 5
         assert "status: SERVFAIL" in failed.stdout
-        assert "sends the node's questions back to it" in await host.weft_status()
+        assert "sends the node's queries back to it" in await host.weft_status()
 
 
 async def test_names_go_with_their_container_and_their_host() -> None:

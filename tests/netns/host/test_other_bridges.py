@@ -92,7 +92,7 @@ def test_rules_that_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -
         with pytest.raises(NftError, match="no memory"):
             served.call(exposure.expose, "storage", address)
         (warning,) = exposure.warnings()
-        assert warning.startswith("packet filter of bridge storage: ")
+        assert warning.text.startswith("packet filter of bridge storage: ")
     until(lambda: not exposure.warnings(), "the rules")
     assert "masquerade" in world.sh("nft list table ip weave-storage")
 

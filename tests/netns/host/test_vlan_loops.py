@@ -63,7 +63,7 @@ def test_the_loop_is_found_as_soon_as_there_are_such_frames(spaces: Namespaces) 
                 [
                     "bridge lan is not joined to the network" in text
                     for each in served
-                    for text in each.service.view().warnings
+                    for text in map(str, each.service.view().warnings)
                     if "LAN" in text
                 ]
                 == [True]

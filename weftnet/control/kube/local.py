@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import anyio
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.warnings import NodeWarning
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.ipam.service import IpamService
 
@@ -26,7 +27,7 @@ class MeshedNode:
         self,
         mesh: MeshService,
         ipam: IpamService | None,
-        warnings: Callable[[], list[str]],
+        warnings: Callable[[], Awaitable[list[NodeWarning]]],
         mtu: Callable[[], int],
     ) -> None:
         self._mtu = mtu

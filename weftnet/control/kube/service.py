@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from ipaddress import IPv4Network
+from typing import Final
 
 import anyio
 
+from weftnet.base.warnings import NodeWarning, Severity, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.cluster.service import ClusterService
 from weftnet.cni.request import Readiness
+from weftnet.control.api.views.warnings import warnings
 from weftnet.control.kube.local import MeshedNode
 from weftnet.control.kube.opening import Opening
 from weftnet.control.kube.settings import KubeSettings
 from weftnet.control.membership.mesh_service import MeshService
+from weftnet.control.node import Observe
 from weftnet.control.options.node import ControlOptions
 from weftnet.doctor.kubernetes import first_network, policy_controller, service_overlap
 from weftnet.host.service import HostService
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.service import IpamService
+
+#: No Events: the cluster knows of a dead Node, which all others would report, or cannot be reached.
+_NO_EVENT: Final = (
+    WarningCode.OWNER_UNREACHABLE,
+    WarningCode.API_UNREACHABLE,
+    WarningCode.POLICY_STALE,
+)
 
 
 class KubeService:
@@ -40,11 +51,11 @@ class KubeService:
         host: HostService | None,
         problem: Readiness,
         mtu: Callable[[], int],
+        observe: Observe,
     ) -> None:
+        self._observe = observe
         self._mtu = mtu
         settings = KubeSettings.of(os.environ, options)
-        self._mesh = mesh
-        self._host = host
         self._settings = settings
         self._expects_npc = options.expect_npc
         overlap = None if ipam is None else service_overlap(_network(ipam.universe), os.environ)
@@ -87,38 +98,32 @@ class KubeService:
         narrowest, ours = self._cluster.narrowest, self._mtu()
         return 0 if narrowest is None or narrowest.mtu >= ours else narrowest.mtu
 
-    def warnings(self) -> tuple[str, ...]:
-        """Return the warnings about this node's part in the cluster, for its status."""
-        found = self._pods()
-        if problem := self._cluster.problem():
-            found.append(f"the cluster's API is not followed: {problem}")
-        if (mtu := self.pod_mtu()) and (narrowest := self._cluster.narrowest) is not None:
-            found.append(
-                f"new pods get the MTU {mtu} of the node {narrowest.node}, not {self._mtu()}; "
-                "WEAVE_MTU sets one for all"
-            )
-        return tuple(found)
-
-    def _events(self) -> list[str]:
-        """Return the warnings that are worth an Event.
-
-        Warnings of what the user has chosen, or of what the API already knows, are not.
-        """
-        chosen = self._mesh.fixed_warnings
-        found = [text for text in self._mesh.warnings() if text not in chosen]
-        found += [] if self._host is None else self._host.view().warnings
-        return found + self._pods()
-
-    def _pods(self) -> list[str]:
-        """Return the reasons why pods do not get into this network."""
-        found = []
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield the warnings about this node's part in the cluster."""
         if self._opening.waits_for:
-            found.append(f"pods are not served yet: {self._opening.waits_for}")
+            text = f"pods are not served yet: {self._opening.waits_for}"
+            yield NodeWarning(WarningCode.PODS_NOT_SERVED, text)
         if (other := first_network(self._settings.networks)) is not None:
-            found.append(other.sentence())
+            yield NodeWarning(WarningCode.OTHER_CNI_NETWORK, other.detail, other.remedy)
         if not self._expects_npc and (controller := policy_controller()) is not None:
-            found.append(controller.sentence())
-        return found
+            yield NodeWarning(WarningCode.WEAVE_NPC_RUNNING, controller.detail, controller.remedy)
+        if problem := self._cluster.problem():
+            text = f"the API server cannot be watched: {problem}"
+            yield NodeWarning(WarningCode.API_UNREACHABLE, text)
+        if (mtu := self.pod_mtu()) and (narrowest := self._cluster.narrowest) is not None:
+            yield NodeWarning(
+                WarningCode.POD_MTU_REDUCED,
+                f"new pods get the MTU {mtu} of the node {narrowest.node}, not {self._mtu()}",
+                "WEAVE_MTU sets one for all",
+            )
+
+    async def _events(self) -> list[NodeWarning]:
+        """Return the node's warnings that are worth an Event."""
+        return [
+            each
+            for each in warnings(await self._observe(0))
+            if each.code.severity is not Severity.INFO and each.code not in _NO_EVENT
+        ]
 
 
 def _network(universe: Cidr) -> IPv4Network:

@@ -30,12 +30,13 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ipc import RouterReport, Snapshot
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
-from weftnet.base.notices import SAME_PASSWORD, Notices
 from weftnet.base.overlays import FAST
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.control.api.commands import Commands
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.control.membership.mesh_warnings import SilentNeighbours, old_password, unreached
+from weftnet.control.membership.recent_warnings import SAME_PASSWORD, RecentWarnings
 from weftnet.control.node import Membership
 from weftnet.control.password import Password
 from weftnet.control.router_link.fast_path import FastPathCheck
@@ -65,9 +66,10 @@ PREVIOUS_CONTROL_S: Final = 10.0
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
-_UNSEALED: Final = (
-    "--min-protocol-version 1: a router without the password can introduce itself under any name; "
-    "leave the option out unless a router older than Weave 1.2 has to be reached"
+_UNSEALED: Final = NodeWarning(
+    WarningCode.OLD_PROTOCOL,
+    "--min-protocol-version 1: a router without the password can introduce itself under any name",
+    "leave the option out unless a router older than Weave 1.2 has to be reached",
 )
 
 log = logging.getLogger(__name__)
@@ -134,10 +136,10 @@ class MeshService:
         self._settings = settings
         self._store = store
         #: Warnings about what the user has chosen; shown for the whole run.
-        self.fixed_warnings = password.warnings
+        self._fixed_warnings = password.warnings
         if password.value and (settings.version_min or VERSION_SEALED) < VERSION_SEALED:
-            self.fixed_warnings += (_UNSEALED,)
-        self._notices = Notices(self.fixed_warnings)
+            self._fixed_warnings += (_UNSEALED,)
+        self._recent = RecentWarnings()
         self._refused_name: str | None = None
         self._router_seen = False
         self._dirty = anyio.Event()
@@ -202,16 +204,15 @@ class MeshService:
 
     def membership(self, _: Snapshot, __: RouterReport | None) -> Membership:
         """Return the state of the mesh for status and reports."""
-        return membership(self.node.core, self.node.now(), self.warnings(), self._peer_views)
+        return membership(self.node.core, self.node.now(), self._warnings(), self._peer_views)
 
-    def warnings(self) -> list[str]:
-        """Return sentences that an operator should read."""
+    def _warnings(self) -> list[NodeWarning]:
         now = self.node.now()
         core = self.node.core
-        warnings = self._notices.texts(now)
+        found = [*self._fixed_warnings, *self._recent.current(now)]
         if (trouble := self._store.trouble()) is not None:
-            warnings.append(trouble)
-        return [*warnings, *self._silent.texts(now), *unreached(core, now), *old_password(core)]
+            found.append(NodeWarning(WarningCode.STATE_NOT_WRITABLE, trouble, "check the disk"))
+        return [*found, *self._silent.warnings(now), *unreached(core, now), *old_password(core)]
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Take part in the mesh until cancelled.
@@ -221,8 +222,8 @@ class MeshService:
         Raises:
             ConfigError: there is a mistake of the user's, see the module.
         """
-        for warning in self.fixed_warnings:
-            log.warning(warning)
+        for warning in self._fixed_warnings:
+            log.warning(warning.line)
         peers, neighbours = await self._choose_peers(), self._store.neighbours()
         if self._fast_check is not None:
             await self._offer_fast_path(self._fast_check)
@@ -379,8 +380,10 @@ class MeshService:
                 self._duplicate_name_seen(event)
             case events.LimitReached(addr=addr, limit=limit):
                 self._warn(
-                    f"there are as many connections as --conn-limit allows ({limit}): "
-                    f"{addr.rpartition(':')[0]} was sent to other nodes"
+                    WarningCode.CONNECTION_LIMIT,
+                    f"the limit of {limit} connections is reached: "
+                    f"{addr.rpartition(':')[0]} was redirected to other nodes",
+                    "raise --conn-limit",
                 )
             case events.PasswordMismatch(addr=addr):
                 self._password_refused(addr.rpartition(":")[0])
@@ -407,22 +410,23 @@ class MeshService:
             self._refused_name = f"--name: {text}; give this host another name"
         if event.told_by:
             self._observer.name_judged(duplicate=True)
-        self._warn(f"{text}; give one of them another --name")
+        self._warn(WarningCode.NAME_COLLISION, text, "give one of them another --name")
         log.error("name collision", extra=kv(peer=who, addr=event.addr or None))
 
     def _duplicate_name_seen(self, event: events.DuplicateNameSeen) -> None:
         hosts = sorted({addr.rpartition(":")[0] for addr in event.addrs})
         where = " and ".join(hosts)
-        self._warn(f"routers at {where} share the name {event.peer}; give one another --name")
+        text = f"routers at {where} share the name {event.peer}"
+        self._warn(WarningCode.NAME_COLLISION, text, "give one another --name")
         log.error("two other routers share a name", extra=kv(peer=event.peer, addrs=where))
 
     def _password_refused(self, host: str) -> None:
-        if self._notices.refused(host, self.node.now()):
+        if self._recent.refused(host, self.node.now()):
             extra = kv(addr=host, remedy=SAME_PASSWORD)
             log.warning("router refused: it has another password, or none", extra=extra)
 
-    def _warn(self, text: str) -> None:
-        self._notices.tell(text, self.node.now())
+    def _warn(self, code: WarningCode, text: str, remedy: str) -> None:
+        self._recent.add(NodeWarning(code, text, remedy), self.node.now())
 
     def router_news(self, news: RouterJoined | OverlayNews) -> None:
         """Handle a message that came over the link to the router."""

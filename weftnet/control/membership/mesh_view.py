@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from weftnet.base.names import PeerName
 from weftnet.base.overlays import FAST
+from weftnet.base.warnings import NodeWarning
 from weftnet.control.node import ConnectionView, LinkView, Membership, PeerView
 from weftnet.crypto.ciphers import FEATURE
 from weftnet.mesh.core import MeshCore
@@ -48,7 +49,9 @@ class PeerViews:
         )
 
 
-def membership(core: MeshCore, now: float, warnings: Iterable[str], peers: PeerViews) -> Membership:
+def membership(
+    core: MeshCore, now: float, warnings: Iterable[NodeWarning], peers: PeerViews
+) -> Membership:
     """Return the state of the mesh at ``now``, a time of the core's clock."""
     options = core.options
     return Membership(

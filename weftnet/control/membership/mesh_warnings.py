@@ -1,4 +1,4 @@
-"""Warnings of the status about peers that were never reached, or that no datagram reaches."""
+"""Warnings about peers: unreachable ones, blocked UDP, and those with the old password."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.names import PeerName, format_peer
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.core import MeshCore
@@ -51,48 +52,56 @@ class SilentNeighbours:
             case events.ConnectionGone(peer=peer) if peer in self._silent:
                 self._silent[peer].gone_at = now
 
-    def texts(self, now: float) -> Iterator[str]:
+    def warnings(self, now: float) -> Iterator[NodeWarning]:
         """Yield warnings that name the ports to open."""
         for peer, each in list(self._silent.items()):
             if each.gone_at is not None and now > each.gone_at + _AWAY_S:
                 del self._silent[peer]
         silent = [each for each in self._silent.values() if now > each.since + ESTABLISHED_WITHIN_S]
         for each in silent[:_EACH_MAX]:
-            yield (
-                f"datagrams do not get through to {each.peer} at {each.host}: "
-                f"UDP port {each.port} has to be open on the way, as TCP is"
+            yield NodeWarning(
+                WarningCode.UDP_BLOCKED,
+                f"datagrams do not get through to {each.peer} at {each.host}",
+                f"open UDP port {each.port} between the hosts, as for TCP",
+                each.host,
             )
         if len(silent) > _EACH_MAX:
-            yield (
-                f"datagrams do not get through to {len(silent) - _EACH_MAX} more neighbours; "
-                "see 'weft status connections'"
+            yield NodeWarning(
+                WarningCode.UDP_BLOCKED,
+                f"datagrams do not get through to {len(silent) - _EACH_MAX} more neighbours",
+                "see 'weft status connections'",
             )
 
 
-def unreached(core: MeshCore, now: float) -> Iterator[str]:
-    """Yield warnings about given peers that were never reached, or that have long been away."""
+def unreached(core: MeshCore, now: float) -> Iterator[NodeWarning]:
+    """Yield warnings about given peers that were never reached, or not for a long time."""
     found = [(text, "was never reached", why) for text, why in core.dialer.unreached().items()]
-    found += [(text, "has been away for long", why) for text, why in core.dialer.away(now).items()]
+    found += [(text, "is unreachable", why) for text, why in core.dialer.away(now).items()]
     found = [each for each in found if each[2] is not CloseReason.OURSELF]
     for text, what, why in found[:_EACH_MAX]:
-        yield f"peer {text} {what} ({why}); if it is gone, run 'weft forget {text}'"
+        remedy = f"if it is gone, run 'weft forget {text}'"
+        yield NodeWarning(WarningCode.PEER_UNREACHABLE, f"peer {text} {what} ({why})", remedy, text)
     if len(found) > _EACH_MAX:
-        yield f"{len(found) - _EACH_MAX} more peers given do not answer"
+        yield NodeWarning(
+            WarningCode.PEER_UNREACHABLE,
+            f"{len(found) - _EACH_MAX} more peers are unreachable",
+            "see 'weft status connections'",
+        )
 
 
-def old_password(core: MeshCore) -> Iterator[str]:
-    """Yield a warning that says how far a change of the password has got."""
+def old_password(core: MeshCore) -> Iterator[NodeWarning]:
+    """Yield a warning that says how far a password rotation has got."""
     if core.options.old_password is None:
         return
     behind = [str(each.peer) for each in core.local if each.has_old_password]
     if behind:
         more = f" and {len(behind) - _EACH_MAX} more" if len(behind) > _EACH_MAX else ""
-        yield (
-            "these neighbours have only the old password: "
-            f"{', '.join(sorted(behind)[:_EACH_MAX])}{more}"
-        )
+        names = ", ".join(sorted(behind)[:_EACH_MAX]) + more
+        text = f"these neighbours have only the old password: {names}"
+        yield NodeWarning(WarningCode.OLD_PASSWORD, text, "give them the new one")
     else:
-        yield (
-            "the old password is still accepted; when all nodes have the new one, launch again "
-            "without --old-password-file"
+        yield NodeWarning(
+            WarningCode.OLD_PASSWORD,
+            "the old password is still accepted",
+            "when all nodes have the new one, launch again without --old-password-file",
         )

@@ -20,6 +20,7 @@ import anyio.to_thread
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.loop_guard import Connection, LoopGuard
 from weftnet.host.lans.loop_probe import IDENT_LEN, Phase
@@ -42,15 +43,7 @@ _TOLD_S: Final = 10.0
 
 def is_about(warning: str, port: str) -> bool:
     """Return whether a warning of :class:`JoinedLans` is about this port, not just names it."""
-    return any(f"'{remedy}'" in warning for remedy in (_delete(port), _take_off(port)))
-
-
-def _delete(port: str) -> str:
-    return f"ip link delete {port}"
-
-
-def _take_off(port: str) -> str:
-    return f"ip link set {port} nomaster"
+    return f"'ip link delete {port}'" in warning or f"'ip link set {port} nomaster'" in warning
 
 
 class JoinedLans:
@@ -99,9 +92,9 @@ class JoinedLans:
             sock.close()
         self._sockets.clear()
 
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[NodeWarning]:
         """Describe the loops that were found, with remedies; peers appear by their names."""
-        found: list[str] = []
+        found: list[NodeWarning] = []
         now_s = time.monotonic()
         for index, port in self._ports.ports.items():
             connection = self._guard.get(index)
@@ -109,18 +102,21 @@ class JoinedLans:
                 continue
             others = self._others(connection)
             if connection.phase is Phase.REFUSED:
-                found.append(
+                text = (
                     f"bridge {port.other} is not joined to the network: {others} joins the same"
-                    " LAN, and two connections make a loop; the LAN is reached by way of that one,"
-                    f" and {port.other} is joined by itself when that one is gone; to remove this"
-                    f" connection, run '{_delete(port.name)}'"
+                    " LAN, and two connections make a loop; the LAN is reached through that one,"
+                    f" and {port.other} takes over when that one is gone"
                 )
+                remedy = f"to remove this connection, run 'ip link delete {port.name}'"
             elif port.role is Role.UPLINK and now_s - connection.looped_s < _TOLD_S:
-                found.append(
+                text = (
                     f"frames go round in a loop: {port.name}, a port of {self._bridge}, leads to a"
-                    f" LAN that {others} joins to the network, too; take one of them off, here with"
-                    f" '{_take_off(port.name)}'"
+                    f" LAN that {others} joins to the network, too"
                 )
+                remedy = f"remove one of them, here with 'ip link set {port.name} nomaster'"
+            else:
+                continue
+            found.append(NodeWarning(WarningCode.LAN_LOOP, text, remedy, port.name))
         return found
 
     def _others(self, connection: Connection) -> str:

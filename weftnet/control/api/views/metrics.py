@@ -25,9 +25,11 @@ from prometheus_client.registry import Collector
 
 from weftnet.base.counters import DROP_REASONS, Counter
 from weftnet.base.ipc import RouterReport
+from weftnet.base.warnings import WarningCode
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
 from weftnet.control.api import host, names, policy
 from weftnet.control.api.views.connections import own_connections
+from weftnet.control.api.views.warnings import warnings
 from weftnet.control.node import NodeView
 from weftnet.ipam.status import IpamView
 
@@ -174,6 +176,13 @@ def _node(view: NodeView) -> Iterator[Metric]:
     yield _gauge("weft_ready", "1 when the node does its work.", int(view.is_ready))
     yield _gauge("weft_peers", "Routers known, this one included.", len(view.membership.peers))
     yield _gauge("weft_targets", "Peers that the user wants.", len(view.membership.targets))
+    family = GaugeMetricFamily(
+        "weft_warnings", "Current warnings, by code.", labels=("code", "severity")
+    )
+    counts = Tally(each.code for each in warnings(view))
+    for code in WarningCode:  # zeros too, so that an alert's series does not vanish
+        family.add_metric((code, code.severity), counts[code])
+    yield family
 
 
 def _connections(view: NodeView) -> Iterator[Metric]:

@@ -11,7 +11,7 @@ from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.control.api.views.connections import OwnConnection, own_connections
 from weftnet.control.api.views.printable import printable
-from weftnet.control.api.views.status import warnings
+from weftnet.control.api.views.warnings import warnings
 from weftnet.control.node import NodeView, PeerView
 from weftnet.ipam.status import IpamStatus
 from weftnet.ui.layout import DETAILED_MAX
@@ -47,7 +47,10 @@ def overview(
         ready=view.is_ready,
         hosts=tuple(hosts),
         links=frozenset(_links(view, chosen)),
-        warnings=tuple(map(printable, warnings(view))),
+        warnings=tuple(
+            replace(each, text=printable(each.text), remedy=printable(each.remedy))
+            for each in warnings(view)
+        ),
         addresses=None if view.ipam is None else _addresses(view.ipam.status),
         containers=None
         if attached is None

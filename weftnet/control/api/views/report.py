@@ -3,10 +3,10 @@
 A list without elements is null in JSON, as in Weave Net (Targets, Connections, MACs, Via and
 those of IPAM); the pages below ``/status``, which take their records from here too, keep ``[]``.
 
-Added at the top level: Warnings, Pids, UptimeSeconds, Capture, Loops, MTU, BridgeRepairs, Sequence,
-Counters, Forwarders; in Router: MACsTotal; in each connection: Name to RetryAt. Without a router
-these are empty or null. Source of truth: docs/protocol/node.md#report; where its keys and the
-vectors differ (``Dest``, null for ``Targets``), the vectors win.
+Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
+BridgeRepairs, Sequence, Counters, Forwarders; in Router: MACsTotal; in each connection: Name to
+RetryAt. Without a router these are empty or null. Source of truth: docs/protocol/node.md#report;
+where its keys and the vectors differ (``Dest``, null for ``Targets``), the vectors win.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from weftnet.base.offloads import worse
 from weftnet.control.api import names
 from weftnet.control.api.views.connections import own_connections, peer_states, record, rfc3339
 from weftnet.control.api.views.printable import ABSENT, NIL
-from weftnet.control.api.views.status import warnings
 from weftnet.control.api.views.template import OpenMap, Partial, Titled
+from weftnet.control.api.views.warnings import warnings
 from weftnet.control.node import LinkView, NodeView
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, State
@@ -47,7 +47,7 @@ def build(view: NodeView) -> dict[str, Any]:
         "Router": _router(view),
         **({} if view.ipam is None else {"IPAM": _ipam(view.ipam.status)}),
         **({} if view.names is None else {"DNS": names.report(view.names)}),
-        "Warnings": warnings(view),
+        **_warnings(view),
         "Pids": {"Control": view.control_pid, "Router": view.router_pid},
         "UptimeSeconds": report.uptime_s if report else None,
         "Capture": report.capture if report else None,
@@ -91,7 +91,15 @@ def summary(view: NodeView) -> dict[str, Any]:
         },
         **({} if view.ipam is None else {"IPAM": _ipam_summary(view.ipam.status)}),
         **({} if view.names is None else {"DNS": names.summary(view.names)}),
-        "Warnings": warnings(view),
+        **_warnings(view),
+    }
+
+
+def _warnings(view: NodeView) -> dict[str, Any]:
+    found = warnings(view)
+    return {
+        "Warnings": [str(each) for each in found],
+        "WarningDetails": [each.record() for each in found],
     }
 
 

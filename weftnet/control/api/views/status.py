@@ -8,28 +8,20 @@ only add to them. Text that other routers chose is escaped.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from weftnet.base import offloads
 from weftnet.base.names import format_peer
-from weftnet.base.overlays import FAST
 from weftnet.control.api.views.connections import (
     OwnConnection,
     count_states,
-    forwarders_by_peer,
     own_connections,
     peer_states,
 )
 from weftnet.control.api.views.printable import printable
+from weftnet.control.api.views.warnings import warnings
 from weftnet.control.node import NodeView, PeerView
-from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, PeerShare
 from weftnet.nameserver.status import NamesView
-
-#: The MTU of a bridge with Weave Net's fast datapath (docs/protocol/node.md#mtu).
-FAST_MTU: Final = 1376
-#: Most routers that are away and have a warning each.
-_LOST_MAX: Final = 3
 
 
 def _line(key: str, value: object) -> str:
@@ -62,56 +54,10 @@ def summary(view: NodeView) -> str:
         + _line("TrustedSubnets", ", ".join(member.trusted_subnets) or "none")
         + _line("Router", _router(view))
         + (_line("Offloads", offloads.summary(view.report)) if view.report else "")
-        + "".join(_line("Warning", printable(warning)) for warning in warnings(view))
+        + "".join(_line("Warning", printable(warning.line)) for warning in warnings(view))
         + (_ipam_summary(view.ipam.status) if view.ipam is not None else "")
         + (_names_summary(view.names) if view.names is not None else "")
     )
-
-
-def warnings(view: NodeView) -> list[str]:
-    """Return the sentences that an operator should read."""
-    found = [*view.membership.warnings, *_narrow_peers(view)]
-    if view.ipam is not None:
-        if view.ipam.trouble is not None:
-            found.append(f"addresses cannot be recorded: {view.ipam.trouble}")
-        found += (*view.ipam.status.conflicts, *view.ipam.status.stuck)
-        found += _lost_owners(view.ipam.status)
-        found += (
-            f"containers have {format_address(one.addr)} as their gateway, but this host no longer "
-            "has that address: run 'weft expose'"
-            for one in view.ipam.gateways
-        )
-    if view.host is not None:
-        found += (_with_nicks(warning, view) for warning in view.host.warnings)
-    if view.containers is not None:
-        found += view.containers.warnings
-    if view.names is not None:
-        found += (_with_nicks(warning, view) for warning in view.names.warnings)
-    return found
-
-
-def _with_nicks(text: str, view: NodeView) -> str:
-    """Add nicknames to the peers that a text calls by their names alone."""
-    for peer in view.membership.peers:
-        text = text.replace(str(peer.name), format_peer(peer.name, peer.nick))
-    return text
-
-
-def _narrow_peers(view: NodeView) -> Iterator[str]:
-    """Warn of peers whose bridge, unless configured otherwise, takes less than this node sends."""
-    forwarders = forwarders_by_peer(view.report)
-    told = {peer for peer, each in forwarders.items() if each.overlay == FAST}  # by heartbeats
-    fast = [
-        format_peer(each.peer, each.nick)
-        for each in view.membership.connections
-        if each.fast and each.peer is not None and each.peer.octets not in told
-    ]
-    if fast and view.ready is not None and view.ready.mtu > FAST_MTU:
-        yield (
-            f"{', '.join(fast)}: with Weave's fast datapath a bridge takes packets of {FAST_MTU} "
-            f"bytes unless configured otherwise, and loses longer ones; this node sends up to "
-            f"{view.ready.mtu}; launch with --mtu {FAST_MTU}"
-        )
 
 
 def _ipam_summary(known: IpamStatus) -> str:
@@ -220,19 +166,6 @@ def ipam(view: NodeView) -> str | None:
         if each.name not in owners
     ]
     return "".join(_share(share, known) for share in (*known.shares, *others))
-
-
-def _lost_owners(known: IpamStatus) -> Iterator[str]:
-    """Warn of routers that are away and own addresses, with the remedy."""
-    lost = [share for share in known.shares if not share.reachable]
-    for share in lost[:_LOST_MAX]:
-        who = format_peer(share.peer, share.nick)
-        yield (
-            f"{who} is away and owns {share.ip_count} addresses, which nobody gives out meanwhile; "
-            f"if it never comes back, run 'weft rmpeer {share.peer}'"
-        )
-    if len(lost) > _LOST_MAX:
-        yield f"{len(lost) - _LOST_MAX} more owners of addresses are away: weft status ipam"
 
 
 def _share(share: PeerShare, known: IpamStatus) -> str:

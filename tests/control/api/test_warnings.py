@@ -1,0 +1,63 @@
+"""One list of warnings for status, report, metrics and doctor."""
+
+import json
+import re
+
+from msgspec.structs import replace
+
+from tests.control.api.test_ipam_pages import READY, seen
+from tests.control.api.views import member, node
+from weftnet.base.warnings import NodeWarning, WarningCode, from_report
+from weftnet.control.api.views import metrics, report, status
+from weftnet.control.api.views.printable import json_text
+from weftnet.control.api.views.warnings import warnings
+from weftnet.control.password import NO_PASSWORD
+from weftnet.host.status import HostView
+
+LOOP = NodeWarning(WarningCode.LAN_LOOP, "a loop", "run 'ip link delete a'", "a")
+VIEW = node(member(warnings=(NO_PASSWORD,)), host=HostView((), {}, (LOOP,)))
+
+
+def test_status_shows_the_most_severe_warning_first_with_its_code():
+    first, second = re.findall(r"Warning: (.*)", status.summary(VIEW))
+    assert first == "a loop; run 'ip link delete a' [lan-loop]"
+    assert second.endswith("give --password-file [no-password]")
+
+
+def test_the_report_keeps_its_sentences_and_adds_records():
+    found = json.loads(json_text(report.build(VIEW)))
+    assert found["Warnings"] == [str(LOOP), str(NO_PASSWORD)]
+    assert found["WarningDetails"][0] == {
+        "Code": "lan-loop",
+        "Severity": "error",
+        "Text": "a loop",
+        "Remedy": "run 'ip link delete a'",
+        "Subject": "a",
+    }
+    assert from_report(found) == [LOOP, NO_PASSWORD]
+
+
+def test_reports_of_other_releases_are_read():
+    assert from_report({"Warnings": ["a sentence"]}) == []
+    newer = {**LOOP.record(), "Code": "not-invented-yet"}
+    assert from_report({"WarningDetails": [newer, LOOP.record()]}) == [LOOP]
+
+
+def test_the_metric_has_a_series_for_every_code():
+    text = metrics.exposition(VIEW).decode()
+    found = dict(re.findall(r'weft_warnings\{code="(.*?)",severity="\w+"\} (\d+)', text))
+    assert found == dict.fromkeys(WarningCode, "0") | {"lan-loop": "1", "no-password": "1"}
+
+
+def test_in_a_pod_the_remedy_names_the_secret():
+    assert "Secret weave-passwd" in warnings(replace(VIEW, in_pod=True))[1].remedy
+
+
+def test_addresses_of_unreachable_peers_do_not_count_as_free():
+    ours, theirs = READY.entries
+    nearly_full = replace(READY, entries=(replace(ours, free=101), theirs))
+    assert warnings(seen(nearly_full)) == []
+    shares = (READY.shares[0], replace(READY.shares[1], reachable=False))
+    owner, low = warnings(seen(replace(nearly_full, shares=shares)))
+    assert (owner.code, low.code) == ("owner-unreachable", "addresses-low")
+    assert low.text.startswith("100 of 65536 addresses")

@@ -1,0 +1,371 @@
+"""The conditions that a node warns of, each with a code, a severity and a remedy.
+
+``weft status``, ``weft doctor``, the web UI, Kubernetes Events, the metric ``weft_warnings`` and
+the manual all read this list. Codes are stable, since alert rules depend on them; texts may change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Any, Self
+
+import msgspec
+
+
+class Severity(StrEnum):
+    """How urgent a warning is, from the most urgent down."""
+
+    ERROR = "error"  # something does not work until an operator acts
+    WARNING = "warning"  # the node is degraded or at risk
+    INFO = "info"  # a consequence of how the node was configured
+
+
+_ERROR, _WARNING, _INFO = Severity
+
+
+class WarningCode(StrEnum):
+    """A kind of warning, with its explanation and general remedy for the manual (Markdown)."""
+
+    severity: Severity
+    summary: str
+    remedy: str
+
+    def __new__(cls, code: str, severity: Severity, summary: str, remedy: str) -> Self:
+        """Make a member whose value is the code."""
+        member = str.__new__(cls, code)
+        member._value_ = code
+        member.severity, member.summary, member.remedy = severity, summary, remedy
+        return member
+
+    # Passwords
+
+    NO_PASSWORD = (
+        "no-password",
+        _INFO,
+        "Traffic between hosts is not encrypted, and anyone who reaches the port can join.",
+        (
+            "Launch every node with `--password-file`. On Kubernetes, create the Secret "
+            "`weave-passwd`. Without a password, keep the ports closed to other machines."
+        ),
+    )
+    WEAK_PASSWORD = (
+        "weak-password",
+        _INFO,
+        "The password is short, or other users can read its file.",
+        "Use a random password of at least 8 bytes, in a file with mode 600.",
+    )
+    PASSWORD_WHITESPACE = (
+        "password-whitespace",
+        _INFO,
+        "The password or its file begins or ends with an invisible character.",
+        (
+            "If peers reject this node, compare the passwords byte by byte. `echo` adds a newline, "
+            "which is part of a password in a variable or Secret."
+        ),
+    )
+    PASSWORD_MISMATCH = (
+        "password-mismatch",
+        _ERROR,
+        "A peer has another password, or none, so the connection was rejected.",
+        (
+            "Give all nodes the same password. If the address is no node of yours, close the port "
+            "to it. The warning ends 10 minutes after the last attempt."
+        ),
+    )
+    OLD_PASSWORD = (
+        "old-password",
+        _INFO,
+        "A password rotation is not finished: the old password is still accepted.",
+        "When every node has the new password, launch each again without `--old-password-file`.",
+    )
+    OLD_PROTOCOL = (
+        "old-protocol",
+        _INFO,
+        "Protocol version 1 is allowed, whose handshake is not authenticated.",
+        "Drop `--min-protocol-version 1`, unless a router older than Weave Net 1.2 must connect.",
+    )
+
+    # Peers
+
+    PEER_UNREACHABLE = (
+        "peer-unreachable",
+        _WARNING,
+        "A peer that was given at launch or by `weft connect` does not accept connections.",
+        (
+            "Check that its node runs and that TCP port 6783 is open. If the host is gone for "
+            "good, run `weft forget`."
+        ),
+    )
+    UDP_BLOCKED = (
+        "udp-blocked",
+        _ERROR,
+        "The TCP connection to a peer works, but no UDP heartbeat gets through, and so no frame.",
+        "Open UDP ports 6783 and 6784 between the hosts, in both directions.",
+    )
+    NAME_COLLISION = (
+        "name-collision",
+        _ERROR,
+        "Two routers have the same peer name, usually because a host was cloned with its state.",
+        "Launch one of them with another `--name`.",
+    )
+    CONNECTION_LIMIT = (
+        "connection-limit",
+        _WARNING,
+        "The node has reached its connection limit. Frames to further peers are relayed.",
+        "Raise `--conn-limit`, or `CONN_LIMIT` on Kubernetes.",
+    )
+    PEER_MTU = (
+        "peer-mtu",
+        _WARNING,
+        "A Weave Net peer probably has a smaller MTU, and drops this node's largest packets.",
+        "Launch with `--mtu 1376`, or set `WEAVE_MTU`, while Weave Net routers are in the network.",
+    )
+
+    # State and addresses
+
+    STATE_NOT_WRITABLE = (
+        "state-not-writable",
+        _ERROR,
+        (
+            "The state file cannot be written, so no address is allocated or released. Frames are "
+            "still forwarded."
+        ),
+        (
+            "Free some space on the disk of the state file, or repair the disk. The node recovers "
+            "without a restart."
+        ),
+    )
+    RING_REJECTED = (
+        "ring-rejected",
+        _ERROR,
+        (
+            "A peer's IPAM ring cannot be merged with this node's: it has another range, or was "
+            "initialised separately."
+        ),
+        (
+            "Give all nodes the same range. Of two separate networks, reset the nodes of one. "
+            "The text of the warning names the peer and the command."
+        ),
+    )
+    ADDRESS_CONFLICT = (
+        "address-conflict",
+        _ERROR,
+        "An address of a container on this host is in use on another host as well.",
+        "Restart one of the two containers, or attach it with another address.",
+    )
+    ALLOCATION_BLOCKED = (
+        "allocation-blocked",
+        _ERROR,
+        "A container waits for an address, and the wait will not end by itself.",
+        (
+            "The text of the warning names the cause. Detach unused containers, or reclaim the "
+            "addresses of a dead host with `weft rmpeer`."
+        ),
+    )
+    ADDRESSES_LOW = (
+        "addresses-low",
+        _WARNING,
+        "Reachable peers have less than a tenth of the allocation range free.",
+        (
+            "Detach unused containers (`weft ps` lists those of a host), reclaim the addresses "
+            "of dead hosts with `weft rmpeer`, or move to a larger range."
+        ),
+    )
+    OWNER_UNREACHABLE = (
+        "owner-unreachable",
+        _WARNING,
+        "An unreachable peer owns a part of the range, from which no address can be allocated.",
+        (
+            "Bring the host back. If it is gone for good, run `weft rmpeer` on one node. On "
+            "Kubernetes, delete its Node."
+        ),
+    )
+    GATEWAY_MISSING = (
+        "gateway-missing",
+        _ERROR,
+        "Containers use a gateway address that the bridge no longer has.",
+        "Run `weft expose`.",
+    )
+    STALE_BRIDGE_ADDRESS = (
+        "stale-bridge-address",
+        _WARNING,
+        "The bridge has an address outside the allocation range that no request accounts for.",
+        "Restart the containers that still use it, then remove it with `weft hide ADDRESS`.",
+    )
+
+    # The host
+
+    PACKET_FILTER_FAILED = (
+        "packet-filter-failed",
+        _ERROR,
+        "The node's nftables rules cannot be applied, or another program's rules drop its traffic.",
+        "Run `weft doctor`, which names the rule or the missing program. The node keeps retrying.",
+    )
+    PACKET_FILTER_CONFLICT = (
+        "packet-filter-conflict",
+        _WARNING,
+        "Another program keeps removing the node's rules, and the node keeps restoring them.",
+        "Find the program with `nft monitor`, and have it flush only its own tables.",
+    )
+    BRIDGE_NETFILTER_MISSING = (
+        "bridge-netfilter-missing",
+        _ERROR,
+        (
+            "The kernel module `br_netfilter` is not loaded. Services, published ports and network "
+            "policy fail between containers of one host."
+        ),
+        "Run `modprobe br_netfilter`, and name the module in a file in `/etc/modules-load.d`.",
+    )
+    FORWARDING_DISABLED = (
+        "forwarding-disabled",
+        _ERROR,
+        "IP forwarding is off, so containers reach nothing outside the overlay.",
+        "Run the `sysctl` command that the warning names, and keep the setting in `/etc/sysctl.d`.",
+    )
+    KERNEL_TABLE_FULL = (
+        "kernel-table-full",
+        _ERROR,
+        "The kernel's neighbour or conntrack table is over 80 % full. A full table drops packets.",
+        "Run the `sysctl` command that the warning names, and keep the setting in `/etc/sysctl.d`.",
+    )
+    LAN_LOOP = (
+        "lan-loop",
+        _ERROR,
+        "Two hosts bridge the same LAN to the overlay, which makes a loop.",
+        "Remove one of the two connections with the `ip link` command that the warning names.",
+    )
+    PORT_CHANGED = (
+        "port-changed",
+        _WARNING,
+        "Another program keeps changing a container's bridge port, and the node repairs it.",
+        "Have NetworkManager or systemd-networkd leave `vethwe*` unmanaged; see `weft doctor`.",
+    )
+    CONTAINER_MTU = (
+        "container-mtu",
+        _WARNING,
+        "A container has a smaller MTU than the others. Larger packets to it are lost, except TCP.",
+        "Attach the container again without an MTU of its own.",
+    )
+
+    # DNS
+
+    DNS_LISTEN_FAILED = (
+        "dns-listen-failed",
+        _ERROR,
+        "The node cannot listen for DNS queries on one of its addresses.",
+        (
+            "Stop the other DNS server, choose other addresses with `--dns-listen-address`, or "
+            "turn DNS off with `--no-dns`."
+        ),
+    )
+    DNS_LOOP = (
+        "dns-loop",
+        _WARNING,
+        "An upstream resolver forwards the node's queries back to the node, which skips it.",
+        (
+            "Have the resolver forward only the node's domain, or name other resolvers with "
+            "`--resolv-conf`."
+        ),
+    )
+    CLOCK_SKEW = (
+        "clock-skew",
+        _WARNING,
+        "The clock of a peer differs so much from this host's that its DNS records are ignored.",
+        "Synchronise the clocks, for example with NTP.",
+    )
+
+    # Kubernetes
+
+    API_UNREACHABLE = (
+        "api-unreachable",
+        _WARNING,
+        "The node cannot watch the API server, and goes on with the Nodes that it last saw.",
+        "Check the API server's address and the RBAC rules of the manifest.",
+    )
+    PODS_NOT_SERVED = (
+        "pods-not-served",
+        _ERROR,
+        "The node has not installed its CNI configuration yet, so no pod starts here.",
+        "The text of the warning says what the node waits for.",
+    )
+    POD_MTU_REDUCED = (
+        "pod-mtu-reduced",
+        _INFO,
+        "New pods get the smaller MTU of another node.",
+        "Nothing is needed. `WEAVE_MTU` sets one MTU for all nodes.",
+    )
+    OTHER_CNI_NETWORK = (
+        "other-cni-network",
+        _ERROR,
+        "Another CNI configuration sorts before Weftnet's, so pods get that network.",
+        "Remove the file from `/etc/cni/net.d`, and restart the pods that it served.",
+    )
+    WEAVE_NPC_RUNNING = (
+        "weave-npc-running",
+        _WARNING,
+        "Weave Net's policy controller still runs on the host, though no traffic passes its rules.",
+        "Delete the old DaemonSet with `--cascade=orphan`, and apply Weftnet's manifest again.",
+    )
+    POLICY_NOT_ENFORCED = (
+        "policy-not-enforced",
+        _ERROR,
+        "The rules for network policy cannot be applied. Those applied before stay as they are.",
+        "The text of the warning has the error of nftables. The node keeps retrying.",
+    )
+    POLICY_UNKNOWN = (
+        "policy-unknown",
+        _ERROR,
+        "The node has never read the cluster's network policies, so it starts no pod.",
+        "Check the API server's address and the RBAC rules of the manifest.",
+    )
+    POLICY_STALE = (
+        "policy-stale",
+        _WARNING,
+        "Changes of network policy do not arrive. The last known policies stay enforced.",
+        "Check the API server's address and the RBAC rules of the manifest.",
+    )
+    POLICY_ISOLATES_PODS = (
+        "policy-isolates-pods",
+        _ERROR,
+        "Bridged packets bypass the packet filter, so pods under a policy are isolated entirely.",
+        "Run `modprobe br_netfilter`, and name the module in a file in `/etc/modules-load.d`.",
+    )
+    OTHER_POLICY_CONTROLLER = (
+        "other-policy-controller",
+        _WARNING,
+        "Another controller enforces network policy too. Both must allow a connection.",
+        "Remove the other controller, or leave policy to it with `EXPECT_NPC=1`.",
+    )
+
+
+class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
+    """One occurrence of a warning.
+
+    ``text`` says what is wrong on this node, and ``remedy`` what to do about it here; commands in
+    either are in single quotes. ``subject`` names the port or peer concerned, for programs.
+    """
+
+    code: WarningCode
+    text: str
+    remedy: str = ""
+    subject: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.text}; {self.remedy}" if self.remedy else self.text
+
+    @property
+    def line(self) -> str:
+        """The sentence with the code under which the manual explains it."""
+        return f"{self} [{self.code}]"
+
+    def record(self) -> dict[str, str]:
+        """Return the warning as an element of ``WarningDetails`` in a JSON report."""
+        return {**msgspec.to_builtins(self), "Severity": self.code.severity.value}
+
+
+def from_report(report: Mapping[str, Any]) -> list[NodeWarning]:
+    """Read the warnings of a node's JSON report. Codes of a newer release are left out."""
+    known = set(WarningCode)
+    records = [each for each in report.get("WarningDetails") or () if each["Code"] in known]
+    return msgspec.convert(records, list[NodeWarning])
