@@ -14,11 +14,11 @@ from typing import Final
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import rtnetlink as rt
 from weftnet.linux import tc
+from weftnet.linux.netlink_socket import HEADER
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: ifaddrmsg: family and interface.
 _ADDRESS: Final = struct.Struct("=B3xI")
-_ADDRESS_AT: Final = 16
 
 
 class Guards:
@@ -36,7 +36,7 @@ class Guards:
         self._may_exist = True
         request = Request(rt.GETADDR, _ADDRESS.pack(socket.AF_INET, 0), "addresses", rt.DUMP)
         with RouteSocket() as netlink:
-            found = netlink.listed(request, lambda each: _ADDRESS.unpack_from(each, _ADDRESS_AT)[1])
+            found = netlink.listed(request, lambda each: _ADDRESS.unpack_from(each, HEADER.size)[1])
             self.interfaces = frozenset(
                 index for index in set(found) if self._attach(netlink, index, program)
             )

@@ -9,13 +9,13 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.readiness import wait_readable
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.links import read_link
-from weftnet.linux.rtnetlink import DELLINK, NEWLINK, split
+from weftnet.linux.netlink_socket import split
+from weftnet.linux.rtnetlink import DELLINK, NEWLINK
 
 _GROUPS: Final = 0x1 | 0x10  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR
-_HEADER: Final = struct.Struct("=4xH10xB")
+_TYPE_AND_FAMILY: Final = struct.Struct("=4xH10xB")
 
 
 class LinkChange(msgspec.Struct, frozen=True):
@@ -40,8 +40,7 @@ class LinkEvents(EventSocket):
 
     async def wait(self) -> None:
         """Wait until something has changed. A burst of changes ends one call only."""
-        await wait_readable(self.fileno())
-        self.take()
+        await self.receive()
 
     def read(self) -> list[bytes] | None:
         """Return the notifications that have arrived, for :func:`changes`, without waiting.
@@ -62,7 +61,7 @@ def changes(news: Iterable[bytes]) -> Iterator[LinkChange]:
 
 def read_change(message: bytes) -> LinkChange:
     """Decode the netlink message of one link, either a notification or an entry of a list."""
-    kind, family = _HEADER.unpack_from(message)
+    kind, family = _TYPE_AND_FAMILY.unpack_from(message)
     link = read_link(message)
     gone, master = kind == DELLINK, link.bridge
     if gone and family == socket.AF_BRIDGE:  # the link exists, but has left its bridge

@@ -16,7 +16,8 @@ from typing import Final
 import msgspec
 
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.rtnetlink import Request, attribute
+from weftnet.linux.netlink_socket import attribute
+from weftnet.linux.rtnetlink import Request
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address

@@ -10,7 +10,8 @@ import struct
 from typing import Final
 
 from weftnet.base.errors import NetlinkError
-from weftnet.linux.rtnetlink import Request, RouteSocket, attribute, read_attributes
+from weftnet.linux.netlink_socket import HEADER, attribute, read_attributes
+from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The kind of a datapath's own device.
 KIND: Final = "openvswitch"
@@ -22,7 +23,7 @@ _NAME, _UPCALL_PID, _FEATURES = 1, 2, 5
 _WEAVES_FEATURES: Final = 3
 #: genlmsghdr: command and version.
 _HEAD: Final = struct.Struct("=BB2x")
-_ATTRIBUTES_AT: Final = 16 + _HEAD.size
+_ATTRIBUTES_AT: Final = HEADER.size + _HEAD.size
 
 
 def make_datapath(name: str) -> None:

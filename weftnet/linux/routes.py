@@ -10,13 +10,13 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.rtnetlink import Request, RouteSocket, attribute, read_attributes
+from weftnet.linux.netlink_socket import HEADER, attribute, read_attributes
+from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The netlink group with changes of the host's IPv4 addresses.
 ADDRESS_GROUP: Final = 0x10
 #: rtmsg: family, prefix lengths of destination and source, type.
 _HEAD: Final = struct.Struct("=BBB4xB4x")
-_HEAD_AT: Final = 16
 _RTA_DST, _RTA_SRC, _RTA_OIF, _RTA_PREFSRC = 1, 2, 4, 7
 _RTN_LOCAL: Final = 2
 
@@ -41,11 +41,11 @@ def route(target: str, source: str = "") -> Path:
         body += attribute(_RTA_SRC, socket.inet_aton(source))
     with RouteSocket() as netlink:
         (message,) = netlink.listed(Request(rt.GETROUTE, body, f"a route to {target}"), bytes)
-    found = read_attributes(message[_HEAD_AT + _HEAD.size :])
+    found = read_attributes(message[HEADER.size + _HEAD.size :])
     return Path(
         source or socket.inet_ntoa(found.get(_RTA_PREFSRC, bytes(4))),
         struct.unpack("=I", found.get(_RTA_OIF, bytes(4)))[0],
-        _HEAD.unpack_from(message, _HEAD_AT)[3] == _RTN_LOCAL,
+        _HEAD.unpack_from(message, HEADER.size)[3] == _RTN_LOCAL,
     )
 
 

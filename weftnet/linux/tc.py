@@ -16,7 +16,8 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.rtnetlink import Request, RouteSocket, attribute, read_attributes, text_of
+from weftnet.linux.netlink_socket import CREATE, HEADER, attribute, read_attributes, text_of
+from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The netlink group with changes of qdiscs and filters.
 GROUP: Final = 0x8
@@ -24,10 +25,8 @@ CLSACT: Final = "clsact"
 _PRIORITY: Final = 0x7766
 _NAME: Final = "weft"
 _NEWQDISC, _DELQDISC, _NEWTFILTER, _DELTFILTER = 36, 37, 44, 45
-_CREATE: Final = 0x400
 #: tcmsg: interface, handle, parent, and a filter's priority and protocol.
 _HEAD: Final = struct.Struct("=4xiIII")
-_HEAD_AT: Final = 16
 #: Handle and parent of a clsact or ingress qdisc; an interface has one of the two at most.
 _QDISC, _QDISC_PARENT = 0xFFFF_0000, 0xFFFF_FFF1
 _KIND, _OPTIONS, _CHAIN = 1, 2, 11
@@ -89,7 +88,7 @@ class Hook(msgspec.Struct, frozen=True):
             + attribute(_BPF_FLAGS, _DIRECT_ACTION)
         )
         body = self._filter() + attribute(_OPTIONS, options)
-        netlink.one(Request(_NEWTFILTER, body, self.name, _CREATE))
+        netlink.one(Request(_NEWTFILTER, body, self.name, CREATE))
         return made
 
     def detach(self, netlink: RouteSocket, *, keep_qdisc: bool = False) -> None:
@@ -115,16 +114,16 @@ def qdiscs(netlink: RouteSocket) -> dict[int, str]:
     found = {}
     request = Request(rt.GETQDISC, _HEAD.pack(0, 0, 0, 0), "qdiscs", rt.DUMP)
     for message in netlink.listed(request, bytes):
-        index, _, parent, _ = _HEAD.unpack_from(message, _HEAD_AT)
+        index, _, parent, _ = _HEAD.unpack_from(message, HEADER.size)
         if parent == _QDISC_PARENT:
             found[index] = _kind(message)
     return found
 
 
 def _read_filter(message: bytes) -> Filter:
-    _, handle, _, info = _HEAD.unpack_from(message, _HEAD_AT)
+    _, handle, _, info = _HEAD.unpack_from(message, HEADER.size)
     return Filter(_kind(message), info >> 16, handle)
 
 
 def _kind(message: bytes) -> str:
-    return text_of(read_attributes(message[_HEAD_AT + _HEAD.size :]).get(_KIND, b""))
+    return text_of(read_attributes(message[HEADER.size + _HEAD.size :]).get(_KIND, b""))

@@ -19,21 +19,29 @@ import os
 import socket
 import struct
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Final
 
 import msgspec
 
 from weftnet.base.errors import NetlinkError
-from weftnet.linux.rtnetlink import attribute, read_attributes
+from weftnet.linux.event_socket import EventSocket
+from weftnet.linux.netlink_socket import (
+    ACK,
+    CREATE,
+    EXCL,
+    HEADER,
+    STATUS_LEN,
+    NetlinkSocket,
+    attribute,
+    read_attributes,
+)
 
 #: The bit of the mark for ESP, as in Weave Net and native/src/fast_path/fast_maps.h.
 MARK: Final = 0x20000
 NETLINK_XFRM: Final = 6
 IPSEC_GROUPS: Final = 1 << 2 | 1 << 3  # XFRMNLGRP_SA, XFRMNLGRP_POLICY
 _NEWSA, _DELSA, _GETSA, _DELPOLICY, _GETPOLICY, _UPDPOLICY = 0x10, 0x11, 0x12, 0x14, 0x15, 0x19
-_REQUEST, _ACK, _CREATE, _EXCL, _DUMP = 0x1, 0x4, 0x400, 0x200, 0x300
-_ERROR, _DONE = 2, 3
 _TMPL, _AEAD, _MARK, _ESN, _SET_MARK, _SET_MARK_MASK = 5, 18, 21, 23, 29, 30
 _IN, _OUT = 0, 1
 _ESP, _UDP = socket.IPPROTO_ESP, socket.IPPROTO_UDP
@@ -44,7 +52,6 @@ _ICV_BITS: Final = 128
 #: Length of key (32) and salt (4).
 _KEY_LEN: Final = 36
 _NO_LIMIT: Final = struct.pack("=8Q", *[2**64 - 1] * 4, 0, 0, 0, 0)
-_HEADER: Final = struct.Struct("=IHHII")
 #: Offsets in struct xfrm_usersa_info, xfrm_user_tmpl, xfrm_userpolicy_info and xfrm_selector.
 _SA_ID_AT, _SA_SOURCE_AT, _SA_REQID_AT, _SA_MODE_AT = 56, 80, 208, 214
 _TMPL_REQID_AT: Final = 44
@@ -88,20 +95,19 @@ class Ipsec:
     def __init__(self, udp_port: int) -> None:
         self._port = udp_port
         self._reqid = _REQID | udp_port
-        self._seq = 0
-        self._asked = _open(0)
-        self._own = int(self._asked.getsockname()[0])
         try:
-            self._events = _open(IPSEC_GROUPS)
-        except NetlinkError:
-            self._asked.close()
-            raise
+            with ExitStack() as opened:
+                self._netlink = opened.enter_context(NetlinkSocket(NETLINK_XFRM))
+                self._events = EventSocket(NETLINK_XFRM, IPSEC_GROUPS)
+                opened.pop_all()
+        except OSError as err:
+            raise _refusal("use", None, err.errno or 0) from err
 
     def close(self) -> None:
         """Remove this router's associations and policies, and close the sockets."""
         with suppress(NetlinkError):
             self.remove_all()
-        self._asked.close()
+        self._netlink.close()
         self._events.close()
 
     @property
@@ -114,16 +120,11 @@ class Ipsec:
 
     def changed(self) -> bool:
         """Return whether another program changed associations or policies since the last call."""
-        found = False
-        while True:
-            try:
-                # read only the header: a key may follow
-                head = self._events.recv(_HEADER.size)
-            except BlockingIOError:
-                return found
-            except OSError:  # ENOBUFS: events were lost
-                return True
-            found |= len(head) < _HEADER.size or _HEADER.unpack(head)[4] != self._own
+        headers, lost = self._events.take(HEADER.size)  # no more: a key may follow
+        own = self._netlink.port_id
+        return lost or any(
+            len(each) < HEADER.size or HEADER.unpack(each)[4] != own for each in headers
+        )
 
     # --- associations and policies ---------------------------------------------------------------
 
@@ -152,7 +153,7 @@ class Ipsec:
             body += attribute(_SET_MARK, mark) + attribute(_SET_MARK_MASK, mark)
         body += attribute(_AEAD, aead)
         try:
-            self._ask("add association", direction, _NEWSA, _CREATE | _EXCL, body)
+            self._request("add association", direction, _NEWSA, CREATE | EXCL, body)
         finally:
             aead[:] = bytes(len(aead))
             body[:] = bytes(len(body))
@@ -176,18 +177,18 @@ class Ipsec:
             + struct.pack("=IBBBxIII", self._reqid, 0, 0, 0, *[2**32 - 1] * 3)
         )
         body = bytearray(info) + attribute(_TMPL, template)
-        self._ask("require ESP", direction, _UPDPOLICY, _CREATE, body)
+        self._request("require ESP", direction, _UPDPOLICY, CREATE, body)
 
     def remove(self, direction: Direction, spi: int) -> None:
         """Remove an association if it exists."""
         with suppress(NetlinkError):
-            self._ask("remove association", direction, _DELSA, 0, _sa_id(direction, spi))
+            self._request("remove association", direction, _DELSA, 0, _sa_id(direction, spi))
 
     def allow(self, direction: Direction, *, inbound: bool) -> None:
         """Remove the policy that :meth:`require` made: VXLAN datagrams may pass in clear."""
         with suppress(NetlinkError):
             ident = self._policy_id(direction, inbound=inbound)
-            self._ask("remove policy", direction, _DELPOLICY, 0, ident)
+            self._request("remove policy", direction, _DELPOLICY, 0, ident)
 
     def is_there(self, direction: Direction, spi: int) -> bool:
         """Return whether the kernel still has an association."""
@@ -237,7 +238,7 @@ class Ipsec:
         """Remove some policies, of any program; return their number. Raises NetlinkError."""
         idents = [ident for policy, ident in self.policies().items() if chosen(policy)]
         for ident in idents:
-            self._ask("remove policy", None, _DELPOLICY, 0, ident)
+            self._request("remove policy", None, _DELPOLICY, 0, ident)
         return len(idents)
 
     def remove_associations(self, chosen: Callable[[Association], bool]) -> int:
@@ -254,7 +255,7 @@ class Ipsec:
                 idents.append(_sa_id(association.direction, spi))
             body[:] = bytes(len(body))
         for ident in idents:
-            self._ask("remove association", None, _DELSA, 0, ident)
+            self._request("remove association", None, _DELSA, 0, ident)
         return len(idents)
 
     def _policy_id(self, direction: Direction, *, inbound: bool) -> bytes:
@@ -263,68 +264,26 @@ class Ipsec:
 
     # --- messages --------------------------------------------------------------------------------
 
-    def _send(self, kind: int, flags: int, body: bytes | bytearray) -> None:
-        self._seq += 1
-        # the kernel puts this sender into the events that the message causes
-        head = _HEADER.pack(_HEADER.size + len(body), kind, flags, self._seq, self._own)
-        message = bytearray(head) + body
-        try:
-            self._asked.send(message)
-        finally:
-            message[:] = bytes(len(message))
-
-    def _ask(
+    def _request(
         self, what: str, direction: Direction | None, kind: int, flags: int, body: bytes | bytearray
     ) -> None:
-        try:
-            self._send(kind, _REQUEST | _ACK | flags, body)
-            answer = self._asked.recv(_HEADER.size + 4)
+        try:  # read only the status: an error repeats the request with its key
+            self._netlink.request(kind, body, ACK | flags, length=STATUS_LEN)
         except OSError as err:
             raise _refusal(what, direction, err.errno or 0) from err
-        code = -struct.unpack_from("=i", answer, _HEADER.size)[0]
-        if code:
-            raise _refusal(what, direction, code)
 
     def _has(self, kind: int, body: bytes) -> bool:
         try:
-            self._send(kind, _REQUEST, body)
-            answer = self._asked.recv(_HEADER.size)  # no more: a key may follow
+            self._netlink.request(kind, body, length=STATUS_LEN)  # no more: a key may follow
         except OSError:
             return False
-        return bool(_HEADER.unpack(answer)[1] != _ERROR)
+        return True
 
     def _dump(self, kind: int) -> list[bytearray]:
-        """List all objects of a kind; return the messages without their headers."""
-        found: list[bytearray] = []
         try:
-            self._send(kind, _REQUEST | _DUMP, b"")
-            while True:
-                data = bytearray(1 << 18)
-                size = self._asked.recv_into(data)
-                at = 0
-                while at < size:
-                    length, answer = struct.unpack_from("=IH", data, at)
-                    if answer in (_DONE, _ERROR):
-                        return found
-                    found.append(data[at + _HEADER.size : at + length])
-                    at += (length + 3) & ~3
-                data[:] = bytes(len(data))
+            return self._netlink.dump(kind)
         except OSError as err:
             raise _refusal("list", None, err.errno or 0) from err
-
-
-def _open(groups: int) -> socket.socket:
-    try:
-        opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_XFRM)
-    except OSError as err:
-        raise _refusal("use", None, err.errno or 0) from err
-    try:
-        opened.bind((0, groups))
-        opened.setblocking(not groups)
-    except OSError as err:
-        opened.close()
-        raise _refusal("use", None, err.errno or 0) from err
-    return opened
 
 
 def _refusal(what: str, direction: Direction | None, code: int) -> NetlinkError:

@@ -1,7 +1,7 @@
 """The user at the other end of a TCP connection, if that end is a socket of this host.
 
-The kernel knows the owner of each socket. It is asked by netlink (sock_diag, as ``ss`` asks); if
-the kernel does not have that module, its list of connections is read.
+The kernel knows the owner of each socket. It is queried by netlink (sock_diag, as ``ss`` does);
+if the kernel lacks that module, /proc/net/tcp is read.
 
 A socket that its process has closed already has no owner, and the kernel reports user 0 for it. So
 only a socket that still has an inode counts: otherwise a quick client could pass for root.
@@ -17,10 +17,10 @@ import struct
 from pathlib import Path
 from typing import Any, Final
 
+from weftnet.linux.netlink_socket import HEADER, NetlinkSocket
+
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
-_REQUEST: Final = 1
-_HEADER: Final = struct.Struct("=IHHII")
 #: inet_diag_req_v2 up to its sockid: family, protocol, extensions, states.
 _WANTED: Final = struct.Struct("=BBBxI")
 #: inet_diag_sockid: ports, addresses, interface, and a cookie that means "any".
@@ -28,8 +28,8 @@ _SOCKET: Final = struct.Struct("!HH16s16s")
 _ANY_SOCKET: Final = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
 #: inet_diag_msg: family, state, then behind its sockid timers, queues, user and inode.
 _FOUND: Final = struct.Struct("=BB2x48x12xII")
-_ANSWER_LEN: Final = 4096
-#: ESTABLISHED, FIN_WAIT1, FIN_WAIT2: connected, and still able to read an answer.
+_RESPONSE_LEN: Final = 4096
+#: ESTABLISHED, FIN_WAIT1, FIN_WAIT2: connected, and still able to read a response.
 _CONNECTED: Final = (1, 4, 5)
 
 Address = tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]
@@ -46,7 +46,7 @@ def find_owner(sock: Any) -> int | None:
         return None
     try:
         return _ask(there, here)
-    except OSError:
+    except OSError:  # ENOENT means no such socket, or no such module
         return _read_list(there, here)
 
 
@@ -56,22 +56,13 @@ def _address(name: tuple[Any, ...]) -> Address:
 
 
 def _ask(there: Address, here: Address) -> int | None:
-    """Ask by netlink for the socket that is connected from ``there`` to ``here``."""
+    """Query sock_diag for the socket that is connected from ``there`` to ``here``."""
     family = socket.AF_INET if there[0].version == 4 else socket.AF_INET6
     body = _WANTED.pack(family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF)
     body += _SOCKET.pack(there[1], here[1], there[0].packed, here[0].packed) + _ANY_SOCKET
-    length = _HEADER.size + len(body)
-    flags = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-    with socket.socket(socket.AF_NETLINK, flags, _NETLINK_SOCK_DIAG) as kernel:
-        kernel.send(_HEADER.pack(length, _SOCK_DIAG_BY_FAMILY, _REQUEST, 0, 0) + body)
-        answer = kernel.recv(_ANSWER_LEN)  # the answer is there when send returns
-    _, kind, *_ = _HEADER.unpack_from(answer)
-    if kind != _SOCK_DIAG_BY_FAMILY:
-        (code,) = struct.unpack_from("=i", answer, _HEADER.size)
-        if code == -2:  # ENOENT: no such socket, or no such module
-            return _read_list(there, here)
-        raise OSError(-code, "sock_diag")
-    _, state, user, inode = _FOUND.unpack_from(answer, _HEADER.size)
+    with NetlinkSocket(_NETLINK_SOCK_DIAG) as kernel:  # responds during the send call
+        response = kernel.request(_SOCK_DIAG_BY_FAMILY, body, length=_RESPONSE_LEN)
+    _, state, user, inode = _FOUND.unpack_from(response, HEADER.size)
     return user if inode and state in _CONNECTED else None
 
 

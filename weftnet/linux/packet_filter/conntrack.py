@@ -22,15 +22,8 @@ from typing import Final
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
-from weftnet.linux.rtnetlink import (
-    DUMP,
-    GETFLOW,
-    NETFILTER,
-    Request,
-    RouteSocket,
-    attribute,
-    read_attributes,
-)
+from weftnet.linux.netlink_socket import NETFILTER, attribute, read_attributes
+from weftnet.linux.rtnetlink import DUMP, GETFLOW, Request, RouteSocket
 
 log = logging.getLogger(__name__)
 

@@ -1,43 +1,42 @@
 """Netlink notifications about changed nftables tables: a decoder without I/O, and a socket.
 
-Only table and chain of each message matter here. A datagram holds messages on 4-byte borders, each
+Only table and chain of each message matter here. After the netlink header comes::
 
-    0       4     6      8    12    16      17       18      20
-    | len   | type | flags | seq | pid | family | version | res_id | attributes ...
-    attribute: len u16, type u16, content; type 1 is the table's name, with a zero at its end, and
-    in messages about rules type 2 is the chain's
+    | family u8 | version u8 | generation u16, big-endian | attributes ...
 
-in host byte order. Type is ``10 << 8 | message``. Ref: linux/netfilter/nf_tables.h.
+Attribute 1 is the table's name; in messages about rules, 2 is the chain's. The message type is
+``10 << 8 | message``. Ref: linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
 
 import errno
-import socket
-import struct
 from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
-from weftnet.base.readiness import wait_readable
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.rtnetlink import NETFILTER, read_attributes, text_of
+from weftnet.linux.netlink_socket import (
+    HEADER,
+    NETFILTER,
+    NetlinkSocket,
+    read_attributes,
+    split,
+    text_of,
+)
 
 #: NFNLGRP_NFTABLES, the seventh group, as a mask.
 _GROUP_NFTABLES: Final = 1 << 6
 _SUBSYSTEM: Final = 10
-_HEADER: Final = struct.Struct("=IHHII")
 _GENERIC_LEN: Final = 4
+_ATTRIBUTES_AT: Final = HEADER.size + _GENERIC_LEN
 _TABLE_ATTRIBUTE: Final = 1
 _CHAIN_ATTRIBUTE: Final = 2
 _GENERATION_ATTRIBUTE: Final = 1
 #: Enough for a burst, for example when another program loads a big rule set.
 _BUFFER_LEN: Final = 1 << 20
-_REQUEST: Final = 1
 _GET_GENERATION: Final = 16
-_ANSWER_S: Final = 5.0
-_RECEIVE_LEN: Final = 65536
 
 NEW_TABLE, DELETE_TABLE, NEW_CHAIN, DELETE_CHAIN, NEW_GENERATION = 0, 2, 3, 5, 15
 NEW_RULE, DELETE_RULE = 6, 8
@@ -65,21 +64,15 @@ class TableChange(msgspec.Struct, frozen=True):
 
 def decode_changes(data: bytes) -> Iterator[TableChange]:
     """Yield the changes in one datagram; skip truncated messages and those of other subsystems."""
-    offset = 0
-    while offset + _HEADER.size + _GENERIC_LEN <= len(data):
-        length, kind, *_ = _HEADER.unpack_from(data, offset)
-        if length < _HEADER.size or offset + length > len(data):
-            return
-        if kind >> 8 == _SUBSYSTEM and kind & 0xFF != NEW_GENERATION:
-            start = offset + _HEADER.size
-            found = read_attributes(data[start + _GENERIC_LEN : offset + length])
-            message = kind & 0xFF
+    for kind, _, _, raw in split(data):
+        subsystem, message = divmod(kind, 256)
+        if subsystem == _SUBSYSTEM and message != NEW_GENERATION and len(raw) >= _ATTRIBUTES_AT:
+            found = read_attributes(raw[_ATTRIBUTES_AT:])
             is_rule = message in (NEW_RULE, DELETE_RULE)
             chain = text_of(found.get(_CHAIN_ATTRIBUTE, b"")) if is_rule else ""
             table = text_of(found.get(_TABLE_ATTRIBUTE, b""))
-            generation = int.from_bytes(data[start + 2 : start + _GENERIC_LEN], "big")
-            yield TableChange(message, data[start], table, chain, generation)
-        offset += length + 3 & ~3
+            generation = int.from_bytes(raw[_ATTRIBUTES_AT - 2 : _ATTRIBUTES_AT], "big")
+            yield TableChange(message, raw[HEADER.size], table, chain, generation)
 
 
 def read_generation() -> int:
@@ -88,16 +81,11 @@ def read_generation() -> int:
     Raises:
         OSError: the kernel has no nftables, or this process lacks the privilege.
     """
-    message = _SUBSYSTEM << 8 | _GET_GENERATION
-    request = _HEADER.pack(_HEADER.size + _GENERIC_LEN, message, _REQUEST, 1, 0)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETFILTER) as kernel:
-        kernel.settimeout(_ANSWER_S)
-        kernel.send(request + bytes(_GENERIC_LEN))
-        answer = kernel.recv(_RECEIVE_LEN)
-    start = _HEADER.size + _GENERIC_LEN
-    generation = read_attributes(answer[start:]).get(_GENERATION_ATTRIBUTE)
-    if _HEADER.unpack_from(answer)[1] != _SUBSYSTEM << 8 | NEW_GENERATION or generation is None:
-        raise OSError(errno.EPROTO, "nftables does not tell its generation")
+    with NetlinkSocket(NETFILTER) as kernel:
+        response = kernel.request(_SUBSYSTEM << 8 | _GET_GENERATION, bytes(_GENERIC_LEN))
+    generation = read_attributes(response[_ATTRIBUTES_AT:]).get(_GENERATION_ATTRIBUTE)
+    if generation is None:
+        raise OSError(errno.EPROTO, "nftables does not report its generation")
     return int.from_bytes(generation, "big")
 
 
@@ -113,6 +101,5 @@ class NftEvents(EventSocket):
 
     async def wait(self) -> tuple[list[TableChange], bool]:
         """Wait for changes; return them, and True if some were lost."""
-        await wait_readable(self.fileno())
-        found, lost = self.take()
+        found, lost = await self.receive()
         return [change for datagram in found for change in decode_changes(datagram)], lost
