@@ -66,7 +66,7 @@ def join_bridges(bridge: str, other: str) -> str:
             raise CaptureError("join", other, f"{cable.name} joins it to another network")
         if cable is None:
             mtu = min(ours.mtu, theirs.mtu)
-            host.one(req.make_cable(*names, mtu=mtu))
+            host.one(req.make_veth_pair(*names, mtu=mtu))
         try:
             for name, master in zip(names, (ours, theirs), strict=True):
                 _plug(host, name, master)

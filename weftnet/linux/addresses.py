@@ -1,4 +1,4 @@
-"""The IPv4 addresses of network interfaces, as the kernel has them."""
+"""The IPv4 addresses of network interfaces."""
 
 from __future__ import annotations
 

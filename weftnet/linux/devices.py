@@ -1,4 +1,4 @@
-"""Names of the devices that this router or Weave Net makes on a host, and their indices."""
+"""Names of the devices that this router or Weave Net creates on a host, and their indices."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PORT: Final = "vethwe-bridge"
 PACKET_END: Final = "vethwe-pcap"
 #: The fast path's VXLAN device; its UDP port is filled in.
 VXLAN: Final = "vethwe-vx{}"
-#: Weave Net's device of Open vSwitch.
+#: Weave Net's Open vSwitch datapath.
 FAST_DATAPATH: Final = "datapath"
 #: Prefix in a device's alias. The device's usual name follows, so that a renamed device is found.
 USUAL_NAME: Final = "weft:"

@@ -1,6 +1,6 @@
-"""Errors of attaching a container, one class for each reason that callers answer differently.
+"""Errors of attaching a container, one class for each reason that callers handle differently.
 
-Any other refusal of the kernel is a plain :class:`base.errors.NetlinkError`.
+Any other error from the kernel is a plain :class:`weftnet.base.errors.NetlinkError`.
 """
 
 from __future__ import annotations
@@ -21,4 +21,4 @@ class BridgeMissingError(PlatformError):
 
 
 class InterfaceExistsError(PlatformError):
-    """An existing interface of the wanted name that was not made for this container."""
+    """An existing interface of the wanted name that was not created for this container."""

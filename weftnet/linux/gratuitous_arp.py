@@ -1,4 +1,4 @@
-"""Gratuitous ARP: announcements to the whole Ethernet that an address has a new MAC address.
+"""Gratuitous ARP: broadcasts announcing that an address has a new MAC address.
 
 An announcement is sent as soon as the interface has the address, and repeated after 100 ms and
 after 1 s: the bridge's port may not forward yet, and a router on another host may still be learning
@@ -82,7 +82,7 @@ class _Waiting:
 
 
 class Announcer:
-    """Sender of announcements and their repeats; its threads end when nothing is left to send."""
+    """The sender of announcements and their repeats; its threads end when it is idle."""
 
     def __init__(self) -> None:
         self._condition = threading.Condition()

@@ -1,4 +1,4 @@
-"""The guards on the underlay's interfaces, which drop VXLAN in clear to neighbours that use ESP.
+"""Egress filters on underlay interfaces, which drop cleartext VXLAN to neighbours that use ESP.
 
 They exist only while they are needed, since a clsact qdisc excludes the ingress qdisc that traffic
 shaping begins with. The program is "guard" in native/bpf/fast.bpf.c.
@@ -28,7 +28,7 @@ class Guards:
         self._port = udp_port
         #: Indices of the interfaces that are guarded.
         self.interfaces: frozenset[int] = frozenset()
-        self._foreign_qdiscs: set[int] = set()
+        self._third_party_qdiscs: set[int] = set()
         self._may_exist = True  # an earlier router may have left some
 
     def attach(self, program: int) -> None:
@@ -55,7 +55,7 @@ class Guards:
             return True
         try:
             if not hook.attach(netlink, program) and not was_there:
-                self._foreign_qdiscs.add(index)
+                self._third_party_qdiscs.add(index)
         except NetlinkError as err:
             if err.errno not in (errno.EEXIST, errno.ENODEV):
                 raise
@@ -69,8 +69,8 @@ class Guards:
         self.interfaces = frozenset()
         with RouteSocket() as netlink:
             for index in tc.qdiscs(netlink):
-                self._hook(index).detach(netlink, keep_qdisc=index in self._foreign_qdiscs)
-        self._foreign_qdiscs.clear()
+                self._hook(index).detach(netlink, keep_qdisc=index in self._third_party_qdiscs)
+        self._third_party_qdiscs.clear()
         self._may_exist = False
 
     def _hook(self, index: int) -> tc.Hook:

@@ -1,8 +1,8 @@
 """Names of a container's interfaces: valid names, the host end's name, and the host end's alias.
 
-The name of a pair's host end has room for 7 characters behind its prefix. They come from a hash of
-container id and interface name. So the names differ for several networks of one container, and for
-containers whose ids begin alike. The whole container id stands in the alias of the host end:
+The name of a veth pair's host end has room for 7 characters after its prefix. They come from a hash
+of container id and interface name. So the names differ for several networks of one container, and
+for containers whose ids begin alike. The whole container id is stored in the alias of the host end:
 
     <container id> SP <interface> [SP <label>]          at most 254 bytes
 
@@ -24,7 +24,7 @@ CONTAINER_ID_LEN_MAX: Final = 200
 IFNAME_LEN_MAX: Final = 15
 #: Name of the interface in a container that was attached by hand.
 DEFAULT_IFNAME: Final = "ethwe"
-#: The kernel has 256 bytes for an alias, and needs two of them for the end of the text.
+#: The kernel has 256 bytes for an alias, and needs two of them for termination.
 _ALIAS_LEN_MAX: Final = 254
 _SUFFIX_LEN: Final = 7
 _CONTAINER_ID: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*")
@@ -42,7 +42,7 @@ def check_container_id(text: str) -> str:
         raise ConfigError(f"container id: longer than {CONTAINER_ID_LEN_MAX} characters")
     if not _CONTAINER_ID.fullmatch(text):
         raise ConfigError(
-            f'container id: "{text}" has to be letters, digits, "_", "." and "-", the first a '
+            f'container id: "{text}" must be letters, digits, "_", "." and "-", the first a '
             "letter or digit"
         )
     return text
@@ -60,7 +60,7 @@ def check_ifname(text: str) -> str:
         or any(char in "/:%" or char.isspace() or not char.isprintable() for char in text)
     ):
         raise ConfigError(
-            f'interface name: "{text}" has to be 1 to {IFNAME_LEN_MAX} bytes without blanks, '
+            f'interface name: "{text}" must be 1 to {IFNAME_LEN_MAX} bytes without spaces, '
             '"/", ":" and "%"'
         )
     return text
@@ -89,7 +89,7 @@ class Alias(msgspec.Struct, frozen=True):
         return text.encode()[:_ALIAS_LEN_MAX].decode(errors="ignore")
 
     def names(self, container: str, ifname: str) -> bool:
-        """Tell whether the alias, whatever its label, names this interface of this container."""
+        """Return whether the alias, whatever its label, names this interface of this container."""
         return (self.container, self.ifname) == (container, ifname)
 
     @classmethod

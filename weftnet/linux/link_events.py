@@ -21,8 +21,8 @@ _TYPE_AND_FAMILY: Final = struct.Struct("=4xH10xB")
 class LinkChange(msgspec.Struct, frozen=True):
     """A link that has changed, or was deleted if ``gone`` is true.
 
-    ``master`` is the index of the bridge that the link is a port of. ``lower`` is the index of the
-    link below it, or of the other end of its pair. Both are 0 if there is none.
+    ``master`` is the index of the bridge that the link is a port of. ``lower`` is the index of its
+    lower device, or of its veth peer. Both are 0 if there is none.
     """
 
     index: int
@@ -33,7 +33,7 @@ class LinkChange(msgspec.Struct, frozen=True):
 
 
 class LinkEvents(EventSocket):
-    """A netlink socket for all changes since its construction. Use it as a context manager."""
+    """A socket for notifications about links and their IPv4 addresses."""
 
     def __init__(self) -> None:
         super().__init__(socket.NETLINK_ROUTE, _GROUPS)
@@ -51,9 +51,9 @@ class LinkEvents(EventSocket):
         return None if lost else found
 
 
-def changes(news: Iterable[bytes]) -> Iterator[LinkChange]:
+def changes(datagrams: Iterable[bytes]) -> Iterator[LinkChange]:
     """Yield the changes of links in notifications from :meth:`LinkEvents.read`."""
-    for datagram in news:
+    for datagram in datagrams:
         for kind, _, _, message in split(datagram):
             if kind in (NEWLINK, DELLINK):
                 yield read_change(message)

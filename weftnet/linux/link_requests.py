@@ -1,6 +1,6 @@
-"""Netlink requests for attaching a container, to be carried out by :mod:`linux.rtnetlink`.
+"""Netlink requests for attaching a container, executed by :mod:`weftnet.linux.rtnetlink`.
 
-They are packed here, since pyroute2 takes longer to encode most of them than the kernel to answer.
+They are packed here, since pyroute2 takes longer to encode most of them than the kernel to respond.
 
 Source of truth: Linux include/uapi/linux/rtnetlink.h, if_link.h, if_addr.h, veth.h.
 """
@@ -30,7 +30,7 @@ _SKIP_STATS: Final = 8
 _NODAD: Final = 0x02
 _SCOPE_LINK: Final = 253
 _TABLE_MAIN: Final = 254
-#: The origin that routes have which people or Weave Net add with ``ip route``.
+#: The protocol of routes that are added with ``ip route``, as Weave Net's are.
 _PROTO_BOOT: Final = 3
 _UNICAST: Final = 1
 _FAMILIES: Final = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -44,7 +44,7 @@ _VETH_INFO_PEER, _BRPORT_MODE = 1, 4
 #: ifaddrmsg: family, prefix length, flags, index.
 _ADDRESS: Final = struct.Struct("=BBBxI")
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_BROADCAST, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 10
-#: rtmsg: family, prefix length, table, origin, scope, type.
+#: rtmsg: family, prefix length, table, protocol, scope, type.
 _ROUTE: Final = struct.Struct("=BB2xBBBB4x")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY = 1, 4, 5
 _NETNSA_FD = 3
@@ -86,7 +86,7 @@ def get_link(name: str) -> Request:
 
 
 def get_link_of(index: int, *, netnsid: int | None = None) -> Request:
-    """Request a link by its index, in this namespace or in the one with the number ``netnsid``."""
+    """Request a link by its index, in this namespace or in the one with the ID ``netnsid``."""
     body = _link({_IFLA_EXT_MASK: _SKIP_STATS, _IFLA_TARGET_NETNSID: netnsid}, index)
     return Request(rt.GETLINK, body, f"device {index}")
 
@@ -99,7 +99,7 @@ def list_links(*, master: int | None = None) -> Request:
 
 
 class Pair(msgspec.Struct, frozen=True):
-    """A veth pair to make: one end on ``bridge``, the other in the namespace ``netns_fd``."""
+    """A veth pair to create: one end on ``bridge``, the other in the namespace ``netns_fd``."""
 
     host_ifname: str
     ifname: str
@@ -110,9 +110,9 @@ class Pair(msgspec.Struct, frozen=True):
 
 
 def make_pair(pair: Pair) -> Request:
-    """Request a pair for a container, both ends down.
+    """Request a veth pair for a container, both ends down.
 
-    The container's end is made in its namespace at once, under its final name.
+    The container's end is created directly in its namespace, under its final name.
     """
     mac = None if pair.mac is None else bytes(int(each, 16) for each in pair.mac.split(":"))
     body = _veth(
@@ -127,8 +127,8 @@ def make_pair(pair: Pair) -> Request:
     return Request(rt.NEWLINK, body, pair.host_ifname, rt.MAKE)
 
 
-def make_cable(name: str, other: str, *, mtu: int) -> Request:
-    """Request a pair with both ends in this namespace, both down."""
+def make_veth_pair(name: str, other: str, *, mtu: int) -> Request:
+    """Request a veth pair with both ends in this namespace, both down."""
     body = _veth({_IFLA_IFNAME: name, _IFLA_MTU: mtu}, {_IFLA_IFNAME: other, _IFLA_MTU: mtu})
     return Request(rt.NEWLINK, body, name, rt.MAKE)
 
@@ -159,7 +159,7 @@ def rename(index: int, name: str) -> list[Request]:
 
 
 def delete_link(index: int, name: str) -> Request:
-    """Request the deletion of a link; with one end of a pair goes the other."""
+    """Request the deletion of a link; deleting one end of a veth pair deletes both."""
     return Request(rt.DELLINK, _link({}, index), name)
 
 
@@ -171,8 +171,8 @@ def _address(index: int, address: Interface, flags: int = 0) -> bytes:
 def add_address(index: int, address: Interface, label: str | None = None) -> Request:
     """Request another address for a link.
 
-    An IPv6 address is valid at once, without a search for duplicates, since no two peers give out
-    the same address.
+    An IPv6 address is valid at once, without duplicate address detection, since no two peers
+    allocate the same address.
     """
     body = _address(index, address, _NODAD if address.version == 6 else 0)
     if address.version == 4 and address.network.prefixlen < 31:
@@ -186,7 +186,7 @@ def delete_address(index: int, address: Interface) -> Request:
 
 
 def list_addresses(index: int, *, netnsid: int | None = None) -> Request:
-    """Request the addresses of a link, here or in the namespace with the number ``netnsid``."""
+    """Request the addresses of a link, here or in the namespace with the ID ``netnsid``."""
     body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, index) + _pack({_IFA_TARGET_NETNSID: netnsid})
     return Request(rt.GETADDR, body, f"addresses of device {index}", rt.DUMP)
 
@@ -236,5 +236,5 @@ def list_routes(index: int, version: int) -> Request:
 
 
 def get_nsid(netns_fd: int) -> Request:
-    """Request the number of another namespace in this one; the answer is -1 if it has none."""
-    return Request(rt.GETNSID, bytes(4) + attribute(_NETNSA_FD, netns_fd), "the namespace's number")
+    """Request the ID (nsid) of another namespace in this one; it is -1 if there is none."""
+    return Request(rt.GETNSID, bytes(4) + attribute(_NETNSA_FD, netns_fd), "the namespace's ID")

@@ -1,12 +1,11 @@
 """The properties of a network interface, read from the kernel's messages about it.
 
-Answers, entries of lists and notifications have the same form::
+Responses, dump entries and notifications have the same form::
 
-    nlmsghdr (16 bytes), ifinfomsg: family u8, -, type u16, index i32, flags u32, change u32,
+    nlmsghdr (16 bytes), ifinfomsg: family u8, -, type u16, index i32, flags u32, change u32
 
-Attributes:
-The settings of a bridge port are in IFLA_LINKINFO, or in IFLA_PROTINFO if the message is from the
-bridge.
+Attributes follow. The settings of a bridge port are in IFLA_LINKINFO, or in IFLA_PROTINFO if the
+message is from the bridge.
 
 Source of truth: Linux include/uapi/linux/if_link.h, rtnetlink.h.
 """
@@ -39,9 +38,9 @@ _UP: Final = 1
 class Link(msgspec.Struct, frozen=True):
     """A network interface. A missing index is 0, a missing text "".
 
-    ``peer_index`` is the index of a pair's other end in that end's namespace; ``peer_nsid`` is the
-    number of that namespace, None for this one. ``bridge`` is the index of the bridge. ``hairpin``
-    and ``forwards`` describe the link as a port of its bridge.
+    ``peer_index`` is the index of the veth peer in the peer's namespace; ``peer_nsid`` is the ID of
+    that namespace, None for this one. ``bridge`` is the index of the bridge. ``hairpin`` and
+    ``forwards`` describe the link as a port of its bridge.
     """
 
     index: int
@@ -99,7 +98,7 @@ def find_link(netlink: RouteSocket, name: str) -> Link | None:
 
 
 def find_link_of(netlink: RouteSocket, index: int, *, netnsid: int | None = None) -> Link | None:
-    """Find a link by its index, here or in the namespace with the number ``netnsid``.
+    """Find a link by its index, here or in the namespace with the ID ``netnsid``.
 
     Returns None if there is none.
 
@@ -112,7 +111,7 @@ def find_link_of(netlink: RouteSocket, index: int, *, netnsid: int | None = None
 
 
 def read_whole(message: bytes) -> Any:
-    """Decode everything in a message about a link; pyroute2 takes half a millisecond for that."""
+    """Decode everything in a message about a link; this uses pyroute2, which is slow."""
     found = ifinfmsg(message)
     found.decode()
     return found

@@ -1,4 +1,4 @@
-"""Whether other programs listen on a TCP port, or read an interface."""
+"""Checks for other programs that listen on a TCP port or capture on an interface."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 def is_port_taken(address: tuple[str, int]) -> bool:
-    """Return whether a server could not listen on an address and TCP port, since another does."""
+    """Return whether an address and TCP port are already in use."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -19,6 +19,6 @@ def is_port_taken(address: tuple[str, int]) -> bool:
 
 
 def is_read(index: int) -> bool:
-    """Return whether a packet socket of this network namespace reads the interface."""
+    """Return whether a packet socket of this network namespace is bound to the interface."""
     rows = Path("/proc/thread-self/net/packet").read_text(encoding="ascii").splitlines()[1:]
     return index != 0 and any(int(row.split()[4]) == index for row in rows)

@@ -1,4 +1,4 @@
-"""The process that holds a POSIX record lock on a file, as the kernel knows it."""
+"""The process that holds a POSIX record lock on a file."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def lock_holder(fd: int) -> int | None:
 
     None: no process does. 0: the process is in another pid namespace.
     """
-    question = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-    kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, question))
+    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+    kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, query))
     return None if kind == fcntl.F_UNLCK else int(pid)
 
 

@@ -1,4 +1,4 @@
-"""Netlink sockets of pyroute2, and questions about links. All calls block; use a worker thread."""
+"""Link operations through pyroute2's IPRoute. All calls block; use a worker thread."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from weftnet.linux import openvswitch
 
 @contextmanager
 def netlink(operation: str, subject: str) -> Iterator[Any]:
-    """Open a netlink socket and translate the kernel's refusals into NetlinkError.
+    """Open a netlink socket and translate the kernel's errors into NetlinkError.
 
     Raises:
         NetlinkError: the kernel refused, or the socket cannot be opened.
@@ -50,7 +50,7 @@ def find_link(ip: Any, name: str) -> Any | None:
 
 
 def remove_link(ip: Any, link: Any) -> None:
-    """Remove a link; a datapath of Open vSwitch takes its own kind of request."""
+    """Remove a link; an Open vSwitch datapath needs generic netlink."""
     if kind_of(link) == openvswitch.KIND:
         openvswitch.remove_datapath(link.get_attr("IFLA_IFNAME"))
     else:

@@ -2,10 +2,10 @@
 
 A new thread enters the namespace, runs one function there and ends. It never returns into the
 host's namespace. So nothing has to be restored, and no failure can leave a shared thread in the
-wrong namespace. Sockets made inside stay in that namespace; any thread may use them afterwards.
+wrong namespace. Sockets opened inside stay in that namespace; any thread may use them afterwards.
 
 The path may be chosen by a user who is not root. So it is first opened with O_PATH, which has no
-effect on devices and pipes, and then for reading only if it is on the file system of namespaces.
+effect on devices and pipes, and then for reading only if it is on nsfs.
 
 Source of truth: docs/protocol/node.md#security, docs/protocol/cni.md#environment.
 """
@@ -29,7 +29,7 @@ from weftnet.linux.errors import NetnsError, NetnsGoneError
 
 T = TypeVar("T")
 
-#: The folder in which ``ip netns`` keeps named namespaces.
+#: The directory in which ``ip netns`` keeps named namespaces.
 NAMED: Final = Path("/var/run/netns")
 _OWN: Final = "/proc/thread-self/ns/net"
 _CLONE_NEWNET: Final = 0x40000000

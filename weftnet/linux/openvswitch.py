@@ -1,4 +1,4 @@
-"""Datapaths of Open vSwitch, as Weave Net uses one. Only generic netlink makes and removes them.
+"""Open vSwitch datapaths, which Weave Net uses. Only generic netlink creates and removes them.
 
 Ref: linux/openvswitch.h, linux/genetlink.h.
 """
@@ -27,26 +27,27 @@ _ATTRIBUTES_AT: Final = HEADER.size + _HEAD.size
 
 
 def make_datapath(name: str) -> None:
-    """Make a datapath without ports and flows.
+    """Create a datapath without ports and flows.
 
     Raises:
         NetlinkError: the kernel refused; ENOENT: it has no Open vSwitch.
     """
-    _ask(_NEW, name, attribute(_UPCALL_PID, 0) + attribute(_FEATURES, _WEAVES_FEATURES))
+    _request(_NEW, name, attribute(_UPCALL_PID, 0) + attribute(_FEATURES, _WEAVES_FEATURES))
 
 
 def remove_datapath(name: str) -> None:
     """Remove a datapath with its flows and its VXLAN ports.
 
-    It is named, since an index would also stand for the datapath of which a device is a port.
+    It is identified by name, since an index would also match the datapath of which a device is a
+    port.
 
     Raises:
         NetlinkError: the kernel refused.
     """
-    _ask(_DELETE, name)
+    _request(_DELETE, name)
 
 
-def _ask(command: int, name: str, attributes: bytes = b"") -> None:
+def _request(command: int, name: str, attributes: bytes = b"") -> None:
     with RouteSocket(_NETLINK_GENERIC) as netlink:
         body = _HEAD.pack(_GET_FAMILY, 1) + attribute(_FAMILY_NAME, "ovs_datapath")
         found = netlink.listed(Request(_CONTROLLER, body, name), bytes, errno.ENOENT)

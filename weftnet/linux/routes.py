@@ -1,4 +1,4 @@
-"""Route lookups for IPv4, as by ``ip route get``. They take microseconds, so any thread may ask."""
+"""Route lookups for IPv4, as by ``ip route get``. They do not block."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _RTN_LOCAL: Final = 2
 
 
 class Path(msgspec.Struct, frozen=True):
-    """The source address and the interface by which packets leave; ``local``: they stay here."""
+    """The source address and the interface by which packets leave; ``local``: for this host."""
 
     source: str
     interface: int

@@ -44,7 +44,7 @@ _LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETQDISC, GETTFILTER, GETFLOW)
 
 #: Flags of a request that creates an object.
 MAKE: Final = nl.CREATE | nl.EXCL
-#: Flags of a request for a list.
+#: Flags of a dump request.
 DUMP: Final = nl.DUMP
 
 _SOL_NETLINK: Final = 270
@@ -53,7 +53,7 @@ _CAP_ACK, _EXT_ACK, _STRICT_CHECK = 10, 11, 12
 _CODECS: Final[dict[int, type[nlmsg]]] = {
     NEWADDR: ifaddrmsg,
     NEWROUTE: rtmsg,
-    88: nsidmsg,  # RTM_NEWNSID, the answer to GETNSID
+    88: nsidmsg,  # RTM_NEWNSID, the response to GETNSID
 }
 
 
@@ -72,8 +72,8 @@ class Request(msgspec.Struct):
 class Answer(msgspec.Struct):
     """The result of a request: ``errno`` is 0 for success; ``found`` has the requested messages.
 
-    Messages about links are undecoded, because pyroute2 takes half a millisecond for one;
-    :func:`linux.links.read_link` reads them. All others are messages of pyroute2.
+    Messages about links are undecoded, because pyroute2 is slow at that;
+    :func:`weftnet.linux.links.read_link` reads them. All others are messages of pyroute2.
     """
 
     request: Request
@@ -82,12 +82,12 @@ class Answer(msgspec.Struct):
     found: list[Any] = msgspec.field(default_factory=list)
 
     def error(self) -> NetlinkError:
-        """Make an exception that describes the refusal."""
+        """Return the exception for a failed request."""
         reason = self.reason or os.strerror(self.errno)
         if self.errno in (errno.EPERM, errno.EACCES):
             reason = "permission denied; run as root"
         elif self.errno == errno.EXFULL:
-            reason = "the bridge has as many ports as the kernel gives it; use another bridge"
+            reason = "the bridge has as many ports as the kernel allows; use another bridge"
         return NetlinkError("configure", self.request.what, reason, self.errno)
 
     def check(self, *tolerated: int) -> None:
@@ -117,9 +117,9 @@ class RouteSocket(nl.NetlinkSocket):
             raise _translated(err, "a netlink socket") from err
 
     def batch(self, requests: Sequence[Request]) -> list[Answer]:
-        """Carry out requests and return the answer to each, failures included.
+        """Execute requests and return the response to each, failures included.
 
-        Requests for lists are not allowed in a batch.
+        Dump requests are not allowed in a batch.
 
         Raises:
             NetlinkError: the socket itself failed.
@@ -128,70 +128,70 @@ class RouteSocket(nl.NetlinkSocket):
             return self._exchange(requests)
 
     def one(self, request: Request, *tolerated: int) -> Answer:
-        """Carry out one request, which may be for a list, and return the answer.
+        """Execute one request, which may be a dump, and return the response.
 
         Raises:
             NetlinkError: the kernel refused, with an error that is not in ``tolerated``.
         """
         with self._lock:
-            (answer,) = self._exchange([request])
-        answer.check(*tolerated)
-        return answer
+            (response,) = self._exchange([request])
+        response.check(*tolerated)
+        return response
 
     def listed(self, request: Request, read: Callable[[bytes], T], *tolerated: int) -> list[T]:
-        """Carry out a request and return what ``read`` makes of each undecoded message.
+        """Execute a request and return what ``read`` makes of each undecoded message.
 
         Raises:
             NetlinkError: the kernel refused, with an error that is not in ``tolerated``.
         """
         with self._lock:
-            (answer,) = self._exchange([request], read)
-        answer.check(*tolerated)
-        return answer.found
+            (response,) = self._exchange([request], read)
+        response.check(*tolerated)
+        return response.found
 
     def _exchange(
         self, requests: Sequence[Request], read: Callable[[bytes], Any] | None = None
     ) -> list[Answer]:
-        answers: dict[int, Answer] = {}
+        responses: dict[int, Answer] = {}
         octets = bytearray()
         for request in requests:
             # a dump ends with DONE; there is no separate acknowledgement
             is_dump = request.flags & DUMP == DUMP and request.kind in _LISTS
             flags = request.flags if is_dump else request.flags | nl.ACK
             octets += self._encode(request.kind, flags, _body(request))
-            answers[self._sequence] = Answer(request)
-        waiting = set(answers)
+            responses[self._sequence] = Answer(request)
+        waiting = set(responses)
         try:
             if octets:
                 self._socket.send(octets)
             while waiting:
-                self._take(self._socket.recv(nl.RECEIVE_LEN), answers, waiting, read)
+                self._take(self._socket.recv(nl.RECEIVE_LEN), responses, waiting, read)
         except OSError as err:
             raise _translated(err, requests[0].what) from err
-        return list(answers.values())
+        return list(responses.values())
 
     def _take(
         self,
         datagram: bytes,
-        answers: dict[int, Answer],
+        responses: dict[int, Answer],
         waiting: set[int],
         read: Callable[[bytes], Any] | None,
     ) -> None:
         for kind, flags, sequence, message in nl.split(datagram):
-            answer = answers.get(sequence)
-            if answer is None:
-                continue  # the answer to an earlier request that was given up
+            response = responses.get(sequence)
+            if response is None:
+                continue  # the response to an earlier request that timed out
             if kind in (nl.ERROR, nl.DONE):
-                answer.errno, answer.reason = nl.read_status(kind, flags, message)
+                response.errno, response.reason = nl.read_status(kind, flags, message)
                 waiting.discard(sequence)
             elif read is not None:
-                answer.found.append(read(message))
+                response.found.append(read(message))
             elif kind == NEWLINK:
-                answer.found.append(message)
+                response.found.append(message)
             elif kind in _CODECS:
                 found = _CODECS[kind](message)
                 found.decode()
-                answer.found.append(found)
+                response.found.append(found)
 
 
 def _body(request: Request) -> bytes:

@@ -1,4 +1,4 @@
-"""Socket filters: classic BPF programs by which the kernel drops packets that a socket can ignore.
+"""Socket filters: classic BPF programs that drop unwanted packets in the kernel.
 
 Source of truth: Linux Documentation/networking/filter.rst.
 """
@@ -31,7 +31,7 @@ DROP: Final[Instruction] = (_RETURN, 0, 0, 0)
 LOAD_IS_TAGGED: Final[Instruction] = (_LOAD_WORD, 0, 0, 0xFFFFF030)
 #: Load the number of the frame's VLAN.
 LOAD_VLAN: Final[tuple[Instruction, ...]] = ((_LOAD_WORD, 0, 0, 0xFFFFF02C), (_AND, 0, 0, 0xFFF))
-#: Load the two bytes behind the header of an IPv4 packet, whatever its options.
+#: Load the two bytes after the header of an IPv4 packet, whatever its options.
 LOAD_HALF_AFTER_IPV4: Final[tuple[Instruction, ...]] = (
     (_LOAD_IPV4_HEADER_LEN, 0, 0, 0),
     (_LOAD_HALF_INDEXED, 0, 0, 0),
@@ -57,7 +57,7 @@ def skip(value: int, *, equal: int = 0, other: int = 0) -> Instruction:
 
 
 def attach(sock: socket.socket, program: Sequence[Instruction]) -> None:
-    """Make the kernel filter all packets that arrive at ``sock`` from now on with ``program``.
+    """Make the kernel filter all packets that arrive at ``sock`` with ``program``.
 
     Raises:
         OSError: the kernel refused the program.

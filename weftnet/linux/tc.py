@@ -1,6 +1,6 @@
 """The node's BPF programs on tc hooks: filters of the clsact qdisc, with a priority of their own.
 
-Calls take microseconds unless another program holds the kernel's lock for links. Each raises
+Calls block only while another program holds the RTNL lock. Each raises
 NetlinkError if the kernel refuses. Ref: linux/pkt_sched.h, linux/pkt_cls.h.
 """
 
@@ -51,7 +51,7 @@ class Filter(msgspec.Struct, frozen=True):
 
 
 class Hook(msgspec.Struct, frozen=True):
-    """The place of one of the node's programs; ``name`` is the interface's, for messages."""
+    """The attachment point of a program of the node; ``name`` is the interface's, for messages."""
 
     index: int
     name: str
@@ -64,7 +64,7 @@ class Hook(msgspec.Struct, frozen=True):
         return netlink.listed(Request(rt.GETTFILTER, body, self.name, rt.DUMP), _read_filter)
 
     def is_attached(self, netlink: RouteSocket) -> bool:
-        """Return whether a program of the node is here."""
+        """Return whether the node's program is attached."""
         return Filter("bpf", _PRIORITY, self.handle) in self.filters(netlink)
 
     def ahead(self, netlink: RouteSocket) -> Filter | None:
@@ -72,7 +72,7 @@ class Hook(msgspec.Struct, frozen=True):
         return next((each for each in self.filters(netlink) if each.priority < _PRIORITY), None)
 
     def attach(self, netlink: RouteSocket, program: int) -> bool:
-        """Attach a program in place of an earlier one; return whether the qdisc had to be made.
+        """Attach a program in place of an earlier one; return whether the qdisc was created.
 
         Raises:
             NetlinkError: with EEXIST if an ingress qdisc keeps the egress side from existing.
@@ -80,7 +80,7 @@ class Hook(msgspec.Struct, frozen=True):
         made = not netlink.one(self._qdisc(_NEWQDISC, rt.MAKE), errno.EEXIST).errno
         # an ingress qdisc would take the filter, and run it for the wrong direction
         if not made and self.side is Side.EGRESS and qdiscs(netlink).get(self.index) != CLSACT:
-            reason = "it has an ingress qdisc; replace that by clsact"
+            reason = "it has an ingress qdisc; replace it with clsact"
             raise NetlinkError("attach a filter to", self.name, reason, errno.EEXIST)
         options = (
             attribute(_BPF_FD, program)

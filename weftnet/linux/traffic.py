@@ -9,7 +9,7 @@ _COUNTERS: Final = Path("/proc/net/dev")
 
 
 def read_bytes() -> dict[str, tuple[int, int]]:
-    """Return the bytes that each interface of this process's network has sent and received."""
+    """Return the bytes that each interface of this network namespace has sent and received."""
     try:
         return parse(_COUNTERS.read_text())
     except OSError:
@@ -17,7 +17,7 @@ def read_bytes() -> dict[str, tuple[int, int]]:
 
 
 def parse(text: str) -> dict[str, tuple[int, int]]:
-    """Parse the text of ``/proc/net/dev``, whose first two lines are titles."""
+    """Parse the text of ``/proc/net/dev``, whose first two lines are headers."""
     found = {}
     for line in text.splitlines()[2:]:
         name, _, figures = line.rpartition(":")

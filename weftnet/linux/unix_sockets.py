@@ -47,13 +47,13 @@ def listen_unix(
 ) -> UnixListener:
     """Listen on a Unix socket at ``path``, whose file gets the mode ``mode`` and the ``group``.
 
-    Missing folders are made with mode 0755. Two arguments are only for error messages: ``option``
-    is the command-line option that the path comes from, and ``owner`` the program that probably
-    listens there if the path is taken. The socket is non-blocking; the caller closes it.
+    Missing directories are created with mode 0755. Two arguments are only for error messages:
+    ``option`` is the command-line option that the path comes from, and ``owner`` the program that
+    probably listens there if the path is taken. The socket is non-blocking; the caller closes it.
 
     Raises:
         ConfigError: the path is too long, in use by a running process, or a file of another kind,
-            or the socket cannot be made there.
+            or the socket cannot be created there.
     """
     if len(os.fsencode(path)) > _PATH_LEN_MAX:
         raise ConfigError(f"{option}: {path} is longer than {_PATH_LEN_MAX} bytes; shorten it")

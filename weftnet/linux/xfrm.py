@@ -1,13 +1,13 @@
 """IPsec in the kernel: associations and policies of ESP in transport mode, over raw netlink.
 
-Weave's fast datapath encrypts VXLAN in this way. Each direction between two neighbours has an
+Weave Net's fast datapath encrypts VXLAN like this. Each direction between two neighbours has an
 association. A policy makes the kernel encrypt UDP to the neighbour's VXLAN port with the outgoing
 association, or drop it. Another drops UDP from the neighbour to our VXLAN port unless the incoming
 association has decrypted it. That association also sets a bit of the mark, which the fast path's
-programs demand, in case somebody has removed the policy.
+programs check, in case the policy has been removed.
 
-Keys are wiped from this module's buffers once the kernel has them. Calls take microseconds and do
-not block, so the main loop may make them.
+Keys are wiped from this module's buffers once the kernel has them. Calls do not block, so the main
+loop may make them.
 
 Ref: linux/xfrm.h, linux/rtnetlink.h; docs/protocol/sleeve.md#esp.
 """
@@ -77,7 +77,7 @@ class Association(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """A policy in the kernel that demands IPsec; ``mark`` is the value and mask that it selects."""
+    """A kernel policy that requires IPsec; ``mark`` is the value and mask that it selects."""
 
     direction: Direction
     protocol: int
@@ -129,7 +129,7 @@ class Ipsec:
     # --- associations and policies ---------------------------------------------------------------
 
     def add(self, direction: Direction, spi: int, key: bytearray, *, inbound: bool) -> None:
-        """Make an association, and wipe ``key`` (32 bytes and 4 of salt).
+        """Add an association, and wipe ``key`` (32 bytes and 4 of salt).
 
         Raises:
             NetlinkError: the kernel refused; EEXIST: the receiver has another association with
@@ -185,7 +185,7 @@ class Ipsec:
             self._request("remove association", direction, _DELSA, 0, _sa_id(direction, spi))
 
     def allow(self, direction: Direction, *, inbound: bool) -> None:
-        """Remove the policy that :meth:`require` made: VXLAN datagrams may pass in clear."""
+        """Remove the policy that :meth:`require` added: VXLAN datagrams may pass unencrypted."""
         with suppress(NetlinkError):
             ident = self._policy_id(direction, inbound=inbound)
             self._request("remove policy", direction, _DELPOLICY, 0, ident)
@@ -199,7 +199,7 @@ class Ipsec:
         return self._has(_GETPOLICY, self._policy_id(direction, inbound=inbound))
 
     def test_support(self) -> None:
-        """Test the kernel's IPsec by making an unused association and removing it.
+        """Test the kernel's IPsec by adding an unused association and removing it.
 
         Raises:
             NetlinkError: the kernel lacks IPsec, ESP or AES-GCM, or refuses them.
@@ -218,7 +218,7 @@ class Ipsec:
         self.remove_associations(lambda each: each.reqid == self._reqid)
 
     def policies(self) -> dict[Policy, bytes]:
-        """List the policies of all programs, each with the request that names it."""
+        """List the policies of all programs, each with the encoded ID that deletes it."""
         found = {}
         for body in map(bytes, self._dump(_GETPOLICY)):
             more = read_attributes(body[_POLICY_LEN:])
@@ -322,7 +322,7 @@ def _sa_id(direction: Direction, spi: int) -> bytes:
 
 
 def _selector(direction: Direction, port: int, *, inbound: bool) -> bytes:
-    """Select UDP to a port. Inbound that is at any address, since a VXLAN device hears on all."""
+    """Select UDP to a port; inbound at any address, since a VXLAN device listens on all."""
     return (
         (bytes(16) if inbound else _address(direction.target))
         + _address(direction.source)

@@ -1,12 +1,11 @@
-"""Connection tracking entries that have become wrong, deleted.
+"""Deletion of stale conntrack entries.
 
-When a node stops, the entries of its data path go. The kernel decides about address translation
-with the first datagram of a flow, and keeps the decision while datagrams come. A decision that has
-become wrong, for example because the host moved to another network, would cut a restarted node off
-from its peers.
+When a node stops, the entries of its data path are deleted. The kernel makes the NAT decision for
+the first datagram of a flow, and keeps it while the flow is active. A stale decision, for example
+because the host moved to another network, would isolate a restarted node from its peers.
 
-For each listing the kernel walks its whole hash table, which takes milliseconds even when empty.
-A pod's start waits for that, so there is one listing, searched as bytes before anything is decoded.
+For each dump the kernel walks its whole hash table, which takes milliseconds even when empty.
+A pod's start waits for that, so there is one dump, searched as bytes before anything is decoded.
 
 Source of truth: docs/protocol/node.md#start-and-stop; linux/netfilter/nfnetlink_conntrack.h.
 """
@@ -51,30 +50,30 @@ def forget_flows(port: int) -> int:
         transport = _part(entry[_ORIGINAL], _TRANSPORT)
         return transport[_PROTOCOL][0] == socket.IPPROTO_UDP and transport[_TO_PORT] == packed
 
-    return _forget((packed,), is_wanted)
+    return _delete((packed,), is_wanted)
 
 
 def forget_addresses(addresses: Iterable[str]) -> int:
     """Delete the entries of all flows from and to these addresses; return their number.
 
-    Whoever gets an address next must not inherit the connections of its last holder, which pass
-    the packet filter without being judged again. Blocks; errors are only logged.
+    The next owner of an address must not inherit the connections of the previous one, since
+    established connections bypass the filter rules. Blocks; errors are only logged.
     """
     packed = set(map(socket.inet_aton, addresses))
 
     def is_wanted(entry: _Attributes) -> bool:
-        # behind a Service only the answers have the address
-        ends = (_part(entry[way], _ADDRESSES).values() for way in (_ORIGINAL, _REPLY))
+        # behind a Service only the replies have the address
+        ends = (_part(entry[direction], _ADDRESSES).values() for direction in (_ORIGINAL, _REPLY))
         return not all(map(packed.isdisjoint, ends))
 
-    return _forget(packed, is_wanted)
+    return _delete(packed, is_wanted)
 
 
 def _part(flow: bytes, kind: int) -> _Attributes:
     return read_attributes(read_attributes(flow)[kind])
 
 
-def _forget(marks: Collection[bytes], is_wanted: Callable[[_Attributes], bool]) -> int:
+def _delete(marks: Collection[bytes], is_wanted: Callable[[_Attributes], bool]) -> int:
     """Delete the wanted entries among those that contain one of the ``marks``."""
     if not marks:
         return 0

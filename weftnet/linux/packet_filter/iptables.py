@@ -37,7 +37,7 @@ def split_words(line: str) -> list[str]:
 def legacy_tables(family: str = "ip", names: Path = _LEGACY_NAMES) -> frozenset[str]:
     """Return the names of the legacy tables that exist in this network namespace.
 
-    For ebtables the kernel only tells which tables exist in some namespace.
+    For ebtables the kernel only shows which tables exist in some namespace.
     """
     if family == "bridge":
         found = _MODULES.glob(f"{_EBTABLES_MODULE}*")
@@ -49,7 +49,7 @@ def legacy_tables(family: str = "ip", names: Path = _LEGACY_NAMES) -> frozenset[
 
 
 def legacy_in_use(family: str = "ip") -> bool:
-    """Tell whether the legacy filter table exists in this network namespace."""
+    """Return whether the legacy filter table exists in this network namespace."""
     return "filter" in legacy_tables(family)
 
 

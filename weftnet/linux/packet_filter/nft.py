@@ -1,4 +1,4 @@
-"""Transactions and listings by the command ``nft``, which no other module starts.
+"""Transactions and listings through the command ``nft``, which no other module starts.
 
 Listings are compared by a *fingerprint*: the listing without handles and counters, as the installed
 version of nft prints it. A fingerprint is taken after each of our own transactions, so the program
@@ -33,9 +33,10 @@ Listing = list[dict[str, Any]]
 
 
 async def run_tool(argv: Sequence[str], content: str = "") -> tuple[int, str, str]:
-    """Run a command to its end; return its exit status, standard output and standard error.
+    """Run a command to completion; return its exit status, standard output and standard error.
 
-    Cancellation waits for the command's end, so the caller knows whether a transaction was done.
+    Cancellation waits for the command to exit, so the caller knows whether a transaction was
+    committed.
 
     Raises:
         NftError: the command is missing, cannot be run, or takes too long.
@@ -44,8 +45,8 @@ async def run_tool(argv: Sequence[str], content: str = "") -> tuple[int, str, st
 
 
 def _run(argv: Sequence[str], content: str) -> tuple[int, str, str]:
-    # subprocess uses vfork, which takes 2 ms in this thread. uvloop uses fork, which took 34 ms
-    # with control at 150 MB and stopped the event loop for as long.
+    # subprocess uses vfork, in this thread. uvloop uses fork, which copies the page tables of the
+    # whole process and blocks the event loop meanwhile.
     try:
         done = subprocess.run(
             argv,
@@ -66,12 +67,12 @@ def _run(argv: Sequence[str], content: str) -> tuple[int, str, str]:
 
 
 def have_nft() -> bool:
-    """Tell whether ``nft`` is installed."""
+    """Return whether ``nft`` is installed."""
     return shutil.which(_NAME) is not None
 
 
 async def transact(commands: Sequence[Command]) -> None:
-    """Carry out all commands in one transaction, or none of them.
+    """Execute all commands in one transaction, or none of them.
 
     Raises:
         NftError: the kernel or nft refused; nothing has changed.
@@ -134,7 +135,7 @@ async def _list(*words: str) -> Listing | None:
     try:
         objects = json.loads(stdout)["nftables"]
     except (ValueError, KeyError, TypeError) as err:
-        raise NftError("list", "nftables", "the answer of nft is not a JSON listing") from err
+        raise NftError("list", "nftables", "the output of nft is not a JSON listing") from err
     return [each for each in objects if "metainfo" not in each]
 
 
@@ -164,7 +165,7 @@ def holds(listing: Listing | None, commands: Sequence[Command]) -> bool:
     """Return whether a listing has the chains, sets and rules that these commands add.
 
     Rules are compared by their comments, and a set's elements only by whether there are any: nft
-    lists both in other words than it takes them.
+    normalises both in its output.
     """
     added = [each["add"] for each in commands if "add" in each]
     same_rules = comments(listing) == wanted_comments(commands)
@@ -215,11 +216,11 @@ def _plain(value: Any) -> Any:
 
 
 def _refusal(operation: str, stderr: str) -> NftError:
-    """Make an error with the first complaint in nft's output, on one line."""
+    """Build an exception from the first error in nft's output, on one line."""
     if _DENIED in stderr:
         reason = "permission denied; run as root"
         if os.geteuid() == 0:
-            reason = "not permitted: CAP_NET_ADMIN is missing, or the table is another program's"
+            reason = "not permitted: CAP_NET_ADMIN is missing, or another program owns the table"
         return NftError(operation, "nftables", reason, errno.EPERM)
     lines = [line.strip() for line in stderr.splitlines() if line.strip()]
     first = next((line for line in lines if "rror" in line), lines[0] if lines else "no reason")

@@ -58,7 +58,7 @@ class TableChange(msgspec.Struct, frozen=True):
 
     @property
     def structural(self) -> bool:
-        """True if a table or chain was made or deleted, or a chain's policy changed."""
+        """True if a table or chain was created or deleted, or a chain's policy changed."""
         return self.message in (NEW_TABLE, DELETE_TABLE, NEW_CHAIN, DELETE_CHAIN)
 
 
@@ -76,7 +76,7 @@ def decode_changes(data: bytes) -> Iterator[TableChange]:
 
 
 def read_generation() -> int:
-    """Return the number of the rule set, which grows by one with each transaction of any program.
+    """Return the generation of the ruleset, which every transaction of any program increments.
 
     Raises:
         OSError: the kernel has no nftables, or this process lacks the privilege.
@@ -90,7 +90,7 @@ def read_generation() -> int:
 
 
 class NftEvents(EventSocket):
-    """A netlink socket for all changes since its construction. Use it as a context manager.
+    """A socket for notifications about nftables.
 
     Raises:
         OSError: the kernel has no nftables, or this process lacks the privilege.

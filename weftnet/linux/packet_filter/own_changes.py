@@ -1,4 +1,4 @@
-"""Transactions whose numbers are kept, so that a watcher can tell its own changes from others'."""
+"""Transactions whose generations are recorded, so that a watcher can ignore its own changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class OwnChanges:
         self._generations: deque[int] = deque(maxlen=_KEPT)
 
     def __contains__(self, generation: int) -> bool:
-        """Tell whether this generation surely comes from an own transaction."""
+        """Return whether this generation is known to come from one of these transactions."""
         # notifications have only 16 bits of the number, so an old one would be taken for a new one
         present = _generation()
         return present is not None and any(
@@ -29,7 +29,7 @@ class OwnChanges:
         )
 
     async def transact(self, commands: Sequence[nft.Command]) -> None:
-        """Carry out a transaction and remember its number.
+        """Execute a transaction and record its generation.
 
         Raises:
             NftError: the kernel or nft refused; nothing has changed.
@@ -38,7 +38,7 @@ class OwnChanges:
             return
         before = _generation()
         await nft.transact(commands)
-        # if others have changed something meanwhile, their numbers cannot be told from ours
+        # if another program made a change meanwhile, it is unknown which generation is ours
         if before is not None and _generation() == before + 1:
             self._generations.append(before + 1)
 
@@ -46,5 +46,5 @@ class OwnChanges:
 def _generation() -> int | None:
     try:
         return read_generation()
-    except OSError:  # nft names the cause better
+    except OSError:  # nft reports the cause more clearly
         return None

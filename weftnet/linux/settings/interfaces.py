@@ -1,9 +1,9 @@
 """Settings of an interface under /proc/sys/net, in the calling thread's network namespace.
 
-The settings have two purposes (docs/protocol/node.md#bridge-settings): neighbours notice soon that
-an address has moved to another MAC, and no router advertisement of one container reaches another or
-the host (CVE-2020-11091). The container's own /proc is not needed: the host's shows the namespace
-that the thread has entered.
+The settings have two purposes (docs/protocol/node.md#bridge-settings): neighbours quickly notice
+that an address has moved to another MAC, and no router advertisement of one container reaches
+another or the host (CVE-2020-11091). The container's own /proc is not needed: the host's shows the
+namespace that the thread has entered.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 from weftnet.base.errors import NetlinkError
 from weftnet.linux.settings.sysctl import NET, read
 
-#: Settings by which an address that has moved to another MAC address is soon noticed.
+#: Settings by which an address that has moved to another MAC address is quickly noticed.
 NEIGHBOUR_TIMING: Final = (
     ("base_reachable_time_ms", "5000"),
     ("delay_first_probe_time", "2"),
@@ -35,8 +35,8 @@ def guard_host_end(ifname: str) -> None:
 def guard_container_end(ifname: str) -> None:
     """Write the settings of the container's end.
 
-    It ignores router advertisements, announces its IPv6 addresses, and soon checks again whether a
-    neighbour still has the MAC address that it had.
+    It ignores router advertisements, announces its IPv6 addresses, and revalidates its neighbours'
+    MAC addresses quickly.
 
     Raises:
         NetlinkError: a setting cannot be written.
@@ -62,7 +62,7 @@ def guard_problems(ifname: str) -> list[str]:
 def _set(path: Path, value: str) -> None:
     """Write a setting, unless the kernel lacks it.
 
-    Bare descriptors save time: ten such writes are a third of the time that an attachment may take.
+    Raw file descriptors are faster than file objects, and each attachment makes ten such writes.
     """
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)

@@ -1,7 +1,7 @@
 """Kernel settings that make a host ignore router advertisements and redirects of containers.
 
 Any container can send IPv6 router advertisements and redirects to the whole network
-(CVE-2020-11091). The node's packet filter drops them on their way to the host; these settings
+(CVE-2020-11091). The node's packet filter drops them before they reach the host; these settings
 protect the host without the filter, too.
 """
 
@@ -40,12 +40,12 @@ def refuse_advertisements(ip: Any, link: Any) -> list[str]:
     if not changed or not link["flags"] & _IFF_UP:
         return []
     if "accept_ra" in changed:
-        _forget_advertisements(ip, link["index"], name)
+        _undo_advertisements(ip, link["index"], name)
     return [f"{name}: {key} 0" for key in changed]
 
 
-def _forget_advertisements(ip: Any, index: int, name: str) -> None:
-    """Undo what the kernel took from router advertisements: addresses, routes, MTU, hop limit."""
+def _undo_advertisements(ip: Any, index: int, name: str) -> None:
+    """Undo what the kernel learnt from router advertisements: addresses, routes, MTU, hop limit."""
     kept: set[IPv6Network] = set()
     for each in ip.get_addr(index=index, family=socket.AF_INET6):
         address = IPv6Interface((each.get_attr("IFA_ADDRESS"), each["prefixlen"]))

@@ -17,7 +17,7 @@ _IFF_LOWER_UP: Final = 0x10000
 
 
 class PortSetting(msgspec.Struct, frozen=True):
-    """A setting of a bridge port: netlink attribute, wanted value, and the words for iproute2."""
+    """A setting of a bridge port: netlink attribute, wanted value, and its syntax in iproute2."""
 
     attribute: str
     value: int
