@@ -17,7 +17,7 @@ docs/protocol/addresses.md#start.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
@@ -38,7 +38,6 @@ from weftnet.base.log import kv
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, check_length
-from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import Exposed
 from weftnet.ipam.addresses import EXPOSE_IDENT, Addresses
 
@@ -67,20 +66,23 @@ class Exposer:
     """The manager of one bridge's exposed addresses. Calls may overlap; each sees earlier results.
 
     ``addresses`` is None if address allocation is off. ``unknown`` are addresses of the bridge that
-    are outside of the network's range and have no record.
+    are outside of the network's range and have no record. ``apply_rules`` applies the rules for
+    :attr:`exposed`.
     """
 
     def __init__(
         self,
         bridge: str,
         addresses: Addresses | None,
-        firewall: Firewall,
+        apply_rules: Callable[[], Awaitable[None]],
         announce: Announce,
         unknown: Iterable[IPv4Interface] = (),
     ) -> None:
         self._bridge = bridge
         self._addresses = addresses
-        self._firewall = firewall
+        self._apply_rules = apply_rules
+        #: The addresses that the packet filter was last given.
+        self._in_rules: list[Exposed] = []
         self._announce = announce
         self._known = _Known({})
         self._lock = anyio.Lock()
@@ -188,7 +190,7 @@ class Exposer:
         for address in () if state is None else state.addresses:
             masquerade = str(address.ip) not in without
             self._known.entries[address] = Exposed(address, masquerade)
-        self._firewall.preset(exposed=tuple(self._known.entries.values()))
+        self._in_rules = self.exposed
 
     async def restore(self) -> None:
         """Make the bridge's addresses, the records and the rules agree.
@@ -331,9 +333,9 @@ class Exposer:
         return await anyio.to_thread.run_sync(add)
 
     async def _install(self) -> None:
-        wanted = tuple(self._known.entries.values())
-        if wanted != self._firewall.rules.exposed:
-            await self._firewall.change(exposed=wanted)
+        if self.exposed != self._in_rules:
+            self._in_rules = self.exposed
+            await self._apply_rules()
 
     async def _bridge_index(self) -> int:
         state = await anyio.to_thread.run_sync(bridges.read, self._bridge)

@@ -123,9 +123,7 @@ async def remove_rules(bridge: str) -> list[str]:
 async def _remove_table(family: str, name: str) -> list[str]:
     if await nft.list_table(family, name) is None:
         return []
-    table = {"family": family, "name": name}
-    # add the table first, since another program may have deleted it by now
-    await nft.transact([{"add": {"table": table}}, {"delete": {"table": table}}])
+    await nft.transact(ruleset.delete_table(family, name))
     return [f"table {family} {name}"]
 
 

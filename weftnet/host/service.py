@@ -25,9 +25,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import closing
-from ipaddress import IPv4Interface
-from typing import Any, Final
+from contextlib import closing, suppress
+from dataclasses import replace
+from ipaddress import IPv4Interface, IPv4Network
+from typing import Final
 
 import anyio
 import anyio.to_thread
@@ -37,18 +38,19 @@ from anyio.abc import TaskStatus
 from weftnet.base.errors import NetlinkError, NftError, PlatformError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
+from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.expose import Exposer
 from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
-from weftnet.host.firewall.firewall import CONTESTED, Firewall, IdleFirewall
-from weftnet.host.firewall.foreign import Backend
-from weftnet.host.firewall.owned import OwnedRanges
+from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
+from weftnet.host.firewall.foreign import BACKEND_VARIABLE, Backend
 from weftnet.host.firewall.ports import Ports
+from weftnet.host.firewall.reconciler import Reconciler
 from weftnet.host.firewall.ruleset import Exposed, HostRules
-from weftnet.host.lans.bridge_ports import BridgePorts, Role
+from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.joined_lans import JoinedLans
 from weftnet.host.needed_settings import warnings_of
 from weftnet.host.status import HostView
@@ -68,6 +70,11 @@ _PATIENCE_S: Final = 20.0
 _RETRY_S: Final = 5.0
 #: Interval of checks whether peers refuse addresses of the bridge; peers are asked as often.
 _OWNERS_S: Final = 5.0
+_CONFLICT: Final = NodeWarning(
+    WarningCode.PACKET_FILTER_CONFLICT,
+    "packet filter: another program keeps reverting the node's rules",
+    "to see which one, run: nft monitor",
+)
 
 
 class HostSettings(msgspec.Struct, frozen=True):
@@ -88,6 +95,11 @@ class HostSettings(msgspec.Struct, frozen=True):
     port_security: bool = False
     backend: Backend = Backend.AUTO
     packet_filter: bool = True
+
+    @property
+    def filters_packets(self) -> bool:
+        """Whether the node manages the host's packet filter."""
+        return self.packet_filter and self.backend is not Backend.NONE
 
     def rules(self) -> HostRules:
         """Return the packet filter's rules for a node without exposed addresses or owned ranges."""
@@ -119,22 +131,24 @@ class HostService:
         on_links: Callable[[], None] = lambda: None,
     ) -> None:
         self._settings = settings
-        firewall = Firewall if settings.packet_filter else IdleFirewall
-        self._firewall = firewall(settings.rules(), settings.backend)
-        #: Packet filters of further bridges, run by others; :meth:`view` shows their problems.
-        self.other_filters: list[Firewall] = []
-        self._exposer = Exposer(settings.bridge, addresses, self._firewall, self._announce, unknown)
-        self._owned = OwnedRanges()
+        self._reconciler = Reconciler(settings.backend)
+        self._exposer = Exposer(
+            settings.bridge, addresses, self._apply_own, self._announce, unknown
+        )
         self._announcer = Announcer()
-        self._wanted_ranges: list[tuple[int, int]] | None = None
-        self._wanted_ports: Ports | None = None
+        # Inputs of the packet filter; see _desired_rules.
+        self._owned: tuple[IPv4Network, ...] | None = None
+        self._ports: Ports = {}
         self._routers: tuple[tuple[str, int], ...] = ()
-        self._around: BridgePorts | None = None
+        self._other_ports: list[BridgePort] = []
+        #: Gateway addresses of other bridges, by bridge.
+        self._gateways: dict[str, dict[IPv4Interface, Exposed]] = {}
+        self._inputs_changed = Trigger()
+        self._containers_changed = self._stacked_changed = False
         self._netfilter = BridgeNetfilter()
         #: Links that use the bridge as their lower device, such as VLANs.
         self._stacked: tuple[str, ...] = ()
         self._lans = JoinedLans(settings.bridge, self._ports_changed)
-        self._wishes = anyio.Event()
         self._on_links = on_links
         #: Number of settings of the bridge that had to be corrected.
         self.bridge_changes = 0
@@ -146,8 +160,14 @@ class HostService:
         with closing(self._announcer), LinkEvents() as links:
             await self._adopt()
             async with anyio.create_task_group() as tasks:
-                await tasks.start(self._firewall.run)
-                tasks.start_soon(self._follow_wishes)
+                if self._settings.filters_packets:
+                    await tasks.start(self._reconciler.run)
+                elif self._settings.packet_filter:  # switched off by the variable alone
+                    await uninstall(self._settings.bridge)
+                    log.info("packet filter not managed", extra=kv(reason=BACKEND_VARIABLE))
+                with suppress(NftError):  # logged, and the reconciler tries again
+                    await self._apply_own()
+                tasks.start_soon(self._apply_changes)
                 tasks.start_soon(self._lans.run)
                 tasks.start_soon(self._follow_owners)
                 task_status.started()
@@ -159,13 +179,14 @@ class HostService:
         Does nothing without ``no_masq_local``.
         """
         if self._settings.no_masq_local:
-            self._wanted_ranges = list(ranges)
-            self._wishes.set()
+            self._owned = ruleset.cover(ranges)
+            self._inputs_changed.set()
 
     def set_ports(self, ports: Ports) -> None:
         """Set the containers by the host ends of their links; applied soon."""
-        self._wanted_ports = ports
-        self._wishes.set()
+        self._ports = dict(ports)
+        self._containers_changed = True
+        self._inputs_changed.set()
 
     def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
         """Set the addresses and ports of the neighbours' routers; applied soon."""
@@ -173,35 +194,41 @@ class HostService:
         routers = tuple(sorted({each for each in neighbours if each[1] not in (0, usual, 0xFFFF)}))
         if routers != self._routers:
             self._routers = routers
-            self._wishes.set()
-
-    @property
-    def filters_packets(self) -> bool:
-        """Whether the node manages the host's packet filter."""
-        return self._settings.packet_filter and self._settings.backend is not Backend.NONE
-
-    def rules_for(self, bridge: str, gateway: Exposed) -> HostRules:
-        """Return the rules for a further bridge, whose containers must not reach routers either."""
-        settings = self._settings
-        return HostRules(
-            bridge,
-            (gateway,),
-            control_ports=(),  # the node's own table closes these
-            router_port=settings.router_port,
-            pods_to_router=settings.pods_to_router,
-        )
+            self._inputs_changed.set()
 
     async def rules_applied(self) -> None:
         """Wait until the node's own rules have been applied; for ever if they never are."""
-        await self._firewall.applied.wait()
+        await self._reconciler.wait_applied(self._settings.bridge)
 
     async def apply_ports(self, ports: Ports) -> None:
-        """Put the rules for these containers in force now, before their programs start.
+        """Apply the rules for these containers at once, before their programs start.
 
         Raises:
-            NftError: the packet filter refused; it tries again by itself.
+            NftError: the rules could not be applied; the reconciler tries again.
         """
-        await self._firewall.change_ports(ports)
+        self._ports = dict(ports)
+        await self._apply_own()
+
+    async def apply_gateway(self, bridge: str, address: IPv4Interface) -> None:
+        """Apply the rules for a gateway address of another bridge. Raises as :meth:`apply_ports`.
+
+        Its containers must not reach routers either.
+        """
+        gateways = self._gateways.setdefault(bridge, {})
+        gateways[address] = Exposed(address)
+        rules = HostRules(
+            bridge,
+            tuple(gateways.values()),
+            control_ports=(),  # the node's own table closes these
+            router_port=self._settings.router_port,
+            pods_to_router=self._settings.pods_to_router,
+        )
+        await self._apply(rules)
+
+    def filter_problems(self) -> dict[str, str]:
+        """Return, by bridge, the reason why its packet filter is incomplete."""
+        firewalls = self._reconciler.firewalls
+        return {bridge: each.problem for bridge, each in firewalls.items() if each.problem}
 
     # For the API ---------------------------------------------------------------------------------
 
@@ -230,17 +257,15 @@ class HostService:
 
     def view(self) -> HostView:
         """Return the present state for status, report and metrics; never waits."""
-        counted = self._firewall.statistics
-        filters = (self._firewall, *self.other_filters)
-        found = [
-            NodeWarning(WarningCode.PACKET_FILTER_FAILED, f"packet filter: {each.problem}")
-            for each in filters
-            if each.problem
-        ]
-        if any(each.is_contested for each in filters):
-            found.append(
-                NodeWarning(WarningCode.PACKET_FILTER_CONFLICT, f"packet filter: {CONTESTED}")
-            )
+        firewalls = self._reconciler.firewalls
+        own = firewalls.get(self._settings.bridge)
+        counted = FirewallStatistics() if own is None else own.statistics
+        found = []
+        if own is not None and own.problem:
+            text = f"packet filter: {own.problem}"
+            found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text))
+        if any(each.has_conflict for each in firewalls.values()):
+            found.append(_CONFLICT)
         if self._netfilter.problem:
             found.append(NodeWarning(WarningCode.BRIDGE_NETFILTER_MISSING, self._netfilter.problem))
         return HostView(
@@ -253,7 +278,7 @@ class HostService:
                 "loops": self._lans.loops,
             },
             warnings=(
-                *dict.fromkeys(found),
+                *found,
                 *warnings_of(self._settings.bridge),
                 *self._lans.warnings(),
                 *self._exposer.warnings(),
@@ -262,20 +287,39 @@ class HostService:
 
     # ---------------------------------------------------------------------------------------------
 
+    def _desired_rules(self) -> HostRules:
+        """Return the desired state of the packet filter for the node's own bridge."""
+        others = sorted(self._other_ports, key=lambda port: port.name)
+        return replace(
+            self._settings.rules(),
+            exposed=tuple(self.exposed),
+            local_ranges=(self._owned or ()) if self._settings.no_masq_local else None,
+            ports=self._ports,
+            other_routers=self._routers,
+            joined=tuple(port.other or port.name for port in others if port.role is Role.CABLE),
+            foreign_ports=tuple(port.name for port in others if port.role is not Role.CABLE),
+            uplinks=tuple(port.name for port in others if port.role is Role.UPLINK),
+        )
+
+    async def _apply_own(self) -> None:
+        await self._apply(self._desired_rules())
+
+    async def _apply(self, rules: HostRules) -> None:
+        if self._settings.filters_packets:
+            await self._reconciler.apply(rules)
+
     async def _adopt(self) -> None:
         """Take over rules and addresses of the previous process before anything is replaced."""
         try:
-            rules = self._firewall.rules
-            listing = await nft.list_table(ruleset.FAMILY, rules.table)
+            table = ruleset.table_name(self._settings.bridge)
+            listing = await nft.list_table(ruleset.FAMILY, table)
             ports = BridgePorts(self._settings.bridge)
             await anyio.to_thread.run_sync(ports.refresh, None)
-            self._firewall.preset(**_around(ports))
+            self._other_ports = list(ports.ports.values())
             plain = [str(each) for each in nft.elements(listing, ruleset.PLAIN_SET)]
             await self._exposer.adopt(plain)
-            if self._settings.no_masq_local:
-                networks = nft.networks(listing, ruleset.LOCAL_SET)
-                self._owned.start_with(networks)
-                self._firewall.preset(local_ranges=self._owned.networks)
+            if self._owned is None:
+                self._owned = tuple(sorted(nft.networks(listing, ruleset.LOCAL_SET)))
         except PlatformError as err:
             log.warning("state of the last run not taken over", extra=kv(err=str(err)))
 
@@ -321,24 +365,17 @@ class HostService:
             log.info("bridge configured", extra=kv(reason=", ".join(changed)))
         return before
 
-    async def _follow_wishes(self) -> None:
+    async def _apply_changes(self) -> None:
         while True:
-            await self._wishes.wait()
-            self._wishes = anyio.Event()
+            await self._inputs_changed.wait()
+            if self._stacked_changed:
+                self._stacked_changed = False
+                await self._refuse_advertisements()
+            containers_changed, self._containers_changed = self._containers_changed, False
             try:
-                if (ranges := self._wanted_ranges) is not None:
-                    self._wanted_ranges = None
-                    if (delta := self._owned.change(ranges)) is not None:
-                        await self._firewall.change_local_ranges(delta)
-                if self._routers != self._firewall.rules.other_routers:
-                    await self._firewall.change(other_routers=self._routers)
-                if (around := self._around) is not None:
-                    self._around = None
-                    await self._follow_ports(around)
-                if (ports := self._wanted_ports) is not None:
-                    self._wanted_ports = None
-                    await self._firewall.change_ports(ports)
-                    in_use = [each for port in ports.values() for each in port.addresses]
+                await self._apply_own()
+                if containers_changed:
+                    in_use = [each for port in self._ports.values() for each in port.addresses]
                     await self._exposer.drop_outdated(in_use)
             except NftError as err:  # the packet filter tries again by itself
                 log.error("packet filter not changed", extra=kv(err=str(err)))
@@ -355,24 +392,16 @@ class HostService:
                 log.warning("address of the bridge not given up", extra=kv(err=str(err)))
 
     def _ports_changed(self, ports: BridgePorts) -> None:
-        self._around = ports
-        self._wishes.set()
-
-    async def _follow_ports(self, ports: BridgePorts) -> None:
-        """Apply changed ports of the bridge to the packet filter.
-
-        Containers' router advertisements are then refused wherever they could reach hosts.
-        """
+        self._other_ports = list(ports.ports.values())
         self._stacked = tuple(ports.stacked.values())
+        self._stacked_changed = True
+        self._inputs_changed.set()
+
+    async def _refuse_advertisements(self) -> None:
         try:
             await anyio.to_thread.run_sync(bridges.refuse_advertisements_by, self._stacked)
         except NetlinkError as err:
             log.warning("router advertisements not refused", extra=kv(err=str(err)))
-        wanted = _around(ports)
-        rules = self._firewall.rules
-        if any(getattr(rules, name) != value for name, value in wanted.items()):
-            await self._firewall.change(**wanted)
-            await self._firewall.look()
 
     def _announce(self, interface: str, address: IPv4Interface) -> None:
         try:
@@ -382,13 +411,3 @@ class HostService:
             return
         frame = gratuitous_arp(Mac(sock.getsockname()[4]), address.ip)
         self._announcer.announce(interface, sock, [frame])
-
-
-def _around(ports: BridgePorts) -> dict[str, Any]:
-    """Return the fields of :class:`HostRules` that depend on the bridge's ports."""
-    found = sorted(ports.ports.values(), key=lambda port: port.name)
-    return {
-        "joined": tuple(port.other or port.name for port in found if port.role is Role.CABLE),
-        "foreign_ports": tuple(port.name for port in found if port.role is not Role.CABLE),
-        "uplinks": tuple(port.name for port in found if port.role is Role.UPLINK),
-    }

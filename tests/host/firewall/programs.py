@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 
 import anyio
 
+from weftnet.base.errors import NftError
 from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.reconciler import Reconciler
 
 
 @asynccontextmanager
 async def watched(firewall: Firewall) -> AsyncIterator[None]:
+    reconciler = Reconciler()
+    reconciler.firewalls[firewall.rules.bridge] = firewall
     async with anyio.create_task_group() as tasks:
-        await tasks.start(firewall.run)
+        await tasks.start(reconciler.run)
+        with suppress(NftError):
+            await reconciler.apply(firewall.rules)
         yield
         tasks.cancel_scope.cancel()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network
 
 import anyio
@@ -12,12 +13,12 @@ from tests.host.firewall.programs import watched
 from tests.host.netns_host import in_netns, rule_comments, sh, until
 from tests.host.netns_host import ruleset as text
 from weftnet.base.errors import NftError
-from weftnet.host.firewall import firewall as module
 from weftnet.host.firewall import foreign, ruleset
+from weftnet.host.firewall import reconciler as module
 from weftnet.host.firewall.firewall import Firewall
-from weftnet.host.firewall.owned import OwnedRanges
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
+from weftnet.host.service import HostService, HostSettings
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
 
@@ -56,7 +57,7 @@ async def test_again_is_the_same() -> None:
     firewall = Firewall(FULL)
     await firewall.reconcile()
     before = text()
-    await firewall.change(exposed=FULL.exposed)
+    await firewall.apply(FULL)
     assert text() == before
     assert await firewall.reconcile() is False
 
@@ -78,9 +79,10 @@ async def test_damage_right_after_the_installation_is_mended() -> None:
             await transact(commands)
             sh(damage)
 
+        firewall = Firewall(firewall.rules)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(nft, "transact", damaged)
-            await firewall.change()
+            await firewall.reconcile()
         assert await firewall.reconcile() is True, damage
         assert text() == before
         assert await firewall.reconcile() is False
@@ -110,7 +112,7 @@ PORTS = {
 @in_netns
 async def test_whatever_is_damaged_is_mended() -> None:
     firewall = Firewall(FULL)
-    await firewall.change_ports(PORTS)
+    await firewall.apply(replace(firewall.rules, ports=PORTS))
     async with watched(firewall):
         before = text()
         for number, damage in enumerate(DAMAGE, 1):
@@ -154,14 +156,13 @@ async def test_a_leftover_of_our_name_is_replaced() -> None:
 @in_netns
 async def test_owned_ranges_by_difference() -> None:
     rng = random.Random(7)
-    firewall, ranges = Firewall(HostRules(local_ranges=())), OwnedRanges()
+    firewall = Firewall(HostRules(local_ranges=()))
     await firewall.reconcile()
     start = int(IPv4Interface("10.32.0.0/12").ip)
     for _ in range(40):
         borders = sorted(rng.sample(range(1 << 8), rng.randrange(6) * 2))
         wish = [(start + a, start + b) for a, b in zip(borders[::2], borders[1::2], strict=True)]
-        if (delta := ranges.change(wish)) is not None:
-            await firewall.change_local_ranges(delta)
+        await firewall.apply(HostRules(local_ranges=ruleset.cover(wish)))
         listing = await nft.list_table("ip", "weave")
         networks = nft.networks(listing, ruleset.LOCAL_SET)
         found = {int(address) - start for network in networks for address in network}
@@ -175,13 +176,15 @@ async def test_isolation_comes_and_goes() -> None:
     firewall = Firewall(HostRules())
     await firewall.reconcile()
     before = rule_comments("bridge", "weave")
-    await firewall.change_ports(PORTS)
+    await firewall.apply(replace(firewall.rules, ports=PORTS))
     assert rule_comments("bridge", "weave") == [
         *before,
         "multicast of other subnets, forward",
         "multicast of other subnets, output",
     ]
-    await firewall.change_ports({"vethwepl0000001": PORTS["vethwepl0000001"]})
+    await firewall.apply(
+        replace(firewall.rules, ports={"vethwepl0000001": PORTS["vethwepl0000001"]})
+    )
     assert rule_comments("bridge", "weave") == before
     assert await firewall.reconcile() is False
 
@@ -191,7 +194,9 @@ async def test_port_security_is_taken_by_the_kernel_and_watched() -> None:
     firewall = Firewall(HostRules(port_security=True))
     await firewall.reconcile()
     empty = sh("nft list table bridge weave")
-    await firewall.change_ports({"vethwepl0000001": PORTS["vethwepl0000001"]})
+    await firewall.apply(
+        replace(firewall.rules, ports={"vethwepl0000001": PORTS["vethwepl0000001"]})
+    )
     assert rule_comments("bridge", "weave")[-5:] == [
         "frames of another's MAC",
         "ARP of another's MAC",
@@ -205,7 +210,7 @@ async def test_port_security_is_taken_by_the_kernel_and_watched() -> None:
         sh("nft flush set bridge weave own-macs")
         await until(lambda: firewall.statistics.restored == 1, "restored")
         assert sh("nft list table bridge weave") == before
-    await firewall.change_ports({})
+    await firewall.apply(replace(firewall.rules, ports={}))
     assert sh("nft list table bridge weave") == empty
 
 
@@ -215,11 +220,11 @@ async def test_a_new_container_starts_no_check_and_hides_no_damage() -> None:
     await firewall.reconcile()
     async with watched(firewall):
         checks = firewall.statistics.reconciles
-        await firewall.change_ports(PORTS)
+        await firewall.apply(replace(firewall.rules, ports=PORTS))
         await anyio.sleep(0.5)
         assert firewall.statistics.reconciles == checks
         sh("nft flush set ip weave weaver-no-masq-local")
-        await firewall.change_ports({})
+        await firewall.apply(replace(firewall.rules, ports={}))
         await until(lambda: firewall.statistics.restored == 1, "restored")
 
 
@@ -240,7 +245,7 @@ async def test_what_could_not_be_installed_is_tried_again() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", "/nonexistent")
         with pytest.raises(NftError):
-            await firewall.change(exposed=EXPOSED)
+            await firewall.apply(replace(firewall.rules, exposed=EXPOSED))
     assert "masquerade to 10.32.0.0/12" not in rule_comments("ip", "weave")
     assert await firewall.reconcile() is False  # nobody had meddled
     assert "masquerade to 10.32.0.0/12" in rule_comments("ip", "weave")
@@ -331,15 +336,46 @@ async def test_nothing_at_all_when_told_so() -> None:
     sh("iptables-nft -P FORWARD DROP; iptables-legacy -P FORWARD DROP; nft add table ip other")
     before = sh("nft list ruleset; iptables-legacy -S")
     await Firewall(FULL).reconcile()  # of a process before
-    firewall = Firewall(HostRules(), foreign.Backend.NONE)
-    async with watched(firewall):
+    sh("ip link add weave type bridge")
+    host = HostService(HostSettings(no_masq_local=True, backend=foreign.Backend.NONE))
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(host.run)
         assert sh("nft list ruleset; iptables-legacy -S") == before
-        await firewall.change(exposed=EXPOSED)
-        await firewall.change_ports(PORTS)
-        if (delta := OwnedRanges().change([(0, 256)])) is not None:
-            await firewall.change_local_ranges(delta)
-        assert await firewall.reconcile() is False
+        host.set_local_ranges([(0, 256)])
+        await host.expose_address(EXPOSED[0].address)
+        await host.apply_ports(PORTS)
+        await host.apply_gateway("storage", IPv4Interface("10.41.0.1/16"))
+        assert host.view().counters["reconciles"] == 0
         assert sh("nft list ruleset; iptables-legacy -S") == before
+        tasks.cancel_scope.cancel()
+    assert host.filter_problems() == {}
+
+
+@in_netns
+async def test_one_reconciler_repairs_the_tables_of_all_bridges() -> None:
+    reconciler = module.Reconciler()
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(reconciler.run)
+        await reconciler.apply(FULL)
+        await reconciler.apply(HostRules("storage", EXPOSED))
+        before = sorted(text().splitlines())
+        sh("nft flush ruleset")
+        await until(lambda: sorted(text().splitlines()) == before, "both restored")
+        tasks.cancel_scope.cancel()
+
+
+@in_netns
+async def test_rules_that_failed_are_never_reported_as_applied() -> None:
+    firewall = Firewall(HostRules(port_security=True))
+    await firewall.reconcile()
+    rules = replace(firewall.rules, ports=PORTS)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", "/nonexistent")
+        for _ in range(2):
+            with pytest.raises(NftError):
+                await firewall.apply(rules)
+    await firewall.apply(rules)
+    assert "vethwepl0000001" in text()
     assert firewall.problem == ""
 
 
@@ -357,7 +393,7 @@ async def quarrel(firewall: Firewall, pause_s: float) -> None:
         for number in range(1, 21):
             sh("nft delete table ip weave")
             await until(lambda wanted=number: firewall.statistics.restored == wanted, "restored")  # type: ignore[misc]
-        assert firewall.is_contested
+        assert firewall.has_conflict
         sh("nft delete table ip weave")
         before = anyio.current_time()
         await until(lambda: firewall.statistics.restored == 21, "restored all the same")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -269,7 +270,7 @@ def test_joined_containers_of_docker_are_opened(tool: str) -> None:
             assert drop == rule
         assert firewall.problem == ""
         # the cable is gone
-        await firewall.change(joined=())
+        await firewall.apply(replace(firewall.rules, joined=()))
         await firewall.reconcile()
         assert sh(f"{tool} -t raw -S PREROUTING") == before
 
@@ -301,6 +302,6 @@ async def test_a_raw_table_that_iptables_cannot_read() -> None:
     firewall = Firewall(HostRules())
     await firewall.reconcile()
     assert firewall.problem == ""
-    await firewall.change(joined=("docker0",))
+    await firewall.apply(replace(firewall.rules, joined=("docker0",)))
     await firewall.reconcile()
     assert "trusted_host_interfaces=weave" in firewall.problem

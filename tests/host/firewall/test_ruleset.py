@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
@@ -15,10 +16,10 @@ from weftnet.host.firewall import (
     direct_access,
     foreign,
     multicast,
-    owned,
     ruleset,
 )
 from weftnet.host.firewall.chain_rules import listed_rules
+from weftnet.host.firewall.firewall import desired_tables
 from weftnet.host.firewall.foreign_chain import Chain, foreign_chains, judge
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
@@ -64,12 +65,10 @@ def test_only_tables_of_ours_are_touched(bridge: str) -> None:
         joined=("docker0",),
         foreign_ports=("eth1", "veth7"),
         uplinks=("eth1",),
+        ports={"vethwepl1": port("10.1.0.1/24", "10.2.0.1/24")},
         port_security=True,
     )
-    ports = {"vethwepl1": port("10.1.0.1/24", "10.2.0.1/24")}
-    commands = ruleset.replace_table(rules)
-    commands += bridge_table.replace_table(rules, ports)
-    for command in commands:
+    for command in itertools.chain(*desired_tables(rules).values()):
         (content,) = command.values()
         ((kind, what),) = content.items()
         assert what["name" if kind == "table" else "table"] == rules.table
@@ -169,9 +168,9 @@ def test_every_rule_has_a_comment_of_its_own() -> None:
 
 def test_isolation_only_with_more_than_one_subnet() -> None:
     one = {"vethwepl1": port("10.1.0.1/24"), "vethwepl2": port("10.1.0.2/24")}
-    assert "multicast" not in json.dumps(bridge_table.replace_table(HostRules(), one))
+    assert "multicast" not in json.dumps(bridge_table.replace_table(HostRules(ports=one)))
     two = one | {"vethwepl2": port("10.0.0.1/8", "10.1.0.2/24")}
-    commands = bridge_table.replace_table(HostRules(), two)
+    commands = bridge_table.replace_table(HostRules(ports=two))
     pairs = [
         each["add"]["element"]["elem"]
         for each in commands
@@ -185,8 +184,8 @@ def test_port_security_lets_be_whose_mac_is_not_known() -> None:
         "vethwepl1": Port("02:00:00:00:00:01", port("10.1.0.1/24").addresses * 2),
         "vethwepl2": port("10.1.0.2/24"),
     }
-    assert "secured" not in json.dumps(bridge_table.replace_table(HostRules(), ports))
-    commands = bridge_table.replace_table(HostRules(port_security=True), ports)
+    assert "secured" not in json.dumps(bridge_table.replace_table(HostRules(ports=ports)))
+    commands = bridge_table.replace_table(HostRules(port_security=True, ports=ports))
     elements = {
         found["name"]: found["elem"]
         for each in commands
@@ -204,26 +203,29 @@ def test_port_security_lets_be_whose_mac_is_not_known() -> None:
 
 def test_cover_merges_neighbours() -> None:
     start = int(IPv4Address("10.32.0.0"))
-    assert owned.cover([(start + 256, start + 512), (start, start + 256), (7, 7)]) == (
+    assert ruleset.cover([(start + 256, start + 512), (start, start + 256), (7, 7)]) == (
         IPv4Network("10.32.0.0/23"),
     )
-    assert owned.cover([(2**32 - 1, 2**32)]) == (IPv4Network("255.255.255.255/32"),)
+    assert ruleset.cover([(2**32 - 1, 2**32)]) == (IPv4Network("255.255.255.255/32"),)
 
 
 def test_the_difference_leads_from_one_cover_to_the_next() -> None:
     rng = random.Random(4)
-    ranges, kernel = owned.OwnedRanges(), set[IPv4Network]()
+    old, kernel = HostRules(local_ranges=()), set[IPv4Network]()
     for _ in range(300):
         borders = sorted(rng.sample(range(1 << 12), rng.randrange(8) * 2))
         wish = list(zip(borders[::2], borders[1::2], strict=True))
-        delta = ranges.change(wish)
-        if delta is not None:
-            assert kernel >= set(delta.removed)
-            kernel = kernel - set(delta.removed) | set(delta.added)
-            assert kernel == set(delta.wanted)
+        new = HostRules(local_ranges=ruleset.cover(wish))
+        for command in ruleset.update_local_set(old, new):
+            ((verb, content),) = command.items()
+            networks = set(nft.networks([{"set": content["element"]}], ruleset.LOCAL_SET))
+            assert kernel >= networks if verb == "delete" else kernel.isdisjoint(networks)
+            kernel ^= networks
+        assert kernel == set(new.local_ranges or ())
+        old = new
         addresses = {int(each) for network in kernel for each in network}
         assert addresses == {each for start, end in wish for each in range(start, end)}
-        assert ranges.change(wish) is None
+        assert ruleset.update_local_set(old, new) == []
 
 
 # ---- foreign chains ----

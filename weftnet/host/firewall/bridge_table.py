@@ -8,22 +8,18 @@ from __future__ import annotations
 from typing import Final
 
 from weftnet.host.firewall import advertisements, multicast, port_security
-from weftnet.host.firewall.ports import Ports
-from weftnet.host.firewall.ruleset import HostRules
+from weftnet.host.firewall.ruleset import HostRules, empty_table
 from weftnet.linux.packet_filter.nft import Command
 
 FAMILY: Final = "bridge"
 
 
-def replace_table(rules: HostRules, ports: Ports) -> list[Command]:
+def replace_table(rules: HostRules) -> list[Command]:
     """Return one transaction that replaces the whole table."""
-    named = {"family": FAMILY, "name": rules.table}
     where = {"family": FAMILY, "table": rules.table}
     return [
-        {"add": {"table": named}},
-        {"delete": {"table": named}},
-        {"add": {"table": named}},
+        *empty_table(FAMILY, rules.table),
         *advertisements.refuse_advertisements(where, rules),
-        *multicast.isolate(where, ports),
-        *(port_security.secure(where, ports) if rules.port_security else ()),
+        *multicast.isolate(where, rules.ports),
+        *(port_security.secure(where, rules.ports) if rules.port_security else ()),
     ]

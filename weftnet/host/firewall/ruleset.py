@@ -16,11 +16,19 @@ Source of truth: docs/protocol/node.md#exposed-addresses, #packet-filter;
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from ipaddress import IPv4Interface, IPv4Network
+from dataclasses import dataclass, field, replace
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    collapse_addresses,
+    summarize_address_range,
+)
 from typing import Any, Final
 
 import msgspec
 
+from weftnet.host.firewall.ports import Ports
 from weftnet.linux.packet_filter.nft import Command
 
 FAMILY: Final = "ip"
@@ -46,8 +54,9 @@ class Exposed(msgspec.Struct, frozen=True):
     masquerade: bool = True
 
 
-class HostRules(msgspec.Struct, frozen=True):
-    """The wanted state of the packet filter.
+@dataclass(frozen=True, slots=True)  # unlike with a Struct, mypy checks the fields of replace()
+class HostRules:
+    """The desired state of a bridge's packet filter.
 
     - ``local_ranges``: networks that this peer owns, to which no masquerade applies; None if that
       is off.
@@ -62,6 +71,7 @@ class HostRules(msgspec.Struct, frozen=True):
       their owners must not change packets between the bridges.
     - ``foreign_ports``: ports of the bridge that the node has not made.
     - ``uplinks``: those foreign ports that lead to hosts.
+    - ``ports``: the containers on the bridge.
     - ``port_security``: see :mod:`host.firewall.port_security`.
     - ``untracked``: true if VXLAN datagrams are not tracked; see :mod:`host.firewall.tracking`.
     """
@@ -79,6 +89,7 @@ class HostRules(msgspec.Struct, frozen=True):
     joined: tuple[str, ...] = ()
     foreign_ports: tuple[str, ...] = ()
     uplinks: tuple[str, ...] = ()
+    ports: Ports = field(default_factory=dict)
     port_security: bool = False
     untracked: bool = False
 
@@ -93,19 +104,28 @@ def table_name(bridge: str) -> str:
     return bridge if bridge == "weave" else f"weave-{bridge}"
 
 
+def delete_table(family: str, name: str) -> list[Command]:
+    """Return one transaction that deletes a table; it also succeeds if there is none."""
+    table = {"table": {"family": family, "name": name}}
+    return [{"add": table}, {"delete": table}]
+
+
+def empty_table(family: str, name: str) -> list[Command]:
+    """Return the start of a transaction that replaces a table, whatever it held."""
+    add, delete = delete_table(family, name)
+    return [add, delete, add]
+
+
 def replace_table(rules: HostRules) -> list[Command]:
     """Return one transaction that replaces the whole table."""
-    table = {"family": FAMILY, "name": rules.table}
-    commands: list[Command] = [
-        {"add": {"table": table}},
-        {"delete": {"table": table}},
-        {"add": {"table": table}},
+    commands = [
+        *empty_table(FAMILY, rules.table),
         _set(rules, LOCAL_SET, interval=True),
         _set(rules, PLAIN_SET, interval=False),
     ]
     plain = [str(each.address.ip) for each in rules.exposed if not each.masquerade]
     commands += _elements(rules.table, "add", PLAIN_SET, plain)
-    commands += local_elements(rules.table, "add", rules.local_ranges or ())
+    commands += _local_elements(rules.table, "add", rules.local_ranges or ())
     commands += _chain(rules, "joined", "postrouting", "nat", _SRCNAT - 1, _from_joined(rules))
     commands += _chain(rules, "postrouting", "postrouting", "nat", _SRCNAT, _postrouting(rules))
     commands += _chain(rules, "forward", "forward", "filter", _FILTER, _forward(rules))
@@ -120,18 +140,35 @@ def replace_table(rules: HostRules) -> list[Command]:
 
 def replace_ipv6_table(rules: HostRules) -> list[Command]:
     """Return one transaction that replaces the table for IPv6, which exists with joined bridges."""
-    table = {"family": IPV6, "name": rules.table}
-    commands: list[Command] = [{"add": {"table": table}}, {"delete": {"table": table}}]
-    if rules.joined:
-        kept = [next(_from_joined(rules, IPV6))]
-        commands.append({"add": {"table": table}})
-        commands += _chain(rules, "joined", "postrouting", "nat", _SRCNAT - 1, kept, IPV6)
-    return commands
+    kept = [next(_from_joined(rules, IPV6))]
+    chain = _chain(rules, "joined", "postrouting", "nat", _SRCNAT - 1, kept, IPV6)
+    return empty_table(IPV6, rules.table) + chain
 
 
-def local_elements(table: str, verb: str, networks: Iterable[IPv4Network]) -> list[Command]:
-    """Return commands that ``add`` or ``delete`` networks in the set of owned ranges."""
+def update_local_set(old: HostRules, new: HostRules) -> list[Command]:
+    """Return the commands that turn ``old`` into ``new``; none unless only owned ranges differ."""
+    if old.local_ranges is None or new.local_ranges is None:
+        return []
+    if replace(old, local_ranges=new.local_ranges) != new:
+        return []
+    before, after = set(old.local_ranges), set(new.local_ranges)
+    removed = _local_elements(new.table, "delete", sorted(before - after))
+    return removed + _local_elements(new.table, "add", sorted(after - before))
+
+
+def _local_elements(table: str, verb: str, networks: Iterable[IPv4Network]) -> list[Command]:
     return _elements(table, verb, LOCAL_SET, [prefix(network) for network in networks])
+
+
+def cover(ranges: Iterable[tuple[int, int]]) -> tuple[IPv4Network, ...]:
+    """Return the fewest networks that hold exactly these ranges (end exclusive), in order."""
+    networks = (
+        network
+        for start, end in ranges
+        if start < end
+        for network in summarize_address_range(IPv4Address(start), IPv4Address(end - 1))
+    )
+    return tuple(collapse_addresses(networks))
 
 
 def prefix(network: IPv4Network) -> Any:
@@ -326,9 +363,9 @@ def match(left: Any, right: Any, op: str = "==") -> Command:
     return {"match": {"op": op, "left": left, "right": right}}
 
 
-def payload(protocol: str, field: str) -> Command:
+def payload(protocol: str, name: str) -> Command:
     """Return an expression for a header field."""
-    return {"payload": {"protocol": protocol, "field": field}}
+    return {"payload": {"protocol": protocol, "field": name}}
 
 
 def _saddr(right: Any, op: str = "==") -> Command:

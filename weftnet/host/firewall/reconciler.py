@@ -1,0 +1,118 @@
+"""The one loop that keeps the packet filters of all bridges in their desired state.
+
+The kernel reports changes of nftables on a netlink socket, and an affected bridge is checked soon
+after. Every bridge is also checked once a minute, since changes by legacy iptables are not
+reported, and sooner after a failure.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import defaultdict
+from contextlib import suppress
+from typing import Final
+
+import anyio
+from anyio.abc import TaskStatus
+
+from weftnet.base.backoff import Backoff
+from weftnet.base.errors import NftError
+from weftnet.base.log import kv
+from weftnet.base.trigger import Notification, Trigger
+from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
+from weftnet.host.firewall.foreign import Backend
+from weftnet.host.firewall.ruleset import HostRules
+from weftnet.linux.packet_filter.nft_events import NftEvents
+
+log = logging.getLogger(__name__)
+
+#: Delay between a change and the check, since changes come in bursts.
+_DEBOUNCE_S: Final = 0.1
+_RETRY_S: Final = 5.0
+
+
+class Reconciler:
+    """The owner of all firewalls of a node. It touches only bridges that it has been given."""
+
+    def __init__(self, backend: Backend = Backend.AUTO) -> None:
+        self._backend = backend
+        self.firewalls: dict[str, Firewall] = {}
+        self._added = Notification()
+        #: Bridge → time of its next check.
+        self._due: dict[str, float] = {}
+        self._rescheduled = Trigger()
+        self._retries = defaultdict[str, Backoff](lambda: Backoff(_RETRY_S, RECONCILE_S))
+        self._interval_s = RECONCILE_S
+
+    async def apply(self, rules: HostRules) -> None:
+        """Apply the rules of a bridge, and keep them applied from then on.
+
+        Raises:
+            NftError: the rules could not be applied; the loop tries again.
+        """
+        bridge = rules.bridge
+        if bridge not in self.firewalls:
+            self.firewalls[bridge] = Firewall(rules, self._backend)
+            self._added.notify_all()
+        firewall = self.firewalls[bridge]
+        joins_changed = rules.joined != firewall.rules.joined
+        try:
+            await firewall.apply(rules)
+        finally:
+            if joins_changed:  # Docker's chains may need other accept rules
+                self._schedule(bridge, 0.0)
+            else:
+                self._schedule(bridge, _RETRY_S if firewall.problem else self._interval_s)
+
+    async def wait_applied(self, bridge: str) -> None:
+        """Wait until the rules of a bridge have been applied for the first time."""
+        while bridge not in self.firewalls:
+            await self._added.wait()
+        await self.firewalls[bridge].applied.wait()
+
+    async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
+        """Check and repair until cancelled; a failure is kept in the firewall's ``problem``."""
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(self._watch)
+            task_status.started()
+            while True:
+                next_s = min(self._due.values(), default=math.inf)
+                await self._rescheduled.wait(next_s - anyio.current_time())
+                for bridge in list(self._due):
+                    if self._due[bridge] <= anyio.current_time():
+                        await self._check(bridge)
+
+    async def _check(self, bridge: str) -> None:
+        del self._due[bridge]
+        firewall, retry = self.firewalls[bridge], self._retries[bridge]
+        with suppress(NftError):
+            await firewall.reconcile()
+        if not firewall.problem:
+            retry.reset()
+        self._schedule(bridge, retry.next_delay() if firewall.problem else self._interval_s)
+
+    async def _watch(self, *, task_status: TaskStatus[None]) -> None:
+        try:
+            events = NftEvents()
+        except OSError as err:
+            log.error("nftables not watched, polling instead", extra=kv(err=str(err)))
+            self._interval_s = _RETRY_S
+            task_status.started()
+            return
+        with events:
+            task_status.started()
+            while True:
+                changes, lost = await events.wait()
+                for bridge, firewall in list(self.firewalls.items()):
+                    if await firewall.is_affected(changes) or lost:
+                        # if another program reverts each repair, do not race it at full speed
+                        pause_s = _RETRY_S if firewall.has_conflict else 0.0
+                        self._schedule(bridge, _DEBOUNCE_S + pause_s)
+
+    def _schedule(self, bridge: str, delay_s: float) -> None:
+        """Have a bridge checked after ``delay_s`` at the latest."""
+        due_s = anyio.current_time() + delay_s
+        if due_s < self._due.get(bridge, math.inf):
+            self._due[bridge] = due_s
+            self._rescheduled.set()
