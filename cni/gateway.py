@@ -1,15 +1,15 @@
 """Gateways and routes of attachments, and the addresses of bridges that serve as gateways.
 
-A bridge serves as gateway by an address whose subnet holds the network's: only then do the host's
-route and the rules of the packet filter cover the network, too. The result does not depend on which
-network had the host's first container.
+A bridge serves as gateway by an address whose subnet contains the network's: only then do the
+host's route and the rules of the packet filter cover the network, too. The result does not depend
+on which network had the host's first container.
 
-A network may name a bridge that the user made. The node gives that bridge an address, too, and
+A network may name a bridge that the user created. The node gives that bridge an address, too, and
 masquerades packets that leave by it, so that a default route to the address works. Such a bridge is
 still not connected to other hosts.
 
-The module has three parts: :class:`Gateways` chooses, :class:`Bridges` looks bridges up, and an
-:class:`Exposure` gives them addresses and lets containers out.
+:class:`Gateways` chooses, and :class:`Bridges` looks bridges up. Addresses and firewall rules are
+requested from an :class:`Exposure`.
 
 Source of truth: docs/protocol/cni.md#gateway, #other-ipam-plugins.
 """
@@ -55,15 +55,15 @@ from weftnet.linux.rtnetlink import RouteSocket
 _T = TypeVar("_T")
 
 #: The container id of a bridge for other IPAMs; some refuse the colon of ``weave:expose``.
-FOREIGN_EXPOSE_ID: Final = "weave-expose"
+DELEGATED_EXPOSE_ID: Final = "weave-expose"
 #: A smaller subnet has no room for a container and a gateway.
 _PREFIX_LEN_MAX: Final = 30
-#: The greatest age of an answer about a bridge that is used again.
-_FRESH_S: Final = 0.1
+#: How long a bridge's addresses are cached.
+_CACHE_S: Final = 0.1
 
 
 class Ways(msgspec.Struct, frozen=True):
-    """The gateway that the answer names, and the routes that the container gets."""
+    """The gateway that the CNI result names, and the routes that the container gets."""
 
     gateway: Address | None
     routes: tuple[Route, ...]
@@ -73,7 +73,7 @@ class Gateways:
     """The choice of gateways and routes for attachments.
 
     ``addresses`` is None on a node that allocates none. ``records`` holds the addresses that other
-    IPAMs gave to bridges.
+    IPAMs allocated to bridges.
     """
 
     def __init__(
@@ -89,18 +89,18 @@ class Gateways:
         self._ipams = ipams
         self._records = records
         self._exposure = exposure
-        self._making = KeyedLocks()
+        self._creating = KeyedLocks()
 
     def exposed(self, network: str) -> set[tuple[str, str]]:
         """Return container id and interface of each bridge address that GC must not release."""
         return {(one.container, one.ifname) for one in self._records.of_network(network)}
 
     async def foreign_ways(self, call: Call, bridge: str, given: Result, ips: Sequence[Ip]) -> Ways:
-        """Return gateway and routes for the addresses ``ips``, which another IPAM gave.
+        """Return gateway and routes for the addresses ``ips``, which another IPAM allocated.
 
         Raises:
             CniError, WeftError: the bridge can get no gateway address; code 2, a route has
-                properties that we do not support.
+                properties that are not supported.
         """
         ipam = fields.table(call.base.raw, "ipam")
         own = fields.optional_address(ipam, "gateway", "ipam.")
@@ -108,19 +108,19 @@ class Gateways:
         routes = given.routes if said is not None or given.routes else None
         networks = [(ip.address.network, ip.gateway) for ip in ips]
         if routes and call.base.ipam_type in HOST_LOCAL_TYPES and bridge != self._exposure.own:
-            await self._give_first(call, bridge, routes, ips)
+            await self._add_first_address(call, bridge, routes, ips)
         return await self.ways(call, bridge, routes, networks, own)
 
-    async def _give_first(
+    async def _add_first_address(
         self, call: Call, bridge: str, routes: Iterable[Route], ips: Sequence[Ip]
     ) -> None:
-        """Give a bridge that the user made the gateway address that host-local names by default.
+        """Give a bridge that the user created the gateway address that host-local names by default.
 
         That is the first address of the subnet, which no container gets. The reference plugin
         ``bridge`` does the same. The node's own bridge shares one Ethernet with those of other
         hosts, so only one of them could have the address.
         """
-        if not any(_is_lost(one) for one in routes):
+        if not any(_lacks_gateway(one) for one in routes):
             return
         for ip in ips:
             if isinstance(ip.gateway, IPv4Address) and not _is_chosen(call, ip.gateway):
@@ -159,7 +159,7 @@ class Gateways:
                     made[everywhere] = Route(everywhere, gateways[network.version])
             await self._open(bridge, made.values())
             return Ways(next(iter(gateways.values()), None), tuple(made.values()))
-        default = {one.destination.version for one in routes if _is_lost(one)}
+        default = {one.destination.version for one in routes if _lacks_gateway(one)}
         for network, named in networks:
             if named is None and network.version in default and network.version not in gateways:
                 named = await self._bridge_gateway(call, bridge, network)  # noqa: PLW2901
@@ -171,12 +171,12 @@ class Gateways:
             replace(one, gateway=one.gateway or gateways.get(one.destination.version))
             for one in routes
         ]
-        kept = tuple(one for one in completed if not _is_lost(one))
+        kept = tuple(one for one in completed if not _lacks_gateway(one))
         await self._open(bridge, kept)
         return Ways(next(iter(gateways.values()), None), kept)
 
     async def _open(self, bridge: str, routes: Iterable[Route]) -> None:
-        """Let containers out by those addresses of the bridge that routes lead to."""
+        """Apply the rules for those addresses of the bridge that routes lead to."""
         wanted = {one.gateway for one in routes}
         for one in (await self._bridges.get(bridge)).addresses if wanted else ():
             if isinstance(one, IPv4Interface) and one.ip in wanted:
@@ -190,7 +190,7 @@ class Gateways:
         """
         found = await self._serving(bridge, network)
         if found is None and isinstance(network, IPv4Network):
-            async with self._making.hold(bridge):  # many containers may start at once
+            async with self._creating.hold(bridge):  # many containers may start at once
                 found = await self._serving(bridge, network)
                 if found is None:
                     found = await self._new_gateway(call, bridge, network)
@@ -201,8 +201,10 @@ class Gateways:
         return None if found is None else found.ip
 
     async def _serving(self, bridge: str, network: Network) -> Interface | None:
-        """Find the bridge's address with the narrowest subnet that holds the network."""
-        found = [one for one in (await self._bridges.get(bridge)).addresses if _holds(one, network)]
+        """Find the bridge's address with the narrowest subnet that contains the network."""
+        found = [
+            one for one in (await self._bridges.get(bridge)).addresses if _contains(one, network)
+        ]
         return max(found, key=lambda one: one.network.prefixlen, default=None)
 
     async def _new_gateway(
@@ -213,7 +215,7 @@ class Gateways:
         if any(one.network == network for one in here):
             return None  # the host's route to these addresses leads to the node's own bridge
         if call.base.ipam_type not in BUILT_IN_IPAM:
-            return await self._foreign_gateway(call)
+            return await self._delegated_gateway(call)
         addresses = self._addresses
         if addresses is None:
             raise no_allocation()
@@ -223,19 +225,19 @@ class Gateways:
         if network.subnet_of(addresses.default_subnet) and own:
             subnet = addresses.default_subnet  # one address serves all networks in it
         if subnet.prefixlen > _PREFIX_LEN_MAX or not subnet.overlaps(addresses.universe):
-            return None  # the subnet of a requested address has no second one to give
+            return None  # the subnet of a requested address has no second address
         ipam = parse_weave_ipam(call.base, call.environment.args)
         ident = expose_ident("" if own else bridge)
         return await addresses.allocate(ident, subnet, timeout_s=patience(ipam.timeout_s))
 
-    async def _foreign_gateway(self, call: Call) -> IPv4Interface:
+    async def _delegated_gateway(self, call: Call) -> IPv4Interface:
         """Get an address for the bridge from another IPAM, and record it."""
-        variables = {**call.environment.variables, "CNI_CONTAINERID": FOREIGN_EXPOSE_ID}
+        variables = {**call.environment.variables, "CNI_CONTAINERID": DELEGATED_EXPOSE_ID}
         variables.pop("CNI_ARGS", None)  # an address requested there is for the container
         inner = replace(
             call,
             environment=replace(
-                call.environment, container_id=FOREIGN_EXPOSE_ID, args={}, variables=variables
+                call.environment, container_id=DELEGATED_EXPOSE_ID, args={}, variables=variables
             ),
         )
         ipam = self._ipams.of_type(call.base.ipam_type)
@@ -246,7 +248,7 @@ class Gateways:
         if own is None:
             raise CniError(Code.GENERAL, "the IPAM plugin gave the bridge no IPv4 address")
         record = ExposeRecord(
-            container=FOREIGN_EXPOSE_ID, ifname=call.ifname, network=call.base.name
+            container=DELEGATED_EXPOSE_ID, ifname=call.ifname, network=call.base.name
         )
         try:
             self._records.put(record)
@@ -266,13 +268,13 @@ def _is_chosen(call: Call, gateway: Address) -> bool:
     return gateway in {parse_address(str(one)) for one in named}
 
 
-def _is_lost(route: Route) -> bool:
+def _lacks_gateway(route: Route) -> bool:
     """Return whether the route is a default route without a gateway."""
     return route.gateway is None and not route.destination.prefixlen
 
 
-def _holds(address: Interface, network: Network) -> bool:
-    """Return whether the subnet of ``address`` holds all of ``network``."""
+def _contains(address: Interface, network: Network) -> bool:
+    """Return whether the subnet of ``address`` contains all of ``network``."""
     if isinstance(address, IPv4Interface):
         return isinstance(network, IPv4Network) and network.subnet_of(address.network)
     return isinstance(network, IPv6Network) and network.subnet_of(address.network)
@@ -282,7 +284,7 @@ def _holds(address: Interface, network: Network) -> bool:
 
 
 class Work(Protocol):
-    """A way to run a blocking function in a worker thread."""
+    """A callable that runs a blocking function in a worker thread."""
 
     def __call__(self, function: Callable[[], _T], /) -> Awaitable[_T]:
         """Return what ``function`` returns, or raise what it raises."""
@@ -296,9 +298,9 @@ class Bridge(msgspec.Struct, frozen=True):
 
 
 class Bridges:
-    """MAC and IP addresses of bridges, looked up once for all calls that ask at the same time.
+    """MAC and IP addresses of bridges, cached briefly for concurrent calls.
 
-    Otherwise two hundred pods that start at once would ask the kernel the same question two hundred
+    Otherwise two hundred pods that start at once would send the same netlink request two hundred
     times, through the one socket that all of them are attached by. For the event loop's thread.
     """
 
@@ -312,27 +314,27 @@ class Bridges:
         """Return the addresses of the bridge called ``name``.
 
         Raises:
-            NetlinkError: the kernel refused the question.
+            NetlinkError: the kernel refused the request.
         """
         async with self._lock:
             found_s, bridge = self._known.get(name, (0.0, Bridge()))
             now = time.monotonic()
-            if now - found_s > _FRESH_S:
-                bridge = await self._work(lambda: _look(self._host, name))
+            if now - found_s > _CACHE_S:
+                bridge = await self._work(lambda: _read_bridge(self._host, name))
                 self._known = {
                     other: known
                     for other, known in self._known.items()
-                    if now - known[0] < _FRESH_S
+                    if now - known[0] < _CACHE_S
                 }
                 self._known[name] = (time.monotonic(), bridge)
             return bridge
 
     def changed(self) -> None:
-        """Forget all answers, since a bridge has changed."""
+        """Clear the cache, since a bridge has changed."""
         self._known.clear()
 
 
-def _look(host: RouteSocket, name: str) -> Bridge:
+def _read_bridge(host: RouteSocket, name: str) -> Bridge:
     link = find_link(host, name)
     if link is None:
         return Bridge()
@@ -344,21 +346,21 @@ def _look(host: RouteSocket, name: str) -> Bridge:
 
 
 class Exposure(Protocol):
-    """A way to give bridges addresses, and the packet filter the rules that go with them."""
+    """The host's service that adds gateway addresses to bridges and applies their rules."""
 
     @property
     def own(self) -> str:
         """The name of the node's own bridge."""
 
     async def expose(self, bridge: str, address: IPv4Interface) -> None:
-        """Give the bridge the address, unless it has it, and let containers out by that address.
+        """Add the address to the bridge, unless it is there, and apply its rules.
 
         Raises:
             WeftError: the kernel refused the address, or the packet filter the rules.
         """
 
     async def open(self, bridge: str, address: IPv4Interface) -> None:
-        """Let containers out by an address that the bridge has already.
+        """Apply the rules for an address that the bridge already has.
 
         Raises:
             WeftError: the packet filter refused the rules.

@@ -19,7 +19,7 @@ from weftnet.linux.errors import NetnsGoneError
 
 
 def _root(folder: Path) -> Path:
-    """Make the root folder of a host, with the symbolic links that hosts have."""
+    """Make the root directory of a host, with the symbolic links that hosts have."""
     root = folder / "host"
     for name in ("run/netns", "var", "etc", "proc"):
         (root / name).mkdir(parents=True)
@@ -56,7 +56,7 @@ def test_paths(tmp_path: Path, path: str, seen: str) -> None:
     assert HostFiles(str(root), "/hostproc").path(path) == seen.format(root=root)
 
 
-def test_links_that_never_end(tmp_path: Path) -> None:
+def test_a_loop_of_symbolic_links_is_refused(tmp_path: Path) -> None:
     root = _root(tmp_path)
     with pytest.raises(ConfigError, match="/loop/x: too many symbolic links"):
         HostFiles(str(root)).path("/loop/x")
@@ -75,7 +75,7 @@ def test_links_into_proc_without_another_root(tmp_path: Path) -> None:
 
 
 @given(st.text(alphabet="/.abc\0", max_size=12))
-def test_no_path_leads_out(path: str) -> None:
+def test_no_path_escapes_the_root(path: str) -> None:
     seen = HostFiles("/no/such/root", "/no/such/proc").path("/" + path)
     assert seen.startswith("/no/such/root")
     assert ".." not in seen.split("/")

@@ -21,7 +21,7 @@ def routes(*texts: str) -> list[HostRoute]:
 RANGE = IPv4Network("10.32.0.0/12")
 
 
-def test_words() -> None:
+def test_the_error_names_the_route_and_free_ranges() -> None:
     overlap.check_range(RANGE, routes("10.0.0.0/11", "10.48.0.0/12", "192.168.0.0/16"))
     with pytest.raises(OverlapError) as caught:
         overlap.check_range(RANGE, routes("10.0.0.0/11", "10.40.1.0/24"))

@@ -135,7 +135,7 @@ class _Elsewhere(FakeAddresses):
 
 
 @in_netns
-async def test_an_address_that_a_peer_has_given_away_is_replaced() -> None:
+async def test_an_address_that_a_peer_has_reallocated_is_replaced() -> None:
     sh(BRIDGE)
     addresses = _Elsewhere()
     async with running(addresses) as host:
@@ -148,7 +148,7 @@ async def test_an_address_that_a_peer_has_given_away_is_replaced() -> None:
 
 
 @in_netns
-async def test_who_asks_for_an_address_does_not_get_one_that_is_given_away() -> None:
+async def test_expose_never_returns_a_reallocated_address() -> None:
     sh(BRIDGE)
     addresses = _Elsewhere()
     async with running(addresses) as host:
@@ -159,7 +159,7 @@ async def test_who_asks_for_an_address_does_not_get_one_that_is_given_away() -> 
 
 
 @in_netns
-async def test_an_address_of_a_range_before_goes_with_the_last_container() -> None:
+async def test_an_address_of_a_former_range_goes_with_the_last_container() -> None:
     sh(f"{BRIDGE}; ip addr add 10.3.0.1/16 dev weave")
     async with running(FakeAddresses()) as host:
         await host.expose([*DEFAULT, parse_spec("10.2.0.1/16")])
@@ -180,7 +180,7 @@ async def test_an_address_of_a_range_before_goes_with_the_last_container() -> No
 
 
 @in_netns
-async def test_an_address_that_nobody_knows_is_named_until_somebody_does() -> None:
+async def test_an_unknown_address_is_reported_until_exposed_or_hidden() -> None:
     one, other = IPv4Interface("10.3.0.1/16"), IPv4Interface("10.4.0.1/16")
     sh(f"{BRIDGE}; ip addr add {one} dev weave; ip addr add {other} dev weave")
     host = HostService(HostSettings(), FakeAddresses(), [one, other])
@@ -227,7 +227,7 @@ async def test_several_subnets() -> None:
 
 
 @in_netns
-async def test_without_masquerade_is_remembered_by_the_kernel() -> None:
+async def test_without_masquerade_survives_a_restart() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
     async with running(addresses) as host:
@@ -308,7 +308,7 @@ async def test_an_address_that_somebody_flushed_is_put_back() -> None:
             sh(flush)
             await until(lambda: sorted(on_bridge()) == ["10.2.0.1/16", "10.32.0.1/12"], flush)
         await host.hide(both)
-        sh("ip addr add 192.0.2.9/24 dev weave")  # something to look at
+        sh("ip addr add 192.0.2.9/24 dev weave")  # triggers a check
         await anyio.sleep(1)
         assert on_bridge() == ["192.0.2.9/24"]
 
@@ -342,12 +342,12 @@ def test_a_global_setting_is_left_alone() -> None:
     sh(BRIDGE)
     state = bridges.read("weave")
     assert state is not None
-    assert bridges.settle("weave", state) == []
+    assert bridges.repair("weave", state) == []
     assert "nf_call_iptables 0" in sh("ip -d link show weave")
 
 
 @in_netns
-async def test_wishes() -> None:
+async def test_ranges_and_ports_reach_the_rules() -> None:
     start = int(IPv4Interface("10.32.0.0/12").ip)
     async with running() as host:
         host.set_local_ranges([(start, start + 256)])  # not asked for: no rule
@@ -360,7 +360,7 @@ async def test_wishes() -> None:
 
 
 @in_netns
-async def test_without_privilege_it_says_so() -> None:
+async def test_missing_nft_gives_a_warning() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", "/nonexistent")
         async with running() as host:

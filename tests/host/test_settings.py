@@ -1,4 +1,4 @@
-"""Settings of the host: what control sets, what it only tells of, and when it looks again."""
+"""Settings of the host: what control sets, what it only reports, and when it checks again."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from weftnet.host.service import HostService, HostSettings
 
 
 @in_netns
-async def test_a_sysctl_is_set_again_without_any_news() -> None:
+async def test_a_sysctl_is_repaired_without_a_notification() -> None:
     sh("ip link add weave type bridge; ip link set weave up")
     sh("ip link add mv0 link weave type macvlan; ip link set mv0 up")
     switch, accept = "/proc/sys/net/bridge/bridge-nf-call-iptables", "net/ipv6/conf/mv0/accept_ra"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "_PATIENCE_S", 0.2)
+        patch.setattr(module, "_CHECK_MAX_S", 0.2)
         async with anyio.create_task_group() as tasks:
             await tasks.start(HostService(HostSettings()).run)
             # nothing to be done while the packets of all bridges pass
@@ -47,7 +47,7 @@ def test_the_module_is_loaded_for_our_bridge_alone(
     settings = tmp_path / "bridge"
     netfilter = BridgeNetfilter(settings)
     modprobe(tmp_path, 'echo "modprobe: FATAL: Module br_netfilter not found." >&2; exit 1')
-    netfilter.settle()
+    netfilter.repair()
     assert "(modprobe: FATAL: Module br_netfilter not found.)" in netfilter.problem
     assert "services" in netfilter.problem
     assert "run 'modprobe br_netfilter'" in netfilter.problem
@@ -55,15 +55,15 @@ def test_the_module_is_loaded_for_our_bridge_alone(
     names = ("bridge-nf-call-iptables", "bridge-nf-call-ip6tables")
     made = "; ".join(f"echo 1 > {settings}/{name}" for name in names)
     modprobe(tmp_path, f'test "$1" = br_netfilter && mkdir {settings} && {{ {made}; }}')
-    netfilter.settle()  # not again at once
+    netfilter.repair()  # not again at once
     assert netfilter.problem
     netfilter = BridgeNetfilter(settings)
-    netfilter.settle()
+    netfilter.repair()
     assert netfilter.problem == ""
     assert [(settings / name).read_text() for name in names] == ["0", "0"]
     # what somebody else has decided stays
     (settings / names[0]).write_text("1")
-    netfilter.settle()
+    netfilter.repair()
     assert (settings / names[0]).read_text() == "1"
 
 

@@ -1,4 +1,4 @@
-"""Flows that the kernel remembers, in a network namespace of their own."""
+"""Conntrack entries, in a network namespace of their own."""
 
 from __future__ import annotations
 

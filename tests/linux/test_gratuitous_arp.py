@@ -35,7 +35,7 @@ def test_an_announcement_is_made_three_times() -> None:
         assert theirs.recv(100) == b""  # it is closed
 
 
-def test_cancelled_is_let_go_of() -> None:
+def test_cancelling_closes_the_socket() -> None:
     announcer = Announcer()
     pairs = {key: socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for key in "ab"}
     for key, (ours, theirs) in pairs.items():

@@ -1,4 +1,4 @@
-"""Names of interfaces: what is taken, what is told apart, what comes back from an alias."""
+"""Names of interfaces: validation, uniqueness, and aliases."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_container_ids(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "c" * 201, "-a", ".a", "_", "a/b", "a b", "ä", "a\n", "контейнер", "a:b", "\u0661"]
 )
-def test_no_container_ids(text: str) -> None:
+def test_invalid_container_ids(text: str) -> None:
     with pytest.raises(ConfigError, match="container id"):
         check_container_id(text)
 
@@ -36,7 +36,7 @@ def test_interface_names(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "a" * 16, ".", "..", "a/b", "a:b", "a b", "a\tb", "eth%d", "\x7f", "ü" * 8]
 )
-def test_no_interface_names(text: str) -> None:
+def test_invalid_interface_names(text: str) -> None:
     with pytest.raises(ConfigError, match="interface name"):
         check_ifname(text)
 
@@ -58,7 +58,7 @@ def test_the_name_fits(container: str, ifname: str, legacy: bool) -> None:
 
 
 @given(IDS, IFNAMES, st.text(max_size=300))
-def test_the_alias_tells_what_it_was_told(container: str, ifname: str, label: str) -> None:
+def test_an_alias_round_trips(container: str, ifname: str, label: str) -> None:
     text = str(Alias(container, ifname, label))
     assert len(text.encode()) <= 254
     found = Alias.parse(text)

@@ -1,4 +1,4 @@
-"""Namespaces by path, process, name and descriptor; what is none is refused; threads come home."""
+"""Namespaces by path, process, name and descriptor; other files are refused."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_process_without_proc() -> None:
 
 
 @in_new_netns
-def test_what_is_gone() -> None:
+def test_a_missing_namespace() -> None:
     ended = subprocess.Popen(["true"])
     ended.wait()
     with pytest.raises(NetnsGoneError):
@@ -86,7 +86,7 @@ def test_what_is_gone() -> None:
 
 
 @in_new_netns
-def test_what_is_no_network_namespace(tmp_path: Path) -> None:
+def test_other_files_are_refused(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)  # to open it for real would wait for ever
     listener = socket.socket(socket.AF_UNIX)

@@ -1,4 +1,4 @@
-"""Unix listeners: stale, live, foreign and forbidden paths."""
+"""Unix listeners: stale, live, non-socket and forbidden paths."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.linux.unix_sockets import listen_unix
 
 
-def test_mode_and_folders(tmp_path: Path) -> None:
+def test_mode_and_directories(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b" / "sock"
     listener = listen_unix(path, 0o600, "--x", "it")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600

@@ -27,7 +27,7 @@ SPECS_MAX: Final = 256
 
 
 class FixedAddress(msgspec.Struct, frozen=True):
-    """A request for one certain address."""
+    """A request for one specific address."""
 
     address: IPv4Interface
 
@@ -48,7 +48,7 @@ def parse_specs(texts: list[str]) -> list[AddressSpec]:
         ConfigError: one of the texts is not a valid address; the error quotes it.
     """
     if len(texts) > SPECS_MAX:
-        raise ConfigError(f"address: more than {SPECS_MAX} of them")
+        raise ConfigError(f"address: more than {SPECS_MAX} were given")
     return [parse_spec(text) for text in texts] or [FromSubnet(None)]
 
 

@@ -1,7 +1,7 @@
 """The state of the network's bridge in the kernel: addresses, settings and the port to the router.
 
-The router makes the bridge and its port, and keeps their MAC, MTU, state, neighbour timing,
-``accept_ra`` and multicast snooping right. This module sets what only the packet filter and the
+The router creates the bridge and its port, and maintains their MAC, MTU, state, neighbour timing,
+``accept_ra`` and multicast snooping. This module sets what only the packet filter and the
 host need: bridged frames pass iptables on this one bridge, spanning tree is off, and so is hairpin
 mode on the port to the router. Every function blocks on netlink and works in the network namespace
 of its calling thread.
@@ -32,15 +32,15 @@ from weftnet.linux.settings.router_advertisements import refuse_advertisements
 from weftnet.linux.settings.router_port import settings_to_change
 
 _GLOBAL_NF_CALL: Final = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
-#: Mark of addresses that come from the network's address range: the kernel's field for the origin
-#: of an address. ``ip -json addr`` does not show it, and kernels before 5.18 do not keep it.
+#: Mark of addresses that come from the network's address range: the kernel's IFA_PROTO field. ``ip
+#: -json addr`` does not show it, and kernels before 5.18 do not keep it.
 _OF_THE_RANGE: Final = 0x77
 
 
 class BridgeState(msgspec.Struct, frozen=True):
-    """The present state of the bridge.
+    """The current state of the bridge.
 
-    ``index`` changes when the bridge is deleted and made again. ``nf_call`` is true if bridged
+    ``index`` changes when the bridge is deleted and recreated. ``nf_call`` is true if bridged
     packets pass iptables, by the bridge's own setting or by that of all bridges. ``port_hairpin``
     is None if there is no port to the router. ``port_wrong`` lists settings that keep frames from
     that port, each written as iproute2 would correct it. ``of_range`` holds those ``addresses``
@@ -107,7 +107,7 @@ class Predecessor(msgspec.Struct, frozen=True):
 
 
 def predecessor(port: str = PORT) -> Predecessor:
-    """Look for traces of a previous Weave Net router.
+    """Check for traces of a previous Weave Net router.
 
     Raises:
         NetlinkError: netlink failed.
@@ -123,8 +123,9 @@ def predecessor(port: str = PORT) -> Predecessor:
         return Predecessor(pair, other_end, is_read, find_link(ip, FAST_DATAPATH) is not None)
 
 
-def settle(bridge: str, state: BridgeState, port: str = PORT) -> list[str]:
-    """Correct the settings of the bridge, now in ``state``; return descriptions of the changes.
+def repair(bridge: str, state: BridgeState, port: str = PORT) -> list[str]:
+    """Correct the settings of the bridge, whose state is ``state``; return descriptions of the
+    changes.
 
     Raises:
         NetlinkError: the kernel refused.

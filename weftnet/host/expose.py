@@ -6,8 +6,8 @@ allocation of a new address waits for consensus.
 
 Two kinds of addresses are removed from the bridge automatically:
 
-- An address that belongs to another holder, which would be a duplicate (#3620). A peer may report
-  this long after the start. The bridge then gets another address of the subnet instead.
+- An address that has another owner, and so would be a duplicate (Weave Net's issue 3620). A peer
+  may report this long after the start. The bridge then gets another address of the subnet instead.
 - An address from a former address range, as soon as no container of this host is in its subnet.
 
 Source of truth: docs/protocol/node.md#exposed-addresses, docs/protocol/node.md#commands;
@@ -104,12 +104,12 @@ class Exposer:
 
         Raises:
             ConfigError: allocation is off and an address from a subnet is wanted.
-            AllocationError: the allocator cannot give the address.
+            AllocationError: the address cannot be allocated.
             NetlinkError: there is no bridge, or the kernel refused.
             NftError: the rules could not be installed; another attempt follows.
         """
         done: list[IPv4Interface] = []
-        await self.leave_to_others(at_once=True)
+        await self.yield_conflicts(at_once=True)
         for spec in specs:
             held = await self._held_ips()
             address = await self._obtain(spec)
@@ -118,13 +118,13 @@ class Exposer:
                     await self._expose_address(address, masquerade=masquerade, recorded=True)
             except NetlinkError:
                 if address.ip not in held:
-                    await self._give_back(address)
+                    await self._release(address)
                 raise
             done.append(address)
         return done
 
     async def expose_address(self, address: IPv4Interface, *, masquerade: bool = True) -> None:
-        """Expose this address without asking the allocator. Raises as :meth:`expose`."""
+        """Expose this address without the allocator. Raises as :meth:`expose`."""
         with anyio.CancelScope(shield=True):  # address and rules belong together
             await self._expose_address(address, masquerade=masquerade)
 
@@ -137,7 +137,7 @@ class Exposer:
                 and self._addresses is not None
                 and address.ip not in await self._held_ips()
             ):
-                # another holder may have the address by now
+                # the address may have another owner by now
                 raise RequestCancelledError(f"{address} was hidden while it was being exposed")
             added = await self._add(address)
             self._known.index = await self._bridge_index()
@@ -174,8 +174,8 @@ class Exposer:
                 log.info("address hidden", extra=kv(addr=str(address)))
             try:
                 await self._install()
-            finally:  # the packet filter itself tries failed rules again
-                await self._give_back(address)
+            finally:  # the reconciler retries failed rules
+                await self._release(address)
 
     async def adopt(self, plain: Iterable[str]) -> None:
         """Keep the bridge's present addresses exposed at start, so that no rule is ever missing.
@@ -212,8 +212,8 @@ class Exposer:
                     del wanted[address]
                     await anyio.to_thread.run_sync(bridges.remove_address, self._bridge, address)
                     log.warning(
-                        "address taken off the bridge",
-                        extra=kv(addr=str(address), reason="it is allocated to another holder"),
+                        "address removed from the bridge",
+                        extra=kv(addr=str(address), reason="it is allocated to another owner"),
                     )
                     continue
                 await self._add(address)
@@ -223,7 +223,7 @@ class Exposer:
                 log.info("addresses exposed again", extra=kv(addr=_listed(wanted)))
             await self._install()
 
-    async def follow(self, bridge: bridges.BridgeState) -> None:
+    async def reconcile(self, bridge: bridges.BridgeState) -> None:
         """Restore the exposed addresses if the bridge is a new one, or has lost an address.
 
         A program that manages the host's network may have removed the addresses, which are the
@@ -233,8 +233,8 @@ class Exposer:
         if flushed or bridge.index != self._known.index:
             await self.restore()
 
-    async def leave_to_others(self, *, at_once: bool = False) -> None:
-        """Replace addresses that the owning peer has given to another holder.
+    async def yield_conflicts(self, *, at_once: bool = False) -> None:
+        """Replace addresses that the owning peer has allocated to another owner.
 
         Call this regularly. A peer's refusal counts only if it still stands at the next call, since
         the ring may not have arrived yet. With ``at_once`` it counts immediately, as when a user
@@ -249,10 +249,10 @@ class Exposer:
         before, self._refused = self._refused, set(self._addresses.refused(EXPOSE_IDENT))
         for address in self._refused if at_once else self._refused & before:
             lost = [each for each in self._known.entries.values() if each.address.ip == address.ip]
-            reason = "a peer has given it to another holder"
+            reason = "a peer has allocated it to another owner"
             for each in lost:
-                await self._take_off(each.address, reason)
-            await self._give_back(address)
+                await self._remove(each.address, reason)
+            await self._release(address)
             for each in lost:
                 await self._replace(each)
 
@@ -262,7 +262,9 @@ class Exposer:
             with anyio.fail_after(_REPLACE_S):
                 await self.expose([spec], masquerade=lost.masquerade)
         except (AllocationError, TimeoutError) as err:
-            log.warning("no other address for the bridge", extra=kv(subnet=spec.subnet, err=err))
+            log.warning(
+                "no replacement address for the bridge", extra=kv(subnet=spec.subnet, err=err)
+            )
 
     async def drop_outdated(self, in_use: Iterable[IPv4Interface]) -> None:
         """Remove addresses from a former range once no container of this host is in their subnet.
@@ -285,16 +287,16 @@ class Exposer:
         used = set(in_use)
         self._outdated = {one for one in outdated if any(each.ip in one.network for each in used)}
         for address in outdated - self._outdated:
-            await self._take_off(address, f"it is from a former range, not from {universe}")
-            await self._give_back(address)
+            await self._remove(address, f"it is from a former range, not from {universe}")
+            await self._release(address)
 
-    async def _take_off(self, address: IPv4Interface, reason: str) -> None:
+    async def _remove(self, address: IPv4Interface, reason: str) -> None:
         with anyio.CancelScope(shield=True):
             async with self._lock:
                 await anyio.to_thread.run_sync(bridges.remove_address, self._bridge, address)
                 self._known.entries.pop(address, None)
                 fields = kv(addr=str(address), reason=reason)
-                log.warning("address taken off the bridge", extra=fields)
+                log.warning("address removed from the bridge", extra=fields)
                 await self._install()
 
     def warnings(self) -> list[NodeWarning]:
@@ -394,7 +396,7 @@ class Exposer:
             log.warning("bridge address not yet claimed", extra=kv(addr=str(address), err=str(err)))
         return True
 
-    async def _give_back(self, address: IPv4Interface) -> None:
+    async def _release(self, address: IPv4Interface) -> None:
         # the same address may still be exposed in a nested subnet
         if self._addresses is None or any(each.ip == address.ip for each in self._known.entries):
             return

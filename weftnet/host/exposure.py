@@ -21,7 +21,7 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall import ruleset
-from weftnet.host.gateways import give_gateway, given_gateways, take_gateway
+from weftnet.host.gateways import give_gateway, given_gateways, remove_gateway
 from weftnet.host.reset import remove_rules
 from weftnet.host.service import HostService
 from weftnet.linux.devices import index_of
@@ -68,7 +68,7 @@ class HostExposure:
 
     async def _adopt(self) -> None:
         try:
-            given = await anyio.to_thread.run_sync(_given)
+            given = await anyio.to_thread.run_sync(_list)
         except NetlinkError as err:
             log.warning(
                 "gateways of other bridges not read, their containers may not reach the outside",
@@ -98,7 +98,7 @@ def _give(bridge: str, address: IPv4Interface) -> None:
         give_gateway(host, bridge, address)
 
 
-def _given() -> list[tuple[str, IPv4Interface]]:
+def _list() -> list[tuple[str, IPv4Interface]]:
     with RouteSocket() as host:
         return given_gateways(host)
 
@@ -111,17 +111,17 @@ async def withdraw() -> None:
     Raises:
         PlatformError: the kernel or the packet filter refused.
     """
-    bridges = await anyio.to_thread.run_sync(_take_all)
+    bridges = await anyio.to_thread.run_sync(_remove_all)
     bridges += await _deleted_bridges()
     for bridge in dict.fromkeys(bridges):
         await remove_rules(bridge)
 
 
-def _take_all() -> list[str]:
+def _remove_all() -> list[str]:
     with RouteSocket() as host:
         given = given_gateways(host)
         for bridge, address in given:
-            take_gateway(host, bridge, address)
+            remove_gateway(host, bridge, address)
         return [bridge for bridge, _ in given]
 
 

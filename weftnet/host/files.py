@@ -3,7 +3,7 @@
 Outside of a container paths need no translation. A node in a container has the host's root mounted
 somewhere, and also the host's /proc, since its own shows only its own processes. A path that a
 container runtime or an operator names is a path of the host. A path below ``/proc`` is looked up in
-the folder ``proc``, any other in ``root``, and symbolic links are followed as on the host.
+the directory ``proc``, any other in ``root``, and symbolic links are followed as on the host.
 
 Files of the network namespace, such as ``/proc/sys/net`` and ``/sys/class/net``, need no
 translation: the node runs in the host's network namespace, so its own files show the host's state.
@@ -22,15 +22,15 @@ from weftnet.base.errors import ConfigError
 from weftnet.linux.netns import Netns
 
 PROC: Final = "/proc"
-#: Most symbolic links in one path, as in the kernel.
+#: The limit of symbolic links in one path, as in the kernel.
 _LINKS_MAX: Final = 40
 
 
 class HostFiles(msgspec.Struct, frozen=True):
-    """The places of the host's files.
+    """The locations of the host's files.
 
-    ``root`` is the folder where the host's root is mounted, "" if it is this process's own root.
-    ``proc`` is the folder where the host's /proc is mounted.
+    ``root`` is the directory where the host's root is mounted, "" if it is this process's own root.
+    ``proc`` is the directory where the host's /proc is mounted.
     """
 
     root: str = ""
@@ -38,16 +38,16 @@ class HostFiles(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, root: str, proc: str) -> Self:
-        """Check the options ``--host-root`` and ``--proc-path`` and return the places.
+        """Check the options ``--host-root`` and ``--proc-path`` and return the locations.
 
         Raises:
-            ConfigError: one of them is not a folder, or ``proc`` is not a /proc.
+            ConfigError: one of them is not a directory, or ``proc`` is not a /proc.
         """
         root, proc = root.rstrip("/"), proc.rstrip("/")
         if root and not (root.startswith("/") and Path(root).is_dir()):
             raise ConfigError(
-                f'--host-root: "{root}" is not a folder; give the absolute path where the host\'s '
-                'root is mounted, or "" outside of containers'
+                f'--host-root: "{root}" is not a directory; give the absolute path where the '
+                'host\'s root is mounted, or "" outside of containers'
             )
         if not (proc.startswith("/") and Path(proc, "self").is_symlink()):
             raise ConfigError(
@@ -63,7 +63,7 @@ class HostFiles(msgspec.Struct, frozen=True):
         out of ``root``. The path need not exist.
 
         Raises:
-            ConfigError: the path has more than 40 symbolic links, as a circle of links does.
+            ConfigError: the path has more than 40 symbolic links, as a loop of links does.
         """
         if not path.startswith("/") or (not self.root and self.proc == PROC):
             return path

@@ -1,8 +1,9 @@
 """The host's routes without those that the node itself has caused.
 
-The node causes routes by the addresses of its own bridge, and by the gateway addresses that it
-gives to the user's bridges. Other routes over a user's bridge are foreign, even that of an address
-which another program gave to the bridge. Source of truth: docs/protocol/node.md#overlap-check.
+The node causes routes by the addresses of its own bridge, and by the gateway addresses that it adds
+to the user's bridges. Other routes over a user's bridge are third-party routes, even that of an
+address which another program added to the bridge. Source of truth:
+docs/protocol/node.md#overlap-check.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from weftnet.state.store import StateStore, state_path
 
 
 def foreign_routes(bridge: str, db_prefix: str | None = None) -> list[HostRoute]:
-    """List the host's foreign routes; ``bridge`` is the node's own bridge.
+    """List the host's third-party routes; ``bridge`` is the node's own bridge.
 
-    ``db_prefix`` is the place of the state file of a node that is not running. Earlier releases
-    recorded only there which addresses they had given to bridges. The call blocks, so do not make
+    ``db_prefix`` is the location of the state file of a node that is not running. Earlier releases
+    recorded only there which addresses they had added to bridges. The call blocks, so do not make
     it on an event loop's thread.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Gateway addresses that the node gives to the user's bridges.
+"""Gateway addresses that the node adds to the user's bridges.
 
 A container on such a bridge has that address as its gateway. The node marks the address by its
 label, ``<bridge>:weft``, which ``ip addr`` shows at the end of the line. The kernel keeps the label
@@ -21,14 +21,14 @@ from weftnet.linux.links import find_link, find_link_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 _MARK: Final = ":weft"
-#: The kernel has 16 bytes for a label, and one of them ends the text.
+#: The kernel has 16 bytes for a label, and one of them is the terminator.
 _LABEL_LEN_MAX: Final = 15
 
 
 def give_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> bool:
     """Add a marked address to a bridge; return False if the bridge has it already.
 
-    An address without the mark, as earlier releases made it, is replaced by a marked one.
+    An address without the mark, as earlier releases added it, is replaced by a marked one.
 
     Raises:
         BridgeMissingError: the bridge does not exist.
@@ -37,7 +37,7 @@ def give_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> bool
     link = find_link(host, bridge)
     if link is None:
         raise BridgeMissingError(
-            "use", bridge, f"no such bridge; make it: ip link add {bridge} type bridge"
+            "use", bridge, f"no such bridge; create it: ip link add {bridge} type bridge"
         )
     there = _read(host.one(req.list_addresses(link.index)).found)
     if (link.index, address, True) in there:
@@ -53,7 +53,7 @@ def give_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> bool
     return True
 
 
-def take_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> None:
+def remove_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> None:
     """Remove an address from a bridge, if both exist.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Connection of another bridge of the host to the network's bridge by a veth pair.
+"""The veth pair that joins another bridge of the host to the network's bridge.
 
 Source of truth: docs/protocol/node.md#names, #joined-bridges.
 """
@@ -19,9 +19,9 @@ from weftnet.linux.settings.interfaces import guard_host_end
 
 OUR_END: Final = "vethwebl"
 THEIR_END: Final = "vethwebg"
-_ROOM: Final = 7
+_SUFFIX_LEN: Final = 7
 _OURS: Final = "weft launch creates it, --weave-bridge names another"
-_THEIRS: Final = "name one of this host"
+_THEIRS: Final = "name a bridge of this host"
 
 
 def type_of_bridge(bridge: str) -> str:
@@ -45,26 +45,30 @@ def join_bridges(bridge: str, other: str) -> str:
     """
     check_ifname(bridge)
     check_ifname(other)
-    suffix = other if len(other) <= _ROOM else hashlib.sha256(other.encode()).hexdigest()[:_ROOM]
+    suffix = (
+        other
+        if len(other) <= _SUFFIX_LEN
+        else hashlib.sha256(other.encode()).hexdigest()[:_SUFFIX_LEN]
+    )
     names = (OUR_END + suffix, THEIR_END + suffix)
     with RouteSocket() as host:
         ours, theirs = _bridge(host, bridge, _OURS), _bridge(host, other, _THEIRS)
         if ours.index == theirs.index:
             raise CaptureError("join", other, "it is the network's own bridge")
         if not theirs.up:
-            raise BridgeMissingError("join", other, "it is down; set it up first", errno.ENETDOWN)
+            raise BridgeMissingError("join", other, "it is down; bring it up first", errno.ENETDOWN)
         ports = [read_link(each) for each in host.one(req.list_links(master=theirs.index)).found]
-        strangers = [
+        others = [
             port.name for port in ports if port.name.startswith("vethwe") and port.name not in names
         ]
-        if strangers:
+        if others:
             raise CaptureError(
-                "join", other, f"{strangers[0]} joins it to a network already; that makes a loop"
+                "join", other, f"{others[0]} joins it to a network already; that makes a loop"
             )
-        cable = find_link(host, names[0])
-        if cable is not None and cable.bridge not in (0, ours.index):
-            raise CaptureError("join", other, f"{cable.name} joins it to another network")
-        if cable is None:
+        pair = find_link(host, names[0])
+        if pair is not None and pair.bridge not in (0, ours.index):
+            raise CaptureError("join", other, f"{pair.name} joins it to another network")
+        if pair is None:
             mtu = min(ours.mtu, theirs.mtu)
             host.one(req.make_veth_pair(*names, mtu=mtu))
         try:

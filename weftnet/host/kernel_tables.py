@@ -2,8 +2,8 @@
 
 For each address family the whole machine, containers included, has one table of neighbours. When it
 is full, the kernel refuses new neighbours, and containers that are not in it cannot be reached.
-Connections are counted by network namespace; bridged ones count for the host. When that table is
-full, packets of new connections are dropped.
+Conntrack entries are counted per network namespace; bridged ones count for the host. When that
+table is full, packets of new connections are dropped.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _PROC: Final = Path("/proc/thread-self/net")
 #: the first network namespace, and file with the neighbours of one namespace.
 _NEIGHBOURS: Final = {"ipv4": ("stat/arp_cache", "arp"), "ipv6": ("stat/ndisc_cache", "")}
 _CONNECTIONS: Final = "netfilter/nf_conntrack"
-#: Part of the limit above which a table is too small.
+#: Fraction of the limit above which a table is too small.
 _FULL: Final = 0.8
 _LIMIT_MIN: Final = 8192
 

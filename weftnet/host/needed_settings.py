@@ -51,7 +51,7 @@ def closed_forwarding(
 
 
 def warnings_of(bridge: str, root: Path = _SYS, routes: Path = _ROUTES) -> list[NodeWarning]:
-    """Return a warning with its remedy for each setting that is not right."""
+    """Return a warning with its remedy for each setting that is wrong."""
     found = [
         NodeWarning(
             WarningCode.FORWARDING_DISABLED,

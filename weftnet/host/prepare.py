@@ -16,8 +16,8 @@ from weftnet.host.files import HostFiles
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 
 DROP_INS: Final = Path(__file__).resolve().parent / "dropins"
-#: Drop-in → folder and name on the host, and the command that makes a running program read it.
-_PLACES: Final = {
+#: Drop-in → directory and name on the host, and the command that makes a running program read it.
+_DESTINATIONS: Final = {
     "70-weft.link": ("/etc/systemd/network", "70-weft.link", ""),
     "70-weft.network": ("/etc/systemd/network", "70-weft.network", "networkctl reload"),
     "70-weft-networkmanager.conf": (
@@ -43,7 +43,7 @@ def prepare(files: HostFiles, into: Report) -> None:
     A failure does not stop the start, since the running node warns of the same problems.
     """
     netfilter = BridgeNetfilter()
-    netfilter.settle()
+    netfilter.repair()
     if netfilter.problem:
         into.warnings.append(netfilter.problem)
     try:
@@ -60,13 +60,13 @@ def prepare(files: HostFiles, into: Report) -> None:
 
 
 def _install_drop_ins(files: HostFiles, into: Report) -> None:
-    """Install drop-ins for those programs whose configuration folder exists on the host."""
-    for name, (folder, target, reload) in _PLACES.items():
-        place = Path(files.path(folder))
+    """Install drop-ins for those programs whose configuration directory exists on the host."""
+    for name, (directory, target, reload) in _DESTINATIONS.items():
+        place = Path(files.path(directory))
         source, path = DROP_INS / name, place / target
         if not place.is_dir() or (path.is_file() and path.read_bytes() == source.read_bytes()):
             continue
-        shown = f"{folder}/{target}"
+        shown = f"{directory}/{target}"
         try:
             fresh = place / f".{target}.weft"
             shutil.copyfile(source, fresh)
@@ -79,17 +79,17 @@ def _install_drop_ins(files: HostFiles, into: Report) -> None:
 
 
 def remove_drop_ins(files: HostFiles) -> None:
-    """Remove the drop-ins that :func:`prepare` wrote, unless somebody has changed them.
+    """Remove the drop-ins that :func:`prepare` wrote, unless they have been changed.
 
     Raises:
         ConfigError: a file cannot be removed.
     """
-    for name, (folder, target, _) in _PLACES.items():
-        path = Path(files.path(folder), target)
+    for name, (directory, target, _) in _DESTINATIONS.items():
+        path = Path(files.path(directory), target)
         if target.endswith(".conf") and Path(files.path(_INSTALLED)).exists():
             continue
         try:
             if path.is_file() and path.read_bytes() == (DROP_INS / name).read_bytes():
                 path.unlink()
         except OSError as err:
-            raise ConfigError(f"{folder}/{target} cannot be removed: {err.strerror}") from err
+            raise ConfigError(f"{directory}/{target} cannot be removed: {err.strerror}") from err

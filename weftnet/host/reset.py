@@ -1,10 +1,10 @@
-"""Removal of everything that a node has made on its host: links, tables, rules and IPsec state.
+"""Removal of everything that a node has created on its host: links, tables, rules and IPsec state.
 
 This works without a running node. ``weft reset`` and ``weft hand-back`` share the one list of steps
 in :func:`remove`, and differ in what they :class:`Keep`.
 
 Kernel settings stay, since other programs may rely on them by now. Links of another bridge stay,
-and so do foreign tables and chains.
+and so do third-party tables and chains.
 
 Source of truth: docs/protocol/node.md#start-and-stop.
 """
@@ -39,7 +39,7 @@ from weftnet.linux.netlink import find_link, kind_of, netlink, remove_link
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.xfrm import Ipsec
 
-#: Beginning of the names of all links that a node makes, at both ends of a pair.
+#: Prefix of the names of all links that a node creates, at both ends of a pair.
 PREFIX: Final = "vethwe"
 DEFAULT_BRIDGE: Final = "weave"
 
@@ -57,10 +57,10 @@ class Keep(enum.Flag):
 
 
 def clean(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
-    """Remove everything that a node has made for a bridge; describe what was removed.
+    """Remove everything that a node has created for a bridge; describe what was removed.
 
     Each part is tried, even if another one fails. Stop the router first: a running router would
-    make everything again. The call blocks; use :func:`remove` on an event loop.
+    recreate everything. The call blocks; use :func:`remove` on an event loop.
 
     Raises:
         PlatformError: the first failure.
@@ -70,7 +70,7 @@ def clean(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
 
 async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
     """Do the same as :func:`clean`, on an event loop."""
-    # links first: without its rules, a datapath of Weave Net would forward frames in clear
+    # links first: without its rules, a datapath of Weave Net would forward frames unencrypted
     steps: list[Callable[[], Awaitable[list[str]]]] = [
         partial(anyio.to_thread.run_sync, _remove_links, bridge, keep),
         partial(remove_rules, bridge),
@@ -174,7 +174,7 @@ def _ours(links: list[Any], bridge: str) -> Iterator[str]:
     for index, link in by_index.items():
         if not names[index].startswith(PREFIX):
             continue
-        # the far end of a pair between bridges (host.joined_bridges) is a port of a foreign bridge
+        # the far end of a veth pair between joined bridges is a port of the other bridge
         ends = [each for each in (index, _peer(link)) if each in by_index]
         near = [each for each in ends if not names[each].startswith(THEIR_END)]
         masters = {_master(by_index[each]) for each in near} - {0}

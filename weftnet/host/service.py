@@ -16,7 +16,7 @@
         await host.expose([FromSubnet(None)])
 
 Call all methods on the service's own event loop. A stop changes nothing on the host, so containers
-and host stay connected without the daemon. :mod:`host.reset` removes everything.
+and host stay connected without the daemon. :mod:`weftnet.host.reset` removes everything.
 
 Source of truth: docs/protocol/node.md#bridge, #exposed-addresses, #packet-filter, #bridged-frames.
 """
@@ -62,14 +62,14 @@ from weftnet.linux.packet_filter import nft
 
 log = logging.getLogger(__name__)
 
-_SETTLE_S: Final = 0.05
+_DEBOUNCE_S: Final = 0.05
 #: Shortest time between two checks of the bridge, since links change with every container.
-_LOOK_S: Final = 0.5
+_CHECK_MIN_S: Final = 0.5
 #: Longest time between two checks of the bridge, since the kernel does not report changed sysctls.
-_PATIENCE_S: Final = 20.0
+_CHECK_MAX_S: Final = 20.0
 _RETRY_S: Final = 5.0
-#: Interval of checks whether peers refuse addresses of the bridge; peers are asked as often.
-_OWNERS_S: Final = 5.0
+#: Interval of checks for address conflicts that peers report; peers are queried as often.
+_CONFLICTS_S: Final = 5.0
 _CONFLICT: Final = NodeWarning(
     WarningCode.PACKET_FILTER_CONFLICT,
     "packet filter: another program keeps reverting the node's rules",
@@ -169,9 +169,9 @@ class HostService:
                     await self._apply_own()
                 tasks.start_soon(self._apply_changes)
                 tasks.start_soon(self._lans.run)
-                tasks.start_soon(self._follow_owners)
+                tasks.start_soon(self._watch_conflicts)
                 task_status.started()
-                await self._follow_bridge(links)
+                await self._watch_bridge(links)
 
     def set_local_ranges(self, ranges: Iterable[tuple[int, int]]) -> None:
         """Set the address ranges (start, end; end exclusive) that this peer owns; applied soon.
@@ -244,7 +244,7 @@ class HostService:
         return await self._exposer.expose(specs, masquerade=masquerade)
 
     async def expose_address(self, address: IPv4Interface, *, masquerade: bool = True) -> None:
-        """Expose one certain address, as :meth:`Exposer.expose_address`."""
+        """Expose one specific address, as :meth:`Exposer.expose_address`."""
         await self._exposer.expose_address(address, masquerade=masquerade)
 
     async def hide(self, specs: Iterable[AddressSpec]) -> list[IPv4Interface]:
@@ -252,11 +252,11 @@ class HostService:
         return await self._exposer.hide(specs)
 
     async def hide_address(self, address: IPv4Interface) -> None:
-        """Hide one certain address, as :meth:`Exposer.hide_address`."""
+        """Hide one specific address, as :meth:`Exposer.hide_address`."""
         await self._exposer.hide_address(address)
 
     def view(self) -> HostView:
-        """Return the present state for status, report and metrics; never waits."""
+        """Return the current state for status, report and metrics; never waits."""
         firewalls = self._reconciler.firewalls
         own = firewalls.get(self._settings.bridge)
         counted = FirewallStatistics() if own is None else own.statistics
@@ -297,7 +297,7 @@ class HostService:
             ports=self._ports,
             other_routers=self._routers,
             joined=tuple(port.other or port.name for port in others if port.role is Role.CABLE),
-            foreign_ports=tuple(port.name for port in others if port.role is not Role.CABLE),
+            unmanaged_ports=tuple(port.name for port in others if port.role is not Role.CABLE),
             uplinks=tuple(port.name for port in others if port.role is Role.UPLINK),
         )
 
@@ -321,37 +321,37 @@ class HostService:
             if self._owned is None:
                 self._owned = tuple(sorted(nft.networks(listing, ruleset.LOCAL_SET)))
         except PlatformError as err:
-            log.warning("state of the last run not taken over", extra=kv(err=str(err)))
+            log.warning("state of the previous process not adopted", extra=kv(err=str(err)))
 
-    async def _follow_bridge(self, links: LinkEvents) -> None:
+    async def _watch_bridge(self, links: LinkEvents) -> None:
         started = False
-        has_news = True
+        links_changed = True
         while True:
-            patience_s = _PATIENCE_S
+            timeout_s = _CHECK_MAX_S
             try:
-                found = await anyio.to_thread.run_sync(self._settle)
-                if has_news:
+                found = await anyio.to_thread.run_sync(self._repair_bridge)
+                if links_changed:
                     self._on_links()
-                    has_news = False
+                    links_changed = False
                 if found is not None and not started:
                     await self._exposer.restore()
                     started = True
                 elif found is not None:
-                    await self._exposer.follow(found)
+                    await self._exposer.reconcile(found)
             except (NetlinkError, NftError) as err:
                 log.error("bridge not configured", extra=kv(err=str(err)))
-                patience_s = _RETRY_S
-            looked_at = anyio.current_time()
-            with anyio.move_on_after(patience_s):
+                timeout_s = _RETRY_S
+            checked_at = anyio.current_time()
+            with anyio.move_on_after(timeout_s):
                 await links.wait()
-                has_news = True
-                await anyio.sleep(_SETTLE_S)
-                await anyio.sleep_until(looked_at + _LOOK_S)
+                links_changed = True
+                await anyio.sleep(_DEBOUNCE_S)
+                await anyio.sleep_until(checked_at + _CHECK_MIN_S)
 
-    def _settle(self) -> bridges.BridgeState | None:
-        """Correct the bridge's settings; return its former state, None without a bridge. Blocks."""
+    def _repair_bridge(self) -> bridges.BridgeState | None:
+        """Correct the bridge's settings; return its previous state, or None if it is missing."""
         bridge = self._settings.bridge
-        self._netfilter.settle()
+        self._netfilter.repair()
         if self._stacked:
             bridges.refuse_advertisements_by(self._stacked)
         before = bridges.read(bridge)
@@ -359,7 +359,7 @@ class HostService:
             return None
         if before.port_hairpin:
             log.warning(f'Hairpin mode enabled on "{PORT}"')  # noqa: G004  the text of Weave Net
-        changed = bridges.settle(bridge, before)
+        changed = bridges.repair(bridge, before)
         if changed:
             self.bridge_changes += len(changed)
             log.info("bridge configured", extra=kv(reason=", ".join(changed)))
@@ -377,19 +377,19 @@ class HostService:
                 if containers_changed:
                     in_use = [each for port in self._ports.values() for each in port.addresses]
                     await self._exposer.drop_outdated(in_use)
-            except NftError as err:  # the packet filter tries again by itself
+            except NftError as err:  # the reconciler tries again
                 log.error("packet filter not changed", extra=kv(err=str(err)))
             except WeftError as err:
-                log.warning("address of the bridge not given up", extra=kv(err=str(err)))
+                log.warning("address of the bridge not released", extra=kv(err=str(err)))
 
-    async def _follow_owners(self) -> None:
-        """Give up addresses of the bridge that peers report to belong to others."""
+    async def _watch_conflicts(self) -> None:
+        """Release addresses of the bridge that peers have allocated to other owners."""
         while True:
-            await anyio.sleep(_OWNERS_S)
+            await anyio.sleep(_CONFLICTS_S)
             try:
-                await self._exposer.leave_to_others()
+                await self._exposer.yield_conflicts()
             except WeftError as err:
-                log.warning("address of the bridge not given up", extra=kv(err=str(err)))
+                log.warning("address of the bridge not released", extra=kv(err=str(err)))
 
     def _ports_changed(self, ports: BridgePorts) -> None:
         self._other_ports = list(ports.ports.values())
@@ -406,7 +406,7 @@ class HostService:
     def _announce(self, interface: str, address: IPv4Interface) -> None:
         try:
             sock = announcing_socket(interface)
-        except NetlinkError as err:  # the interface is gone, and nobody is left to tell
+        except NetlinkError as err:  # the interface is gone
             log.debug("address not announced", extra=kv(addr=str(address), err=str(err)))
             return
         frame = gratuitous_arp(Mac(sock.getsockname()[4]), address.ip)

@@ -8,7 +8,7 @@ from weftnet.base.warnings import NodeWarning
 
 
 class HostView(msgspec.Struct, frozen=True):
-    """The state of :class:`host.service.HostService` at one moment.
+    """The state of :class:`weftnet.host.service.HostService` at one moment.
 
     ``exposed`` are the bridge's own addresses with prefix lengths. ``counters`` maps names to
     values for the metrics.

@@ -1,7 +1,7 @@
 """Removal of the IPsec state that a killed Weave Net router leaves: rules, keys and policies.
 
-Its policies select UDP by a mark, and name no request ID. Its associations have no sign of their
-own, so they are found by the pairs of hosts in those policies and in its rules.
+Its policies select UDP by a mark, and name no request ID. Its associations have no distinguishing
+mark, so they are found by the pairs of hosts in those policies and in its rules.
 
 Source of truth: docs/protocol/node.md#rules-of-weave-net.
 """
@@ -40,7 +40,7 @@ def _remove_state(pairs: Set[frozenset[str]]) -> list[str]:
         raise
     with closing(ipsec):
         pairs |= {_ends(each.direction) for each in ipsec.policies() if _is_weaves(each)}
-        # keys first: after a failure, the policies tell the next attempt which these are
+        # keys first: after a failure, the next attempt finds them by the policies
         keys = ipsec.remove_associations(
             lambda each: each.transport and not each.reqid and _ends(each.direction) in pairs
         )

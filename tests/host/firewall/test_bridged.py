@@ -96,7 +96,7 @@ def test_a_chain_that_drops_everything_is_opened(rules: str, chain: str) -> None
         ("ether type ip drop", "prerouting"),
     ],
 )
-def test_a_rule_that_was_written_for_it_is_named(rule: str, hook: str) -> None:
+def test_a_deliberate_drop_rule_is_reported(rule: str, hook: str) -> None:
     @in_netns
     async def run() -> None:
         sh(f"{CONTAINERS}{FILTER % (hook, '')}; nft add rule bridge x f '{rule}'")
@@ -159,7 +159,7 @@ async def test_a_table_that_only_its_owner_can_change() -> None:
         firewall = Firewall(HostRules())
         await firewall.reconcile()
         assert firewall.problem.startswith(
-            "open bridge guard f: it drops what it forwards, and its"
+            "open bridge guard f: it drops forwarded packets, and its"
         )
 
 

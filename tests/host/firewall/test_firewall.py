@@ -1,4 +1,4 @@
-"""The packet filter against the real kernel: installed, damaged, mended, beside other people's."""
+"""The packet filter in a real kernel: installed, damaged, repaired, beside other programs'."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FULL = HostRules(
     docker_bridge="docker0",
     joined=("docker0",),
 )
-FOREIGN = """
+THIRD_PARTY = """
 nft add table ip other
 nft add chain ip other c '{ type nat hook postrouting priority 90; }'
 nft add rule ip other c counter comment '"mine"'
@@ -40,7 +40,7 @@ nft add table bridge other
 
 
 @in_netns
-async def test_every_rule_is_taken_by_the_kernel() -> None:
+async def test_the_kernel_accepts_every_rule() -> None:
     for rules in (HostRules(), FULL, HostRules(strict=True, expect_npc=True, local_ranges=())):
         commands = ruleset.replace_table(rules)
         await nft.transact(commands)
@@ -53,7 +53,7 @@ async def test_every_rule_is_taken_by_the_kernel() -> None:
 
 
 @in_netns
-async def test_again_is_the_same() -> None:
+async def test_applying_the_same_rules_changes_nothing() -> None:
     firewall = Firewall(FULL)
     await firewall.reconcile()
     before = text()
@@ -63,7 +63,7 @@ async def test_again_is_the_same() -> None:
 
 
 @in_netns
-async def test_damage_right_after_the_installation_is_mended() -> None:
+async def test_damage_right_after_the_installation_is_repaired() -> None:
     """The damage comes before the firewall has read its own table back."""
     firewall, transact = Firewall(HostRules(local_ranges=FULL.local_ranges)), nft.transact
     await firewall.reconcile()
@@ -110,7 +110,7 @@ PORTS = {
 
 
 @in_netns
-async def test_whatever_is_damaged_is_mended() -> None:
+async def test_any_damage_is_repaired() -> None:
     firewall = Firewall(FULL)
     await firewall.apply(replace(firewall.rules, ports=PORTS))
     async with watched(firewall):
@@ -123,7 +123,7 @@ async def test_whatever_is_damaged_is_mended() -> None:
 
 
 @in_netns
-async def test_damage_before_anybody_watched() -> None:
+async def test_damage_before_the_watch_began_is_repaired() -> None:
     firewall = Firewall(FULL)
     await firewall.reconcile()
     before = text()
@@ -133,13 +133,13 @@ async def test_damage_before_anybody_watched() -> None:
 
 
 @in_netns
-async def test_foreign_tables_survive() -> None:
-    sh(FOREIGN)
+async def test_third_party_tables_survive() -> None:
+    sh(THIRD_PARTY)
     before = text()
     async with watched(Firewall(FULL)):
         sh("nft delete table ip weave")
         await until(lambda: "masquerade" in text(), "restored")
-        await until(lambda: text().startswith(before), "foreign ones as before, ours behind")
+        await until(lambda: text().startswith(before), "third-party ones as before, ours behind")
     sh("for family in ip bridge ip6; do nft delete table $family weave; done")
     assert text() == before
 
@@ -161,12 +161,12 @@ async def test_owned_ranges_by_difference() -> None:
     start = int(IPv4Interface("10.32.0.0/12").ip)
     for _ in range(40):
         borders = sorted(rng.sample(range(1 << 8), rng.randrange(6) * 2))
-        wish = [(start + a, start + b) for a, b in zip(borders[::2], borders[1::2], strict=True)]
-        await firewall.apply(HostRules(local_ranges=ruleset.cover(wish)))
+        owned = [(start + a, start + b) for a, b in zip(borders[::2], borders[1::2], strict=True)]
+        await firewall.apply(HostRules(local_ranges=ruleset.cover(owned)))
         listing = await nft.list_table("ip", "weave")
         networks = nft.networks(listing, ruleset.LOCAL_SET)
         found = {int(address) - start for network in networks for address in network}
-        assert found == {each - start for a, b in wish for each in range(a, b)}
+        assert found == {each - start for a, b in owned for each in range(a, b)}
         assert await firewall.reconcile() is False
     assert firewall.statistics.failures == 0
 
@@ -247,12 +247,12 @@ async def test_what_could_not_be_installed_is_tried_again() -> None:
         with pytest.raises(NftError):
             await firewall.apply(replace(firewall.rules, exposed=EXPOSED))
     assert "masquerade to 10.32.0.0/12" not in rule_comments("ip", "weave")
-    assert await firewall.reconcile() is False  # nobody had meddled
+    assert await firewall.reconcile() is False  # no other program changed it
     assert "masquerade to 10.32.0.0/12" in rule_comments("ip", "weave")
     assert firewall.problem == ""
 
 
-# ---- chains of others that drop ----
+# ---- third-party chains that drop ----
 
 
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
@@ -319,7 +319,7 @@ async def test_a_policy_that_changes_is_noticed() -> None:
 
 
 @in_netns
-async def test_only_chains_of_one_kind_when_told_so() -> None:
+async def test_a_backend_opens_only_its_own_chains() -> None:
     sh("iptables-nft -P FORWARD DROP; iptables-legacy -P FORWARD DROP")
     before = sh("iptables-nft -S; iptables-legacy -S")
     for backend, tool in (("nft", "iptables-nft"), ("legacy", "iptables-legacy")):
@@ -332,7 +332,7 @@ async def test_only_chains_of_one_kind_when_told_so() -> None:
 
 
 @in_netns
-async def test_nothing_at_all_when_told_so() -> None:
+async def test_backend_none_removes_old_rules_and_installs_none() -> None:
     sh("iptables-nft -P FORWARD DROP; iptables-legacy -P FORWARD DROP; nft add table ip other")
     before = sh("nft list ruleset; iptables-legacy -S")
     await Firewall(FULL).reconcile()  # of a process before
@@ -380,15 +380,15 @@ async def test_rules_that_failed_are_never_reported_as_applied() -> None:
 
 
 @in_netns
-async def test_a_quarrel_is_not_carried_on_at_full_speed() -> None:
+async def test_repairs_slow_down_in_a_conflict() -> None:
     pause_s = 0.7
     firewall = Firewall(HostRules())
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "_RETRY_S", pause_s)
-        await quarrel(firewall, pause_s)
+        await conflict(firewall, pause_s)
 
 
-async def quarrel(firewall: Firewall, pause_s: float) -> None:
+async def conflict(firewall: Firewall, pause_s: float) -> None:
     async with watched(firewall):
         for number in range(1, 21):
             sh("nft delete table ip weave")
@@ -401,7 +401,7 @@ async def quarrel(firewall: Firewall, pause_s: float) -> None:
 
 
 @in_netns
-async def test_without_the_tool() -> None:
+async def test_missing_nft_is_reported() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", "/nonexistent")
         firewall = Firewall(HostRules())

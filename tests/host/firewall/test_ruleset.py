@@ -1,4 +1,4 @@
-"""The transactions as data: what is in them for which wish, and nothing of a foreign table."""
+"""The transactions as data: their content for each desired state, and no third-party table."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from weftnet.host.firewall import (
     multicast,
     ruleset,
 )
+from weftnet.host.firewall.chain_analysis import Chain, judge, third_party_chains
 from weftnet.host.firewall.chain_rules import listed_rules
 from weftnet.host.firewall.firewall import desired_tables
-from weftnet.host.firewall.foreign_chain import Chain, foreign_chains, judge
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.linux.packet_filter import nft, nft_events
@@ -63,7 +63,7 @@ def test_only_tables_of_ours_are_touched(bridge: str) -> None:
         exposed=(OVERLAY,),
         local_ranges=(IPv4Network("10.32.0.0/13"),),
         joined=("docker0",),
-        foreign_ports=("eth1", "veth7"),
+        unmanaged_ports=("eth1", "veth7"),
         uplinks=("eth1",),
         ports={"vethwepl1": port("10.1.0.1/24", "10.2.0.1/24")},
         port_security=True,
@@ -179,7 +179,7 @@ def test_isolation_only_with_more_than_one_subnet() -> None:
     assert [[pair["concat"][0] for pair in each] for each in pairs] == [["vethwepl1", "vethwepl2"]]
 
 
-def test_port_security_lets_be_whose_mac_is_not_known() -> None:
+def test_port_security_skips_ports_with_unknown_mac() -> None:
     ports = {
         "vethwepl1": Port("02:00:00:00:00:01", port("10.1.0.1/24").addresses * 2),
         "vethwepl2": port("10.1.0.2/24"),
@@ -214,8 +214,8 @@ def test_the_difference_leads_from_one_cover_to_the_next() -> None:
     old, kernel = HostRules(local_ranges=()), set[IPv4Network]()
     for _ in range(300):
         borders = sorted(rng.sample(range(1 << 12), rng.randrange(8) * 2))
-        wish = list(zip(borders[::2], borders[1::2], strict=True))
-        new = HostRules(local_ranges=ruleset.cover(wish))
+        owned = list(zip(borders[::2], borders[1::2], strict=True))
+        new = HostRules(local_ranges=ruleset.cover(owned))
         for command in ruleset.update_local_set(old, new):
             ((verb, content),) = command.items()
             networks = set(nft.networks([{"set": content["element"]}], ruleset.LOCAL_SET))
@@ -224,11 +224,11 @@ def test_the_difference_leads_from_one_cover_to_the_next() -> None:
         assert kernel == set(new.local_ranges or ())
         old = new
         addresses = {int(each) for network in kernel for each in network}
-        assert addresses == {each for start, end in wish for each in range(start, end)}
+        assert addresses == {each for start, end in owned for each in range(start, end)}
         assert ruleset.update_local_set(old, new) == []
 
 
-# ---- foreign chains ----
+# ---- third-party chains ----
 
 
 def chain(family: str, table: str, name: str, hook: str, kind: str = "filter") -> dict[str, Any]:
@@ -236,7 +236,7 @@ def chain(family: str, table: str, name: str, hook: str, kind: str = "filter") -
     return {"chain": described | {"type": kind, "hook": hook, "policy": "accept"}}
 
 
-def test_foreign_chains() -> None:
+def test_third_party_chains() -> None:
     listing = [
         chain("ip", "filter", "FORWARD", "forward"),
         chain("ip", "filter", "INPUT", "input"),
@@ -250,7 +250,7 @@ def test_foreign_chains() -> None:
         {"chain": {"family": "ip", "table": "filter", "name": "DOCKER"}},
         {"table": {"family": "ip", "name": "x"}},
     ]
-    assert foreign_chains(listing) == [
+    assert third_party_chains(listing) == [
         Chain("bridge", "x", "p", "prerouting"),
         Chain("inet", "x", "p", "prerouting"),
         Chain("ip", "filter", "FORWARD"),
@@ -310,7 +310,7 @@ def test_rules_aimed_at_the_network(rules: tuple[str, ...], aimed: bool) -> None
     assert not state.drops
 
 
-def test_containers_of_docker_that_are_kept_from_us() -> None:
+def test_bridges_that_docker_protects_are_found() -> None:
     text = (
         "-P PREROUTING ACCEPT\n-A PREROUTING -d 172.17.0.2/32 ! -i docker0 -j DROP\n"
         "-A PREROUTING -d 127.0.0.1/32 ! -i lo -p tcp -m tcp --dport 80 -j DROP\n"
@@ -329,7 +329,7 @@ def test_backend() -> None:
         foreign.Backend.of({"IPTABLES_BACKEND": "ebtables"})
 
 
-# ---- kernel's news ----
+# ---- notifications ----
 
 
 def test_decode_changes() -> None:

@@ -57,7 +57,7 @@ def state(tool: str) -> list[str]:
 
 
 @in_new_netns
-def test_nothing_is_touched_where_it_never_was() -> None:
+def test_nothing_changes_without_weave_nets_chains() -> None:
     install("iptables-nft", "filter", "-A FORWARD -o weave -j DROP")
     before = sh("nft list ruleset")
     assert reset.clean("weave") == []
@@ -129,7 +129,7 @@ def load(rules: str) -> None:
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.parametrize("listing", [weave_host.HOST, weave_host.NODE], ids=["host", "kubernetes"])
 @in_new_netns
-def test_nothing_stays_of_the_real_one(tool: str, listing: str) -> None:
+def test_captured_rules_of_weave_net_are_all_removed(tool: str, listing: str) -> None:
     foreign = "src 192.0.2.1/32 dst 192.0.2.9/32 dir out mark 0x20000 mask 0x20000 tmpl proto esp"
     sh(f"ip xfrm policy add {foreign} reqid 7")
     policies = sh("ip xfrm policy")

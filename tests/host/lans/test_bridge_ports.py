@@ -29,7 +29,7 @@ def roles(ports: BridgePorts) -> dict[str, Role]:
 
 
 @in_new_netns
-def test_ports_are_told_apart_and_followed() -> None:
+def test_ports_are_classified_and_tracked() -> None:
     sh(HOST)
     ports = BridgePorts("weave")
     ports.refresh(None)
@@ -62,7 +62,7 @@ def test_ports_are_told_apart_and_followed() -> None:
 
 
 @in_new_netns
-def test_a_port_that_only_listens_goes_on_so() -> None:
+def test_a_listening_port_stays_listening() -> None:
     """Whatever else changes on the bridge."""
     sh(HOST)
     join_bridges("weave", "lan")
@@ -79,17 +79,17 @@ def test_a_port_that_only_listens_goes_on_so() -> None:
 
 
 @in_new_netns
-def test_readers_see_all_ports_while_one_looks_again() -> None:
+def test_readers_see_all_ports_during_a_refresh() -> None:
     """The packet filter is made from them at any moment; one that was left out would stay open."""
     sh(HOST)
     join_bridges("weave", "lan")
     ports = BridgePorts("weave")
     ports.refresh(None)
-    everything = (ports.picture(), roles(ports))
+    everything = (ports.snapshot(), roles(ports))
     seen = []
 
     def look(host: RouteSocket, index: int) -> Link | None:
-        seen.append((ports.picture(), roles(ports)))
+        seen.append((ports.snapshot(), roles(ports)))
         return find_link_of(host, index)
 
     with patch.object(bridge_ports, "find_link_of", look):
@@ -100,13 +100,13 @@ def test_readers_see_all_ports_while_one_looks_again() -> None:
 
 
 @in_new_netns
-def test_a_cable_that_gets_its_bridge_later_is_news() -> None:
+def test_a_veth_pair_that_gets_its_bridge_later_is_reread() -> None:
     sh(HOST)
     join_bridges("weave", "lan")
     sh("ip link set vethwebglan nomaster")
     ports = BridgePorts("weave")
     ports.refresh(None)
-    before = ports.picture()
+    before = ports.snapshot()
     sh("ip link set vethwebglan master lan")
     ports.refresh(None)
-    assert ports.picture() != before
+    assert ports.snapshot() != before

@@ -150,7 +150,7 @@ def test_the_second_host_never_forwards_until_the_first_has_gone() -> None:
     assert world.storms == 0
     connection = world.guards["b"].get(second.index)
     assert connection is not None
-    assert [each.peer[:1] for each in connection.heard(world.now_s)] == [b"a"]
+    assert [each.peer[:1] for each in connection.recent_probes(world.now_s)] == [b"a"]
     world.leave(first)
     world.run(HOLD_S + TEST_S + 2)
     assert world.joined("lan") == ["b"]
@@ -175,8 +175,8 @@ def test_two_connections_of_one_host() -> None:
     assert len(world.joined("lan")) == 1
 
 
-def test_beside_a_router_that_says_nothing() -> None:
-    """Such as Weave Net's: only the probe that comes back tells."""
+def test_beside_a_router_that_sends_no_probes() -> None:
+    """Such as Weave Net's: only the returning probe shows the loop."""
     world = World(silent={"weave"})
     theirs = world.join("weave", "lan")
     world.join("a", "lan")
@@ -209,7 +209,7 @@ def test_a_cable_between_two_lans() -> None:
 
 
 def test_networks_that_have_nothing_to_do_with_each_other() -> None:
-    """On one LAN: no loop, whatever they hear of each other."""
+    """On one LAN: no loop, whatever they receive from each other."""
     world = World(islands=[{"a"}, {"b"}])
     world.join("a", "lan")
     world.run(5)
@@ -271,7 +271,7 @@ def test_whatever_happens_one_connection_stays(seed: int) -> None:
         assert len(world.joined(lan)) == (1 if ports else 0), lan
 
 
-def test_foreign_ports_on_the_lan_cannot_keep_it_from_being_joined() -> None:
+def test_forged_probes_cannot_keep_a_lan_from_being_joined() -> None:
     """Whoever claims to be first is believed for a while only; old frames prove nothing."""
     world = World()
     port = world.join("a", "lan")

@@ -1,11 +1,11 @@
 """Bridge rules that keep containers from changing the routes of a host. Without I/O.
 
 IPv6 router advertisements, and redirects of IPv6 and IPv4, change routes and addresses of hosts
-that accept them. Containers may exchange such messages among themselves. The rules drop them on
-their way from any port of the network, on any bridge, to the host itself and to uplinks, which lead
-to other hosts. Advertisements of the host's own routers arrive by other ports and pass.
+that accept them. Containers may exchange such messages among themselves. The rules drop them if
+they go from any port of the network, on any bridge, to the host itself or to uplinks, which lead to
+other hosts. Advertisements of the host's own routers arrive by other ports and pass.
 
-The rules also hold for frames with a VLAN tag, which the kernel has removed by then. They match the
+The rules also apply to frames with a VLAN tag, which the kernel has removed by then. They match the
 message's type as a plain byte, since nft would otherwise compare the EtherType as if the tag were
 still in place.
 """
@@ -19,7 +19,7 @@ from weftnet.host.firewall.ruleset import HostRules, match
 from weftnet.host.joined_bridges import THEIR_END
 from weftnet.linux.packet_filter.nft import Command
 
-FOREIGN_SET: Final = "foreign-ports"
+UNMANAGED_SET: Final = "foreign-ports"
 UPLINKS_SET: Final = "uplinks"
 TO_HOST: Final = "to-host"
 TO_UPLINKS: Final = "to-uplinks"
@@ -40,9 +40,9 @@ def refuse_advertisements(where: Command, rules: HostRules) -> list[Command]:
     into, out_of = {"meta": {"key": "iifname"}}, {"meta": {"key": "oifname"}}
     commands: list[Command] = []
     to_host = [("the network", [match(into, _PORTS)])]
-    if rules.foreign_ports:
-        commands += _names(where, FOREIGN_SET, rules.foreign_ports)
-        to_host.append(("its other ports", [match(into, f"@{FOREIGN_SET}")]))
+    if rules.unmanaged_ports:
+        commands += _names(where, UNMANAGED_SET, rules.unmanaged_ports)
+        to_host.append(("its other ports", [match(into, f"@{UNMANAGED_SET}")]))
     commands += _chain(where, TO_HOST, "input", to_host)
     to_uplinks: list[tuple[str, list[Command]]] = []
     if rules.uplinks:

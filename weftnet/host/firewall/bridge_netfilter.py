@@ -1,9 +1,9 @@
 """The kernel module ``br_netfilter``, without which bridged packets never pass iptables.
 
 By default the module makes the packets of all bridges pass iptables. A firewall that drops
-forwarded packets would then cut off virtual machines on other bridges. So a node that loads the
+forwarded packets would then disconnect virtual machines on other bridges. So a node that loads the
 module switches this default off; the network's bridge has a setting of its own
-(:func:`host.bridge.settle`).
+(:func:`weftnet.host.bridge.repair`).
 
 Source of truth: docs/protocol/node.md#bridge-settings.
 """
@@ -22,12 +22,12 @@ from weftnet.base.log import kv
 log = logging.getLogger(__name__)
 
 MODULE: Final = "br_netfilter"
-#: Functions that do not work without the module.
+#: Features that do not work without the module.
 LACKING: Final = (
     "services and published ports that lead to a container of the same host, and network policy"
     " between them"
 )
-REMEDY: Final = f"run 'modprobe {MODULE}', and name it in a file in /etc/modules-load.d"
+REMEDY: Final = f"run 'modprobe {MODULE}', and list it in a file in /etc/modules-load.d"
 _SETTINGS: Final = Path("/proc/sys/net/bridge")
 _FOR_ALL_BRIDGES: Final = "bridge-nf-call-*tables"
 _RETRY_S: Final = 60.0
@@ -40,7 +40,7 @@ def is_loaded(settings: Path = _SETTINGS) -> bool:
 
 
 class BridgeNetfilter:
-    """The keeper of the module, which loads it if this process has the privilege. Blocking."""
+    """Loads the module if this process has the privilege. Its calls block."""
 
     def __init__(self, settings: Path = _SETTINGS) -> None:
         self._settings = settings
@@ -48,7 +48,7 @@ class BridgeNetfilter:
         #: Warning with the remedy while the module is missing, else "".
         self.problem = ""
 
-    def settle(self) -> None:
+    def repair(self) -> None:
         """Load the module if it is missing; after a failure, wait a minute before the next try."""
         if is_loaded(self._settings):
             self.problem = ""

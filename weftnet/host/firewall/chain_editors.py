@@ -1,4 +1,4 @@
-"""Editors that read foreign chains and put the node's accept rules into them, one for each tool.
+"""Editors that read third-party chains and add the node's accept rules, one for each tool.
 
 iptables-nft refuses to read chains that hold rules which it cannot express; nft edits those.
 """
@@ -12,8 +12,8 @@ from typing import Final, Protocol
 
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
+from weftnet.host.firewall.chain_analysis import BRIDGE, Chain, ChainState, Jump, judge
 from weftnet.host.firewall.chain_rules import Rule, listed_rules, nft_rules, to_nft, to_words
-from weftnet.host.firewall.foreign_chain import BRIDGE, Chain, ChainState, Jump, judge
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import find_iptables, run_iptables
 
@@ -60,16 +60,16 @@ async def read_chain(chain: Chain, bridge: str) -> tuple[Editor, ChainState]:
     if tool is not None:
         before = _ListedChain(tool, chain, bridge)
         try:
-            return before, await _follow(before, await before.read())
+            return before, await _add_jump_targets(before, await before.read())
         except NftError as err:
             if chain.is_legacy:
                 raise
             log.debug("iptables cannot read the chain, nft does", extra=kv(err=str(err)))
     editor = _NftChain(chain, bridge, before)
-    return editor, await _follow(editor, await editor.read())
+    return editor, await _add_jump_targets(editor, await editor.read())
 
 
-async def _follow(editor: Editor, state: ChainState) -> ChainState:
+async def _add_jump_targets(editor: Editor, state: ChainState) -> ChainState:
     """Add the states of all chains that every packet passes."""
     ahead, seen = list(state.jumps), set[str]()
     while ahead:

@@ -1,8 +1,8 @@
-"""Rules of foreign chains in one form, whichever tool has listed them. Without I/O.
+"""Rules of third-party chains in one form, whichever tool has listed them. Without I/O.
 
 nft lists rules as JSON, iptables and ebtables as words of their command lines. Here a rule is a set
-of conditions and a verdict. A condition that this module does not know has no key, so nobody takes
-such a rule for one that matches every packet.
+of conditions and a verdict. An unknown condition has no key, so such a rule is never mistaken for
+one that matches every packet.
 
 Source of truth: ``man 5 libnftables-json``, iptables(8), ebtables-legacy(8).
 """
@@ -25,7 +25,7 @@ PROTOCOL: Final = "protocol"
 #: Key of the condition about the state of the connection.
 STATE: Final = "state"
 NEW: Final = "new"
-ANSWERS: Final = ("established", "related")
+REPLIES: Final = ("established", "related")
 
 _INTERFACES: Final = {"iif": IN, "oif": OUT} | {
     key: key for key in (IN, OUT, BRIDGE_IN, BRIDGE_OUT)

@@ -52,7 +52,7 @@ def remedy(bridge: str) -> str:
 # Pure --------------------------------------------------------------------------------------------
 
 
-def guarded_bridges(listing: nft.Listing, bridge: str) -> Iterator[str]:
+def protected_bridges(listing: nft.Listing, bridge: str) -> Iterator[str]:
     """Find bridges for whose containers a chain of nft drops packets that arrive by ``bridge``."""
     for each in listing:
         expression = each.get("rule", {}).get("expr", ())
@@ -164,7 +164,7 @@ async def _read(bridge: str, joined: set[str], backend: Backend) -> tuple[list[_
             tables += await _read_table("legacy", family, bridge)
     shut: set[str] = set()
     for chain in chains if joined else ():
-        shut |= joined.intersection(guarded_bridges(await nft.list_chain(*chain), bridge))
+        shut |= joined.intersection(protected_bridges(await nft.list_chain(*chain), bridge))
     return tables, shut
 
 

@@ -2,7 +2,7 @@
 
 Since version 2.2 only firewalld can change its own table (``NftablesTableOwner``), so no other
 program can open its chains. Instead the node asks firewalld to put the bridge into the zone
-``trusted``. This takes two settings, one for now and one for later starts.
+``trusted``. This takes two settings, the runtime one and the permanent one.
 """
 
 from __future__ import annotations
@@ -63,13 +63,13 @@ async def trust(bridge: str) -> None:
     """Put the bridge into the zone ``trusted``, unless a zone has it already.
 
     Raises:
-        NftError: firewalld cannot be asked, or refused; the text has the command for the user.
+        NftError: firewalld cannot be reached, or refused; the text has the command for the user.
     """
     if await knows(bridge):
         return
-    reason = await _ask(f"--add-interface={bridge}")
+    reason = await _change_zone(f"--add-interface={bridge}")
     if not reason and not await knows(bridge):
-        reason = "another firewalld has answered"
+        reason = "a different firewalld responded"
     if reason:
         text = f"it refuses traffic between containers ({reason}); run '{command(bridge)}'"
         raise NftError("open", "firewalld", text)
@@ -80,18 +80,18 @@ async def forget(bridge: str) -> None:
     """Remove the bridge from the zone ``trusted``.
 
     Raises:
-        NftError: firewalld cannot be asked, or refused.
+        NftError: firewalld cannot be reached, or refused.
     """
     if not nft.have_nft() or await nft.list_table(*TABLE) is None:
         return
     was_known = await knows(bridge)
-    reason = await _ask(f"--remove-interface={bridge}")
+    reason = await _change_zone(f"--remove-interface={bridge}")
     if reason and was_known:
         raise NftError("ask", "firewalld", reason)
 
 
-async def _ask(what: str) -> str:
-    """Change the zone for later starts and now; return the reason of a failure, or ""."""
+async def _change_zone(what: str) -> str:
+    """Change the permanent and the runtime configuration; return the reason of a failure, or ""."""
     if shutil.which(_TOOL) is None:
         return f"the command {_TOOL} is not installed here"
     reasons: list[str] = []

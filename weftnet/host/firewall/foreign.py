@@ -1,20 +1,20 @@
-"""Accept rules for the network's bridge in foreign chains that drop forwarded packets.
+"""Accept rules for the network's bridge in third-party chains that drop forwarded packets.
 
 Docker sets the policy of iptables' FORWARD chain to DROP, and firewalld rejects packets at the end
 of its own chain. An accept in the node's table cannot undo that. So the node puts its accept rules
 at the top of such a chain, for packets that arrive by the bridge and for those that leave by it. It
-uses the tool that owns the chain (:mod:`host.firewall.chain_editors`). Packets to the overlay that
-the chain would have dropped are then dropped in the node's table
-(:attr:`~host.firewall.ruleset.HostRules.strict`). The rules are removed when the chain no longer
-drops packets, and at reset. Reading a legacy table would make it, so the node reads only those that
-exist.
+uses the tool that owns the chain (:mod:`weftnet.host.firewall.chain_editors`). Packets to the
+overlay that the chain would have dropped are then dropped in the node's table
+(:attr:`~weftnet.host.firewall.ruleset.HostRules.strict`). The rules are removed when the chain no
+longer drops packets, and at reset. Reading a legacy table would create it, so the node reads only
+those that exist.
 
-The same is done for frames that the family ``bridge`` or ebtables would not let through from port
-to port. What the node does not undo is reported with a remedy: chains of that family at other
-hooks, and rules that drop the network's packets by their conditions.
+The same is done for frames that the family ``bridge`` or ebtables would not forward between ports.
+What the node does not override is reported with a remedy: chains of that family at other hooks, and
+rules that drop the network's packets by their conditions.
 
 A table may belong to one program, and then no other can change its rules. The node has to ask that
-program instead: see :mod:`host.firewall.firewalld`.
+program instead: see :mod:`weftnet.host.firewall.firewalld`.
 
 Source of truth: docs/protocol/node.md#packet-filter.
 """
@@ -32,9 +32,15 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError, NftError
 from weftnet.host.firewall import firewalld
+from weftnet.host.firewall.chain_analysis import (
+    BRIDGE,
+    FORWARD,
+    Chain,
+    ChainState,
+    third_party_chains,
+)
 from weftnet.host.firewall.chain_editors import Editor, read_chain
 from weftnet.host.firewall.chain_rules import Rule, to_words
-from weftnet.host.firewall.foreign_chain import BRIDGE, FORWARD, Chain, ChainState, foreign_chains
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables
 
@@ -49,7 +55,7 @@ _EBTABLES: Final = {
 
 
 class Backend(StrEnum):
-    """The kind of foreign chains to open: all that exist, or those of one tool.
+    """The kind of third-party chains to open: all that exist, or those of one tool.
 
     With NONE the node changes no packet filter; the user has to allow forwarding and masquerade.
     """
@@ -75,7 +81,7 @@ class Backend(StrEnum):
 
 
 class Opened(msgspec.Struct):
-    """The result of opening foreign chains.
+    """The result of opening third-party chains.
 
     ``chains`` drop packets and were opened. ``strict`` is true if one of them handles routed IPv4
     packets. ``refused`` holds the reasons why traffic is still dropped, with remedies. ``read`` has
@@ -90,7 +96,7 @@ class Opened(msgspec.Struct):
 
 
 class Obstacle(msgspec.Struct, frozen=True):
-    """A foreign chain, or a rule in it, that drops traffic of the network.
+    """A third-party chain, or a rule in it, that drops traffic of the network.
 
     ``is_partial`` is true if it drops only some of the frames.
     """
@@ -111,11 +117,11 @@ async def open_chains(bridge: str, backend: Backend) -> Opened:
     for chain in await _chains(backend):
         found.read.add((chain.table, chain.name))
         if chain.is_legacy and chain.family == BRIDGE and not await _has_tool(chain):
-            continue  # ebtables may only be in use elsewhere; weft doctor says what is missing
+            continue  # ebtables may only be in use elsewhere; weft doctor reports what is missing
         try:
             editor, state = await read_chain(chain, bridge)
             if chain.hook != FORWARD:
-                found.refused += map(_sentence, _obstacles(chain, bridge, editor, state))
+                found.refused += map(_describe, _obstacles(chain, bridge, editor, state))
                 continue
             aimed = [] if state.drops and not state.is_opened else state.aimed
             try:
@@ -123,13 +129,13 @@ async def open_chains(bridge: str, backend: Backend) -> Opened:
             except NftError as err:
                 if err.errno != errno.EPERM:
                     raise
-                await _ask_owner(chain, bridge, state)
+                await _open_by_owner(chain, bridge, state)
                 state.drops = False
             if state.drops:
                 found.chains.append(str(chain))
                 found.changed |= not state.is_opened
                 found.strict |= chain.family in ("ip", "inet")
-            found.refused += (_sentence(_aimed(chain, editor, rule)) for rule in aimed)
+            found.refused += (_describe(_aimed(chain, editor, rule)) for rule in aimed)
         except NftError as err:  # still open the other chains
             found.refused.append(str(err))
     return found
@@ -148,7 +154,7 @@ async def close_chains(bridge: str) -> None:
 
 
 async def find_obstacles(bridge: str) -> list[Obstacle]:
-    """Find what drops traffic of the bridge in foreign chains; change nothing.
+    """Find what drops the bridge's traffic in third-party chains; change nothing.
 
     Raises:
         NftError: a tool refused, or is missing.
@@ -172,7 +178,7 @@ async def find_obstacles(bridge: str) -> list[Obstacle]:
 async def _chains(backend: Backend) -> list[Chain]:
     found: list[Chain] = []
     if backend in (Backend.AUTO, Backend.NFT):
-        found += foreign_chains(await nft.list_chains())
+        found += third_party_chains(await nft.list_chains())
     if backend in (Backend.AUTO, Backend.LEGACY):
         found += _legacy_chains()
     return found
@@ -191,25 +197,25 @@ async def _has_tool(chain: Chain) -> bool:
     return await find_iptables("legacy", chain.family) is not None
 
 
-async def _ask_owner(chain: Chain, bridge: str, state: ChainState) -> None:
+async def _open_by_owner(chain: Chain, bridge: str, state: ChainState) -> None:
     """Have the program that owns a chain open it.
 
     Raises:
-        NftError: only the user can tell that program.
+        NftError: only the user can configure that program.
     """
     if chain.is_firewalld:
         await firewalld.trust(bridge)
     elif state.is_closed:
         reason = (
-            "it drops what it forwards, and its table belongs to another program; let that"
-            f" accept what comes and goes by {bridge}"
+            "it drops forwarded packets, and its table belongs to another program; make that"
+            f" program accept packets from and to {bridge}"
         )
         raise NftError("open", str(chain), reason, errno.EPERM)
 
 
 # Descriptions ------------------------------------------------------------------------------------
 
-_DROPS: Final = "it drops what it forwards"
+_DROPS: Final = "it drops forwarded packets"
 #: Hook of the family bridge → the traffic that a chain there can drop.
 _TRAFFIC: Final = {
     "input": "frames from containers to this host",
@@ -224,7 +230,7 @@ def _obstacles(chain: Chain, bridge: str, editor: Editor, state: ChainState) -> 
     elif chain.hook == FORWARD:
         remedy = (
             "weft launch adds accept rules, unless IPTABLES_BACKEND says otherwise; if the table"
-            f" belongs to another program, let that accept what comes and goes by {bridge}"
+            f" belongs to another program, make that program accept packets from and to {bridge}"
         )
         yield Obstacle(str(chain), _DROPS, remedy)
     else:
@@ -255,5 +261,5 @@ def _partial(chain: Chain, editor: Editor, rule: Rule) -> Obstacle:
     return Obstacle(str(replace(chain, name=rule.chain)), detail, remedy, is_partial=True)
 
 
-def _sentence(each: Obstacle) -> str:
+def _describe(each: Obstacle) -> str:
     return f"{each.chain}: {each.detail}; {each.remedy}"

@@ -1,9 +1,9 @@
 """Bridge rules that keep multicast within its subnet. Without I/O.
 
 Containers of different subnets share one Ethernet, so each would receive the multicast of all.
-Weave Net drops foreign multicast inside every container. Here one table of the ``bridge`` family
-does it, and only while more than one subnet is in use. A multicast packet leaves by a container's
-port only if its source is in a subnet of that container.
+Weave Net drops the multicast of other subnets inside every container. Here one table of the
+``bridge`` family does it, and only while more than one subnet is in use. A multicast packet leaves
+by a container's port only if its source is in a subnet of that container.
 
 Source of truth: docs/protocol/node.md#bridged-frames.
 """

@@ -7,7 +7,7 @@ sender's IP address must be the container's, too. A container without an address
 one: ARP probes (RFC 5227) and DHCP requests come from 0.0.0.0. For IPv6 only the MAC is checked,
 since the node does not assign IPv6 addresses.
 
-Port security is off by default: it cuts off containers that share an address (VRRP), or that bridge
+Port security is off by default: it breaks containers that share an address (VRRP), or that bridge
 for others. Source of truth: docs/protocol/node.md#bridged-frames.
 """
 

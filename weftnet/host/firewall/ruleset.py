@@ -3,11 +3,11 @@
 The node has a table of its own in the family ``ip``, and one in ``ip6`` while bridges are joined.
 It always replaces a table as a whole. The transaction adds, deletes and adds the table again, so
 the kernel changes from the old rules to the new ones at once, whatever the table held. An *accept*
-ends only its own base chain, while a *drop* is final. So a foreign chain that drops forwarded
-packets has to be opened separately (:mod:`host.firewall.foreign`).
+ends only its own base chain, while a *drop* is final. So a third-party chain that drops forwarded
+packets has to be opened separately (:mod:`weftnet.host.firewall.foreign`).
 
-Every rule has a different comment, by which :mod:`linux.packet_filter.nft` checks that all rules
-exist.
+Every rule has a different comment, by which :mod:`weftnet.linux.packet_filter.nft` checks that all
+rules exist.
 
 Source of truth: docs/protocol/node.md#exposed-addresses, #packet-filter;
 ``man 5 libnftables-json``.
@@ -33,7 +33,7 @@ from weftnet.linux.packet_filter.nft import Command
 
 FAMILY: Final = "ip"
 IPV6: Final = "ip6"
-#: Name and families of the tables for network policy (:mod:`policy.kernel.compiler`).
+#: Name and families of the tables for network policy (:mod:`weftnet.policy.kernel.compiler`).
 POLICY_TABLE: Final = "weave_npc"
 POLICY_FAMILIES: Final = ("inet", "bridge")
 #: Set of the ranges that this peer owns, named as Weave Net's ipset.
@@ -65,15 +65,16 @@ class HostRules:
     - ``other_routers``: addresses and ports of the neighbours that use another port than that.
     - ``expect_npc``: true if a network policy controller decides about packets to containers.
     - ``docker_bridge``: name of Docker's bridge, "" for none.
-    - ``strict``: true if a foreign chain that drops packets was opened for the bridge. The node's
-      table then drops what that chain would have dropped.
+    - ``strict``: true if a third-party chain that drops packets was opened for the bridge. The
+      node's table then drops what that chain would have dropped.
     - ``joined``: other bridges of this host that are joined to the network's bridge. Masquerade of
       their owners must not change packets between the bridges.
-    - ``foreign_ports``: ports of the bridge that the node has not made.
-    - ``uplinks``: those foreign ports that lead to hosts.
+    - ``unmanaged_ports``: ports of the bridge that the node did not create.
+    - ``uplinks``: those unmanaged ports that lead to hosts.
     - ``ports``: the containers on the bridge.
-    - ``port_security``: see :mod:`host.firewall.port_security`.
-    - ``untracked``: true if VXLAN datagrams are not tracked; see :mod:`host.firewall.tracking`.
+    - ``port_security``: see :mod:`weftnet.host.firewall.port_security`.
+    - ``untracked``: true if VXLAN datagrams are not tracked; see
+      :mod:`weftnet.host.firewall.tracking`.
     """
 
     bridge: str = "weave"
@@ -87,7 +88,7 @@ class HostRules:
     docker_bridge: str = ""
     strict: bool = False
     joined: tuple[str, ...] = ()
-    foreign_ports: tuple[str, ...] = ()
+    unmanaged_ports: tuple[str, ...] = ()
     uplinks: tuple[str, ...] = ()
     ports: Ports = field(default_factory=dict)
     port_security: bool = False
@@ -304,8 +305,8 @@ def _input(rules: HostRules) -> Iterator[_Rule]:
 
 
 def _arriving(rules: HostRules) -> Iterator[_Rule]:
-    # Policies and NAT need the state of packets from containers. To ask whether a datagram is for
-    # this host would take as long as to track it.
+    # Policies and NAT need the state of packets from containers. Checking whether a datagram is for
+    # this host would cost as much as tracking it.
     outside = _meta("iifname", rules.bridge, "!=")
     yield "VXLAN from routers", [*_vxlan(rules), outside, _NOTRACK]
 

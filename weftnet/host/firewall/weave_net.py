@@ -114,7 +114,7 @@ def _matches(rule: list[str]) -> frozenset[str]:
 
 
 def _known(chain: str, bridge: str, rule: list[str]) -> list[frozenset[str]]:
-    """Return the rules that Weave Net puts into a foreign chain.
+    """Return the rules that Weave Net puts into a third-party chain.
 
     If ``rule`` names a bridge other than ``bridge``, that is Docker's.
     """
@@ -249,7 +249,7 @@ async def ipsec_pairs() -> set[frozenset[str]]:
 async def _tools_with_rules() -> list[tuple[str, dict[str, str]]]:
     """List each iptables that has chains of Weave Net, with the listings of its tables.
 
-    Only existing tables are read, since reading would make a missing one.
+    Only existing tables are read, since reading would create a missing one.
     """
     present = {"nf_tables": await _nft_tables(), "legacy": legacy_tables()}
     found: list[tuple[str, dict[str, str]]] = []
@@ -297,7 +297,7 @@ def _sets() -> list[str]:
 def _remove_sets() -> list[str]:
     names = _sets()
     with map_refusals("remove", "ipsets"), IPSet() as ipset:
-        for name in names:  # a set cannot go while a set of sets has it as a member
+        for name in names:  # a set cannot be destroyed while a set of sets has it as a member
             ipset.flush(name)
         for name in names:
             with suppress(KernelRefusal):

@@ -1,7 +1,7 @@
-"""Ports of the network's bridge that the node has not made for its containers.
+"""Ports of the network's bridge that the node did not create for its containers.
 
-These are the veth pairs of ``weft attach-bridge``, called cables here, and all other ports that
-users and programs have added: a network device, a VLAN, a veth pair made by hand, a container or
+These are the veth pairs of ``weft attach-bridge``, and all other ports that
+users and programs have added: a network device, a VLAN, a veth pair created by hand, a container or
 virtual machine of other software. Ports for the node's containers are left out, so thousands of
 them cost nothing here. These functions block on netlink; call them from a worker thread.
 """
@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
-from weftnet.host.joined_bridges import OUR_END as CABLE
+from weftnet.host.joined_bridges import OUR_END
 from weftnet.linux import link_requests as req
 from weftnet.linux import rtnetlink as rt
 from weftnet.linux.devices import PORT
@@ -44,8 +44,8 @@ _FORWARDING: Final = 3
 class Role(Enum):
     """The purpose of a port.
 
-    A CABLE, made by ``weft attach-bridge``, joins another bridge of this host. A GUEST port leads
-    to a container or virtual machine, an UPLINK to anything else.
+    CABLE is the veth pair of ``weft attach-bridge``, which leads to another bridge of this host. A
+    GUEST port leads to a container or virtual machine, an UPLINK to anything else.
     """
 
     CABLE = "cable"
@@ -56,10 +56,10 @@ class Role(Enum):
 class BridgePort(msgspec.Struct, frozen=True):
     """A port of the bridge.
 
-    For a cable, ``far`` is the index of its far end, and ``other`` the bridge that has the far end
-    as a port, "" if none has. ``through`` is true if the far end forwards, which spanning tree may
-    delay. ``vlans`` are those that the other bridge lets pass there, with 0 for untagged frames, or
-    None if it passes everything.
+    For the veth pair to a joined bridge, ``far`` is the index of its far end, and ``other`` the
+    bridge that has the far end as a port, "" if none has. ``through`` is true if the far end
+    forwards, which spanning tree may delay. ``vlans`` are those that the other bridge lets pass
+    there, with 0 for untagged frames, or None if it passes everything.
     """
 
     index: int
@@ -91,7 +91,7 @@ class BridgePorts:
         #: Names of links that use the bridge as their lower device, such as VLANs, by index.
         self.stacked: dict[int, str] = {}
 
-    def picture(self) -> object:
+    def snapshot(self) -> object:
         """Return a value that changes whenever the set of ports or of links on the bridge does."""
         ports = {(each.name, each.role, each.other) for each in self.ports.values()}
         return ports, set(self.stacked.values())
@@ -99,7 +99,7 @@ class BridgePorts:
     def concerned(self, changes: Iterable[LinkChange]) -> set[int] | None:
         """Return the indexes of links that :meth:`refresh` must read again; None stands for all."""
         found: set[int] = set()
-        cables = {port.far: port.index for port in self.ports.values() if port.far}
+        near_ends = {port.far: port.index for port in self.ports.values() if port.far}
         for each in changes:
             if each.name in (self._bridge, PORT) and each.index not in (self.index, self.router):
                 return None
@@ -110,8 +110,8 @@ class BridgePorts:
             stands = each.lower in (self.index, *self.stacked) and not _is_own(each.name)
             if self.index and (known or joins or stands):
                 found.add(each.index)
-            if each.index in cables:
-                found.add(cables[each.index])
+            if each.index in near_ends:
+                found.add(near_ends[each.index])
         return found
 
     def refresh(self, indexes: set[int] | None) -> None:
@@ -122,15 +122,15 @@ class BridgePorts:
         """
         with RouteSocket() as host:
             if indexes is None:
-                self._start_again(host)
+                self._read_all(host)
                 return
-            found = _Found(self.index, dict(self.ports), dict(self.stacked))
+            found = _Scan(self.index, dict(self.ports), dict(self.stacked))
             for index in indexes:
                 found.take(host, index, find_link_of(host, index))
             self.ports, self.stacked = found.ports, found.stacked
 
     def set_forwarding(self, port: BridgePort, forwards: bool) -> None:
-        """Make a port forward, or only listen and forget the addresses that it has learnt.
+        """Make a port forward, or only listen and flush its FDB entries.
 
         Raises:
             NetlinkError: the kernel refused, as it does while spanning tree runs.
@@ -142,11 +142,11 @@ class BridgePorts:
             requests.insert(0, _change(self.index, self._bridge, delay))
             requests.append(_set_port(port, "FLUSH", None))
         with RouteSocket() as host:
-            for answer in host.batch(requests):
-                answer.check()
+            for response in host.batch(requests):
+                response.check()
         self.ports[port.index] = replace(port, forwards=forwards)
 
-    def _start_again(self, host: RouteSocket) -> None:
+    def _read_all(self, host: RouteSocket) -> None:
         bridge, router = find_link(host, self._bridge), find_link(host, PORT)
         if bridge is None or bridge.kind != "bridge":
             self.index, self.mac = 0, ""
@@ -154,20 +154,20 @@ class BridgePorts:
             self.index, self.mac = bridge.index, bridge.mac
         on_it = router is not None and router.bridge == self.index
         self.router = router.index if router is not None and on_it else 0
-        found = _Found(self.index, {}, {})
+        found = _Scan(self.index, {}, {})
         if self.index:
-            found.take_all(host)
+            found.read_all(host)
         self.ports, self.stacked = found.ports, found.stacked
 
 
-class _Found(msgspec.Struct, frozen=True):
-    """The result of one reading: ports of ``bridge`` and links that use it, by index."""
+class _Scan(msgspec.Struct, frozen=True):
+    """The result of one scan: ports of ``bridge`` and links that use it, by index."""
 
     bridge: int
     ports: dict[int, BridgePort]
     stacked: dict[int, str]
 
-    def take_all(self, host: RouteSocket) -> None:
+    def read_all(self, host: RouteSocket) -> None:
         """Read every link that may be a port of the bridge, or use it."""
         for each in _ports_of(host, self.bridge):
             if not _is_own(each.name):
@@ -190,12 +190,12 @@ class _Found(msgspec.Struct, frozen=True):
 
 
 def _is_own(name: str) -> bool:
-    """Return whether the node has made the link for a container or the router."""
-    return name.startswith(_OURS) and not name.startswith(CABLE)
+    """Return whether the node created the link for a container or the router."""
+    return name.startswith(_OURS) and not name.startswith(OUR_END)
 
 
 def _port(host: RouteSocket, link: Link) -> BridgePort:
-    if link.name.startswith(CABLE):
+    if link.name.startswith(OUR_END):
         far = find_link_of(host, link.peer_index) if link.peer_index else None
         other = find_link_of(host, far.bridge) if far is not None and far.bridge else None
         name = "" if other is None else other.name

@@ -1,8 +1,8 @@
-"""Watch over the ports by which LANs are joined to the network, to prevent loops.
+"""Loop prevention on the ports by which LANs are joined to the network.
 
-:mod:`host.lans.loop_guard` decides; this module has the sockets and changes the kernel's state. One
-task waits for all descriptors together: changes of links, and probes that arrive by the ports or
-from the router.
+:mod:`weftnet.host.lans.loop_guard` decides; this module has the sockets and changes the kernel's
+state. One task waits for all descriptors together: changes of links, and probes that arrive by the
+ports or from the router.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
-from weftnet.host.lans.loop_guard import Connection, LoopGuard
+from weftnet.host.lans.loop_guard import LanConnection, LoopGuard
 from weftnet.host.lans.loop_probe import IDENT_LEN, Phase
 from weftnet.host.lans.probe_socket import ProbeSocket
 from weftnet.linux.devices import PORT
@@ -35,10 +35,10 @@ _PAUSE_S: Final = 0.01
 _RETRY_S: Final = 1.0
 #: First byte of a MAC that belongs to no vendor; the rest is random.
 _LOCAL_MAC: Final = b"\x06"
-#: Most VLANs to send probes in; a host on a LAN can invent any number of them.
+#: The limit of VLANs to send probes in; a host on a LAN can invent any number of them.
 _VLANS_MAX: Final = 32
-#: How long after its last sign a loop is reported that the node must not stop.
-_TOLD_S: Final = 10.0
+#: How long a loop that the node must not break is reported after its last probe.
+_REPORT_S: Final = 10.0
 
 
 def is_about(warning: str, port: str) -> bool:
@@ -63,10 +63,10 @@ class JoinedLans:
         #: The VLANs that were in use on a LAN or in the network, the latest last.
         self._vlans: list[int] = []
         #: Indexes of links to read again; None stands for all.
-        self._news: set[int] | None = None
+        self._stale: set[int] | None = None
         self._started = False
         self._phases: dict[int, Phase] = {}
-        #: When the kernel may be asked again after a refusal.
+        #: Time of the next attempt after the kernel refused a port state.
         self._retry_s = 0.0
         #: Number of times that a connection was stopped because of a loop.
         self.loops = 0
@@ -76,15 +76,17 @@ class JoinedLans:
         with LinkEvents() as links, select.epoll() as poll, closing(self):
             poll.register(links, select.EPOLLIN)
             while True:
-                if self._news is None or self._news:
-                    await self._look(poll)
+                if self._stale is None or self._stale:
+                    await self._refresh(poll)
                 self._exchange_probes()
-                await self._carry_out()
+                await self._apply_phases()
                 await anyio.sleep(_PAUSE_S)
                 await self._wait(poll)
-                heard = links.read()
-                if self._news is not None:
-                    self._news = None if heard is None else self._ports.concerned(changes(heard))
+                datagrams = links.read()
+                if self._stale is not None:
+                    self._stale = (
+                        None if datagrams is None else self._ports.concerned(changes(datagrams))
+                    )
 
     def close(self) -> None:
         """Close the sockets for probes; the ports stay as they are."""
@@ -108,7 +110,7 @@ class JoinedLans:
                     f" and {port.other} takes over when that one is gone"
                 )
                 remedy = f"to remove this connection, run 'ip link delete {port.name}'"
-            elif port.role is Role.UPLINK and now_s - connection.looped_s < _TOLD_S:
+            elif port.role is Role.UPLINK and now_s - connection.looped_s < _REPORT_S:
                 text = (
                     f"frames go round in a loop: {port.name}, a port of {self._bridge}, leads to a"
                     f" LAN that {others} joins to the network, too"
@@ -119,10 +121,10 @@ class JoinedLans:
             found.append(NodeWarning(WarningCode.LAN_LOOP, text, remedy, port.name))
         return found
 
-    def _others(self, connection: Connection) -> str:
+    def _others(self, connection: LanConnection) -> str:
         """Name the other hosts that join the LAN of this connection."""
         names: set[str] = set()
-        for probe in connection.heard(time.monotonic(), _TOLD_S):
+        for probe in connection.recent_probes(time.monotonic(), _REPORT_S):
             ours = self._guard.find(probe.ident)
             if probe.phase is Phase.JOINED:
                 here = None if ours is None else self._ports.ports.get(ours.index)
@@ -133,26 +135,26 @@ class JoinedLans:
 
     # ---------------------------------------------------------------------------------------------
 
-    async def _look(self, poll: select.epoll) -> None:
+    async def _refresh(self, poll: select.epoll) -> None:
         """Read the links that have changed, and update sockets and guard."""
-        before = self._ports.picture()
+        before = self._ports.snapshot()
         try:
-            await anyio.to_thread.run_sync(self._ports.refresh, self._news)
+            await anyio.to_thread.run_sync(self._ports.refresh, self._stale)
         except NetlinkError as err:
             log.warning("ports of the bridge not read", extra=kv(err=str(err)))
-            self._news = None
+            self._stale = None
             return
-        self._news = set()
+        self._stale = set()
         self._guard.peer = bytes.fromhex(self._ports.mac.replace(":", ""))
-        self._follow_ports(poll)
+        self._sync_sockets(poll)
         for port in self._ports.ports.values():
             if port.vlans is not None and len(port.vlans) <= _VLANS_MAX:
                 self._learn(port.vlans)
         self._started = True
-        if before != self._ports.picture():
+        if before != self._ports.snapshot():
             self._on_ports(self._ports)
 
-    def _follow_ports(self, poll: select.epoll) -> None:
+    def _sync_sockets(self, poll: select.epoll) -> None:
         """Open and close sockets, so that each port to a LAN has one."""
         now_s = time.monotonic()
         lans = {
@@ -198,20 +200,20 @@ class JoinedLans:
                 self._sockets[index].send(probe.frame(self._mac, vlan))
 
     def _learn(self, vlans: Iterable[int]) -> None:
-        """Send probes in these VLANs, too, from now on."""
+        """Send probes in these VLANs, too."""
         fresh = [vlan for vlan in vlans if vlan and vlan not in self._vlans]
         if fresh:
             self._vlans = [*self._vlans, *fresh][-_VLANS_MAX:]
             for sock in self._sockets.values():
-                sock.know(self._vlans)
+                sock.ignore_vlans(self._vlans)
 
-    async def _carry_out(self) -> None:
-        """Make each cable forward or not, as the guard has decided."""
+    async def _apply_phases(self) -> None:
+        """Make the veth pair of each joined bridge forward or not, as the guard has decided."""
         for port in list(self._ports.ports.values()):
             connection = self._guard.get(port.index)
             if connection is None or port.role is not Role.CABLE:
                 continue
-            self._tell(port, connection)
+            self._log_phase(port, connection)
             forwards = connection.phase is Phase.JOINED
             if port.forwards == forwards or time.monotonic() < self._retry_s:
                 continue
@@ -221,7 +223,7 @@ class JoinedLans:
                 log.debug("state of port not set", extra=kv(port=port.name, err=str(err)))
                 self._retry_s = time.monotonic() + _RETRY_S
 
-    def _tell(self, port: BridgePort, connection: Connection) -> None:
+    def _log_phase(self, port: BridgePort, connection: LanConnection) -> None:
         """Log a connection's change of phase."""
         before = self._phases.get(port.index)
         self._phases[port.index] = phase = connection.phase
@@ -237,6 +239,6 @@ class JoinedLans:
     async def _wait(self, poll: select.epoll) -> None:
         """Wait for changed links, a probe, or the time to send one."""
         now_s = time.monotonic()
-        patience_s = _RETRY_S if self._news is None else self._guard.next_s() - now_s
-        with anyio.move_on_after(max(0.0, patience_s)):
+        timeout_s = _RETRY_S if self._stale is None else self._guard.next_s() - now_s
+        with anyio.move_on_after(max(0.0, timeout_s)):
             await anyio.wait_readable(poll.fileno())

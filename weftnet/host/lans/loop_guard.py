@@ -2,8 +2,8 @@
 
 Two hosts that join the same LAN to the network make a loop: LAN, host, network, host, LAN. Every
 broadcast frame would circulate in it without end. So each connection regularly sends a probe
-(:mod:`host.lans.loop_probe`) into its LAN. A probe that returns by another way than the LAN,
-usually from the router, proves a loop, whatever program the other host runs.
+(:mod:`weftnet.host.lans.loop_probe`) into its LAN. A probe that returns by another path than the
+LAN, usually from the router, proves a loop, whatever program the other host runs.
 
 - A new connection forwards nothing until no probe has returned for TEST_S. If other connections to
   the same LAN forward, or rank before it, it waits longer, TEST_LONGEST_S at most: the peers may
@@ -13,7 +13,8 @@ usually from the router, proves a loop, whatever program the other host runs.
 - A stopped connection continues to send probes, and is tested again once none has returned for
   HOLD_S.
 
-A port that the user has added to the bridge is never stopped, only reported; cables stop instead.
+A port that the user has added to the bridge is never stopped, only reported; the veth pairs of
+joined bridges stop instead.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ _OTHERS_YIELD_S: Final = 3.0
 _ALONE_S: Final = 1.0
 #: How long another connection counts as known after its last probe.
 _KNOWN_S: Final = 3.0
-#: Most other connections to remember, since a host on the LAN can invent any number of them.
+#: The limit of other connections to track, since a host on the LAN can invent any number of them.
 _OTHERS_MAX: Final = 32
 
 
-class Connection(msgspec.Struct):
+class LanConnection(msgspec.Struct):
     """A port that leads to a LAN. ``joined_ms`` is 0 if the node must not stop it."""
 
     index: int
@@ -63,12 +64,12 @@ class Connection(msgspec.Struct):
         """True if the node may stop the connection."""
         return self.joined_ms != 0
 
-    def heard(self, now_s: float, within_s: float = _KNOWN_S) -> Iterator[Probe]:
+    def recent_probes(self, now_s: float, within_s: float = _KNOWN_S) -> Iterator[Probe]:
         """Return the last probes of other connections that arrived within ``within_s``."""
         return (probe for probe, at_s in self.others.values() if now_s - at_s < within_s)
 
     def enter(self, phase: Phase, now_s: float) -> None:
-        """Change the phase and make the next probe due at once, to tell other hosts."""
+        """Change the phase and make the next probe due at once, to notify other hosts."""
         self.phase, self.since_s, self.next_probe_s = phase, now_s, now_s
 
 
@@ -77,24 +78,24 @@ class LoopGuard:
 
     def __init__(self, peer: bytes) -> None:
         self.peer = peer
-        self._connections: dict[int, Connection] = {}
+        self._connections: dict[int, LanConnection] = {}
 
     def add(
         self, index: int, ident: bytes, joined_ms: int, now_s: float, *, forwards: bool
     ) -> None:
         """Watch a port; with ``forwards`` the port forwards already and continues to do so."""
         phase = Phase.JOINED if forwards or not joined_ms else Phase.TESTING
-        self._connections[index] = Connection(index, ident, joined_ms, phase, now_s, now_s)
+        self._connections[index] = LanConnection(index, ident, joined_ms, phase, now_s, now_s)
 
     def remove(self, index: int) -> None:
-        """Forget a port."""
+        """Stop watching a port."""
         self._connections.pop(index, None)
 
-    def get(self, index: int) -> Connection | None:
+    def get(self, index: int) -> LanConnection | None:
         """Return the connection of this port."""
         return self._connections.get(index)
 
-    def find(self, ident: bytes) -> Connection | None:
+    def find(self, ident: bytes) -> LanConnection | None:
         """Return the connection of this host that sends probes with this ident."""
         return next((each for each in self._connections.values() if each.ident == ident), None)
 
@@ -105,7 +106,7 @@ class LoopGuard:
             connection.since_s = now_s
 
     def receive(self, index: int, frame: bytes, now_s: float) -> None:
-        """Take a frame that arrived by one of the connections, or by the router's port."""
+        """Handle a frame that arrived by one of the connections, or by the router's port."""
         probe = Probe.parse(frame)
         if probe is None:
             return
@@ -125,8 +126,8 @@ class LoopGuard:
             if now_s >= each.next_probe_s:
                 due.append((each.index, self._probe(each, now_s)))
                 each.probed_s = now_s
-                unsettled = each.phase is Phase.TESTING or self._loops(each, now_s)
-                each.next_probe_s = now_s + (SOON_S if unsettled else STEADY_S)
+                is_urgent = each.phase is Phase.TESTING or self._loops(each, now_s)
+                each.next_probe_s = now_s + (SOON_S if is_urgent else STEADY_S)
         return due
 
     def next_s(self) -> float:
@@ -135,27 +136,27 @@ class LoopGuard:
 
     # ---------------------------------------------------------------------------------------------
 
-    def _probe(self, each: Connection, now_s: float) -> Probe:
+    def _probe(self, each: LanConnection, now_s: float) -> Probe:
         return Probe(each.phase, self.peer, each.joined_ms, each.ident, now_s)
 
-    def _loops(self, each: Connection, now_s: float) -> bool:
+    def _loops(self, each: LanConnection, now_s: float) -> bool:
         """Return whether a stoppable connection forwards although a probe returned lately."""
         recent = each.looped_s is not None and now_s - each.looped_s < HOLD_S
         return recent and each.phase is Phase.JOINED and each.stoppable
 
-    def _note_other(self, here: Connection, probe: Probe, now_s: float) -> None:
+    def _note_other(self, here: LanConnection, probe: Probe, now_s: float) -> None:
         if probe.ident not in here.others and len(here.others) >= _OTHERS_MAX:
             oldest = min(here.others, key=lambda ident: here.others[ident][1])
             del here.others[oldest]
         known = here.others.get(probe.ident)
         here.others[probe.ident] = (probe, now_s)
         if known is None or now_s - known[1] >= _KNOWN_S:
-            # tell the other connection of this one soon, since one of them may have to stop
+            # announce this connection to the other soon, since one of them may have to stop
             here.next_probe_s = min(here.next_probe_s, here.probed_s + SOON_S)
 
-    def _note_return(self, sender: Connection, probe: Probe, now_s: float) -> None:
+    def _note_return(self, sender: LanConnection, probe: Probe, now_s: float) -> None:
         if not 0 <= now_s - probe.sent_s < HOLD_S:
-            return  # the probe was delayed on its way, and proves nothing any more
+            return  # the probe is too old to prove anything
         if sender.looped_s is None or now_s - sender.looped_s > HOLD_S:
             sender.loop_since_s = now_s
         sender.looped_s = now_s
@@ -166,15 +167,15 @@ class LoopGuard:
         ):
             sender.enter(Phase.REFUSED, now_s)
 
-    def _yields(self, sender: Connection, sent_s: float, now_s: float) -> bool:
-        joined = [each for each in sender.heard(now_s) if each.phase is Phase.JOINED]
+    def _yields(self, sender: LanConnection, sent_s: float, now_s: float) -> bool:
+        joined = [each for each in sender.recent_probes(now_s) if each.phase is Phase.JOINED]
         own_rank = self._probe(sender, now_s).rank
         if any(each.rank < own_rank for each in joined):
             return True
-        patience_s = _OTHERS_YIELD_S if joined else _ALONE_S
-        return sent_s - sender.loop_since_s >= patience_s
+        timeout_s = _OTHERS_YIELD_S if joined else _ALONE_S
+        return sent_s - sender.loop_since_s >= timeout_s
 
-    def _advance(self, each: Connection, now_s: float) -> None:
+    def _advance(self, each: LanConnection, now_s: float) -> None:
         if each.phase is Phase.REFUSED and now_s - (each.looped_s or 0.0) >= HOLD_S:
             each.enter(Phase.TESTING, now_s)
         if each.phase is not Phase.TESTING or now_s - each.since_s < TEST_S:
@@ -182,7 +183,7 @@ class LoopGuard:
         own_rank = self._probe(each, now_s).rank
         before_us = any(
             other.phase is Phase.JOINED or (other.phase is Phase.TESTING and other.rank < own_rank)
-            for other in each.heard(now_s)
+            for other in each.recent_probes(now_s)
         )
         if not before_us or now_s - each.since_s >= TEST_LONGEST_S:
             each.enter(Phase.JOINED, now_s)

@@ -10,11 +10,11 @@
 
 The probe is a broadcast frame, since such frames circulate in a loop. Hosts ignore its type, which
 IEEE 802 reserves for local experiments. No interface has its source address, so switches do not
-learn a wrong place of any device. ``ident`` is random: by this a sender recognises its own probes
+learn a wrong port for any device. ``ident`` is random: by this a sender recognises its own probes
 when they return. ``sent at`` is the sender's own clock and has no meaning for others.
 
 A switch may pass some VLANs only, or only tagged frames. So the probe is also sent with the tag of
-each VLAN that is in use: 8100 and the VLAN's number then stand before the type.
+each VLAN that is in use: 8100 and the VLAN's number then precede the type.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class ProbeSocket:
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
         self._socket = socket.socket(socket.AF_PACKET, kind, 0)
         try:
-            self.know(known)
+            self.ignore_vlans(known)
             self._socket.setsockopt(_SOL_PACKET, _IGNORE_OUTGOING, 1)
             self._socket.setsockopt(_SOL_PACKET, _AUXDATA, 1)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_LEN)
@@ -80,8 +80,8 @@ class ProbeSocket:
         """Close the socket."""
         self._socket.close()
 
-    def know(self, vlans: Iterable[int]) -> None:
-        """Receive no more broadcasts of these VLANs, but of all others."""
+    def ignore_vlans(self, vlans: Iterable[int]) -> None:
+        """Filter out the broadcasts of these VLANs, and of no others."""
         socket_filter.attach(self._socket, _program(vlans))
 
     def send(self, frame: bytes) -> None:

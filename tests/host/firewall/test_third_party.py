@@ -1,4 +1,4 @@
-"""Chains of others that drop the overlay's traffic, whoever may change them."""
+"""Third-party chains that drop the overlay's traffic, whoever may change them."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ NFT_JUMPS = (
 
 
 @pytest.mark.parametrize("rules", [IPTABLES_JUMPS, NFT_JUMPS])
-def test_a_chain_further_on_drops(rules: str) -> None:
+def test_a_jump_target_that_drops_is_found(rules: str) -> None:
     @in_netns
     async def run() -> None:
         sh(rules)
@@ -168,8 +168,8 @@ async def test_a_refusal_does_not_keep_other_chains_closed() -> None:
         firewall = Firewall(HostRules())
         await firewall.reconcile()
         assert firewall.problem == (
-            "open inet a f: it drops what it forwards, and its table belongs to another program;"
-            " let that accept what comes and goes by weave"
+            "open inet a f: it drops forwarded packets, and its table belongs to another program;"
+            " make that program accept packets from and to weave"
         )
         assert firewall.opened == ["ip x f"]
         assert [each.chain for each in await foreign.find_obstacles("weave")] == ["inet a f"]
@@ -186,7 +186,9 @@ COMMAND = (
 )
 
 
-def test_firewalld_is_asked_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_firewalld_is_configured_by_firewall_cmd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked = tmp_path / "asked"
     tool = tmp_path / "firewall-cmd"
     tool.write_text(
@@ -233,7 +235,7 @@ def _lines(path: Path) -> list[str]:
 async def test_a_table_of_another_program_is_not_a_lack_of_privilege() -> None:
     with owner("ip x", "f"):
         rule = {"family": "ip", "table": "x", "chain": "f", "expr": [{"accept": None}]}
-        with pytest.raises(NftError, match="another program's") as refusal:
+        with pytest.raises(NftError, match="another program owns") as refusal:
             await nft.transact([{"add": {"rule": rule}}])
         assert refusal.value.errno == errno.EPERM
         assert "run as root" not in str(refusal.value)
@@ -269,7 +271,7 @@ def test_joined_containers_of_docker_are_opened(tool: str) -> None:
             assert accept.startswith(f"-A PREROUTING -d {subnet} -i weave ")
             assert drop == rule
         assert firewall.problem == ""
-        # the cable is gone
+        # the bridge is no longer joined
         await firewall.apply(replace(firewall.rules, joined=()))
         await firewall.reconcile()
         assert sh(f"{tool} -t raw -S PREROUTING") == before

@@ -14,7 +14,7 @@ from tests.native.namespace import in_new_netns
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.ranges import settle_range
 from weftnet.host.foreign_routes import foreign_routes
-from weftnet.host.gateways import give_gateway, given_gateways, take_gateway
+from weftnet.host.gateways import give_gateway, given_gateways, remove_gateway
 from weftnet.host.overlap import OverlapError
 from weftnet.ipam.settings import DEFAULT_RANGE
 from weftnet.linux.rtnetlink import RouteSocket
@@ -47,12 +47,12 @@ def test_gateways_of_other_bridges_do_not_count(tmp_path: Path) -> None:
     assert settle_range(None, "weave", [], prefix) == DEFAULT_RANGE
     with RouteSocket() as host:
         assert [bridge for bridge, _ in given_gateways(host)] == list(bridges)
-        take_gateway(host, "storage", IPv4Interface("10.40.0.1/16"))
+        remove_gateway(host, "storage", IPv4Interface("10.40.0.1/16"))
         assert [bridge for bridge, _ in given_gateways(host)] == list(bridges[1:])
 
 
 @in_new_netns
-def test_what_others_have_given_a_bridge_counts(tmp_path: Path) -> None:
+def test_third_party_addresses_of_a_bridge_count(tmp_path: Path) -> None:
     make_bridge("weave")
     make_bridge("docker0", "10.33.0.1/16")
     make_bridge("storage")

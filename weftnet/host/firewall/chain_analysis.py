@@ -1,12 +1,13 @@
-"""Analysis of foreign chains: whether they drop the network's traffic, and the node's rules there.
+"""Analysis of third-party chains: whether they drop the network's traffic or have the node's rules.
 
-The functions take rules of :mod:`host.firewall.chain_rules` and do no I/O. A chain *drops* if it
-refuses packets that none of its rules accepts: by its policy, or by a rule without conditions. Such
-a chain has the network by accident, so the node may open it. A rule that names the bridge or its
-ports, or a whole protocol of bridged frames, was written for a purpose. The node only reports it.
+The functions take rules of :mod:`weftnet.host.firewall.chain_rules` and do no I/O. A chain *drops*
+if it refuses packets that none of its rules accepts: by its policy, or by a rule without
+conditions. Such a chain blocks the network by accident, so the node may open it. A rule that names
+the bridge or its ports, or a whole protocol of bridged frames, is deliberate. The node only reports
+it.
 
 Only the node's IPv4 table checks packets to containers. So IPv6 packets are let out, and let in as
-answers, but not let in from elsewhere.
+replies, but not let in from elsewhere.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ import msgspec
 from weftnet.host.firewall import firewalld
 from weftnet.host.firewall.chain_rules import (
     ACCEPT,
-    ANSWERS,
     BRIDGE_IN,
     BRIDGE_OUT,
     DROP,
@@ -27,6 +27,7 @@ from weftnet.host.firewall.chain_rules import (
     NEW,
     OUT,
     PROTOCOL,
+    REPLIES,
     RETURN,
     STATE,
     Condition,
@@ -53,8 +54,8 @@ _HOOKS: Final = frozenset((*_ENTERING, *_LEAVING))
 _NEEDED: Final = {"ip": {"ip"}, "inet": {"ip"}, "ip6": {"ip6"}, BRIDGE: {"ip", "arp"}}
 #: Key of a condition → the side of the bridge that it is about.
 _SIDES: Final = {IN: IN, BRIDGE_IN: IN, OUT: OUT, BRIDGE_OUT: OUT}
-#: States of connections, without those of packets that nobody needs.
-_STATES: Final = frozenset({NEW, *ANSWERS})
+#: Conntrack states, without "invalid" and "untracked".
+_STATES: Final = frozenset({NEW, *REPLIES})
 #: Table of the network policy controller.
 _POLICY_TABLE: Final = "weave_npc"
 
@@ -73,7 +74,7 @@ class Chain(msgspec.Struct, frozen=True, order=True):
 
     @property
     def is_iptables(self) -> bool:
-        """True if the chain has the name of iptables' own; another program may have made it."""
+        """True if the chain has the name of iptables' own; another program may have created it."""
         is_named = self.table == "filter" and self.name in ("INPUT", "FORWARD", "OUTPUT")
         return self.family in ("ip", "ip6") and is_named
 
@@ -96,7 +97,7 @@ class Chain(msgspec.Struct, frozen=True, order=True):
     def wanted(self, bridge: str) -> Wanted:
         """Return the accept rules that open the chain for a bridge."""
         enters = {"in": (condition(IN, bridge),)}
-        answers = {"answers": (condition(OUT, bridge), condition(STATE, *ANSWERS))}
+        replies = {"answers": (condition(OUT, bridge), condition(STATE, *REPLIES))}
         if self.family != BRIDGE and self.hook != FORWARD:
             return enters if self.hook in _ENTERING else {"out": (condition(OUT, bridge),)}
         match self.family:
@@ -104,9 +105,9 @@ class Chain(msgspec.Struct, frozen=True, order=True):
                 return enters | {"out": (condition(OUT, bridge),)}
             case "inet":
                 only_ipv4 = {"out": (condition(OUT, bridge), condition(PROTOCOL, "ip"))}
-                return enters | only_ipv4 | answers
+                return enters | only_ipv4 | replies
             case "ip6":
-                return enters | answers
+                return enters | replies
         into, out_of = (BRIDGE_IN, BRIDGE_OUT) if self.is_legacy else (IN, OUT)
         name = bridge if self.is_legacy else PORTS
         found = {"in": condition(into, name)} if self.hook in _ENTERING else {}
@@ -116,8 +117,8 @@ class Chain(msgspec.Struct, frozen=True, order=True):
         return {key: (each,) for key, each in found.items()}
 
 
-def foreign_chains(listing: nft.Listing, hooks: tuple[str, ...] = _BETWEEN) -> list[Chain]:
-    """Find the foreign chains that may drop frames, or packets at one of ``hooks``."""
+def third_party_chains(listing: nft.Listing, hooks: tuple[str, ...] = _BETWEEN) -> list[Chain]:
+    """Find the third-party chains that may drop frames, or packets at one of ``hooks``."""
     return sorted(
         Chain(chain["family"], chain["table"], chain["name"], chain["hook"])
         for each in listing
@@ -150,7 +151,7 @@ class ChainState(msgspec.Struct):
     - ``is_closed``: among them are packets of the bridge.
     - ``is_opened``: the chain has each of the node's rules once, ahead of what drops packets.
     - ``ours``: the node's rules.
-    - ``jumps``: chains that all packets pass on their way, and which may drop them, too.
+    - ``jumps``: chains that all packets traverse, and which may drop them, too.
     - ``aimed``: rules that drop the bridge's packets by their conditions.
     - ``partial``: rules that drop some of the bridge's frames.
     """
@@ -174,7 +175,7 @@ class ChainState(msgspec.Struct):
 
 
 def judge(chain: Chain, bridge: str, policy: str, rules: Iterable[Rule]) -> ChainState:
-    """Find out what a chain does to the traffic of a bridge."""
+    """Determine what a chain does to the traffic of a bridge."""
     walk = _Walk(chain, bridge)
     for rule in rules:
         walk.take(rule)
@@ -182,7 +183,7 @@ def judge(chain: Chain, bridge: str, policy: str, rules: Iterable[Rule]) -> Chai
 
 
 class _Walk:
-    """The way of the bridge's packets through the rules of a chain."""
+    """The path of the bridge's packets through the rules of a chain."""
 
     def __init__(self, chain: Chain, bridge: str) -> None:
         self._family, self._bridge = chain.family, bridge
@@ -191,17 +192,17 @@ class _Walk:
         sides = {name: frozenset(map(_side, each)) for name, each in self._wanted.items()}
         needed = _NEEDED[chain.family]
         self._missing = {side: set(needed) for side in sides.values()}
-        #: The protocols that no rule of others has accepted yet from the bridge to the bridge.
+        #: The protocols that no third-party rule has accepted yet from the bridge to the bridge.
         self._within = {frozenset.union(*sides.values()) - {STATE}: set(needed)}
         #: True after a rule that may have accepted some of the packets, or all.
-        self._is_doubtful = False
+        self._is_uncertain = False
         #: True after a rule that has decided about all other packets, or returned them.
         self._is_decided = self._is_returned = False
         self._names: list[str] = []
         self._state = ChainState()
 
     def take(self, rule: Rule) -> None:
-        """Take the next rule."""
+        """Evaluate the next rule."""
         name = self._name_of_ours(rule)
         if name is not None:
             self._names.append(name)
@@ -251,13 +252,13 @@ class _Walk:
                 del missing[wanted]
 
     def _take_aimed(self, rule: Rule) -> None:
-        """Take a rule with conditions that may apply to packets from the bridge to the bridge."""
+        """Evaluate a conditional rule that may apply to packets from the bridge to the bridge."""
         found = [self._is_true(each) for each in rule.conditions]
         if False in found:
             return
         if not rule.refuses:
-            self._is_doubtful |= bool(rule.verdict or rule.jump)
-        elif None not in found and not self._is_doubtful:
+            self._is_uncertain |= bool(rule.verdict or rule.jump)
+        elif None not in found and not self._is_uncertain:
             self._state.aimed.append(rule)
         elif self._family == BRIDGE:
             self._state.partial.append(rule)
@@ -272,7 +273,7 @@ class _Walk:
             return bool(needed - each.values if each.negated else needed & each.values)
         if each.key == STATE:
             states = _STATES - each.values if each.negated else each.values
-            return states >= set(ANSWERS) if for_all else NEW in states
+            return states >= set(REPLIES) if for_all else NEW in states
         if each.key not in _SIDES:
             return None
         names_ports = self._family == BRIDGE and each.key in (IN, OUT)
@@ -284,7 +285,7 @@ class _Walk:
         return every if for_all else some
 
     def _name_of_ours(self, rule: Rule) -> str | None:
-        """Return the name of a rule of the node, "" for one that an earlier release made."""
+        """Return the name of a rule of the node, "" for one that an earlier release added."""
         same = (name for name, each in self._wanted.items() if set(each) == set(rule.conditions))
         mark = f"weft {self._bridge}"
         if self._is_marked:
@@ -298,7 +299,7 @@ def _side(each: Condition) -> str:
 
 
 def _covers(pattern: str, name: str) -> bool:
-    """Return whether ``pattern`` fits every name that ``name``, a name or a pattern, fits."""
+    """Return whether ``pattern`` matches all that ``name``, a name or a pattern, matches."""
     if pattern.endswith("*"):
         return name.rstrip("*").startswith(pattern[:-1])
     return pattern == name
