@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import os
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -30,6 +31,7 @@ from tests.control.processes import Running, until
 from tests.http_clients import unix_transport
 from tests.native.namespace import in_new_netns
 from weftnet.cli.main import main
+from weftnet.containers.runtimes import names
 
 BRIDGE_ADDRESS = "10.32.1.254/16"
 ALLOCATE = ("--ipalloc-init", "consensus=1", "--ipalloc-default-subnet", "10.32.1.0/24")
@@ -170,6 +172,41 @@ def test_a_container_by_hand(tmp_path: Path) -> None:
             for each in (process, second):
                 each.kill()
                 each.wait()
+
+
+@in_new_netns
+@pytest.mark.timeout(120)
+def test_a_named_namespace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_bridge("weave", BRIDGE_ADDRESS)
+    monkeypatch.setattr(names, "NAMED", tmp_path)
+    with new_netns() as one, Daemon(tmp_path) as node:
+        path = f"/proc/{os.getpid()}/fd/{one.fileno()}"
+        (tmp_path / "c1").symlink_to(path)
+        assert node.says("attach", "c1") == "10.32.1.1\n"
+        assert node.says("attach", f"--netns={path}", "net:10.32.2.0/24", "c1") == "10.32.2.1\n"
+        assert {"10.32.1.1/24", "10.32.2.1/24"} <= set(addresses_in(one, "ethwe"))
+        assert "/nowhere" in node.refuses("attach", "--netns", "/nowhere", "c2")
+
+
+@in_new_netns
+@pytest.mark.timeout(120)
+def test_attach_reports_its_wait_and_the_stop_of_the_node(tmp_path: Path) -> None:
+    """The second peer of the consensus never comes; the test stops the node during the wait."""
+    make_bridge("weave")
+    with new_netns() as one, Daemon(tmp_path, "--ipalloc-init", "consensus=2") as node:
+
+        class Stderr(io.StringIO):
+            def write(self, text: str) -> int:
+                if "waiting for" in text:
+                    node.process.send_signal(signal.SIGTERM)
+                return super().write(text)
+
+        path = f"/proc/{os.getpid()}/fd/{one.fileno()}"
+        with contextlib.redirect_stderr(Stderr()) as stderr:
+            assert main(["attach", "--netns", path, "c1", "--http-addr", str(node.api)]) == 1
+        first, last = stderr.getvalue().splitlines()
+        assert first.startswith("weft: waiting for ")
+        assert "the node stops" in last
 
 
 @in_new_netns

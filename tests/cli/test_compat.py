@@ -10,7 +10,7 @@ from tests.control.processes import weft
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from weftnet.cli import main
-from weftnet.cli.compat import NOT_ROOT, REMOVED
+from weftnet.cli.commands.compat import REMOVED
 
 
 def test_help_is_a_command() -> None:
@@ -48,7 +48,7 @@ def test_local_is_for_root(
     assert capsys.readouterr().out.startswith("weft ")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert main.main(["--local", "version"]) == 1
-    assert capsys.readouterr() == ("", f"{NOT_ROOT}\n")
+    assert capsys.readouterr() == ("", f"{main.NOT_ROOT}\n")
 
 
 @in_new_netns

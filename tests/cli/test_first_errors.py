@@ -8,8 +8,7 @@ import sys
 import pytest
 
 from weftnet.base.errors import AccessDeniedError, ConfigError, NetlinkError
-from weftnet.cli.main import main
-from weftnet.cli.quick import complain
+from weftnet.cli.main import complain, main
 from weftnet.containers.runtimes import names
 from weftnet.containers.runtimes.docker import SocketDeniedError
 

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from weftnet.cli import quick, terminal
+from weftnet.cli import terminal
+from weftnet.cli.commands import attach
 
 _PAGE = "    Router: ready (pid 1)\n   Warning: no password\n"
 _ROWS: list[dict[str, Any]] = [
@@ -25,7 +26,7 @@ def _terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_scripts_get_plain_lines() -> None:
     assert terminal.marked(_PAGE) == _PAGE
-    assert quick.listed(_ROWS).splitlines()[1] == "c1 02:00:00:00:00:02 10.32.0.2/12"
+    assert attach.listed(_ROWS).splitlines()[1] == "c1 02:00:00:00:00:02 10.32.0.2/12"
 
 
 @pytest.mark.usefixtures("_terminal")
@@ -36,8 +37,23 @@ def test_people_get_colours_and_a_heading(monkeypatch: pytest.MonkeyPatch) -> No
     assert terminal.marked("fail  nft  missing") == "\x1b[31mfail\x1b[0m  nft  missing"
     monkeypatch.setenv("NO_COLOR", "1")
     assert terminal.marked(_PAGE) == _PAGE
-    assert quick.listed(_ROWS).splitlines() == [
+    assert attach.listed(_ROWS).splitlines() == [
         "CONTAINER     NAME        MAC                ADDRESSES",
         "abababababab  shop/web-0  02:00:00:00:00:01",
         "c1                        02:00:00:00:00:02  10.32.0.2/12",
+    ]
+
+
+def test_attachments_as_lines() -> None:
+    attached = {
+        "Expose": {"Mac": "ce:01:00:00:00:01", "Addresses": ["10.32.0.1/12"]},
+        "Attachments": [
+            {"Container": "ab" * 32, "Mac": "02:00:00:00:00:01", "Addresses": ["10.32.0.2/12"]},
+            {"Container": "web1", "Mac": "02:00:00:00:00:02", "Addresses": []},
+        ],
+    }
+    assert attach.listed(attach.rows_of(attached)).splitlines() == [
+        "weave:expose ce:01:00:00:00:01 10.32.0.1/12",
+        "abababababab 02:00:00:00:00:01 10.32.0.2/12",
+        "web1 02:00:00:00:00:02",
     ]

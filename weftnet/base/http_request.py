@@ -1,31 +1,46 @@
-"""HTTP requests of the command line, over TCP or a Unix socket.
+"""A small HTTP/1.1 client for the command line: one request per connection, over TCP or Unix.
 
-They use httpcore without httpx, which takes longer to import than most commands run.
+httpcore and http.client take longer to import than most commands run. This client talks only to a
+node's API and to container runtimes, so it has no TLS, no redirects and no proxies.
+
+Ref: RFC 9112 §6.3 (message body length), §7.1 (chunked transfer coding).
 """
 
 from __future__ import annotations
 
 import json
+import re
+import socket
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
-from urllib.parse import urlsplit
+from typing import Any, BinaryIO, Final, NamedTuple
 
-import httpcore
-import msgspec
+from weftnet.base.errors import WeftError
 
-#: Errors of a request that reached no server: none listens there, or access is denied.
-UNREACHED: Final = (httpcore.ConnectError, httpcore.ConnectTimeout)
-#: Errors of a connection that the server closed before its answer was complete.
-CUT_OFF: Final = (httpcore.ReadError, httpcore.RemoteProtocolError)
-#: All errors that leave a request without an answer, those above included.
-NO_ANSWER: Final = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.TimeoutException)
 #: The longest path and query that our own server, and most others, accept.
 TARGET_LEN_MAX: Final = 60_000
+_READ_LEN: Final = 1 << 16
+_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})\b")
 
 
-class Answer(msgspec.Struct, frozen=True):
-    """The server's answer to a request for ``path``."""
+class RequestError(WeftError):
+    """A request that got no valid response."""
+
+
+class ServerDownError(RequestError):
+    """A connection that failed, or was closed before the response was complete."""
+
+
+NO_ANSWER: Final = RequestError
+
+
+def is_denied(error: RequestError) -> bool:
+    """Return whether a request failed because this user may not open the socket."""
+    return error.denied
+
+
+class Response(NamedTuple):
+    """The server's response to a request for ``path``."""
 
     status: int
     content: bytes
@@ -47,36 +62,94 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def request(
-    where: Path | str,
+    server: Path | str,
     method: str,
     target: str,
     *,
     headers: Mapping[str, str] | None = None,
-    content: str | None = None,
+    content: str = "",
     timeout_s: float | None,
-) -> Answer:
-    """Send a request to ``where``, a Unix socket or ``host:port``, and return the answer.
+) -> Response:
+    """Send a request to ``server``, a Unix socket or ``IP:PORT``, and return the response.
 
     ``target`` is path and query, quoted. ``timeout_s`` limits each step: connecting, sending, and
-    every piece of the answer; None sets no limit. A proxy that the environment names is not used,
-    since the server is on our own host or on one that the user named.
+    every read; None sets no limit.
 
     Raises:
-        One of :data:`NO_ANSWER`.
+        ServerDownError: nothing listens, access is denied, or the connection was closed early.
+        RequestError: the target is invalid, a step timed out, or the response is not HTTP.
     """
-    over_unix = isinstance(where, Path)
-    host = "localhost" if over_unix else where
-    with httpcore.ConnectionPool(uds=str(where) if over_unix else None) as pool:
-        answer = pool.request(
-            method,
-            f"http://{host}{target}",
-            headers=[(name, value) for name, value in (headers or {}).items()],
-            content=None if content is None else content.encode(),
-            extensions={"timeout": dict.fromkeys(("connect", "read", "write", "pool"), timeout_s)},
-        )
-    return Answer(answer.status, answer.content, urlsplit(target).path)
+    if not re.fullmatch("[!-~]+", target):
+        raise RequestError(f"invalid request target {target!r}")
+    body = content.encode()
+    fields = {
+        "Host": "localhost" if isinstance(server, Path) else server,
+        "Connection": "close",
+        "Content-Length": len(body),
+        **(headers or {}),
+    }
+    head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+    with _connect(server, timeout_s) as sock, sock.makefile("rb") as stream:
+        try:
+            sock.sendall(f"{method} {target} HTTP/1.1\r\n{head}\r\n".encode() + body)
+            return Response(*_read_response(stream), target.partition("?")[0])
+        except TimeoutError as err:
+            raise RequestError("timed out") from err
+        except OSError as err:
+            raise ServerDownError(str(err)) from err
+        except ValueError as err:
+            raise RequestError("the response is not HTTP") from err
 
 
-def is_denied(error: Exception) -> bool:
-    """Return whether a request failed because this user may not open the socket."""
-    return any(isinstance(cause, PermissionError) for cause in error.args)
+def _connect(server: Path | str, timeout_s: float | None) -> socket.socket:
+    try:
+        if isinstance(server, str):
+            host, _, port = server.rpartition(":")
+            return socket.create_connection((host.strip("[]"), int(port)), timeout_s)
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.settimeout(timeout_s)
+            sock.connect(str(server))
+            return sock.dup()
+    except OSError as err:
+        error = ServerDownError(str(err))
+        error.denied = isinstance(err, PermissionError)
+        raise error from err
+
+
+def _read_response(stream: BinaryIO) -> tuple[int, bytes]:
+    """Return status and body. Raises ValueError if the bytes are not HTTP."""
+    if (status := _STATUS_LINE.match(_read_line(stream))) is None:
+        raise ValueError("invalid status line")
+    fields = {}
+    while line := _read_line(stream):
+        name, _, value = line.lower().partition(b":")
+        fields[name] = value.strip()
+    if fields.get(b"transfer-encoding") == b"chunked":
+        chunks = []
+        while length := int(_read_line(stream).partition(b";")[0], 16):
+            chunks.append(_read_exactly(stream, length))
+            _read_line(stream)
+        return int(status[1]), b"".join(chunks)
+    if b"content-length" in fields:
+        return int(status[1]), _read_exactly(stream, int(fields[b"content-length"]))
+    return int(status[1]), stream.read()
+
+
+def _read_line(stream: BinaryIO) -> bytes:
+    line = stream.readline(_READ_LEN)
+    if len(line) == _READ_LEN:
+        raise ValueError("line too long")
+    if not line.endswith(b"\n"):
+        raise ConnectionError("the server closed the connection")
+    return line.rstrip(b"\r\n")
+
+
+def _read_exactly(stream: BinaryIO, length: int) -> bytes:
+    if length < 0:
+        raise ValueError("negative length")
+    data = bytearray()
+    while len(data) < length:  # in pieces, since read() allocates whatever the server announces
+        if not (piece := stream.read(min(length - len(data), _READ_LEN))):
+            raise ConnectionError("the server closed the connection")
+        data += piece
+    return bytes(data)

@@ -5,7 +5,6 @@ The functions ask the running node, podman and Docker. Whatever does not answer 
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 from contextlib import suppress
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from weftnet.base.errors import WeftError
+from weftnet.cli import client
 from weftnet.control.options.common import DEFAULT_HTTP_ADDR
 
 _NAMED: Final = Path("/var/run/netns")
@@ -55,13 +55,10 @@ def lost_owners() -> list[str]:
 
 
 def _ask(path: str) -> dict[str, Any]:
-    from weftnet.cli.client import check, get
 
     where = os.environ.get("WEAVE_HTTP_ADDR", DEFAULT_HTTP_ADDR)
-    with suppress(WeftError, ValueError):
-        answer = get(where, path, "application/json")
-        check(answer)
-        found = json.loads(answer.text)
+    with suppress(WeftError):
+        found = client.call_json(where, "GET", path, timeout_s=client.TIMEOUT_S)
         if isinstance(found, dict):
             return found
     return {}

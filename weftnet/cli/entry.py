@@ -1,25 +1,22 @@
-"""The entry of ``weft``, which ends quietly on Ctrl-C, even during imports."""
+"""The entry point of ``weft``. It exits quietly on Ctrl-C, even during imports."""
 
 from __future__ import annotations
 
+import signal
 import sys
-from typing import Final
-
-from weftnet.cli import quick
-
-EXIT_INTERRUPTED: Final = 130
 
 
 def main() -> int:
     """Run this process's command line and return the exit code."""
     try:
-        code = quick.run(sys.argv[1:])
-        if code is not None:
-            return code
+        if sys.argv[1:] == ["kube-spare"]:  # idles on every node, so it does not load the parser
+            from weftnet.cli.launch import spare
+
+            return spare.main()
         from weftnet.base.importing import importing
 
         with importing():
             from weftnet.cli.main import main as run
         return run()
     except KeyboardInterrupt:
-        return EXIT_INTERRUPTED
+        return 128 + signal.SIGINT

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from weftnet.base.errors import WeftError
-from weftnet.cli.client import get
+from weftnet.cli import client
 
 #: Time between two questions to the node, and their number before a message without a known reason.
 LOOK_S: Final = 1.0
@@ -40,7 +40,7 @@ def _tell(http_addr: str, ident: str, done: threading.Event) -> None:
     while not done.wait(LOOK_S):
         looks += 1
         try:
-            found = get(http_addr, "/ipinfo/waiting", "application/json").json()
+            found = client.get(http_addr, "/ipinfo/waiting", client.JSON).json()
             causes = [each["Cause"] for each in found if _is_for(each["For"], ident)]
         except (WeftError, ValueError, LookupError, TypeError):
             causes = []

@@ -10,7 +10,7 @@ import pytest
 
 from tests.cli.launch.test_supervisor import Supervised, scripted
 from tests.control.processes import Running, until, weft
-from weftnet.cli import quick
+from weftnet.cli.main import main
 
 
 @pytest.fixture
@@ -54,11 +54,11 @@ def test_a_new_container_lets_the_spare_begin(
     monkeypatch.setenv("WEFT_SPARE_SOCKET", str(tmp_path / "spare"))
     with node(tmp_path) as first:
         until_known(spare)
-        assert quick.run(["kube-node"]) is None
+        assert main(["kube-node", "--version"]) == 0
         assert not capsys.readouterr().err
         first.signal(signal.SIGKILL)
         until(lambda: "was killed" in spare.stderr, "the spare begins", 30)
-        assert quick.run(["kube-node"]) is None
+        assert main(["kube-node", "--version"]) == 0
         assert "follows in a moment" in capsys.readouterr().err
 
 

@@ -7,6 +7,7 @@ host themselves. Source of truth: docs/protocol/node.md#attaching-a-container, #
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Iterable
 from pathlib import Path
@@ -15,12 +16,17 @@ from typing import Annotated, Any, Final
 import typer
 
 from weftnet.base.errors import ConfigError
-from weftnet.cli import completion
+from weftnet.cli import client, completion
 from weftnet.cli.commands.own_bridge import own_bridge
-from weftnet.cli.quick import EXPOSE_ID, MADE_ID, listed, rows_of
+from weftnet.cli.patience import telling
+from weftnet.cli.terminal import is_terminal, table
 from weftnet.control.options import common as opt
 
 EXIT_LEAKS: Final = 1
+EXPOSE_ID: Final = "weave:expose"
+_ID_SHOWN_LEN: Final = 12
+#: An id as runtimes create them, in contrast to a name chosen by a user.
+MADE_ID: Final = re.compile("[0-9a-f]{12,}")
 
 app = typer.Typer()
 
@@ -170,9 +176,6 @@ def attach(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Put a running container on the network."""
-    from weftnet.cli.client import change_json
-    from weftnet.cli.patience import telling
-
     if rewrite_hosts or add_host:
         print("weft: --rewrite-hosts, --add-host: the runtime writes /etc/hosts", file=sys.stderr)
     addresses, container = _split(words, "attach")
@@ -188,7 +191,7 @@ def attach(
         body["mtu"] = mtu
     container, where, names = _locate(container, netns, pid)
     with telling(http_addr, container):
-        made = change_json(http_addr, "POST", _path(container), body | where, patient=True)
+        made = client.call_json(http_addr, "POST", _path(container), body | where, timeout_s=None)
     if without_dns or hostname or names:
         _name(http_addr, container, () if without_dns else (*(hostname or ()), *names))
     _warn_of_overlap(addresses, made["Bridge"])
@@ -213,8 +216,6 @@ def detach(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Take a container off the network."""
-    from weftnet.cli.client import change_json
-
     addresses, container = _split(words, "detach")
     if netns is not None and pid is not None:
         raise ConfigError("--pid: --netns names the namespace already; give only one of them")
@@ -225,7 +226,7 @@ def detach(
     if netns is not None or pid is not None:
         query.append(("netns", f"/proc/{pid}/ns/net" if netns is None else _absolute(netns)))
     text, container = container, _attached(http_addr, container)
-    gone = change_json(http_addr, "DELETE", _path(container), query=query)
+    gone = client.call_json(http_addr, "DELETE", _path(container), query=query)
     _print(gone, as_json=as_json)
     if not everything and not addresses:
         _tell_what_is_left(http_addr, text, container, name, gone)
@@ -244,9 +245,7 @@ def ps(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """List all attachments."""
-    from weftnet.cli.client import change_json
-
-    rows = rows_of(change_json(http_addr, "GET", "/attach"))
+    rows = rows_of(client.call_json(http_addr, "GET", "/attach"))
     unknown: list[str] = []
     if containers:
         wanted = {text: meant(text, rows) for text in containers}
@@ -263,9 +262,7 @@ def ps(
 @app.command(help=_AUDIT)
 def audit(as_json: _Json = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
     """Look for leftovers."""
-    from weftnet.cli.client import change_json
-
-    found = change_json(http_addr, "GET", "/audit")
+    found = client.call_json(http_addr, "GET", "/audit")
     if as_json:
         print(json.dumps(found, indent=4))
     else:
@@ -326,12 +323,14 @@ def _split(words: list[str] | None, command: str) -> tuple[list[str], str]:
 def _warn_of_overlap(addresses: list[str], bridge: str) -> None:
     """Warn of fixed addresses that another route of this host covers."""
     from weftnet.host.address_spec import FixedAddress, parse_specs
+
+    specs = parse_specs(addresses)
+    if not (fixed := [spec.address for spec in specs if isinstance(spec, FixedAddress)]):
+        return
     from weftnet.host.foreign_routes import foreign_routes
     from weftnet.host.overlap import OverlapError, check_address
 
-    specs = parse_specs(addresses)
-    fixed = [spec.address for spec in specs if isinstance(spec, FixedAddress)]
-    routes = foreign_routes(bridge) if fixed else []
+    routes = foreign_routes(bridge)
     for address in fixed:
         try:
             check_address(address, routes)
@@ -341,12 +340,10 @@ def _warn_of_overlap(addresses: list[str], bridge: str) -> None:
 
 def _name(http_addr: str, container: str, names: Iterable[str]) -> None:
     """Give an attached container these names, unless the node does not serve names."""
-    from weftnet.cli.client import EXIT_NOT_FOUND, AnswerError, change
-
     try:
-        change(http_addr, "PUT", f"/name/{container}", [("fqdn", name) for name in names])
-    except AnswerError as err:
-        if err.exit_code != EXIT_NOT_FOUND:
+        client.call(http_addr, "PUT", f"/name/{container}", [("fqdn", name) for name in names])
+    except client.ApiError as err:
+        if err.exit_code != client.EXIT_NOT_FOUND:
             raise
 
 
@@ -377,11 +374,10 @@ def _absolute(path: str) -> str:
 
 def _attached(http_addr: str, text: str) -> str:
     """Return an attached container's id from its id, the beginning of the id, or its name."""
-    from weftnet.cli.client import change_json
     from weftnet.containers.runtimes.names import UnknownContainerError, check_name
 
     check_name(text)
-    known: list[dict[str, Any]] = change_json(http_addr, "GET", "/attach")["Attachments"]
+    known: list[dict[str, Any]] = client.call_json(http_addr, "GET", "/attach")["Attachments"]
     begins = _beginning(text, known)
     if text in begins:
         return text
@@ -404,9 +400,7 @@ def _tell_what_is_left(
     http_addr: str, text: str, container: str, ifname: str, gone: list[str]
 ) -> None:
     """Print the addresses left after a detach, or that the container was not attached."""
-    from weftnet.cli.client import change_json
-
-    rows = change_json(http_addr, "GET", "/attach")["Attachments"]
+    rows = client.call_json(http_addr, "GET", "/attach")["Attachments"]
     left = [row for row in rows if (row["Container"], row["Interface"]) == (container, ifname)]
     if left:
         addresses = " ".join(left[0]["Addresses"])
@@ -461,6 +455,29 @@ def _named(text: str, rows: list[dict[str, Any]]) -> str:
         if not found:
             raise
         return found[0]
+
+
+def rows_of(attached: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the attachments in the node's answer, with the host's own first."""
+    own = [{"Container": EXPOSE_ID, **attached["Expose"]}] if attached["Expose"]["Mac"] else []
+    return own + list(attached["Attachments"])
+
+
+def listed(rows: list[dict[str, Any]]) -> str:
+    """Return the attachments as ``weft ps`` prints them: a line for each, on terminals a table."""
+    if not is_terminal():
+        return "".join(
+            f"{_shown(row)} {' '.join((row['Mac'], *row['Addresses']))}\n" for row in rows
+        )
+    cells = [
+        (_shown(row), row.get("Label", ""), row["Mac"], " ".join(row["Addresses"])) for row in rows
+    ]
+    return table(("CONTAINER", "NAME", "MAC", "ADDRESSES"), cells)
+
+
+def _shown(row: dict[str, Any]) -> str:
+    ident = str(row["Container"])
+    return ident[:_ID_SHOWN_LEN] if MADE_ID.fullmatch(ident) else ident
 
 
 def _path(container: str) -> str:

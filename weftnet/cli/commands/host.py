@@ -13,7 +13,9 @@ from typing import Annotated, Any, Final
 import typer
 from msgspec.structs import replace
 
+from weftnet.cli import client
 from weftnet.cli.commands.own_bridge import own_bridge
+from weftnet.cli.patience import telling
 from weftnet.cli.terminal import marked
 from weftnet.control.options import common as opt
 
@@ -93,9 +95,7 @@ def expose(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Give this host an address on the overlay."""
-    from weftnet.cli.client import change
     from weftnet.cli.commands.names import NamesOffError, check_domain
-    from weftnet.cli.patience import telling
     from weftnet.ipam.addresses import EXPOSE_IDENT
 
     form = _form(addresses)
@@ -108,10 +108,10 @@ def expose(
             print(f"weft: {err}", file=sys.stderr)
             fqdn = None
     with telling(http_addr, EXPOSE_IDENT):
-        answer = change(http_addr, "POST", "/expose", form, patient=True)
+        answer = client.call(http_addr, "POST", "/expose", form, timeout_s=None)
     for cidr in answer.split() if fqdn is not None else ():
         path = f"/name/{EXPOSE_IDENT}/{cidr.partition('/')[0]}"
-        change(http_addr, "PUT", path, [("fqdn", str(fqdn))])
+        client.call(http_addr, "PUT", path, [("fqdn", str(fqdn))])
     _print(answer, as_json=as_json)
 
 
@@ -123,10 +123,9 @@ def hide(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Undo expose."""
-    from weftnet.cli.client import change
     from weftnet.cli.commands.names import forget_address
 
-    answer = change(http_addr, "DELETE", "/expose", _form(addresses))
+    answer = client.call(http_addr, "DELETE", "/expose", _form(addresses))
     for cidr in answer.split():
         forget_address(http_addr, cidr.partition("/")[0])
     _print(answer, as_json=as_json)
@@ -178,11 +177,9 @@ def doctor(
 
 def _report(http_addr: str) -> dict[str, Any] | None:
     """Return the running node's report; None if no node runs."""
-    from weftnet.cli.client import NodeUnreachableError, get
-
     try:
-        found = json.loads(get(http_addr, "/report", "application/json").text)
-    except (NodeUnreachableError, ValueError):
+        found = json.loads(client.get(http_addr, "/report", client.JSON).text)
+    except (client.NodeUnreachableError, ValueError):
         return None
     return found if isinstance(found, dict) else None
 

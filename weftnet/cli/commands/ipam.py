@@ -13,7 +13,8 @@ from urllib.parse import quote
 import typer
 
 from weftnet.base.errors import ConfigError, WeftError
-from weftnet.cli import completion
+from weftnet.cli import client, completion
+from weftnet.cli.patience import telling
 from weftnet.control.options import common as opt
 
 app = typer.Typer()
@@ -64,13 +65,12 @@ def prime(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Wait until the range is divided."""
-    from weftnet.cli.client import AnswerError, wait
-    from weftnet.cli.patience import telling
-
+    query = [] if timeout is None else [("timeout", f"{timeout:g}")]
+    limit_s = None if timeout is None else timeout + client.TIMEOUT_S
     try:
         with telling(http_addr, ""):
-            wait(http_addr, "/ring", timeout)
-    except AnswerError as err:
+            client.call(http_addr, "GET", "/ring", query=query, timeout_s=limit_s)
+    except client.ApiError as err:
         raise explained("prime", err) from err
 
 
@@ -90,8 +90,6 @@ def rmpeer(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Take over dead routers' addresses."""
-    from weftnet.cli.client import AnswerError, delete
-
     if not peers:
         raise ConfigError("rmpeer: no peer; name those that weft status ipam calls unreachable")
     for peer in peers:
@@ -104,9 +102,9 @@ def rmpeer(
         error = None
         said = ""
         try:
-            params = {"force": "true"} if force else None
-            said = delete(http_addr, f"/peer/{quote(peer, safe=':')}", params)
-        except AnswerError as err:
+            query = [("force", "true")] if force else []
+            said = client.call(http_addr, "DELETE", f"/peer/{quote(peer, safe=':')}", query=query)
+        except client.ApiError as err:
             failed = True
             error = str(explained(f"rmpeer: {peer}", err))
         if as_json:
@@ -132,10 +130,8 @@ def rmpeer(
 
 def _still_dialled(http_addr: str) -> list[str]:
     """Return the peers that this node was told to connect to and that do not answer."""
-    from weftnet.cli.client import report
-
     try:
-        return silent_targets(report(http_addr)[1]["Router"])
+        return silent_targets(client.report(http_addr)[1]["Router"])
     except WeftError:
         return []
 
@@ -158,9 +154,7 @@ def explained(what: str, err: WeftError) -> WeftError:
 
     A request that the node does not know means that it runs without IPAM.
     """
-    from weftnet.cli.client import EXIT_NOT_FOUND
-
-    if getattr(err, "exit_code", 1) == EXIT_NOT_FOUND:
+    if getattr(err, "exit_code", 1) == client.EXIT_NOT_FOUND:
         return ConfigError(
             f"{what}: this node gives out no addresses (--static, or --ipalloc-range is empty)"
         )

@@ -7,7 +7,7 @@ import time
 from typing import Final
 
 from weftnet.base.errors import ConfigError
-from weftnet.cli.client import NodeUnreachableError, report
+from weftnet.cli import client
 from weftnet.host.lans.joined_lans import is_about
 from weftnet.host.lans.loop_guard import TEST_LONGEST_S, TEST_S
 from weftnet.linux.links import find_link
@@ -27,8 +27,8 @@ def await_verdict(port: str, http_addr: str) -> None:
     begun_s = time.monotonic()
     while (waited_s := time.monotonic() - begun_s) < TEST_LONGEST_S + _MORE_S:
         try:
-            _, told = report(http_addr)
-        except NodeUnreachableError:
+            _, told = client.report(http_addr)
+        except client.NodeUnreachableError:
             return
         for warning in told.get("Warnings") or ():
             if is_about(warning, port):

@@ -19,6 +19,7 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
 from weftnet.cli.commands.cni import PluginDir
+from weftnet.cli.launch import spare
 from weftnet.control.kube.variables import OPTIONS
 from weftnet.control.options import common as opt
 
@@ -86,13 +87,15 @@ _PEERS: Final = "KUBE_PEERS"
 )
 def kube_node(context: typer.Context) -> None:
     """Run this host's node of a Kubernetes cluster."""
-    from weftnet.cli.main import main
+    spare.give_head_start()
     from weftnet.control.adopt.in_the_way import has_weave_net
     from weftnet.host.files import PROC, HostFiles
 
     adopt = has_weave_net(HostFiles.of(os.environ.get("HOST_ROOT", ""), PROC))
     given = ["--adopt"] if adopt else []
-    raise typer.Exit(main(["launch", *given, *launch_arguments(os.environ), *context.args]))
+    words = ["launch", *given, *launch_arguments(os.environ), *context.args]
+    weft = context.find_root().command
+    raise typer.Exit(weft.main(words, prog_name="weft", standalone_mode=False) or 0)
 
 
 def launch_arguments(environ: Mapping[str, str]) -> list[str]:
@@ -127,8 +130,6 @@ def _words(environ: Mapping[str, str], variable: str) -> list[str]:
 @app.command("kube-spare", help=_SPARE)
 def kube_spare() -> None:
     """Run the node while its own container is down."""
-    from weftnet.cli.launch import spare
-
     raise typer.Exit(spare.main())
 
 

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from weftnet.base.errors import ConfigError, WeftError
+from weftnet.cli import client
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir
 from weftnet.cli.commands.ipam import explained
 from weftnet.cli.commands.own_bridge import running_bridge
@@ -97,14 +98,11 @@ def drain(
     """Hand over this host's addresses."""
     import json
 
-    from weftnet.cli.client import AnswerError, check, delete, get, post
-
     try:
         if undo:
-            post(http_addr, "/peer", [])
+            client.call(http_addr, "POST", "/peer", [])
             return
-        answer = get(http_addr, "/ip", "application/json")
-        check(answer)
+        answer = client.check(client.get(http_addr, "/ip", client.JSON))
         owned: list[dict[str, Any]] = answer.json()["owned"] or []
         holders = [each["containerid"] for each in owned if each["containerid"] != _EXPOSE]
         if holders and not force:
@@ -115,8 +113,14 @@ def drain(
             raise ConfigError(
                 f"drain: {counted} an address here ({shown}); detach {them} first, or give --force"
             )
-        delete(http_addr, "/peer", {"lasting": "true"}, timeout_s=_HAND_OVER_TIMEOUT_S)
-    except AnswerError as err:
+        client.call(
+            http_addr,
+            "DELETE",
+            "/peer",
+            query=[("lasting", "true")],
+            timeout_s=_HAND_OVER_TIMEOUT_S,
+        )
+    except client.ApiError as err:
         raise explained("drain", err) from err
     if as_json:
         print(json.dumps({"Drained": True, "Abandoned": holders}))
@@ -266,10 +270,8 @@ def _ask(http_addr: str) -> None:
     Raises:
         ConfigError: the user declines.
     """
-    from weftnet.cli.client import change_json
-
     try:
-        rows = change_json(http_addr, "GET", "/attach")["Attachments"]
+        rows = client.call_json(http_addr, "GET", "/attach")["Attachments"]
     except WeftError:  # only a running node knows them
         return
     if not rows:
@@ -293,17 +295,16 @@ def _is_absent(db_prefix: str, bridge: str) -> bool:
 
 
 def _hand_over(http_addr: str, force: bool) -> bool:
-    from weftnet.cli.client import AnswerError, NodeUnreachableError, delete
 
     try:
-        delete(http_addr, "/peer", timeout_s=_HAND_OVER_TIMEOUT_S)
-    except NodeUnreachableError as err:
+        client.call(http_addr, "DELETE", "/peer", timeout_s=_HAND_OVER_TIMEOUT_S)
+    except client.NodeUnreachableError as err:
         if not force:
             raise ConfigError(
                 f"reset: {err}; or reset --force, which hands no addresses over"
             ) from err
         return False
-    except AnswerError as err:
+    except client.ApiError as err:
         if not force:
             raise explained("reset", err) from err
         _say(f"weft: addresses were not handed over: {err}")

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from weftnet.base.errors import ConfigError
+from weftnet.cli import client
 from weftnet.control.options import common as opt
 
 #: The holder of names for addresses that are not of a container.
@@ -87,8 +88,6 @@ def dns_add(
     words: _Words = None, *, name: _Name = None, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
 ) -> None:
     """Give a container one more name."""
-    from weftnet.cli.client import change
-
     addresses, container = _split("dns-add", words, name)
     if name is not None:
         check_domain(http_addr, name)
@@ -98,10 +97,12 @@ def dns_add(
         ident = row["Container"]
         addresses = addresses or [each.partition("/")[0] for each in row["Addresses"]]
         if name is None:
-            change(http_addr, "PUT", f"/name/{ident}", [("fqdn", one) for one in _own(container)])
+            client.call(
+                http_addr, "PUT", f"/name/{ident}", [("fqdn", one) for one in _own(container)]
+            )
             return
     for address in addresses:
-        change(http_addr, "PUT", f"/name/{ident}/{address}", [("fqdn", str(name))])
+        client.call(http_addr, "PUT", f"/name/{ident}/{address}", [("fqdn", str(name))])
 
 
 @app.command("dns-remove", help=_REMOVE, context_settings=_HELP)
@@ -109,13 +110,11 @@ def dns_remove(
     words: _Words = None, *, name: _Name = None, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
 ) -> None:
     """Remove names."""
-    from weftnet.cli.client import delete
-
     addresses, container = _split("dns-remove", words, name)
     ident = _EXTERN if container is None else _named(http_addr, container)
-    query = None if name is None else {"fqdn": name}
+    query = [] if name is None else [("fqdn", name)]
     for path in [f"/name/{ident}/{address}" for address in addresses] or [f"/name/{ident}"]:
-        delete(http_addr, path, query)
+        client.call(http_addr, "DELETE", path, query=query)
 
 
 @app.command("dns-lookup", help=_LOOKUP)
@@ -130,12 +129,10 @@ def dns_lookup(
     import dns.query
     import dns.rdatatype
 
-    from weftnet.cli.client import check, get
-
-    answer = get(http_addr, "/dns-address-port")
+    answer = client.get(http_addr, "/dns-address-port")
     if answer.status == 503:
         raise ConfigError(f"dns-lookup: the node's DNS address: {answer.text.strip()}")
-    check(answer)
+    client.check(answer)
     host, _, port = answer.text.partition(":")
     try:
         query = dns.message.make_query(name.rstrip(".") + ".", "A")
@@ -154,9 +151,7 @@ def dns_lookup(
 @app.command("dns-args", help=_ARGS, context_settings={"allow_extra_args": True})
 def dns_args(http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
     """Print a container's options for names."""
-    from weftnet.cli.client import get
-
-    answer = get(http_addr, "/dns-args")
+    answer = client.get(http_addr, "/dns-args")
     if answer.status == 503:
         print(f"weft: no address answers DNS: {answer.text.strip()}", file=sys.stderr)
     print(answer.text if answer.is_success else "")
@@ -185,13 +180,12 @@ def check_domain(http_addr: str, name: str) -> None:
         NamesOffError: the node does not serve names.
         ConfigError: the name is not valid, or in another domain.
     """
-    from weftnet.cli.client import check, get
     from weftnet.mesh.gossip.dns_wire import HOSTNAME
 
-    answer = get(http_addr, "/domain")
+    answer = client.get(http_addr, "/domain")
     if answer.status == HTTPStatus.NOT_FOUND:
         raise NamesOffError(f'-h: "{name}" has no effect: names are switched off on this node')
-    check(answer)
+    client.check(answer)
     domain, bare = answer.text.rstrip("."), name.rstrip(".")
     if HOSTNAME.fullmatch(f"{bare}.") is None:
         raise ConfigError(
@@ -205,22 +199,20 @@ def check_domain(http_addr: str, name: str) -> None:
 
 def forget_address(http_addr: str, address: str) -> None:
     """Remove the names of this host at one of its addresses; do nothing if names are off."""
-    from weftnet.cli.client import EXIT_NOT_FOUND, AnswerError, delete
     from weftnet.ipam.addresses import EXPOSE_IDENT
 
     try:
-        delete(http_addr, f"/name/{EXPOSE_IDENT}/{address}")
-    except AnswerError as err:
-        if err.exit_code != EXIT_NOT_FOUND:
+        client.call(http_addr, "DELETE", f"/name/{EXPOSE_IDENT}/{address}")
+    except client.ApiError as err:
+        if err.exit_code != client.EXIT_NOT_FOUND:
             raise
 
 
 def _attached(http_addr: str, container: str) -> dict[str, Any]:
     """Return the record of an attached container."""
-    from weftnet.cli.client import change_json
     from weftnet.cli.commands.attach import meant
 
-    rows: list[dict[str, Any]] = change_json(http_addr, "GET", "/attach")["Attachments"]
+    rows: list[dict[str, Any]] = client.call_json(http_addr, "GET", "/attach")["Attachments"]
     idents = meant(container, rows)
     found = [row for row in rows if row["Container"] in idents]
     if len(idents) > 1:
@@ -247,14 +239,13 @@ def _own(container: str) -> list[str]:
 
 def _named(http_addr: str, container: str) -> str:
     """Return the id of a container that has or had names, from its name or the id's beginning."""
-    from weftnet.cli.client import change_json
     from weftnet.cli.commands.attach import meant
 
-    known = change_json(http_addr, "GET", "/name") or []
+    known = client.call_json(http_addr, "GET", "/name") or []
     idents = {each["ContainerID"] for each in known}
     begins = {ident for ident in idents if ident.startswith(container)}
     if container in idents or len(begins) == 1:
         return container if container in idents else begins.pop()
-    rows = change_json(http_addr, "GET", "/attach")["Attachments"]
+    rows = client.call_json(http_addr, "GET", "/attach")["Attachments"]
     found = meant(container, rows)
     return found.pop() if len(found) == 1 else container

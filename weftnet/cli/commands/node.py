@@ -12,11 +12,12 @@ from typing import Annotated, Final
 import typer
 
 from weftnet.base.errors import ConfigError
-from weftnet.cli import completion
-from weftnet.cli.quick import PARTS, framed
+from weftnet.cli import client, completion
+from weftnet.cli.terminal import marked
 from weftnet.control.options import common as opt
 
 EXIT_NOT_READY: Final = 1
+PARTS: Final = ("targets", "connections", "peers", "ipam", "dns")
 NOT_RUNNING: Final = "Weave is not running (ignore on Kubernetes)."
 
 app = typer.Typer()
@@ -97,25 +98,25 @@ def status(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Show the node's state."""
-    from weftnet.cli.client import AnswerError, check, get
-
     if as_svg:
         if part or as_json:
             raise ConfigError("--svg: the picture shows everything; leave out --json and the part")
-        answer = get(http_addr, "/ui/picture.svg")
-        check(answer)
+        answer = client.check(client.get(http_addr, "/ui/picture.svg"))
         sys.stdout.write(answer.text)
         return
     if part not in ("", *PARTS):
         raise ConfigError(f"status: no part {part!r}; use {', '.join(PARTS)} or nothing")
     path = f"/status/{part}" if part else "/status"
-    answer = get(http_addr, path, "application/json" if as_json else "text/plain")
+    answer = client.get(http_addr, path, client.JSON if as_json else "text/plain")
     if answer.status != 503:
         try:
-            check(answer)
-        except AnswerError as err:
+            client.check(answer)
+        except client.ApiError as err:
             raise ConfigError(f"status: {err}; see 'weft status --help'") from err
-    sys.stdout.write(f"{answer.text}\n" if as_json else framed(answer.text, part))
+    if as_json:
+        print(answer.text)
+    else:
+        sys.stdout.write(marked(answer.text if part else f"\n{answer.text}\n"))
     if not answer.is_success:
         raise typer.Exit(EXIT_NOT_READY)
 
@@ -152,9 +153,8 @@ def report(
         text = _formatted(http_addr, template)
         sys.stdout.write(text if text.endswith("\n") else f"{text}\n")
         return
-    from weftnet.cli.client import report as fetch
 
-    text, decoded = fetch(http_addr)
+    text, decoded = client.report(http_addr)
     if as_json or not (ways or sys.stdout.isatty()):  # scripts written for Weave Net read JSON
         sys.stdout.write(text + "\n")
         return
@@ -164,12 +164,11 @@ def report(
 
 
 def _formatted(http_addr: str, template: str) -> str:
-    from weftnet.cli.client import AnswerError, check, get
 
-    answer = get(http_addr, "/report", params={"format": template})
+    answer = client.get(http_addr, "/report", query=[("format", template)])
     try:
-        check(answer)
-    except AnswerError as err:
+        client.check(answer)
+    except client.ApiError as err:
         hint = "" if answer.status == 400 else "; field names are those of weft report --json"
         raise ConfigError(f"--format: {err}{hint}") from err
     return answer.text
@@ -186,12 +185,10 @@ def connect(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Connect to more routers."""
-    from weftnet.cli.client import post
-
     if not peers and not replace:
         raise ConfigError("connect: no peer; name at least one, as in: weft connect 192.0.2.11")
     form = [("peer", peer) for peer in peers or ()]
-    post(http_addr, "/connect", [*form, ("replace", "true")] if replace else form)
+    client.call(http_addr, "POST", "/connect", [*form, ("replace", "true")] if replace else form)
 
 
 @app.command(help=_FORGET)
@@ -206,12 +203,10 @@ def forget(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Stop connecting to routers."""
-    from weftnet.cli.client import get, post
-
     if not peers:
         raise ConfigError("forget: no peer; name one or more from weft status targets")
-    targets = get(http_addr, "/status/targets").text.splitlines()
-    post(http_addr, "/forget", [("peer", peer) for peer in peers])
+    targets = client.get(http_addr, "/status/targets").text.splitlines()
+    client.call(http_addr, "POST", "/forget", [("peer", peer) for peer in peers])
     if unknown := [peer for peer in peers if peer not in targets]:
         print(f"weft: not among the targets: {', '.join(unknown)}", file=sys.stderr)
 

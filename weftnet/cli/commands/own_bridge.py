@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from weftnet.base.errors import WeftError
+from weftnet.cli import client
 from weftnet.control.options import common as opt
 
 
@@ -15,10 +16,8 @@ def own_bridge(given: str | None, http_addr: str, db_prefix: str = opt.DEFAULT_P
 
 def running_bridge(http_addr: str) -> str:
     """Return the bridge that the node at this address reports; "" if it reports none."""
-    from weftnet.cli.client import get
-
     try:
-        found = get(http_addr, "/status", "application/json").json()
+        found = client.get(http_addr, "/status", client.JSON).json()
         return str(found["Router"]["Bridge"] or "")
     except (WeftError, ValueError, KeyError, TypeError):
         return ""

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from weftnet.base.names import PeerName
-from weftnet.cli.client import report
+from weftnet.cli import client
 from weftnet.control.adopt.left_behind import LeftBehind, find, is_left
 from weftnet.control.adopt.take_over import may_take_over
 from weftnet.control.identity import (
@@ -70,4 +70,4 @@ def _settled(
         with StateStore.open(options.db_prefix) as store:
             return str(settle_name(store, given, options.bridge, fresh))
     except StateInUseError:  # the running node knows its name
-        return str(report(options.http_addr)[1]["Router"]["Name"])
+        return str(client.report(options.http_addr)[1]["Router"]["Name"])

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from weftnet.base.errors import ConfigError
+from weftnet.cli import client
 from weftnet.control.options import common as opt
 
 if TYPE_CHECKING:
@@ -25,11 +26,13 @@ _ARROWS: Final = ("→", "->", "to")
 _STDIN: Final = "-"
 _RETRY_S: Final = 1.0
 
-app = typer.Typer(
+policy = typer.Typer(
+    name="policy",
     help="Show which connections network policies allow, which they deny, and why.",
     no_args_is_help=True,
-    rich_markup_mode="rich",
 )
+app = typer.Typer()
+app.add_typer(policy)
 
 _EXPLAIN = """
 Say whether a pod reaches another one, by which rule, or which policies are about it.
@@ -76,7 +79,7 @@ Examples:
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
-@app.command(help=_EXPLAIN)
+@policy.command(help=_EXPLAIN)
 def explain(
     pod: Annotated[str, typer.Argument(metavar="POD", show_default=False)],
     more: Annotated[
@@ -133,29 +136,25 @@ def _content(path: Path) -> bytes:
 def _from_node(http_addr: str, asked: Sequence[str]) -> Answer:
     import msgspec
 
-    from weftnet.cli.client import check, get
     from weftnet.policy.questions import Answer
 
     names = ("source", "destination", "port")
-    answer = get(
+    answer = client.get(
         http_addr,
         "/policy/explain",
-        "application/json",
-        {name: word for name, word in zip(names, asked, strict=True) if word},
+        client.JSON,
+        [(name, word) for name, word in zip(names, asked, strict=True) if word],
     )
-    check(answer)
+    client.check(answer)
     return msgspec.json.decode(answer.text, type=Answer)
 
 
-@app.command("list", help=_LIST)
+@policy.command("list", help=_LIST)
 def list_policies(
     *, as_json: AsJson = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
 ) -> None:
     """List the network policies."""
-    from weftnet.cli.client import check, get
-
-    answer = get(http_addr, "/policy", "application/json")
-    check(answer)
+    answer = client.check(client.get(http_addr, "/policy", client.JSON))
     if as_json:
         sys.stdout.write(f"{answer.text}\n")
         return
@@ -164,26 +163,27 @@ def list_policies(
         problem = f"  (not understood: {each['Problem']})" if each["Problem"] else ""
         rows.append((str(each["Accepted"]), str(each["Denied"]), f"{each['Policy']}{problem}"))
     widths = [max(len(row[at]) for row in rows) for at in range(2)]
-    for accepted, denied, policy in rows:
-        sys.stdout.write(f"{accepted:>{widths[0]}}  {denied:>{widths[1]}}  {policy}\n")
+    for accepted, denied, name in rows:
+        sys.stdout.write(f"{accepted:>{widths[0]}}  {denied:>{widths[1]}}  {name}\n")
 
 
-@app.command(help=_WATCH)
+@policy.command(help=_WATCH)
 def watch(*, as_json: AsJson = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
     """Show denied connections as they happen."""
     import time
 
     import msgspec
 
-    from weftnet.cli.client import NodeUnreachableError, change_json
     from weftnet.policy.denials import Denial
 
     number, connected = 0, False
     while True:
         query = [("after", str(number))]
         try:
-            found = change_json(http_addr, "GET", "/policy/denied", query=query, patient=True)
-        except NodeUnreachableError:  # it may be restarting
+            found = client.call_json(
+                http_addr, "GET", "/policy/denied", query=query, timeout_s=None
+            )
+        except client.NodeUnreachableError:  # it may be restarting
             if not connected:
                 raise
             time.sleep(_RETRY_S)

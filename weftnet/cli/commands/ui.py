@@ -12,6 +12,7 @@ from collections.abc import Mapping
 import typer
 
 from weftnet.base.errors import ConfigError
+from weftnet.cli import client
 from weftnet.control.options import common as opt
 
 app = typer.Typer()
@@ -30,13 +31,12 @@ Examples:
 @app.command(help=_UI)
 def ui(http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
     """Open the node's page."""
-    from weftnet.cli.client import check, get
     from weftnet.control.http_addr import TcpAddr, parse_http_addrs
 
     address = next((one for one in parse_http_addrs(http_addr) if isinstance(one, TcpAddr)), None)
     if address is None:
         raise ConfigError("--http-addr: a browser needs an IP address and a port: 127.0.0.1:6784")
-    check(get(str(address), "/ui"))
+    client.check(client.get(str(address), "/ui"))
     page = f"http://{address}/ui"
     print(page, flush=True)
     if not open_page(page, os.environ):

@@ -1,15 +1,12 @@
 """Commands of Weave Net that are kept for old scripts.
 
-``help`` works as before, and so do ``setup`` and ``docker-bridge-ip``. Commands that Weave Net
-removed itself, or had for Docker, print a hint and exit with code 1. Only ``help`` is listed in the
-help. Source of truth: docs/protocol/node.md#commands.
+``setup`` and ``docker-bridge-ip`` work as in Weave Net. Commands that Weave Net itself removed, or
+had for Docker, print a hint and exit with code 1. The help lists none of them.
+Source of truth: docs/protocol/node.md#commands.
 """
 
 from __future__ import annotations
 
-import contextlib
-import os
-import sys
 from typing import Annotated, Final
 
 import typer
@@ -32,38 +29,10 @@ REMOVED: Final[dict[str, str]] = {
     **dict.fromkeys(("launch-plugin", "stop-plugin"), f"removed as of Weave Net 2.0; {_NO_PLUGIN}"),
     **dict.fromkeys(("env", "config"), _NO_PROXY),
 }
-NOT_ROOT: Final = "weft must be run as 'root' when run locally"
 _ANYTHING: Final = {"allow_extra_args": True, "ignore_unknown_options": True}
 
 app = typer.Typer()
 app.command("setup", hidden=True)(setup_cni)
-
-
-def check_local() -> None:
-    """Accept ``--local`` from root only. It has no other effect, as every command runs here.
-
-    Raises:
-        typer.Exit: the user is not root.
-    """
-    if os.geteuid() != 0:
-        print(NOT_ROOT, file=sys.stderr)
-        raise typer.Exit(1)
-
-
-@app.command("help")
-def help_(
-    context: typer.Context,
-    command: Annotated[str, typer.Argument(metavar="[COMMAND]", show_default=False)] = "",
-) -> None:
-    """Show how weft, or one of its commands, is used."""
-    shown = context.find_root()
-    if command:
-        found = shown.command.get_command(shown, command)  # type: ignore[attr-defined]
-        if found is None:
-            raise ConfigError(f"help: no command {command!r}; see 'weft help'")
-        shown = type(shown)(found, info_name=command, parent=shown)
-    with contextlib.redirect_stdout(sys.stderr):  # Weave Net prints help there
-        typer.echo(shown.get_help())
 
 
 @app.command("docker-bridge-ip", hidden=True)

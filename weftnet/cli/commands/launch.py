@@ -1,0 +1,181 @@
+"""Commands that run a node or one of its processes: launch, control, router.
+
+Source of truth: docs/protocol/node.md#options, #start-and-stop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from importlib import import_module
+
+import anyio
+import typer
+
+from weftnet.base import log
+from weftnet.base.errors import ConfigError
+from weftnet.base.importing import importing
+from weftnet.base.standby import wait_for_turn
+from weftnet.cli.commands.about import print_version
+from weftnet.cli.legacy import LegacyCommand
+from weftnet.cli.processes import control_argv, replace_process, router_argv
+from weftnet.cli.record import takes
+from weftnet.control.options import common as opt
+from weftnet.control.options.node import ControlOptions, LaunchOptions, RouterOptions
+
+logger = logging.getLogger(__name__)
+
+app = typer.Typer()
+
+_LAUNCH = """
+Start Weftnet on this host, and join the hosts that you name. With --detach it runs in the
+background, else until Ctrl-C.
+
+One host of a network is enough to join it; on the first host, name none. All hosts need the same
+password, or none. The node restarts its own processes if they fail, and ends on weft stop.
+
+Examples:
+
+  weft launch
+
+  weft launch --detach 192.0.2.10
+
+  weft launch 192.0.2.10 --password-file /etc/weft/password
+
+  weft launch host1 host2:6783 --no-discovery --trusted-subnets 10.0.0.0/8
+
+  weft launch host1 --ipalloc-range 10.40.0.0/16 --ipalloc-init consensus=3
+
+  weft launch --resume
+
+  weft launch --static /etc/weft/peers.toml
+
+  weft launch --resume --standby
+"""
+
+_CONTROL = """
+Run control alone: membership and the HTTP API. The options are those of weft launch for these.
+
+Examples:
+
+  weft control 192.0.2.10 --password-file /etc/weft/password
+
+  weft control --static peers.toml --nickname host1 --http-addr 127.0.0.1:6784
+"""
+
+_ROUTER = """
+Run the router alone. It forwards frames by the tables that control sends.
+
+Examples:
+
+  weft router
+
+  weft router --weave-bridge weave --mtu auto --capture tap --loops auto
+"""
+
+
+@app.command(help=_LAUNCH, cls=LegacyCommand)
+@takes(LaunchOptions, opt.PANELS)
+def launch(options: LaunchOptions) -> None:
+    """Start control and router and keep them alive."""
+    from weftnet.cli.launch.supervisor import Supervisor
+    from weftnet.control.adopt.in_the_way import check_place
+    from weftnet.control.place import Place
+
+    log.setup(options.log_level, options.log_format)
+    if _printed(options):
+        return
+    _take_password(options)
+    if options.detach:
+        from weftnet.cli.launch.detached import detach
+
+        detach(options)
+        return
+    _check_static(options)
+    if not options.adopt:
+        check_place(options.capture, options.bridge)
+    replaces = (options.host, options.port) if options.adopt else None
+    with Place(options.control_socket, standby=options.standby, replaces=replaces) as place:
+        supervisor = Supervisor(
+            control_argv(options),
+            router_argv(options),
+            place=place,
+            ready_file=options.ready_file,
+        )
+        raise typer.Exit(anyio.run(supervisor.run))
+
+
+@app.command(help=_CONTROL, cls=LegacyCommand)
+@takes(ControlOptions, opt.PANELS)
+def control(options: ControlOptions) -> None:
+    """Run control, which joins the network and serves the router."""
+    with importing():
+        from weftnet.cli.commands.ranges import settle_range
+        from weftnet.control.daemon import run
+
+        obstacle: Callable[[], str] = str
+        if options.kubernetes:  # imported now, since a process that stands by has the time
+            import_module("weftnet.control.kube.policy")
+            from weftnet.control.kube.updates import update_obstacle
+
+            obstacle = update_obstacle
+
+    log.setup(options.log_level, options.log_format)
+    if _printed(options):
+        return
+    _check_static(options)
+    wait_for_turn(obstacle)
+    with contextlib.ExitStack() as held:
+        if options.kubernetes:
+            from weftnet.control.kube.failures import failures_told
+
+            held.enter_context(failures_told())
+        if options.static is None:
+            given, allowed = options.ipalloc_range, options.allow_overlap or ()
+            settled = settle_range(given, options.bridge, allowed, options.db_prefix)
+            options = replace(options, ipalloc_range=settled)
+        anyio.run(run, options, backend_options={"use_uvloop": True})
+
+
+@app.command(help=_ROUTER)
+@takes(RouterOptions, opt.PANELS)
+def router(options: RouterOptions) -> None:
+    """Replace this process by the router."""
+    replace_process(router_argv(options))
+
+
+def _printed(options: ControlOptions) -> bool:
+    """Print version or peer name, if an option asks for it instead of a node; return if so."""
+    if options.version:
+        print_version()
+    elif options.print_peer_name:
+        from weftnet.cli.commands.peer_name import peer_name
+
+        typer.echo(peer_name(options))
+    return options.version or options.print_peer_name
+
+
+def _check_static(options: ControlOptions) -> None:
+    if options.static is not None and options.peers:
+        raise ConfigError(
+            "--static: the peers file names all peers; give no others on the command line"
+        )
+    if options.static is not None and options.kubernetes:
+        raise ConfigError(
+            "--static: nodes of Kubernetes are in a mesh; leave out --static or --kubernetes"
+        )
+
+
+def _take_password(options: LaunchOptions) -> None:
+    """Move a password from the command line to the environment for the child processes."""
+    if options.password is None:
+        return
+    if options.password_file is not None:
+        raise ConfigError(
+            "--password: --password-file gives a password already; use only one of them"
+        )
+    os.environ["WEAVE_PASSWORD"] = options.password
+    logger.warning("--password shows in the process list; use --password-file")

@@ -1,0 +1,112 @@
+"""The command tree of ``weft``, which imports a command's module when the command is needed.
+
+To add a command, register it with the ``app`` of a module in :mod:`weftnet.cli.commands`, and list
+it in :data:`COMMANDS`. ``typer.main.get_command(weftnet.cli.main.app).commands`` is a mapping of
+all commands, in the order of the help, for completion and for the generated reference.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Mapping
+from difflib import get_close_matches
+from importlib import import_module
+from typing import Any, Final
+
+import typer
+from typer.core import TyperGroup
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.importing import importing
+
+_NODE: Final = "Node"
+_CONTAINERS: Final = "Containers"
+_ADDRESSES: Final = "Addresses"
+_DNS: Final = "Names of containers"
+_HOST: Final = "Host"
+_DIAGNOSIS: Final = "Diagnosis"
+_SERVICES: Final = "Parts of a node, for service managers and Kubernetes"
+
+#: Command → its module and its panel in ``weft --help``, in the order shown there.
+COMMANDS: Final = {
+    "launch": ("launch", _NODE),
+    **dict.fromkeys(("stop", "status"), ("node", _NODE)),
+    "ui": ("ui", _NODE),
+    **dict.fromkeys(("report", "connect", "forget"), ("node", _NODE)),
+    **dict.fromkeys(("drain", "reset", "hand-back"), ("leave", _NODE)),
+    **dict.fromkeys(
+        ("attach", "detach", "ps", "attach-bridge", "bridge-type"), ("attach", _CONTAINERS)
+    ),
+    **dict.fromkeys(("prime", "rmpeer"), ("ipam", _ADDRESSES)),
+    **dict.fromkeys(("dns-add", "dns-remove", "dns-lookup", "dns-args"), ("names", _DNS)),
+    **dict.fromkeys(("expose", "hide"), ("host", _HOST)),
+    "setup-cni": ("cni", _HOST),
+    "doctor": ("host", _DIAGNOSIS),
+    "audit": ("attach", _DIAGNOSIS),
+    "policy": ("policy", _DIAGNOSIS),
+    "demo": ("demo", _DIAGNOSIS),
+    **dict.fromkeys(("version", "help"), ("about", _DIAGNOSIS)),
+    **dict.fromkeys(("control", "router"), ("launch", _SERVICES)),
+    **dict.fromkeys(("kube-init", "kube-node", "kube-spare"), ("kube", _SERVICES)),
+}
+#: The module of all commands that the help does not list.
+_HIDDEN: Final = "compat"
+
+
+class Root(TyperGroup):
+    """The command ``weft`` itself."""
+
+    def __init__(self, **settings: Any) -> None:
+        settings["commands"] = _Commands()
+        super().__init__(**settings)
+
+    def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
+        """Return the names of the visible commands, without importing them."""
+        return list(COMMANDS)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments. Raises ConfigError if one is not UTF-8, as all names must be."""
+        for word in args:
+            if not word.isascii() and any("\ud800" <= char <= "\udfff" for char in word):
+                raise ConfigError(f"{ascii(word)[1:-1]}: this argument is not valid UTF-8")
+        return super().parse_args(ctx, args)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find the command. Raises ConfigError, with similar names, if it does not exist."""
+        if args[0] not in self.commands and not ctx.resilient_parsing:
+            similar = " or ".join(f"'weft {name}'" for name in get_close_matches(args[0], COMMANDS))
+            hint = f"; did you mean {similar}?" if similar else ""
+            raise ConfigError(f"No such command '{args[0]}'{hint}; see 'weft --help'")
+        return super().resolve_command(ctx, args)
+
+
+class _Commands(Mapping[str, Any]):
+    def __getitem__(self, name: str) -> Any:
+        return _load(COMMANDS[name][0] if name in COMMANDS else _HIDDEN)[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter((*COMMANDS, *_load(_HIDDEN)))
+
+    def __len__(self) -> int:
+        return len(COMMANDS) + len(_load(_HIDDEN))
+
+
+@functools.cache
+def _load(module: str) -> Mapping[str, Any]:
+    """Import a module of :mod:`weftnet.cli.commands`, and return its commands by name."""
+    with importing():
+        app = import_module(f"weftnet.cli.commands.{module}").app
+        commands = typer.main.get_group(app).commands
+    for name, command in commands.items():
+        _format_help(command, COMMANDS[name][1] if name in COMMANDS else None)
+    return commands
+
+
+def _format_help(command: Any, panel: str | None) -> None:
+    """Join the lines of each paragraph, and make the first sentence the command's summary."""
+    paragraphs = [" ".join(part.split("\n")) for part in (command.help or "").split("\n\n")]
+    command.help = "\n\n".join(paragraphs)
+    command.short_help = paragraphs[0].partition(". ")[0].rstrip(".") + "."
+    command.rich_help_panel = panel
+    for inner in getattr(command, "commands", {}).values():
+        _format_help(inner, "Commands")
