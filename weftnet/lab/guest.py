@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from weftnet.lab.container import Container
+from weftnet.lab.host import Host
 from weftnet.lab.namespaces import Namespace, Namespaces
-
-if TYPE_CHECKING:
-    from weftnet.lab.host import Host
 
 
 class Guest(Container):
     """A container created by Lab.new_guest, which has addresses once it is attached."""
 
     interface = "ethwe"
+    host: Host
 
     def __init__(self, namespaces: Namespaces, namespace: Namespace, host: Host) -> None:
         super().__init__(namespaces, namespace, host=host, port="", mac="", ipv4="", ipv6="")

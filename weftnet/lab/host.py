@@ -17,10 +17,10 @@ import anyio
 import httpcore
 import msgspec
 
-from weftnet.base.errors import PlatformError
 from weftnet.base.importing import code_folder
 from weftnet.lab import plan
 from weftnet.lab.container import Container
+from weftnet.lab.machine import Machine
 from weftnet.lab.namespaces import Namespace, Namespaces
 from weftnet.lab.node import Node
 from weftnet.lab.process import CommandError, Process
@@ -47,22 +47,16 @@ def weft_environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
 
 
-class Host(Node):
-    """A host with a number from 1. ``port`` is its port on the switch."""
-
-    uplink = "eth0"
+class Host(Machine):
+    """A machine that runs ``weft`` and has containers."""
 
     def __init__(
         self, namespaces: Namespaces, namespace: Namespace, index: int, switch: Node
     ) -> None:
-        super().__init__(namespaces, namespace)
-        self.index = index
-        self.address = plan.underlay_address(index)
+        super().__init__(namespaces, namespace, index, switch)
         self.peer_name = plan.peer_name(index)
-        self.port = self.name
         self.containers: list[Container] = []
         self.weft: Process | None = None
-        self._switch = switch
         self._inside = Path("/run", self.name)
         self.run_path = namespaces.run_path / self.name
         self.run_path.mkdir()
@@ -371,29 +365,6 @@ class Host(Node):
                 status = await self.weft_status("connections")
                 raise CommandError(f"{self.name}: not {count} connections established:\n{status}")
             await anyio.sleep(0.1)
-
-    def set_underlay_mtu(self, mtu: int) -> None:
-        """Set the MTU of this host's uplink. The switch port keeps its own."""
-        self.ip(f"link set {self.uplink} mtu {mtu}")
-
-    async def set_underlay_offloads(self, *, on: bool) -> None:
-        """Switch the uplink's offloads at both ends.
-
-        With offloads on, 64 KiB super-datagrams cross the switch in one piece. Then loss hits many
-        datagrams at once, and the MTUs of the switch have no effect.
-        """
-        await self.set_offloads(self.uplink, on=on)
-        await self._switch.set_offloads(self.port, on=on)
-
-    def set_rate(self, megabits: float | None) -> None:
-        """Limit the rate from the switch to this host by a token bucket; None removes the limit."""
-        device = ["dev", self.port, "root"]
-        if megabits is None:
-            with suppress(PlatformError):  # there was no limit
-                self.namespaces.tool(self._switch.namespace, ["tc", "qdisc", "del", *device])
-            return
-        shape = ["tbf", "rate", f"{megabits:g}mbit", "burst", "128k", "latency", "20ms"]
-        self.namespaces.tool(self._switch.namespace, ["tc", "qdisc", "replace", *device, *shape])
 
     def ports(self, bridge: str = BRIDGE) -> Sequence[str]:
         """Return the names of the bridge's ports."""

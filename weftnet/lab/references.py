@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from weftnet.base.errors import ConfigError
 from weftnet.lab.container import Container
-
-if TYPE_CHECKING:
-    from weftnet.lab.host import Host
-    from weftnet.lab.lab import Lab
+from weftnet.lab.host import Host
+from weftnet.lab.node import Node
 
 VXLAN_OVERHEAD = 50
 VXLAN_PORT = 4789
@@ -19,13 +17,26 @@ SOCAT_PORT = 4790
 _BRIDGE_OPTIONS = "type bridge mcast_snooping 0"
 
 
-def _ends(lab: Lab) -> tuple[Host, Host]:
+class Underlay(Protocol):
+    """The part of a :class:`weftnet.lab.lab.Lab` on which a reference pair is built."""
+
+    hosts: list[Host]
+
+    @property
+    def switch(self) -> Node:
+        """The switch between the hosts."""
+
+    def new_container(self, host: Host, name: str, *, mac: str, ipv4: str, ipv6: str) -> Container:
+        """Create a container with a veth to ``host``."""
+
+
+def _ends(lab: Underlay) -> tuple[Host, Host]:
     if len(lab.hosts) < 2:
         raise ConfigError("a reference pair needs a lab of at least 2 nodes")
     return lab.hosts[0], lab.hosts[1]
 
 
-def _container(lab: Lab, host: Host, kind: str, number: int, mtu: int) -> Container:
+def _container(lab: Underlay, host: Host, kind: str, number: int, mtu: int) -> Container:
     """Create a container on the bridge ``kind``, which is already connected to the other host."""
     container = lab.new_container(
         host,
@@ -39,7 +50,7 @@ def _container(lab: Lab, host: Host, kind: str, number: int, mtu: int) -> Contai
     return container
 
 
-def raw_pair(lab: Lab, mtu: int) -> tuple[Container, Container]:
+def raw_pair(lab: Underlay, mtu: int) -> tuple[Container, Container]:
     """Create two containers on bridges that a second bridge of the switch connects."""
     one, other = _ends(lab)
     lab.switch.ip(f"link add raw {_BRIDGE_OPTIONS}", "link set raw up")
@@ -59,7 +70,7 @@ def raw_pair(lab: Lab, mtu: int) -> tuple[Container, Container]:
     return containers[0], containers[1]
 
 
-def vxlan_pair(lab: Lab, underlay_mtu: int) -> tuple[Container, Container]:
+def vxlan_pair(lab: Underlay, underlay_mtu: int) -> tuple[Container, Container]:
     """Create two containers on bridges that a point-to-point VXLAN connects."""
     one, other = _ends(lab)
     mtu = underlay_mtu - VXLAN_OVERHEAD
@@ -77,7 +88,7 @@ def vxlan_pair(lab: Lab, underlay_mtu: int) -> tuple[Container, Container]:
 
 
 @asynccontextmanager
-async def socat_pair(lab: Lab, mtu: int) -> AsyncIterator[tuple[Container, Container]]:
+async def socat_pair(lab: Underlay, mtu: int) -> AsyncIterator[tuple[Container, Container]]:
     """Create two containers on bridges that socat connects, by a UDP datagram for each frame."""
     one, other = _ends(lab)
     containers = []

@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Self
 
 from weftnet.base.errors import WeftError
+from weftnet.lab.frames import checksum
 
 BUFFER_BYTES = 256 * 1024 * 1024
 
@@ -172,17 +173,10 @@ def cut_super_datagram(frame: bytes, payload_bytes: int) -> Iterator[bytes]:
         length = header_len + 8 + len(payload)
         struct.pack_into("!HH", header, 2, length, (first_id + number) & 0xFFFF)
         header[10:12] = b"\0\0"
-        header[10:12] = struct.pack("!H", _checksum(header))
+        header[10:12] = struct.pack("!H", checksum(bytes(header)))
         ports = frame[udp_at : udp_at + 4]
         udp = ports + struct.pack("!HH", 8 + len(payload), 0)
         yield frame[:ip_at] + bytes(header) + udp + payload
-
-
-def _checksum(data: bytes | bytearray) -> int:
-    total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return ~total & 0xFFFF
 
 
 def write_pcap(path: str | os.PathLike[str], packets: Iterable[Packet]) -> None:

@@ -17,6 +17,7 @@ from weftnet.lab.container import Container
 from weftnet.lab.decode import RECORD_HEADER_LEN, SEALED_HEADER_LEN, Decoder, decode_vxlan
 from weftnet.lab.demo import addresses as demo_addresses
 from weftnet.lab.demo import view as demo_view
+from weftnet.lab.demo.results import Findings, Hop, LinkResult, PairResult, RawResult, Summary
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 from weftnet.lab.signals import until_signal
@@ -26,70 +27,6 @@ _PING_INTERVAL_S = 0.005
 _MARK_BYTES = 777  # payload of the followed ping: nothing else here has that length
 _HEADERS_BYTES = 14 + 20 + 8
 _SEALED_BYTES = SEALED_HEADER_LEN + RECORD_HEADER_LEN + _HEADERS_BYTES + _MARK_BYTES
-
-
-class PairResult(msgspec.Struct, frozen=True):
-    """The measurements from one container to another. A figure is None if its test failed."""
-
-    from_: str = msgspec.field(name="from")
-    to: str
-    ok: bool
-    ping_ms: float | None
-    tcp_gbps: float | None
-    udp_gbps: float | None
-    mtu: int
-
-
-class RawResult(msgspec.Struct, frozen=True):
-    """The measurements of the same machine without an overlay, over veth and bridges only."""
-
-    ping_ms: float
-    tcp_gbps: float
-    udp_gbps: float
-
-
-class LinkResult(msgspec.Struct, frozen=True):
-    """One connection as ``node`` sees it. ``mtu`` is in bytes, None if not known yet."""
-
-    node: str
-    peer: str
-    outbound: bool
-    state: str
-    overlay: str
-    cipher: str
-    mtu: int | None
-    rtt_ms: float | None
-    degraded: str
-
-
-class Summary(msgspec.Struct, frozen=True):
-    """The object that ``--json`` prints. ``nodes`` is the number of nodes."""
-
-    pairs: tuple[PairResult, ...]
-    connections: tuple[LinkResult, ...]
-    addresses: demo_addresses.Addresses
-    raw: RawResult
-    nodes: int
-    encrypted: bool
-    topology: str
-
-
-class Hop(msgspec.Struct, frozen=True):
-    """A place where the followed frame was captured, with its description and bytes there."""
-
-    place: str
-    lines: tuple[str, ...]
-    data: bytes
-
-
-class Findings(msgspec.Struct, frozen=True):
-    """The results that the demo shows."""
-
-    summary: Summary
-    question: tuple[Hop, ...]
-    way: tuple[Hop, ...]
-    reports: dict[str, dict[str, Any]]
-    errors: tuple[str, ...]
 
 
 Step = Callable[[str], None]

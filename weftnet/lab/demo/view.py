@@ -5,16 +5,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-if TYPE_CHECKING:
-    from weftnet.lab.demo.addresses import Addresses, Share
-    from weftnet.lab.demo.run import Findings, Hop, LinkResult, PairResult, RawResult
+from weftnet.lab.demo.addresses import Addresses, Share
+from weftnet.lab.demo.results import Findings, Hop, LinkResult, PairResult, RawResult
 
 _PIPE_WIDTH = 120
 _DUMP_BYTES = 80

@@ -1,0 +1,73 @@
+"""The results of the demo. The field names of :class:`Summary` are the keys of ``--json``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from weftnet.lab.demo.addresses import Addresses
+
+
+class PairResult(msgspec.Struct, frozen=True):
+    """The measurements from one container to another. A figure is None if its test failed."""
+
+    from_: str = msgspec.field(name="from")
+    to: str
+    ok: bool
+    ping_ms: float | None
+    tcp_gbps: float | None
+    udp_gbps: float | None
+    mtu: int
+
+
+class RawResult(msgspec.Struct, frozen=True):
+    """The measurements of the same machine without an overlay, over veth and bridges only."""
+
+    ping_ms: float
+    tcp_gbps: float
+    udp_gbps: float
+
+
+class LinkResult(msgspec.Struct, frozen=True):
+    """One connection as ``node`` sees it. ``mtu`` is in bytes, None if not known yet."""
+
+    node: str
+    peer: str
+    outbound: bool
+    state: str
+    overlay: str
+    cipher: str
+    mtu: int | None
+    rtt_ms: float | None
+    degraded: str
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """The object that ``--json`` prints. ``nodes`` is the number of nodes."""
+
+    pairs: tuple[PairResult, ...]
+    connections: tuple[LinkResult, ...]
+    addresses: Addresses
+    raw: RawResult
+    nodes: int
+    encrypted: bool
+    topology: str
+
+
+class Hop(msgspec.Struct, frozen=True):
+    """A place where the followed frame was captured, with its description and bytes there."""
+
+    place: str
+    lines: tuple[str, ...]
+    data: bytes
+
+
+class Findings(msgspec.Struct, frozen=True):
+    """The results that the demo shows."""
+
+    summary: Summary
+    question: tuple[Hop, ...]
+    way: tuple[Hop, ...]
+    reports: dict[str, dict[str, Any]]
+    errors: tuple[str, ...]
