@@ -6,7 +6,7 @@ that the router forwards. The node of a spare starts both at once: its options h
 
 Deaths: if a child exits with status 1 before the node was ever ready, it has printed the reason.
 The supervisor then stops and exits with 1. After any other death the child is started again with
-growing delays (cli.launch.backoff). The other child goes on: a router without control keeps
+growing delays (:class:`RestartDelay`). The other child goes on: a router without control keeps
 forwarding, and control without a router waits.
 
 Stop (SIGTERM, SIGINT): the router ends first, then control. So the router never sees its link
@@ -36,13 +36,13 @@ from typing import Final, Protocol
 import anyio
 import msgspec
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.clock import Clock, MonotonicClock
 from weftnet.base.importing import code_folder
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
 from weftnet.base.standby import PREPARED
 from weftnet.cli.launch import spare
-from weftnet.cli.launch.backoff import FIRST_DELAY_S, Backoff
 from weftnet.cli.launch.child import Child
 from weftnet.cli.launch.spare_link import keep_link
 
@@ -52,11 +52,28 @@ STOP_GRACE_S: Final = 5.0
 #: time the other control has to start, and neighbours have to connect.
 HANDOVER_S: Final = 40.0
 _LOOK_S: Final = 0.1
+_FIRST_DELAY_S: Final = 0.1
+_DELAY_MAX_S: Final = 10.0
+_STABLE_AFTER_S: Final = 30.0
 _ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
 _CONTROL_ONLY: Final = ("WEAVE_PASSWORD", "CREDENTIALS_DIRECTORY")
 _MANAGER_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
 
 log = logging.getLogger(__name__)
+
+
+class RestartDelay:
+    """The delays before the restarts of a child: none for the first, then exponential back-off."""
+
+    def __init__(self) -> None:
+        self._backoff: Backoff | None = None
+
+    def after(self, uptime_s: float) -> float:
+        """Return the seconds to wait after a child died. A long uptime resets the delay."""
+        if self._backoff is None or uptime_s >= _STABLE_AFTER_S:
+            self._backoff = Backoff(_FIRST_DELAY_S, _DELAY_MAX_S)
+            return 0.0
+        return self._backoff.next_delay()
 
 
 class _Slot(msgspec.Struct):
@@ -67,7 +84,7 @@ class _Slot(msgspec.Struct):
     child: Child | None = None
     prepared: Child | None = None  # stands by
     listens: bool = False  # the child has reported READY, so it handles signals
-    backoff: Backoff = msgspec.field(default_factory=Backoff)
+    delay: RestartDelay = msgspec.field(default_factory=RestartDelay)
 
 
 class Place(Protocol):
@@ -174,7 +191,7 @@ class Supervisor:
                 slot.child = slot.prepared or Child.start(slot.argv, environ)
             except OSError as err:
                 log.error("child cannot be started", extra=kv(child=slot.name, err=err))
-                await anyio.sleep(max(slot.backoff.died(0), FIRST_DELAY_S))
+                await anyio.sleep(max(slot.delay.after(0), _FIRST_DELAY_S))
                 continue
             if slot.prepared is not None:
                 slot.prepared.begin()
@@ -186,7 +203,7 @@ class Supervisor:
                 self._exit_code = EXIT_USER_ERROR
                 self._scope.cancel()
                 return
-            delay_s = slot.backoff.died(lived_s)
+            delay_s = slot.delay.after(lived_s)
             log.warning(
                 "child died; starting it again",
                 extra=kv(
