@@ -7,8 +7,8 @@ import time
 from typing import Final
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.warnings import WarningCode, from_report
 from weftnet.cli import client
-from weftnet.host.lans.joined_lans import is_about
 from weftnet.host.lans.loop_guard import TEST_LONGEST_S, TEST_S
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
@@ -30,9 +30,9 @@ def await_verdict(port: str, http_addr: str) -> None:
             _, told = client.report(http_addr)
         except client.NodeUnreachableError:
             return
-        for warning in told.get("Warnings") or ():
-            if is_about(warning, port):
-                raise ConfigError(warning)
+        for warning in from_report(told):
+            if (warning.code, warning.subject) == (WarningCode.LAN_LOOP, port):
+                raise ConfigError(str(warning))
         if waited_s > TEST_S + _MORE_S and _forwards(port):
             return
         time.sleep(_STEP_S)
