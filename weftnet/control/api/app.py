@@ -20,7 +20,6 @@ from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
-from starlette.types import ASGIApp
 
 from weftnet.control.api import absent, ui
 from weftnet.control.api import attach as attach_routes
@@ -29,7 +28,6 @@ from weftnet.control.api import ipam as ipam_routes
 from weftnet.control.api import names as names_routes
 from weftnet.control.api import policy as policy_routes
 from weftnet.control.api.commands import Commands
-from weftnet.control.api.express import Express
 from weftnet.control.api.forms import PeersForm, parse_peers
 from weftnet.control.api.guard import Guard, read_body
 from weftnet.control.api.routing import ERROR_HANDLERS, Endpoint, route
@@ -71,14 +69,14 @@ class Tenants(msgspec.Struct, frozen=True):
     policy: PolicyService | None = None
 
 
-def build_app(observe: Observe, tenants: Tenants, group: int | None = None) -> ASGIApp:
+def build_app(observe: Observe, tenants: Tenants, group: int | None = None) -> Starlette:
     """Build the application for ``--http-addr``.
 
     ``observe`` gathers the state of the node for each request. Members of ``group`` may change the
     node over TCP as root may.
     """
     commands = tenants.commands
-    app = _application(
+    return _application(
         [
             *ipam_routes.routes(tenants.ipam, tenants.tracker),
             *attach_routes.routes(tenants.containers),
@@ -94,7 +92,6 @@ def build_app(observe: Observe, tenants: Tenants, group: int | None = None) -> A
         ],
         [Middleware(Guard, group=group)],
     )
-    return app if tenants.ipam is None else Express(app, tenants.ipam)
 
 
 def build_status_app(observe: Observe) -> Starlette:
