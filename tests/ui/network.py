@@ -27,14 +27,14 @@ def name_of(index: int) -> PeerName:
 
 @dataclass
 class Network:
-    """A full mesh as its first host sees it. ``slow`` and ``away`` are indexes of hosts.
+    """A full mesh as its first host sees it. ``slow`` and ``unreachable`` are indexes of hosts.
 
     ``rates`` are bytes a second to and from each other host. ``used`` is the part of the addresses
     that is in use.
     """
 
     nicks: list[str]
-    away: set[int] = field(default_factory=set)
+    unreachable: set[int] = field(default_factory=set)
     slow: set[int] = field(default_factory=set)
     used: float = 0.4
     seconds: float = 0.0
@@ -52,14 +52,14 @@ class Network:
         busy = chance.sample(range(1, size), min(size - 1, 6))
         return cls(
             nicks,
-            away={size - 1} if size > 2 else set(),
+            unreachable={size - 1} if size > 2 else set(),
             slow={2} if size > 3 else set(),
             rates={index: round(10 ** chance.uniform(4, 9)) for index in busy},
         )
 
     def view(self) -> NodeView:
         """Return what the first host knows after ``seconds`` of traffic."""
-        alive = [index for index in range(len(self.nicks)) if index not in self.away]
+        alive = [index for index in range(len(self.nicks)) if index not in self.unreachable]
         others = alive[1:]
         ours = name_of(0)
         return node(
@@ -109,7 +109,7 @@ class Network:
         size = self.range.prefix_len and 1 << (32 - self.range.prefix_len)
         bounds = [size * index // len(self.nicks) for index in range(len(self.nicks) + 1)]
         pieces = list(itertools.pairwise(bounds))
-        alive = [index not in self.away for index in range(len(self.nicks))]
+        alive = [index not in self.unreachable for index in range(len(self.nicks))]
         return IpamStatus(
             state=State.RUNNING,
             text="ready",

@@ -4,30 +4,38 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from msgspec.structs import replace as with_fields
+
 from tests.ui.network import Network
 from tests.ui.views import seen
+from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.control.password import NO_PASSWORD
 from weftnet.ipam.address import Cidr
 from weftnet.ui.findings import changes, findings
 from weftnet.ui.overview import Level, slow_from
 
 
 def test_a_quiet_network_needs_nothing() -> None:
-    view = seen(replace(Network.of(5), away=set(), slow=set()))
+    view = seen(replace(Network.of(5), unreachable=set(), slow=set()))
     assert findings(view) == []
     assert {host.level for host in view.hosts} == {Level.GOOD}
 
 
 def test_addresses_that_run_short() -> None:
-    small = replace(Network.of(4), away=set(), slow=set(), range=Cidr.parse("10.32.0.0/26"))
+    small = replace(Network.of(4), unreachable=set(), slow=set(), range=Cidr.parse("10.32.0.0/26"))
     assert seen(replace(small, used=0.75)).free() == 14  # the first and the last cannot be used
     assert seen(replace(small, used=0.75)).range_level is Level.GOOD
-    ((level, text),) = findings(seen(replace(small, used=0.88)))
-    assert (level, text[:20]) == (Level.WARN, "6 addresses are free")
-    ((level, text),) = findings(seen(replace(small, used=1.0)))
-    assert (level, text[:18]) == (Level.BAD, "No address is free")
-    # what a host owns that is away, nobody can use
-    half = seen(replace(small, used=0.75, away={1, 2, 3}))
-    assert (half.free(), half.free(away=True), half.range_level) == (3, 11, Level.WARN)
+    (low,) = findings(seen(replace(small, used=0.88)))
+    assert (low.level, low.code, low.text[:17]) == (
+        Level.WARN,
+        "addresses-low",
+        "6 of 64 addresses",
+    )
+    full = seen(replace(small, used=1.0))
+    assert (full.range_level, findings(full)[0].text[:17]) == (Level.BAD, "0 of 64 addresses")
+    # the addresses of an unreachable host cannot be allocated
+    half = seen(replace(small, used=0.75, unreachable={1, 2, 3}))
+    assert (half.free(), half.free(unreachable=True), half.range_level) == (3, 11, Level.WARN)
 
 
 def test_what_is_slow_depends_on_the_others() -> None:
@@ -38,19 +46,34 @@ def test_what_is_slow_depends_on_the_others() -> None:
 
 
 def test_many_slow_paths_are_summed_up() -> None:
-    found = findings(seen(replace(Network.of(30), away=set(), slow=set(range(2, 10)))))
+    found = findings(seen(replace(Network.of(30), unreachable=set(), slow=set(range(2, 10)))))
     assert len(found) == 4
-    assert found[0][1].startswith("rack1-03 answers in 122 ms, other hosts in 0.3")
-    assert found[-1][1] == "5 more hosts answer slowly"
+    assert found[0].text.startswith("rack1-03 has a round-trip time of 122 ms, other hosts 0.3")
+    assert found[-1].text == "5 more hosts are slow"
 
 
-def test_changes_between_two_looks() -> None:
-    network = replace(Network.of(5), away=set(), slow=set())
+def test_the_worst_fault_comes_first_and_hosts_have_their_nicknames():
+    view = seen(Network.of(5))
+    hosts = (view.hosts[0], with_fields(view.hosts[1], degraded="MTU 552"), *view.hosts[2:])
+    error = NodeWarning(WarningCode.FORWARDING_DISABLED, "forwarding is off")
+    found = findings(with_fields(view, hosts=hosts, warnings=(NO_PASSWORD, error, *view.warnings)))
+    assert [(each.level, each.text[:17]) for each in found] == [
+        (Level.BAD, "h5 is unreachable"),
+        (Level.BAD, "forwarding is off"),
+        (Level.WARN, "h2 has a degraded"),
+        (Level.WARN, "h3 has a round-tr"),
+        (Level.GOOD, "no password: anyo"),
+    ]
+    assert found[2].text.endswith(": MTU 552")
+
+
+def test_changes_between_two_samples() -> None:
+    network = replace(Network.of(5), unreachable=set(), slow=set())
     before = seen(network)
     assert changes(before, seen(network)) == []
-    away = seen(replace(network, away={4}))
-    assert changes(before, away) == ["h5 is away"]
-    assert changes(away, before) == ["h5 is back"]
+    unreachable = seen(replace(network, unreachable={4}))
+    assert changes(before, unreachable) == ["h5 is unreachable"]
+    assert changes(unreachable, before) == ["h5 is back"]
     slow = seen(replace(network, slow={1}))
     assert changes(before, slow) == ["h2 became slow: 122 ms"]
     assert changes(slow, before) == ["h2 is as fast as the others again"]

@@ -53,14 +53,16 @@ return found;
 """
 
 
-@pytest.mark.parametrize("size", [3, 30, 300])
+@pytest.mark.parametrize("size", [3, 14, 50, 300])
 def test_every_host_is_in_the_picture_and_in_the_table(
     serve: Serve, chromium: Browser, size: int
 ) -> None:
-    site = serve(Network.of(size))
+    network = Network.of(size)
+    network.nicks = [f"worker-eu-central-{nick}" for nick in network.nicks]
+    site = serve(replace(network, slow=set(range(1, size // 2, 3))))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
-    assert chromium.text(".facts").startswith(f"ready{size} hosts1 away")
+    assert chromium.text(".facts").startswith(f"ready{size} hosts1 unreachable")
     for selector in ("#hosts > a", "#list tbody tr"):
         found = chromium.run(f"return document.querySelectorAll('{selector}').length")
         assert found == size
@@ -77,7 +79,7 @@ def test_every_host_is_in_the_picture_and_in_the_table(
     assert chromium.complaints() == []
 
 
-def test_trouble_is_seen_and_heard(serve: Serve, chromium: Browser) -> None:
+def test_faults_are_shown_and_read_aloud(serve: Serve, chromium: Browser) -> None:
     network = replace(Network.of(5), range=Cidr.parse("10.32.0.0/26"), used=0.95)
     site = serve(network)
     chromium.open(site.page)
@@ -87,7 +89,10 @@ def test_trouble_is_seen_and_heard(serve: Serve, chromium: Browser) -> None:
         ("listbox", "Hosts"),
         ("searchbox", "Find a host, address or container"),
     ]
-    assert chromium.spoken("#hosts > .away") == ("option", "h5: away, 12 of 13 addresses in use")
+    assert chromium.spoken("#hosts > .unreachable") == (
+        "option",
+        "h5: unreachable, 12 of 13 addresses in use",
+    )
     role, name = chromium.spoken("#hosts > .warn")
     assert (role, name.partition("ms")[0]) == ("option", "h3: connected, slow, latency 122 ")
     assert "3 free addresses" in chromium.text(".facts")
@@ -95,7 +100,7 @@ def test_trouble_is_seen_and_heard(serve: Serve, chromium: Browser) -> None:
     assert role in ("image", "img")
     assert name.startswith("Addresses 10.32.0.0/26: 59 of 64 addresses in use, 3 free")
     advice = chromium.text("#attention")
-    for part in ("weft rmpeer ce:01:00:00:00:04", "weft ps", "h3 answers in 122 ms"):
+    for part in ("weft rmpeer ce:01:00:00:00:04", "weft ps", "h3 has a round-trip time of 122 ms"):
         assert part in advice
     chromium.until_text("#containers tbody", "bit/s")  # the traffic of lo, from the second look on
 
@@ -111,6 +116,22 @@ def test_texts_are_readable(serve: Serve, chromium: Browser, scheme: str) -> Non
         assert chromium.run(_FAINT_TEXTS) == []
     ground = chromium.run("return getComputedStyle(document.body).backgroundColor")
     assert (ground == "rgb(13, 19, 24)") == (scheme == "dark")
+
+
+def test_a_phone_shows_fifty_hosts_at_a_readable_size(serve, chromium):
+    site = serve(Network.of(50))
+    chromium.resize(390, 844)
+    try:
+        chromium.open(site.page)
+        chromium.until_text("#live", "Live")
+        assert chromium.run("return document.documentElement.scrollWidth") <= 390
+        texts = "[...document.querySelectorAll('#map text')]"
+        heights = chromium.run(f"return {texts}.map((one) => one.getBoundingClientRect().height)")
+        assert min(heights) >= 10
+        tables = "[...document.querySelectorAll('.table')]"
+        assert chromium.run(f"return {tables}.filter((t) => t.scrollWidth > t.clientWidth)") == []
+    finally:
+        chromium.resize(1360, 900)
 
 
 def test_keyboard(serve: Serve, chromium: Browser) -> None:
@@ -159,17 +180,17 @@ def test_search(serve: Serve, chromium: Browser) -> None:
 
 
 def test_changes_appear_by_themselves(serve: Serve, chromium: Browser) -> None:
-    site = serve(replace(Network.of(5), away=set(), slow=set()))
+    site = serve(replace(Network.of(5), unreachable=set(), slow=set()))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
     assert "Nothing. All is well." in chromium.text("#attention")
     chromium.run("document.querySelector('#host-ce\\\\:01\\\\:00\\\\:00\\\\:00\\\\:03').mark = 1")
-    site.network.away = {3}
-    chromium.until_text("#changes", "h4 is away")
+    site.network.unreachable = {3}
+    chromium.until_text("#changes", "h4 is unreachable")
     assert chromium.spoken("#changes ol") == ("log", "Changes (UTC)")
-    assert chromium.run("return document.querySelector('#hosts > .away').mark") == 1
+    assert chromium.run("return document.querySelector('#hosts > .unreachable').mark") == 1
     site.network.slow = {1}
-    site.network.away = set()
+    site.network.unreachable = set()
     site.attachments.begin([container("web1", 1, "lo"), container("db", 3)])
     chromium.until_text("#changes", "h2 became slow: 122 ms")
     changes = chromium.text("#changes")
@@ -185,7 +206,7 @@ def test_names_are_only_text(serve: Serve, chromium: Browser) -> None:
         "x" * 255,
         "&lt;b&gt; ' onfocus='alert(1)",
     ]
-    site = serve(Network(hostile, away={1}, slow={2}))
+    site = serve(Network(hostile, unreachable={1}, slow={2}))
     site.attachments.begin([container("<svg/onload=alert(1)>")])
     chromium.open(site.page)
     for key in ("", f"?host={name_of(2)}", "?find=%3Cimg%20onerror%3Dalert(1)%3E"):
@@ -202,7 +223,7 @@ def test_names_are_only_text(serve: Serve, chromium: Browser) -> None:
     assert chromium.complaints() == []
 
 
-def test_a_page_nobody_sees_asks_nothing(serve: Serve, chromium: Browser) -> None:
+def test_a_hidden_tab_does_not_poll(serve: Serve, chromium: Browser) -> None:
     site = serve(Network.of(3))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
@@ -218,12 +239,12 @@ def test_a_page_nobody_sees_asks_nothing(serve: Serve, chromium: Browser) -> Non
     assert site.looks > looks
 
 
-def test_a_node_that_does_not_answer(serve: Serve, chromium: Browser) -> None:
+def test_a_node_that_does_not_respond(serve: Serve, chromium: Browser) -> None:
     site = serve(Network.of(3))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
     site.broken = True
-    chromium.until_text("#live", "No answer from the node since")
+    chromium.until_text("#live", "No response from the node since")
     assert chromium.spoken("#live")[0] == "status"
     site.broken = False
     chromium.until("return document.querySelector('#live').textContent === 'Live'")

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from xml.etree import ElementTree as ET
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace as with_fields
 
 from tests.ui.network import Network, name_of
 from tests.ui.views import seen
+from weftnet.control.api.views.overview import overview
 from weftnet.ui.markup import svg
 from weftnet.ui.mesh_map import Focus, draw_mesh
-from weftnet.ui.page import Question, page
+from weftnet.ui.page import Query, page
 from weftnet.ui.picture import picture
 
 _SVG = "{http://www.w3.org/2000/svg}"
@@ -33,10 +36,10 @@ def test_faults_are_drawn() -> None:
         1: "host good connected",
         2: "host warn connected",
         3: "host good connected",
-        4: "host bad away",
+        4: "host bad unreachable",
     }
     assert "122 ms, slow" in text
-    assert found[f"line-{name_of(4)}"].get("class") == "line bad away"
+    assert found[f"line-{name_of(4)}"].get("class") == "line bad unreachable"
     assert f"piece-{0x0A200000}" in found
 
 
@@ -47,10 +50,31 @@ def test_busier_lines_are_wider() -> None:
     assert widths == sorted(set(widths))
 
 
+def test_a_full_mesh_shows_only_its_missing_connections():
+    view = replace(Network.of(8), unreachable=set()).view()
+    assert 'class="link' not in picture(overview(view, (), {}), "now")
+    ends = {name_of(1), name_of(2)}
+    peers = tuple(
+        with_fields(peer, connections=[c for c in peer.connections if {c.name, peer.name} != ends])
+        for peer in view.membership.peers
+    )
+    view = with_fields(view, membership=with_fields(view.membership, peers=peers))
+    drawn = shapes(picture(overview(view, (), {}), "now"))
+    assert [key for key in drawn if key.startswith(("gap-", "link-"))] == [
+        f"gap-{name_of(1)}-{name_of(2)}"
+    ]
+
+
+def test_a_nearly_empty_range_is_one_line():
+    html = page(seen(replace(Network.of(5), used=0.05)), Query())
+    assert "10.32.0.0/16: 3,275 of 65,536 addresses in use" in html
+    assert "piece-" not in html
+
+
 def test_a_chosen_host_shows_its_connections() -> None:
     view = seen(Network.of(60), str(name_of(7)))
-    assert len(view.links) == 57  # without the one that is away, itself, and this host
-    html = page(view, Question(str(name_of(7))))
+    assert len(view.links) == 57  # without the one that is unreachable, itself, and this host
+    html = page(view, Query(str(name_of(7))))
     assert html.count('class="link chosen many"') == 57
     assert ">rack1-08</text>" in html
 
@@ -61,11 +85,11 @@ def test_a_chosen_host_shows_its_connections() -> None:
 )
 @settings(max_examples=50, deadline=None)
 def test_any_name_is_text(nicks: list[str], find: str) -> None:
-    view = seen(Network(nicks, away={1} if len(nicks) > 1 else set()))
+    view = seen(Network(nicks, unreachable={1} if len(nicks) > 1 else set()))
     drawn = ET.fromstring(picture(view, "now"))
     tags = {each.tag.removeprefix(_SVG) for each in drawn.iter()}
     assert tags <= {"svg", "title", "style", "rect", "text", "tspan", "g", "path", "circle"}
-    html = page(view, Question("", find))
+    html = page(view, Query("", find))
     assert html.count("<script") == 1
     assert html.count("<html") == 1
 
@@ -78,4 +102,4 @@ def test_the_page_has_the_same_picture(size: int) -> None:
     drawn = svg(alone).removeprefix("<g>").removesuffix("</g>\n")
     assert drawn in picture(view, "now")
     circles = drawn.count("<circle")
-    assert page(view, Question()).count("<circle") == circles == size - 1
+    assert page(view, Query()).count("<circle") == circles == size - 1

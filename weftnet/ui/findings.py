@@ -1,4 +1,4 @@
-"""Faults that an operator should look at, each with a remedy, and changes, as sentences."""
+"""What needs an operator's attention, the worst first, and what has changed."""
 
 from __future__ import annotations
 
@@ -6,53 +6,93 @@ import statistics
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
+
+from weftnet.base.warnings import NodeWarning, Severity, WarningCode
+from weftnet.ui.formatting import latency
 from weftnet.ui.overview import Host, Level, Overview, State
-from weftnet.ui.words import count, latency
 
-#: Most slow paths with a sentence each.
-_SLOW_MAX: Final = 3
-
-
-def findings(view: Overview) -> list[tuple[Level, str]]:
-    """Return everything that needs attention, the most urgent first.
-
-    Commands in the sentences are in single quotes.
-    """
-    found = [*_scarce(view), *_slow(view), *((Level.WARN, each.line) for each in view.warnings)]
-    return sorted(found, key=lambda each: each[0] is not Level.BAD)
+#: Most hosts that are named for one kind of fault.
+_EACH_MAX: Final = 3
+_LEVELS: Final = {
+    Severity.ERROR: Level.BAD,
+    Severity.WARNING: Level.WARN,
+    Severity.INFO: Level.GOOD,
+}
+_HOST_DOWN: Final = (WarningCode.OWNER_UNREACHABLE, WarningCode.PEER_UNREACHABLE)
 
 
-def _scarce(view: Overview) -> Iterator[tuple[Level, str]]:
-    if view.addresses is None or view.range_level is Level.GOOD:
-        return
-    free = view.free()
-    left = count(free, "address is", "addresses are") if free else "No address is"
-    waiting = view.addresses.waiting
-    those = f", and requests of {count(waiting, 'container')} wait" if waiting else ""
-    yield (
-        view.range_level,
-        (
-            f"{left} free in {view.addresses.range}{those}. Detach containers that nobody needs; "
-            "'weft ps' lists those of a host. Or use a larger --ipalloc-range."
-        ),
-    )
+class Finding(msgspec.Struct, frozen=True):
+    """A fault in words, with commands in single quotes; ``code`` if it is a warning of the node."""
+
+    level: Level
+    text: str
+    code: str = ""
 
 
-def _slow(view: Overview) -> Iterator[tuple[Level, str]]:
+def findings(view: Overview) -> list[Finding]:
+    """Return unreachable hosts, then errors, then faults of paths and other warnings."""
+    down = [each for each in view.warnings if each.code in _HOST_DOWN]
+    found = [
+        *(_warning(view, each, Level.BAD) for each in down),
+        *_never_reached(view, {each.subject for each in down}),
+        *_degraded(view),
+        *_slow(view),
+        *(_warning(view, w, _LEVELS[w.code.severity]) for w in view.warnings if w not in down),
+    ]
+    urgency = list(Level)[::-1]
+    return sorted(found, key=lambda each: urgency.index(each.level))
+
+
+def _warning(view: Overview, warning: NodeWarning, level: Level) -> Finding:
+    text = str(warning)
+    for host in view.hosts:  # commands keep the peer name, which is unique
+        text = text.replace(f"{host.key}({host.name})", host.name)
+    return Finding(level, text, warning.code)
+
+
+def _never_reached(view: Overview, warned: set[str]) -> Iterator[Finding]:
+    """Yield the failing targets that the node does not warn of yet."""
+    hosts = [
+        host
+        for host in view.hosts
+        if host.state is State.UNREACHABLE
+        and host.degraded
+        and not warned & {host.key, host.address}
+    ]
+    for host in hosts[:_EACH_MAX]:
+        yield Finding(Level.BAD, f"{host.name} is unreachable: {host.degraded}")
+    yield from _more(hosts, Level.BAD, "are unreachable")
+
+
+def _degraded(view: Overview) -> Iterator[Finding]:
+    hosts = [
+        host
+        for host in view.hosts
+        if host.state is State.PENDING or (host.state is State.CONNECTED and host.degraded)
+    ]
+    for host in hosts[:_EACH_MAX]:
+        state = "is not connected yet" if host.state is State.PENDING else "has a degraded path"
+        yield Finding(Level.WARN, f"{host.name} {state}: {host.degraded}".removesuffix(": "))
+    yield from _more(hosts, Level.WARN, "are degraded or not connected yet")
+
+
+def _slow(view: Overview) -> Iterator[Finding]:
     slow = [host for host in view.hosts if host.slow and host.rtt_ms is not None]
     others = [host.rtt_ms for host in view.hosts if host.rtt_ms is not None and not host.slow]
-    usual = f", other hosts in {latency(statistics.median(others))}" if others else ""
-    for host in slow[:_SLOW_MAX]:
-        where = host.address.rpartition(":")[0] or host.name
-        yield (
+    usual = f", other hosts {latency(statistics.median(others))}" if others else ""
+    for host in slow[:_EACH_MAX]:
+        yield Finding(
             Level.WARN,
-            (
-                f"{host.name} answers in {latency(host.rtt_ms or 0.0)}{usual}. "
-                f"Look for load or loss on the way to {where}."
-            ),
+            f"{host.name} has a round-trip time of {latency(host.rtt_ms or 0.0)}{usual}. "
+            f"Check for load or loss on the path to {host.address or host.name}.",
         )
-    if len(slow) > _SLOW_MAX:
-        yield Level.WARN, f"{len(slow) - _SLOW_MAX} more hosts answer slowly"
+    yield from _more(slow, Level.WARN, "are slow")
+
+
+def _more(hosts: list[Host], level: Level, what: str) -> Iterator[Finding]:
+    if len(hosts) > _EACH_MAX:
+        yield Finding(level, f"{len(hosts) - _EACH_MAX} more hosts {what}")
 
 
 def changes(before: Overview, after: Overview) -> list[str]:
@@ -65,7 +105,11 @@ def _hosts_changed(before: Overview, after: Overview) -> Iterator[str]:
     new = {host.key: host for host in after.hosts}
     for key, host in new.items():
         if key not in old:
-            yield f"{host.name} joined" if host.state is not State.AWAY else f"{host.name} is away"
+            yield (
+                f"{host.name} joined"
+                if host.state is not State.UNREACHABLE
+                else f"{host.name} is unreachable"
+            )
         else:
             yield from _host_changed(old[key], host)
     yield from (f"{host.name} left" for key, host in old.items() if key not in new)
@@ -73,8 +117,8 @@ def _hosts_changed(before: Overview, after: Overview) -> Iterator[str]:
 
 def _host_changed(old: Host, new: Host) -> Iterator[str]:
     if old.state is not new.state:
-        was_away = State.AWAY in (old.state, new.state) and new.state is not State.AWAY
-        yield f"{new.name} is {'back' if was_away else new.state.value}"
+        is_back = State.UNREACHABLE in (old.state, new.state) and new.state is not State.UNREACHABLE
+        yield f"{new.name} is {'back' if is_back else new.state.value}"
     elif new.slow and not old.slow:
         yield f"{new.name} became slow: {latency(new.rtt_ms or 0.0)}"
     elif old.slow and not new.slow:

@@ -1,4 +1,4 @@
-"""Labels in the picture of a large network, for the hosts that are worth a look.
+"""Labels in the picture of a large network, for the hosts that stand out.
 
 They stand in two columns between the middle and the hosts, each with a line to its host.
 """
@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from weftnet.ui.layout import Place
+from weftnet.ui.formatting import QUIET_BPS, figures, shortened
+from weftnet.ui.layout import Point
 from weftnet.ui.markup import Element, add
 from weftnet.ui.overview import Host, Level
-from weftnet.ui.words import QUIET_BPS, figures, shortened
 
 _COLUMN_MAX: Final = 6
 #: Most hosts that have a label just because of their traffic.
@@ -27,14 +27,14 @@ _DOWN: Final = 134.0
 def draw_labels(
     parent: Element,
     hosts: Sequence[Host],
-    places: Mapping[str, Place],
-    middle: Place,
+    places: Mapping[str, Point],
+    middle: Point,
     chosen: str,
 ) -> None:
     """Draw the labels into ``parent``. The host with the key ``chosen`` has one in any case."""
     labels = add(parent, "g", aria_hidden="true")
     leaders = add(labels, "g")
-    wanted = worth_a_look(hosts, chosen)
+    wanted = notable(hosts, chosen)
     for side in (1, -1):
         column = [host for host in wanted if (places[host.key].cos >= 0) == (side > 0)]
         column = sorted(column[:_COLUMN_MAX], key=lambda host: places[host.key].y)
@@ -47,13 +47,13 @@ def draw_labels(
         x = middle.x + side * _ACROSS
         for host, y in zip(column, ys, strict=True):
             words, at = f"label {host.level.value} {host.state.name.lower()}", places[host.key]
-            way = f"M{x:.1f} {y:.1f}L{at.x:.1f} {at.y:.1f}"
-            add(leaders, "path", class_=f"{words} leader", id=f"leader-{host.key}", d=way)
+            path = f"M{x:.1f} {y:.1f}L{at.x:.1f} {at.y:.1f}"
+            add(leaders, "path", class_=f"{words} leader", id=f"leader-{host.key}", d=path)
             _draw_label(add(labels, "g", class_=words, id=f"label-{host.key}"), host, x, y)
 
 
-def worth_a_look(hosts: Sequence[Host], chosen: str) -> list[Host]:
-    """Return the hosts to name: the chosen one, those in trouble, the busiest; or all if few."""
+def notable(hosts: Sequence[Host], chosen: str) -> list[Host]:
+    """Return the hosts to name: the chosen one, those with a fault, the busiest; or all if few."""
     found = [host for host in hosts if host.key == chosen]
     found += [host for host in hosts if host.level is Level.BAD]
     found += [host for host in hosts if host.level is Level.WARN]

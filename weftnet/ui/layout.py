@@ -2,8 +2,8 @@
 
 Up to NAMED_MAX hosts are on its left and right, in rows of equal height, so that each has room for
 its name. More are on an ellipse around it, in several rows, one outside the other: each host has a
-direction of its own, so its line to the middle can be told from the others. There they are gathered
-in groups by their names, with gaps between.
+direction of its own, so its line to the middle can be distinguished from the others. There they are
+gathered in groups by their names, with gaps between.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.ui.words import natural
+from weftnet.ui.formatting import natural
 
 #: Most hosts whose names all fit next to them, and most for which there is room for figures, too.
 NAMED_MAX: Final = 40
@@ -26,7 +26,7 @@ WIDTH: Final = 960.0
 #: Least height of a host with its name, next to others.
 _ROW_HEIGHT_PX: Final = 28.0
 _MARGIN_PX: Final = 14.0
-_ACROSS_PX: Final = 296.0
+_ACROSS_PX: Final = 250.0
 _STEPS: Final = 720
 _ROW_PX: Final = 22.0
 #: Least distance between two hosts of a row.
@@ -37,7 +37,7 @@ _GROUPS_MAX: Final = 24
 _GROUP_MIN: Final = 4
 
 
-class Place(msgspec.Struct, frozen=True):
+class Point(msgspec.Struct, frozen=True):
     """A point of the picture, and the direction from the middle as the cosine and sine."""
 
     x: float
@@ -51,53 +51,53 @@ class Group(msgspec.Struct, frozen=True):
 
     title: str
     names: tuple[str, ...]
-    place: Place
+    place: Point
 
 
 class Layout(msgspec.Struct, frozen=True):
     """A picture's height, the places of the hosts in the order in which they were given, groups."""
 
     height: float
-    middle: Place
-    places: tuple[Place, ...]
+    middle: Point
+    places: tuple[Point, ...]
     groups: tuple[Group, ...] = ()
 
 
 class _Ellipse:
-    """An ellipse on which points are found by their part of the way round, clockwise from above."""
+    """An ellipse whose points are addressed by arc length, clockwise from the top."""
 
-    def __init__(self, middle: Place, across: float, down: float) -> None:
+    def __init__(self, middle: Point, across: float, down: float) -> None:
         self._middle = middle
         self._across, self._down = across, down
         points = [self._at(step / _STEPS * math.tau) for step in range(_STEPS + 1)]
         lengths = [math.dist(one, other) for one, other in itertools.pairwise(points)]
-        self._way = [0.0, *itertools.accumulate(lengths)]
-        self.length = self._way[-1]
+        self._arc = [0.0, *itertools.accumulate(lengths)]
+        self.length = self._arc[-1]
 
     def _at(self, angle: float) -> tuple[float, float]:
         return self._across * math.sin(angle), -self._down * math.cos(angle)
 
-    def place(self, part: float, outwards: float = 0.0) -> Place:
-        """Return the point at ``part`` (0 to 1) of the way, moved ``outwards`` by some pixels."""
-        way = part % 1 * self.length
-        step = min(max(bisect.bisect_right(self._way, way), 1), _STEPS)
-        before, after = self._way[step - 1 : step + 1]
-        angle = (step - 1 + (way - before) / (after - before)) / _STEPS * math.tau
+    def place(self, part: float, outwards: float = 0.0) -> Point:
+        """Return the point at ``part`` (0 to 1) of the circumference, ``outwards`` pixels out."""
+        arc = part % 1 * self.length
+        step = min(max(bisect.bisect_right(self._arc, arc), 1), _STEPS)
+        before, after = self._arc[step - 1 : step + 1]
+        angle = (step - 1 + (arc - before) / (after - before)) / _STEPS * math.tau
         x, y = self._at(angle)
         far = math.hypot(x, y)
         cos, sin = x / far, y / far
-        return Place(
+        return Point(
             self._middle.x + x + outwards * cos, self._middle.y + y + outwards * sin, cos, sin
         )
 
 
 def arrange(names: Sequence[str]) -> Layout:
-    """Place hosts, given by their names in the order of :func:`words.natural`."""
+    """Point hosts, given by their names in the order of :func:`weftnet.ui.formatting.natural`."""
     if len(names) > NAMED_MAX:
         return _in_groups(names)
     right = math.ceil(len(names) / 2)
     height = max(min(140.0 + 80 * right, 420.0), _ROW_HEIGHT_PX * right)
-    middle = Place(WIDTH / 2, height / 2, 0.0, 0.0)
+    middle = Point(WIDTH / 2, height / 2, 0.0, 0.0)
     places = [
         *(_beside(middle, row, right, 1) for row in range(right)),
         *(_beside(middle, row, len(names) - right, -1) for row in range(len(names) - right)[::-1]),
@@ -105,25 +105,25 @@ def arrange(names: Sequence[str]) -> Layout:
     return Layout(height, middle, tuple(places))
 
 
-def _beside(middle: Place, row: int, rows: int, side: int) -> Place:
+def _beside(middle: Point, row: int, rows: int, side: int) -> Point:
     """Return a place on the right (``side`` 1) or left (-1), in one of ``rows`` of equal height.
 
-    So the names, which lead away from the middle, never meet.
+    So the names, which point away from the middle, never meet.
     """
     y = ((row + 0.5) / rows * 2 - 1) * (middle.y - _MARGIN_PX)
     x = side * _ACROSS_PX * math.sqrt(1 - (y / (middle.y * 1.06)) ** 2)
     far = math.hypot(x, y)
-    return Place(middle.x + x, middle.y + y, x / far, y / far)
+    return Point(middle.x + x, middle.y + y, x / far, y / far)
 
 
 def _in_groups(names: Sequence[str]) -> Layout:
     height = 660.0
-    middle = Place(WIDTH / 2, height / 2, 0.0, 0.0)
+    middle = Point(WIDTH / 2, height / 2, 0.0, 0.0)
     ellipse = _Ellipse(middle, 392.0, 288.0)
     groups = grouped(names)
     slots = len(names) + _GAP * len(groups)
     rows = math.ceil(slots * _APART_PX / ellipse.length)
-    places: list[Place] = []
+    places: list[Point] = []
     titled: list[Group] = []
     slot = _GAP / 2
     for title, members in groups:
@@ -137,10 +137,10 @@ def _in_groups(names: Sequence[str]) -> Layout:
 
 
 def grouped(names: Sequence[str]) -> list[tuple[str, tuple[str, ...]]]:
-    """Divide sorted names into groups, each with a title.
+    """Split sorted names into groups, each with a title.
 
     Names that differ only in their last part belong together: ``rack2-07`` and ``rack2-08``. If
-    there are too many such groups, or just one, the names are divided evenly.
+    there are too many such groups, or just one, the names are split evenly.
     """
     found = [(title, tuple(members)) for title, members in itertools.groupby(names, key=_family)]
     if 1 < len(found) <= _GROUPS_MAX and len(names) >= _GROUP_MIN * len(found):

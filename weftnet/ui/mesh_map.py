@@ -1,8 +1,9 @@
 """The mesh as a picture: this host in the middle, the others around it, a line for each connection.
 
 A line's width is the throughput, its colour the state of the path. In a small network the names and
-figures of all hosts are there, and thin lines show the connections between the others. In a large
-one the hosts are dots, and :mod:`ui.labels` names those to look at.
+figures of all hosts are there, and thin lines show the connections between the others, or in a
+nearly full mesh the missing ones. In a large network the hosts are dots, and
+:mod:`weftnet.ui.labels` names those that stand out.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from typing import Final
 
 import msgspec
 
+from weftnet.ui.formatting import QUIET_BPS, figures, headline, shortened, spoken
 from weftnet.ui.labels import draw_labels
-from weftnet.ui.layout import DETAILED_MAX, NAMED_MAX, Group, Layout, Place, arrange, in_order
+from weftnet.ui.layout import DETAILED_MAX, NAMED_MAX, Group, Layout, Point, arrange, in_order
 from weftnet.ui.markup import Element, add
 from weftnet.ui.overview import Host, Level, Overview, State
-from weftnet.ui.words import QUIET_BPS, figures, shortened, spoken
 
 #: Returns the address of a page that shows the host with this key.
 HostLink = Callable[[str], str]
@@ -86,7 +87,7 @@ def draw_mesh(parent: Element, view: Overview, focus: Focus, link: HostLink | No
     if len(others) > NAMED_MAX:
         wanted = [host for host in others if not focus.leaves_out(host)]
         draw_labels(parent, wanted, places, layout.middle, focus.chosen)
-    _draw_legend(parent, scale, layout.height + 10)
+    _draw_legend(parent, scale, layout.height + 10, gaps=bool(view.gaps))
     return layout.height + _LEGEND_HEIGHT
 
 
@@ -94,9 +95,9 @@ def draw_mesh(parent: Element, view: Overview, focus: Focus, link: HostLink | No
 
 
 def _draw_links(
-    parent: Element, view: Overview, focus: Focus, places: dict[str, Place], middle: Place
+    parent: Element, view: Overview, focus: Focus, places: dict[str, Point], middle: Point
 ) -> None:
-    """Draw the connections between other hosts, bent around the middle."""
+    """Draw the connections and gaps between other hosts, bent around the middle."""
     words = "link chosen many" if len(view.hosts) > NAMED_MAX else "link chosen"
     for one, other in sorted(view.links):
         if one in places and other in places:
@@ -106,9 +107,12 @@ def _draw_links(
                 id=f"link-{one}-{other}",
                 d=_bent(places[one], places[other], middle),
             )
+    for one, other in sorted(view.gaps):
+        path = _bent(places[one], places[other], middle)
+        add(parent, "path", class_="link gap", id=f"gap-{one}-{other}", d=path)
 
 
-def _bent(start: Place, end: Place, middle: Place) -> str:
+def _bent(start: Point, end: Point, middle: Point) -> str:
     """Return the path of a line that leaves the middle free."""
     x, y = (start.x + end.x) / 2 - middle.x, (start.y + end.y) / 2 - middle.y
     far = math.hypot(x, y)
@@ -120,7 +124,7 @@ def _bent(start: Place, end: Place, middle: Place) -> str:
 
 
 def _draw_line(
-    parent: Element, host: Host, focus: Focus, scale: _Scale, start: Place, end: Place
+    parent: Element, host: Host, focus: Focus, scale: _Scale, start: Point, end: Point
 ) -> None:
     """Draw the connection between this host in the middle and another one."""
     faint = " faint" if focus.leaves_out(host) else ""
@@ -133,7 +137,7 @@ def _draw_line(
     )
 
 
-def _draw_legend(parent: Element, scale: _Scale, y: float) -> None:
+def _draw_legend(parent: Element, scale: _Scale, y: float, *, gaps: bool) -> None:
     legend = add(parent, "g", class_="legend", aria_hidden="true")
     x = 18.0
     for bits_per_second, text in _LEGEND:
@@ -145,6 +149,9 @@ def _draw_legend(parent: Element, scale: _Scale, y: float) -> None:
         )
         add(legend, "text", text, x=x + 34, y=y + 4)
         x += 56 + 6.4 * len(text)
+    if gaps:
+        add(legend, "path", class_="link gap", d=f"M{x:g} {y:g}h24")
+        add(legend, "text", "no direct connection", x=x + 34, y=y + 4)
 
 
 # Hosts ------------------------------------------------------------------------------------------
@@ -193,12 +200,12 @@ def _draw_here(shape: Element, host: Host) -> None:
     add(shape, "text", name, class_="middle", y=5.0)
 
 
-def _draw_other(shape: Element, host: Host, radius: float, place: Place, others: int) -> None:
+def _draw_other(shape: Element, host: Host, radius: float, place: Point, others: int) -> None:
     if others > NAMED_MAX:
         add(shape, "circle", class_="dot", r=radius if host.level is Level.GOOD else radius + 2)
         return
     add(shape, "circle", class_="dot", r=radius)
-    if host.state is State.AWAY:
+    if host.state is State.UNREACHABLE:
         arm = f"{radius * 0.45:.1f}"
         cross = f"M-{arm} -{arm}L{arm} {arm}M-{arm} {arm}L{arm} -{arm}"
         add(shape, "path", class_="cross", d=cross)
@@ -212,11 +219,11 @@ def _draw_other(shape: Element, host: Host, radius: float, place: Place, others:
     name = add(shape, "text", class_=f"name {words}", x=x, y=4.5)
     name.text = shortened(host.name, _SHORT_NAME_LEN)
     if host.level is not Level.GOOD:
-        add(name, "tspan", figures(host), class_="remark", dx=8)
+        add(name, "tspan", headline(host), class_="remark", dx=8)
 
 
 def _draw_title(parent: Element, group: Group) -> None:
-    """Draw the title of a group of hosts, so that it leads away from the middle."""
+    """Draw the title of a group of hosts, so that it points away from the middle."""
     at = group.place
     side = "middle" if abs(at.cos) < 0.3 else "start" if at.cos > 0 else "end"
     title = shortened(group.title, _SHORT_NAME_LEN)

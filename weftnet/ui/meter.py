@@ -12,7 +12,7 @@ LEAST_S: Final = 0.9
 #: A longer pause says nothing about the traffic of now.
 LONGEST_S: Final = 30.0
 
-#: Bytes sent and received, by the name of who did so.
+#: Bytes sent and received, by host or interface.
 Counts = Mapping[str, tuple[int, int]]
 
 

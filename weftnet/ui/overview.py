@@ -1,4 +1,4 @@
-"""The records that the page and the picture show: one node's view of its network at one moment.
+"""The records that the web UI shows: one node's view of its network at one moment.
 
 All texts are fit for display: control characters that other routers chose are escaped already.
 """
@@ -29,8 +29,8 @@ class State(StrEnum):
     HERE = "this host"
     CONNECTED = "connected"
     PENDING = "not connected yet"
-    RELAYED = "reached through another host"
-    AWAY = "away"
+    RELAYED = "relayed"
+    UNREACHABLE = "unreachable"
 
 
 class Level(StrEnum):
@@ -56,7 +56,7 @@ class Traffic(msgspec.Struct, frozen=True):
 class Host(msgspec.Struct, frozen=True):
     """A host of the network.
 
-    ``key`` is the peer's name, or the address of a host that was never reached. ``trouble`` says
+    ``key`` is the peer's name, or the address of a host that was never reached. ``degraded`` says
     what is wrong with the path, "" if nothing is. ``rtt_ms`` and ``traffic``, seen from this node,
     are None when they are not known. ``path`` are further properties of the connection, each with
     its name. ``owned`` and ``used`` count addresses.
@@ -66,7 +66,7 @@ class Host(msgspec.Struct, frozen=True):
     name: str
     state: State
     address: str = ""
-    trouble: str = ""
+    degraded: str = ""
     rtt_ms: float | None = None
     slow: bool = False
     traffic: Traffic | None = None
@@ -77,9 +77,9 @@ class Host(msgspec.Struct, frozen=True):
     @property
     def level(self) -> Level:
         """The urgency of the host's state."""
-        if self.state is State.AWAY:
+        if self.state is State.UNREACHABLE:
             return Level.BAD
-        if self.state is State.PENDING or self.slow or self.trouble:
+        if self.state is State.PENDING or self.slow or self.degraded:
             return Level.WARN
         return Level.GOOD
 
@@ -97,10 +97,10 @@ class Piece(msgspec.Struct, frozen=True):
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """The address range as text, and its pieces in order; there are none before the division.
+    """The address range as text, and its pieces in order; without a ring there are none.
 
     ``status`` is the state of the allocation in words, ``waiting`` the number of requests on this
-    host that no free address is found for.
+    host that wait for a free address.
     """
 
     range: str
@@ -125,18 +125,30 @@ class Container(msgspec.Struct, frozen=True):
     traffic: Traffic | None = None
 
 
+class Record(msgspec.Struct, frozen=True):
+    """A DNS name of the network, with its address and the key of the host that registered it."""
+
+    name: str
+    address: str
+    host: str
+
+
 class Overview(msgspec.Struct, frozen=True):
     """One node's view of its network.
 
-    ``hosts`` begins with this host. ``links`` are the connections between other hosts, as pairs of
-    keys: all in a small network, in a large one those of the ``chosen`` host. ``warnings`` are the
-    node's own. ``addresses`` and ``containers`` are None if the node has none to give.
+    ``hosts`` begins with this host. ``links`` are connections between other hosts, and ``gaps``
+    pairs of them without one, as pairs of keys. Only the informative ones are there: those of the
+    chosen host, the gaps of a nearly full mesh, the links of a small sparse one. ``records`` are
+    the DNS names that a search found. ``addresses`` and ``containers`` are None if the node manages
+    none.
     """
 
     version: str
     ready: bool
     hosts: tuple[Host, ...]
     links: frozenset[tuple[str, str]] = frozenset()
+    gaps: frozenset[tuple[str, str]] = frozenset()
+    records: tuple[Record, ...] = ()
     warnings: tuple[NodeWarning, ...] = ()
     addresses: Addresses | None = None
     containers: tuple[Container, ...] | None = None
@@ -150,22 +162,24 @@ class Overview(msgspec.Struct, frozen=True):
         """Return the host with this key, None if there is none."""
         return next((host for host in self.hosts if host.key == key), None)
 
-    def free(self, *, away: bool = False) -> int:
-        """Count the free addresses that hosts in reach own, or those of hosts that are ``away``.
+    def free(self, *, unreachable: bool = False) -> int:
+        """Count the free addresses of reachable hosts, or those of ``unreachable`` ones.
 
-        The first and the last address of the range are never given out.
+        The first and the last address of the range are never allocated.
         """
         if self.addresses is None or not self.addresses.pieces:
             return 0
-        gone = {host.key for host in self.hosts if host.state is State.AWAY}
+        gone = {host.key for host in self.hosts if host.state is State.UNREACHABLE}
         pieces = self.addresses.pieces
         ends = (pieces[0].owner, pieces[-1].owner)
-        counted = sum(piece.size - piece.used for piece in pieces if (piece.owner in gone) is away)
-        return max(0, counted - sum((owner in gone) is away for owner in ends))
+        counted = sum(
+            piece.size - piece.used for piece in pieces if (piece.owner in gone) is unreachable
+        )
+        return max(0, counted - sum((owner in gone) is unreachable for owner in ends))
 
     @property
     def range_level(self) -> Level:
-        """The urgency of the address range's state: bad when somebody gets no address."""
+        """The urgency of the address range's state: bad when a request gets no address."""
         known = self.addresses
         if known is None or not known.pieces:
             return Level.GOOD

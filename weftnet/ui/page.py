@@ -1,4 +1,4 @@
-"""The page at ``/ui`` as HTML. It is complete without scripts; ``page.js`` keeps it up to date."""
+"""The web UI as HTML. It is complete without scripts; ``page.js`` keeps it up to date."""
 
 from __future__ import annotations
 
@@ -10,22 +10,30 @@ from urllib.parse import urlencode
 import msgspec
 
 from weftnet.ui.findings import findings
+from weftnet.ui.formatting import count, latency, natural, rate, short_id
 from weftnet.ui.layout import WIDTH
 from weftnet.ui.markup import Element, add, html, new
 from weftnet.ui.mesh_map import Focus, draw_mesh
 from weftnet.ui.overview import Container, Host, Level, Overview, State, Traffic
 from weftnet.ui.range_bar import HEIGHT as RANGE_HEIGHT
-from weftnet.ui.range_bar import draw_range, summary
-from weftnet.ui.words import count, latency, natural, rate
+from weftnet.ui.range_bar import draw_range, is_worth_drawing, summary
 
-_COMMAND: Final = re.compile(r"'((?:weft|sysctl|modprobe) [^']+)'")
+_COMMAND: Final = re.compile(r"'((?:weft|sysctl|modprobe|ip) [^']+)'")
 #: The pictures' own margins, which the page does not need.
 _MARGIN: Final = 12
-_HOST_COLUMNS: Final = ("Host", "State", "Latency", "Sends", "Receives", "Addresses in use", "At")
-_CONTAINER_COLUMNS: Final = ("Container", "Interface", "Addresses", "Sends", "Receives")
+_HOST_COLUMNS: Final = (
+    "Host",
+    "State",
+    "Latency",
+    "Sends",
+    "Receives",
+    "Addresses in use",
+    "Address",
+)
+_CONTAINER_COLUMNS: Final = ("Container", "Addresses", "Sends", "Receives", "Interface", "ID")
 
 
-class Question(msgspec.Struct, frozen=True):
+class Query(msgspec.Struct, frozen=True):
     """The reader's request: the key of a host, and a text to search for; "" for neither."""
 
     chosen: str = ""
@@ -41,29 +49,31 @@ class Question(msgspec.Struct, frozen=True):
         return any(self.find.casefold() in text.casefold() for text in texts)
 
 
-def page(view: Overview, question: Question, changes: Iterable[tuple[str, str]] = ()) -> str:
+def page(view: Overview, query: Query, changes: Iterable[tuple[str, str]] = ()) -> str:
     """Return the page as text. ``changes`` are a time and a sentence each, the last one first."""
-    hosts = [host for host in view.hosts if question.matches(host.name, host.key, host.address)]
+    hosts = [host for host in view.hosts if query.matches(host.name, host.key, host.address)]
     containers = [
-        one
-        for one in view.containers or ()
-        if question.matches(one.name, one.ident, *one.addresses)
+        one for one in view.containers or () if query.matches(one.name, one.ident, *one.addresses)
     ]
     root = new("html", lang="en")
     _add_head(root, view)
     body = add(root, "body")
-    _add_top(body, view, question)
+    _add_top(body, view, query)
     main = add(body, "main", id="main")
     _add_findings(main, view)
-    found = frozenset(host.key for host in hosts) if question.find else None
+    found = frozenset(host.key for host in hosts) if query.find else None
     if found is not None and containers:
         found |= {view.here.key}
-    _add_map(main, view, question, Focus(question.chosen, found))
-    _add_chosen(main, view, question)
+    if found is not None:
+        found |= {record.host for record in view.records}
+    _add_map(main, view, query, Focus(query.chosen, found))
+    _add_chosen(main, view, query)
     _add_changes(main, changes)
+    if view.records:
+        _add_records(main, view, query)
     if view.containers is not None:
         _add_containers(main, view.containers, containers)
-    _add_hosts(main, view, question, hosts)
+    _add_hosts(main, view, query, hosts)
     return html(root)
 
 
@@ -83,20 +93,23 @@ def _facts(view: Overview) -> Iterator[tuple[str, str]]:
     """Yield the state of the network in a few words, each with its level."""
     yield ("good", "ready") if view.ready else ("bad", "not ready")
     yield "", count(len(view.hosts), "host")
-    away = sum(host.state is State.AWAY for host in view.hosts)
+    unreachable = sum(host.state is State.UNREACHABLE for host in view.hosts)
     slow = sum(host.slow for host in view.hosts)
-    troubled = sum(host.level is Level.WARN and not host.slow for host in view.hosts)
-    if away:
-        yield "bad", f"{away} away"
+    degraded = sum(host.state is State.CONNECTED and bool(host.degraded) for host in view.hosts)
+    pending = sum(host.state is State.PENDING for host in view.hosts)
+    if unreachable:
+        yield "bad", f"{unreachable} unreachable"
     if slow:
         yield "warn", f"{slow} slow"
-    if troubled:
-        yield "warn", f"{troubled} with trouble"
+    if degraded:
+        yield "warn", f"{degraded} degraded"
+    if pending:
+        yield "warn", f"{pending} not connected yet"
     if view.range_level is not Level.GOOD:
         yield view.range_level.value, count(view.free(), "free address", "free addresses")
 
 
-def _add_top(body: Element, view: Overview, question: Question) -> None:
+def _add_top(body: Element, view: Overview, query: Query) -> None:
     top = add(body, "header", id="top")
     heading = add(top, "h1", view.here.name)
     add(heading, "small", f" Weftnet {view.version}")
@@ -104,20 +117,20 @@ def _add_top(body: Element, view: Overview, question: Question) -> None:
     for level, text in _facts(view):
         add(facts, "li", text, class_=level or None)
     search = add(top, "form", role="search", action="/ui")
-    if question.chosen:
-        add(search, "input", type="hidden", name="host", value=question.chosen)
+    if query.chosen:
+        add(search, "input", type="hidden", name="host", value=query.chosen)
     add(
         *(search, "input"),
         type="search",
         id="find",
         name="find",
-        value=question.find,
+        value=query.find,
         placeholder="Find a host, address or container",
         aria_label="Find a host, address or container",
         aria_keyshortcuts="/",
         autocomplete="off",
     )
-    add(top, "p", "This is one moment. Reload the page for the next.", id="live", role="status")
+    add(top, "p", "A snapshot. Reload the page to update it.", id="live", role="status")
 
 
 def _section(main: Element, name: str, title: str) -> Element:
@@ -133,8 +146,11 @@ def _add_findings(main: Element, view: Overview) -> None:
         add(section, "p", "Nothing. All is well.", class_="quiet")
         return
     items = add(section, "ul", class_="findings")
-    for level, text in found:
-        _add_sentence(add(items, "li", class_=level.value), text)
+    for each in found:
+        item = add(items, "li", class_=each.level.value)
+        _add_sentence(item, f"{each.text} ")
+        if each.code:
+            add(item, "small", each.code, title="The manual explains the warning under this code")
 
 
 def _add_sentence(parent: Element, text: str) -> None:
@@ -145,31 +161,34 @@ def _add_sentence(parent: Element, text: str) -> None:
         add(parent, "code", command).tail = rest
 
 
-def _add_map(main: Element, view: Overview, question: Question, focus: Focus) -> None:
+def _add_map(main: Element, view: Overview, query: Query, focus: Focus) -> None:
     section = _section(main, "map", "Network")
-    picture = add(section, "svg", class_="picture", role="group", aria_labelledby="map-title")
-    height = draw_mesh(picture, view, focus, question.link)
+    frame = add(section, "div", id="frame")  # scrolls where the picture would get too small to read
+    picture = add(frame, "svg", class_="picture", role="group", aria_labelledby="map-title")
+    height = draw_mesh(picture, view, focus, query.link)
     picture.set("viewBox", f"{_MARGIN} 0 {WIDTH - 2 * _MARGIN:g} {height:g}")
-    if view.addresses is not None and view.addresses.pieces:
+    if view.addresses is not None and is_worth_drawing(view):
         bar = add(
-            *(section, "svg"),
+            *(frame, "svg"),
             class_="picture",
             role="img",
             aria_label=f"Addresses {view.addresses.range}: {summary(view)}",
             viewBox=f"{_MARGIN} 0 {WIDTH - 2 * _MARGIN:g} {RANGE_HEIGHT:g}",
         )
-        draw_range(bar, view, question.chosen)
+        draw_range(bar, view, query.chosen)
+    elif view.addresses is not None and view.addresses.pieces:
+        add(section, "p", f"{view.addresses.range}: {summary(view)}", class_="quiet")
     else:
         add(section, "p", summary(view), class_="quiet")
     add(section, "a", "Save as a picture", href="/ui/picture.svg", download="weftnet.svg")
 
 
-def _add_chosen(main: Element, view: Overview, question: Question) -> None:
+def _add_chosen(main: Element, view: Overview, query: Query) -> None:
     """Add what is known about the chosen host, by default this one."""
-    host = view.host(question.chosen) or view.here
+    host = view.host(query.chosen) or view.here
     section = _section(main, "chosen", host.name)
-    if question.chosen:
-        add(section, "a", "Close", class_="close", href=question.link(""))
+    if query.chosen:
+        add(section, "a", "Close", class_="close", href=query.link(""))
     items = add(section, "dl")
     for name, value in _properties(view, host):
         add(items, "dt", name)
@@ -178,12 +197,12 @@ def _add_chosen(main: Element, view: Overview, question: Question) -> None:
 
 def _properties(view: Overview, host: Host) -> Iterator[tuple[str, str]]:
     yield "State", host.state.value
-    if host.trouble:
-        yield "Trouble", host.trouble
+    if host.degraded:
+        yield "Fault", host.degraded
     if host.address:
         yield "Address", host.address
-    if host.key != host.address:
-        yield "Name of the peer", host.key
+    if host.key.rpartition(":")[0] != host.address:
+        yield "Peer name", host.key
     if host.rtt_ms is not None:
         yield "Latency", latency(host.rtt_ms) + (", slow" if host.slow else "")
     if host.traffic is not None:
@@ -192,8 +211,7 @@ def _properties(view: Overview, host: Host) -> Iterator[tuple[str, str]]:
     yield from host.path
     if host.owned:
         yield "Its addresses", f"{host.used:,} of {host.owned:,} in use"
-    links = sum(host.key in link for link in view.links)
-    if links:
+    if links := sum(host.key in link for link in view.links):
         yield "Other connections", count(links, "host")
 
 
@@ -218,19 +236,36 @@ def _add_containers(main: Element, all_: Sequence[Container], found: Sequence[Co
     for one in sorted(found, key=lambda one: (natural(one.name), one.interface)):
         row = add(rows, "tr", id=f"container-{one.ident}-{one.interface}")
         add(row, "th", one.name, scope="row", title=one.ident)
-        add(row, "td", one.interface)
         add(row, "td", ", ".join(one.addresses) or "–")
         _add_traffic(row, one.traffic)
+        add(row, "td", one.interface)
+        add(row, "td", short_id(one.ident))
 
 
-def _add_hosts(main: Element, view: Overview, question: Question, found: Sequence[Host]) -> None:
+def _add_records(main: Element, view: Overview, query: Query) -> None:
+    rows = _table(_section(main, "names", "DNS names in the network"), ("Name", "Address", "Host"))
+    for record in view.records:
+        row = add(rows, "tr")
+        add(row, "th", record.name, scope="row")
+        add(row, "td", record.address)
+        host = view.host(record.host)
+        add(
+            add(row, "td"),
+            "a",
+            record.host if host is None else host.name,
+            href=query.link(record.host),
+        )
+
+
+def _add_hosts(main: Element, view: Overview, query: Query, found: Sequence[Host]) -> None:
     section = _section(main, "list", f"Hosts ({_share(found, view.hosts)})")
     rows = _table(section, _HOST_COLUMNS)
     urgency = list(Level)[::-1]
     for host in sorted(found, key=lambda host: (urgency.index(host.level), natural(host.name))):
         row = add(rows, "tr", id=f"row-{host.key}", class_=host.level.value)
-        add(add(row, "th", scope="row"), "a", host.name, href=question.link(host.key))
-        add(row, "td", host.state.value + (", slow" if host.slow else ""))
+        add(add(row, "th", scope="row"), "a", host.name, href=query.link(host.key))
+        state = host.state.value + (", slow" if host.slow else "")
+        add(row, "td", f"{state}: {host.degraded}" if host.degraded else state)
         add(row, "td", "–" if host.rtt_ms is None else latency(host.rtt_ms))
         _add_traffic(row, host.traffic)
         add(row, "td", f"{host.used:,} of {host.owned:,}" if host.owned else "–")

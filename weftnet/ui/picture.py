@@ -6,13 +6,13 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from weftnet.ui.formatting import count
 from weftnet.ui.layout import WIDTH
 from weftnet.ui.markup import Element, add, new, svg
 from weftnet.ui.mesh_map import Focus, draw_mesh
 from weftnet.ui.overview import Overview
 from weftnet.ui.range_bar import HEIGHT as RANGE_HEIGHT
-from weftnet.ui.range_bar import draw_range, summary
-from weftnet.ui.words import count
+from weftnet.ui.range_bar import draw_range, is_worth_drawing, summary
 
 ASSETS: Final = Path(__file__).with_name("assets")
 _TITLE_HEIGHT: Final = 36.0
@@ -38,9 +38,11 @@ def picture(view: Overview, moment: str) -> str:
     add(root, "text", moment, class_="figure end", x=WIDTH - 12, y=24.0)
     height = _TITLE_HEIGHT
     height += draw_mesh(_below(root, height), view, Focus(), None)
-    if view.addresses is not None and view.addresses.pieces:
+    if is_worth_drawing(view):
         draw_range(_below(root, height), view, "")
         height += RANGE_HEIGHT
+    else:
+        add(root, "text", summary(view), class_="figure end", x=WIDTH - 12, y=height - 12)
     root.set("viewBox", f"0 0 {WIDTH:g} {height:g}")
     for name, value in (("width", WIDTH), ("height", height)):
         root.set(name, f"{value:g}")

@@ -9,12 +9,14 @@ import itertools
 from typing import Final
 
 from weftnet.ipam.address import Range
+from weftnet.ui.formatting import count, shortened
 from weftnet.ui.layout import WIDTH
 from weftnet.ui.markup import Element, add
 from weftnet.ui.overview import Addresses, Host, Level, Overview, Piece, State
-from weftnet.ui.words import count, shortened
 
 HEIGHT: Final = 108.0
+#: The part of the range that is in use when the bar appears.
+_DRAWN_FROM: Final = 0.1
 _LEFT: Final = 12.0
 _TOP: Final = 32.0
 _BAR: Final = 46.0
@@ -27,17 +29,25 @@ def summary(view: Overview) -> str:
     """Return a sentence about the addresses that are in use and free."""
     known = view.addresses
     if known is None:
-        return "This node gives out no addresses."
+        return "This node allocates no addresses."
     if not known.pieces:
-        return f"{known.range} is not divided yet: {known.status}"
+        return f"{known.range} is not initialised yet: {known.status}"
     total = count(known.size, "address", "addresses")
     text = f"{known.used:,} of {total} in use, {view.free():,} free"
-    lost = view.free(away=True)
-    return f"{text}, {lost:,} with hosts that are away" if lost else text
+    lost = view.free(unreachable=True)
+    return f"{text}, {lost:,} on unreachable hosts" if lost else text
+
+
+def is_worth_drawing(view: Overview) -> bool:
+    """Return whether the bar would show more than :func:`summary` says: it is not nearly empty."""
+    known = view.addresses
+    if known is None or not known.pieces:
+        return False
+    return known.used >= _DRAWN_FROM * known.size or view.range_level is not Level.GOOD
 
 
 def draw_range(parent: Element, view: Overview, chosen: str) -> None:
-    """Draw the address range into ``parent``; without a division there is nothing to draw."""
+    """Draw the address range into ``parent``; without a ring there is nothing to draw."""
     known = view.addresses
     if known is None or not known.pieces:
         return
@@ -51,11 +61,11 @@ def draw_range(parent: Element, view: Overview, chosen: str) -> None:
     for piece in joined(known):
         x = _LEFT + (piece.start - known.pieces[0].start) * scale
         width = max(piece.size * scale - (2 if piece.size * scale > 8 else 0), 0.6)
-        owner = hosts.get(piece.owner) or Host(piece.owner, piece.owner, State.AWAY)
+        owner = hosts.get(piece.owner) or Host(piece.owner, piece.owner, State.UNREACHABLE)
         shape = _draw_piece(parent, piece, owner, level, x, width)
         if piece.owner == chosen:
             shape.set("class", f"{shape.get('class')} chosen")
-        urgent = piece.owner == chosen or owner.state is State.AWAY
+        urgent = piece.owner == chosen or owner.state is State.UNREACHABLE
         named_to = _draw_owner(shape, owner.name, x, width, named_to, urgent=urgent)
 
 
@@ -72,7 +82,7 @@ def joined(known: Addresses) -> list[Piece]:
 def _draw_piece(
     parent: Element, piece: Piece, owner: Host, level: Level, x: float, width: float
 ) -> Element:
-    words = "piece away" if owner.state is State.AWAY else "piece"
+    words = "piece unreachable" if owner.state is State.UNREACHABLE else "piece"
     shape = add(parent, "g", class_=words, id=f"piece-{piece.start}")
     where = Range(piece.start, piece.start + piece.size)
     add(shape, "title", f"{owner.name}: {where}, {piece.used:,} in use")

@@ -205,7 +205,7 @@ def test_a_node_with_a_peers_file_says_why_it_has_no_containers(tmp_path: Path) 
 
 def test_other_paths(served: Served) -> None:
     with served.client() as client:
-        for path in ("/", "/status/", "/status/nothing", "/report/", "/metrics/"):
+        for path in ("/nothing", "/status/", "/status/nothing", "/report/", "/metrics/"):
             answer = client.get(path)
             assert (answer.status_code, answer.text) == (404, "404 page not found\n")
 

@@ -113,7 +113,7 @@ def test_hostile_nicknames_do_not_break_the_format() -> None:
     scraped = _scrape(view)
     assert scraped["weft_ready", ()] == 1
     (labels,) = _of(view, "weft_peer_rtt_seconds")
-    assert dict(labels)["nickname"] == nick
+    assert dict(labels)["nickname"] == 'a"}\\x0aweft_ready 7\\x1b\\'
 
 
 def test_containers() -> None:

@@ -15,6 +15,8 @@ from tests.control.api.views import THEM, US, forwarder, live, member, node, tar
 from tests.ui.network import container
 from weftnet.control.api.views.overview import counts, overview
 from weftnet.ipam.status import PeerShare
+from weftnet.mesh.gossip.dns_wire import NEW, Name
+from weftnet.nameserver.status import NamesView
 from weftnet.ui.overview import Host, State, Traffic
 
 
@@ -42,7 +44,9 @@ def test_page_and_parts(served: Served) -> None:
             part = client.get(f"/ui/{name}")
             assert (part.status_code, part.headers["content-type"]) == (200, kind)
             assert part.headers["x-content-type-options"] == "nosniff"
-        for path in ("/ui/", "/ui/page", "/ui/__init__.py", "/ui/%2e%2e/page.py"):
+        for path in ("/", "/ui/"):
+            assert client.get(path).headers["location"] == "/ui"
+        for path in ("/ui/page", "/ui/__init__.py", "/ui/%2e%2e/page.py"):
             assert client.get(path).status_code in (301, 404)
 
 
@@ -91,24 +95,24 @@ def test_states_of_hosts() -> None:
 
 
 def test_a_lost_host_is_there_once() -> None:
-    away = replace(
+    unreachable = replace(
         READY,
         shares=(PeerShare(US, "host1", 1, True, True), PeerShare(THEM, "host2", 1, False, False)),
     )
     alone = member(peers=member().peers[:1], connections=(target("failed", "no route to host"),))
     address = alone.connections[0].address
-    found = hosts(ipam=replace(seen(READY).ipam, status=away), membership=alone)  # type: ignore[type-var]
-    assert [found["host2"].state, found[address].state] == [State.AWAY] * 2
+    found = hosts(ipam=replace(seen(READY).ipam, status=unreachable), membership=alone)  # type: ignore[type-var]
+    assert [found["host2"].state, found[address].state] == [State.UNREACHABLE] * 2
     known = replace(alone, remembered={THEM: address})
-    found = hosts(ipam=replace(seen(READY).ipam, status=away), membership=known)  # type: ignore[type-var]
+    found = hosts(ipam=replace(seen(READY).ipam, status=unreachable), membership=known)  # type: ignore[type-var]
     assert found.keys() == {"host1", "host2"}
-    assert found["host2"].address == address
+    assert found["host2"].address == address.removesuffix(":6783")
 
 
 def test_a_peer_that_was_never_reached() -> None:
     failed = member(connections=(live(), target("failed", "no route\x1b", 3)))
     host = hosts(membership=failed)["10.95.0.9:6783"]
-    assert (host.state, host.trouble) == (State.AWAY, "no route\\x1b")
+    assert (host.state, host.degraded) == (State.UNREACHABLE, "no route\\x1b")
     trying = member(connections=(live(), target("connecting")))
     assert hosts(membership=trying)["10.95.0.9:6783"].state is State.PENDING
 
@@ -124,7 +128,7 @@ def test_traffic_of_hosts_and_containers() -> None:
     assert found.containers is not None
     assert [(one.name, one.traffic) for one in found.containers] == [
         ("web1", Traffic(3, 4)),
-        (f"{2:064x}", None),
+        ("0" * 12, None),
     ]
 
 
@@ -142,9 +146,22 @@ def test_owners_and_use_of_addresses() -> None:
     assert found.free() == 32766
 
 
+def test_the_search_finds_names_on_other_hosts(served):
+    entries = [
+        (Name("db.weave.local.", int(THEM), "c1", 0x0A200009), NEW),
+        (Name("db-old.weave.local.", int(THEM), "c2", 0x0A20000A), NEW._replace(tombstone=1)),
+    ]
+    served.view = node(names=NamesView("weave.local.", (), (), 1, 1, 0, lambda: entries, {}))
+    with served.client() as client:
+        found = client.get("/ui?find=DB").text.partition("DNS names in the network")[2]
+        assert "DNS names" not in client.get("/ui").text
+    assert all(f">{text}<" in found for text in ("db.weave.local", "10.32.0.9", "host2"))
+    assert "db-old" not in found
+
+
 def test_a_node_without_router_or_addresses(served: Served) -> None:
     served.view = node(up=False)
     with served.client() as client:
         text = client.get("/ui").text
     assert "not ready" in text
-    assert "This node gives out no addresses." in text
+    assert "This node allocates no addresses." in text

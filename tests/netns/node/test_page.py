@@ -113,7 +113,7 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
             here = found[f"line-{second.peer_name}"]
             return (
                 "slow" in "".join(found[f"host-{slow.peer_name}"].itertext())
-                and found[f"host-{victim.peer_name}"].get("class") == "host bad away"
+                and found[f"host-{victim.peer_name}"].get("class") == "host bad unreachable"
                 and float(here.get("stroke-width", 0)) > 5
                 and 'class="used warn"' in text
             )
@@ -129,7 +129,7 @@ def look(address: str, folder: Path) -> None:
     with browser(folder) as chromium:
         chromium.resize(1280, 800)
         chromium.open(f"http://{address}/ui")
-        chromium.until_text(".facts", "1 away")
+        chromium.until_text(".facts", "1 unreachable")
         chromium.until_text(".facts", "1 slow")
         chromium.until_text(".facts", "free addresses")
         chromium.until_text("#containers", "Mbit/s")

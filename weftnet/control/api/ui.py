@@ -1,8 +1,8 @@
-"""``GET /ui``, the page to look at, and ``GET /ui/picture.svg``, the same picture as a file.
+"""``GET /ui``, the web UI, and ``GET /ui/picture.svg``, its picture as a file.
 
-The page asks for itself again while somebody looks at it, and changes what differs. A node keeps
-the last reading of its counters between two requests, and does nothing without one. Whatever other
-routers and containers are called is text: the page's policy forbids every script but its own.
+The browser polls while its tab is visible, and patches what differs. A node keeps the last reading
+of its counters between two requests, and does nothing without one. Names of other routers and of
+containers are only text: the content security policy forbids every script but the UI's own.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 import anyio
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from weftnet.control.api.attach import ContainerHost
@@ -26,7 +26,7 @@ from weftnet.linux.traffic import read_bytes
 from weftnet.ui.findings import changes
 from weftnet.ui.meter import LEAST_S, Meter
 from weftnet.ui.overview import Overview
-from weftnet.ui.page import Question, page
+from weftnet.ui.page import Query, page
 from weftnet.ui.picture import asset, picture
 
 _ASSETS: Final = {
@@ -52,16 +52,22 @@ _CHANGES_MAX: Final = 20
 
 
 def routes(observe: Observe, containers: ContainerHost | None) -> list[Route]:
-    """Return the routes of the page. Nothing can be changed by them."""
-    pages = _Pages(observe, containers)
+    """Return the routes of the web UI, which change nothing."""
+    handlers = _Handlers(observe, containers)
     return [
-        route("/ui", pages.page),
-        route("/ui/picture.svg", pages.picture),
-        route("/ui/{name}", pages.asset),
+        route("/", _redirect),
+        route("/ui/", _redirect),
+        route("/ui", handlers.page),
+        route("/ui/picture.svg", handlers.picture),
+        route("/ui/{name}", handlers.asset),
     ]
 
 
-class _Pages:
+async def _redirect(_: Request) -> Response:
+    return RedirectResponse("/ui", 302)
+
+
+class _Handlers:
     def __init__(self, observe: Observe, containers: ContainerHost | None) -> None:
         self._observe = observe
         self._containers = containers
@@ -70,11 +76,10 @@ class _Pages:
         self._changes: deque[tuple[str, str]] = deque(maxlen=_CHANGES_MAX)
 
     async def page(self, request: Request) -> Response:
-        """Answer with the page, or with 304 if it is the one that the client has."""
-        query = request.query_params
-        question = Question(query.get("host", ""), query.get("find", ""))
-        view = await self._look(question.chosen)
-        body = page(view, question, tuple(self._changes)).encode()
+        """Return the HTML, or 304 if the client has it already."""
+        query = Query(request.query_params.get("host", ""), request.query_params.get("find", ""))
+        view = await self._sample(query.chosen, query.find)
+        body = page(view, query, tuple(self._changes)).encode()
         tag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
         headers = _HEADERS | {"Content-Security-Policy": _PAGE_POLICY, "ETag": tag}
         if request.headers.get("if-none-match") == tag:
@@ -82,29 +87,29 @@ class _Pages:
         return Response(body, headers=headers, media_type="text/html")
 
     async def picture(self, _: Request) -> Response:
-        """Answer with the picture; traffic takes a second to measure if nobody has just looked."""
+        """Return the picture; without a recent request, traffic takes a second to measure."""
         if not self._meter.is_fresh(time.monotonic()):
-            await self._look()
+            await self._sample()
             await anyio.sleep(LEAST_S)
-        body = picture(await self._look(), time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()))
+        body = picture(await self._sample(), time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()))
         headers = _HEADERS | {"Content-Security-Policy": _PICTURE_POLICY}
         return Response(body, headers=headers, media_type="image/svg+xml")
 
     async def asset(self, request: Request) -> Response:
-        """Answer with a part of the page that is always the same."""
+        """Return a static file."""
         name = request.path_params["name"]
         if name not in _ASSETS:
             raise HTTPException(404)
         return Response(asset(name), headers=_HEADERS, media_type=_ASSETS[name])
 
-    async def _look(self, chosen: str = "") -> Overview:
-        """Return the state of now, and note what has changed since somebody looked last."""
+    async def _sample(self, chosen: str = "", find: str = "") -> Overview:
+        """Return the current state, and note what has changed since the last request."""
         view = await self._observe(0)
         attached = None if self._containers is None else self._containers.attachments.records
         now = time.monotonic()
         watched = self._meter.is_fresh(now)
         traffic = self._meter.read(counts(view, attached, read_bytes()), now)
-        found = overview(view, attached, traffic, chosen)
+        found = overview(view, attached, traffic, chosen, find)
         if self._last is not None and watched:
             clock = time.strftime("%H:%M:%S", time.gmtime(view.now_s))
             self._changes.extendleft((clock, text) for text in changes(self._last, found))

@@ -1,11 +1,11 @@
-// Keeps the page up to date while somebody looks at it. The node makes the page; this script asks for
-// it again, and changes only what differs, so that focus, selection and scrolling stay as they are.
+// Keeps the web UI up to date while its tab is visible. The node renders the page; this script polls
+// it and patches only what differs, so that focus, selection and scrolling stay as they are.
 
 const PERIOD_MS = 2000;
 const PERIOD_MAX_MS = 10000;
-const FIRST_MS = 1000; // traffic is known from the second look on
+const FIRST_MS = 1000; // traffic is known from the second sample on
 const TIMEOUT_MS = 10000;
-/** A node that takes long to answer is asked less often: after this many times as long. */
+/** A node that is slow to respond is polled less often: after this many times as long. */
 const BREAK = 40;
 const TYPING_MS = 120;
 
@@ -16,8 +16,8 @@ let request = null;
 let shown = "";
 let lost = "";
 
-/** Ask for the page at the present address, and again after a while. */
-function look() {
+/** Request the page at the current URL, and again after a while. */
+function poll() {
   clearTimeout(timer);
   request?.abort();
   if (document.hidden) return;
@@ -31,19 +31,19 @@ function look() {
     request = null;
     const fresh = mine.status === 200 ? mine.responseXML : null;
     if (fresh) show(fresh, mine.getResponseHeader("ETag"));
-    tell(Boolean(fresh));
+    showLiveness(Boolean(fresh));
     const wait = BREAK * (performance.now() - began);
-    timer = setTimeout(look, Math.min(PERIOD_MAX_MS, Math.max(PERIOD_MS, wait)));
+    timer = setTimeout(poll, Math.min(PERIOD_MAX_MS, Math.max(PERIOD_MS, wait)));
   };
   mine.send();
 }
 
-/** Say whether the page is live, or since when the node has not answered. */
-function tell(answered) {
-  lost = answered ? "" : lost || new Date().toLocaleTimeString();
-  const text = answered ? "Live" : `No answer from the node since ${lost}. Trying again.`;
+/** Say whether the page is live, or since when the node has not responded. */
+function showLiveness(responded) {
+  lost = responded ? "" : lost || new Date().toLocaleTimeString();
+  const text = responded ? "Live" : `No response from the node since ${lost}. Trying again.`;
   if (live.textContent !== text) live.textContent = text;
-  document.body.classList.toggle("stale", !answered);
+  document.body.classList.toggle("stale", !responded);
 }
 
 function show(fresh, tag) {
@@ -94,7 +94,7 @@ function patchChildren(old, fresh) {
 /** Go to another view of the page without loading it again. */
 function visit(address, { replace = false } = {}) {
   history[replace ? "replaceState" : "pushState"](null, "", address);
-  look();
+  poll();
 }
 
 document.addEventListener("click", (event) => {
@@ -148,7 +148,10 @@ function move(event) {
   event.preventDefault();
 }
 
-addEventListener("popstate", look);
-document.addEventListener("visibilitychange", look);
-tell(true);
-timer = setTimeout(look, FIRST_MS);
+addEventListener("popstate", poll);
+document.addEventListener("visibilitychange", poll);
+showLiveness(true);
+timer = setTimeout(poll, FIRST_MS);
+
+const frame = document.getElementById("frame"); // on a phone, begin with this host in view
+frame.scrollLeft = (frame.scrollWidth - frame.clientWidth) / 2;

@@ -29,6 +29,7 @@ from weftnet.base.warnings import WarningCode
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
 from weftnet.control.api import host, names, policy
 from weftnet.control.api.views.connections import own_connections
+from weftnet.control.api.views.printable import printable
 from weftnet.control.api.views.warnings import warnings
 from weftnet.control.node import NodeView
 from weftnet.ipam.status import IpamView
@@ -171,7 +172,7 @@ def _node(view: NodeView) -> Iterator[Metric]:
     info = GaugeMetricFamily(
         "weft_info", "Always 1; what runs here.", labels=("version", "name", "nickname")
     )
-    info.add_metric((view.version, view.snapshot.name.hex(":"), view.snapshot.nick), 1)
+    info.add_metric((view.version, view.snapshot.name.hex(":"), printable(view.snapshot.nick)), 1)
     yield info
     yield _gauge("weft_ready", "1 when the node does its work.", int(view.is_ready))
     yield _gauge("weft_peers", "Routers known, this one included.", len(view.membership.peers))
@@ -198,7 +199,7 @@ def _connections(view: NodeView) -> Iterator[Metric]:
     for each in own_connections(view):
         if each.is_target:
             continue
-        labels = (str(each.view.peer), each.view.nick)
+        labels = (str(each.view.peer), printable(each.view.nick))
         degraded.add_metric(labels, int(bool(each.degraded)))
         cipher.add_metric((*labels, each.cipher), 1)
         if each.mtu:
@@ -225,7 +226,7 @@ def _peers(report: RouterReport) -> Iterator[Metric]:
             )
             for each in report.forwarders:
                 value = getattr(each, f"{side}_{unit}")
-                family.add_metric((each.peer.hex(":"), each.nick), value)
+                family.add_metric((each.peer.hex(":"), printable(each.nick)), value)
             yield family
 
 

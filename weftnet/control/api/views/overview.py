@@ -1,7 +1,8 @@
-"""The node's state as the records of the page at ``/ui``; text of other routers is escaped."""
+"""The node's state as the records of the web UI; text of other routers is escaped."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
@@ -13,7 +14,9 @@ from weftnet.control.api.views.connections import OwnConnection, own_connections
 from weftnet.control.api.views.printable import printable
 from weftnet.control.api.views.warnings import warnings
 from weftnet.control.node import NodeView, PeerView
+from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus
+from weftnet.ui.formatting import short_id
 from weftnet.ui.layout import DETAILED_MAX
 from weftnet.ui.overview import (
     Addresses,
@@ -21,12 +24,18 @@ from weftnet.ui.overview import (
     Host,
     Overview,
     Piece,
+    Record,
     State,
     Traffic,
     slow_from,
 )
 
-_OVERLAYS: Final = {"fastdp": "the kernel", "sleeve": "the router"}
+_OVERLAYS: Final = {"fastdp": "the kernel (fastdp)", "sleeve": "the router (sleeve)"}
+#: Most peers among which missing connections are sought, and most DNS names that a search lists.
+_GAPS_PEERS_MAX: Final = 64
+_RECORDS_MAX: Final = 50
+
+_Pairs = frozenset[tuple[str, str]]
 
 
 def overview(
@@ -34,19 +43,23 @@ def overview(
     attached: Iterable[Attachment] | None,
     traffic: Mapping[str, Traffic],
     chosen: str = "",
+    find: str = "",
 ) -> Overview:
-    """Return the records for one page.
+    """Return the records for one response.
 
     ``traffic`` is that of neighbours, by name, and of the host ends of containers' interfaces, by
     interface; see :func:`counts`. ``chosen`` is the key of the host whose connections are wanted in
-    a large network.
+    a large network, and ``find`` the text to search for in DNS names.
     """
     hosts = _with_addresses(_hosts(view, traffic), view)
+    links, gaps = _links(view, chosen)
     return Overview(
         version=view.version,
         ready=view.is_ready,
         hosts=tuple(hosts),
-        links=frozenset(_links(view, chosen)),
+        links=links,
+        gaps=gaps,
+        records=_records(view, find),
         warnings=tuple(
             replace(each, text=printable(each.text), remedy=printable(each.remedy))
             for each in warnings(view)
@@ -83,13 +96,15 @@ def counts(
 
 
 def _hosts(view: NodeView, traffic: Mapping[str, Traffic]) -> list[Host]:
-    """Return all hosts that this node knows or looks for, itself first."""
+    """Return all hosts that this node knows or dials, itself first."""
     own = own_connections(view)
     connections = {each.view.peer: each for each in own if each.view.peer is not None}
     slow_ms = slow_from(each.rtt_us / 1000 for each in own if each.rtt_us)
     here = PeerName(view.snapshot.name)
     exposed = ", ".join(view.host.exposed) if view.host else ""
-    found = {here: Host(str(here), printable(view.snapshot.nick), State.HERE, exposed)}
+    path = (("Exposed as", exposed),) if exposed else ()
+    nick = printable(view.snapshot.nick)
+    found = {here: Host(str(here), nick, State.HERE, _own_address(view), path=path)}
     routed = {route.dst for route in view.snapshot.unicast}
     for peer in view.membership.peers:
         if peer.name == here:
@@ -102,13 +117,22 @@ def _hosts(view: NodeView, traffic: Mapping[str, Traffic]) -> list[Host]:
             found[peer.name] = Host(str(peer.name), _nick(peer.name, peer.nick), state)
     for name, nick in _lost(view):
         address = view.membership.remembered.get(name, "")
-        found.setdefault(name, Host(str(name), _nick(name, nick), State.AWAY, address))
-    return [*found.values(), *_unreached(own, {host.address for host in found.values()})]
+        found.setdefault(name, Host(str(name), _nick(name, nick), State.UNREACHABLE, address))
+    hosts = [*found.values(), *_unreached(own, {host.address for host in found.values()})]
+    # the port of an inbound connection is an ephemeral one
+    return [replace(host, address=host.address.rpartition(":")[0]) for host in hosts]
+
+
+def _own_address(view: NodeView) -> str:
+    """Return the underlay address and port at which the first neighbour sees this host."""
+    here = PeerName(view.snapshot.name)
+    links = (link for peer in view.membership.peers for link in peer.connections)
+    return next((printable(link.address) for link in links if link.name == here), "")
 
 
 def _neighbour(connection: OwnConnection, peer: PeerView, slow_ms: float) -> Host:
     view, rtt_ms = connection.view, connection.rtt_us / 1000
-    path = [("Frames carried by", _OVERLAYS.get(view.overlay, view.overlay))]
+    path = [("Frames forwarded by", _OVERLAYS.get(view.overlay, view.overlay))]
     path += [("Reason", connection.not_fast)] if connection.not_fast else []
     path += [("Encryption", connection.cipher)]
     path += [("Largest packet", f"{connection.mtu:,} bytes")] if connection.mtu else []
@@ -117,7 +141,7 @@ def _neighbour(connection: OwnConnection, peer: PeerView, slow_ms: float) -> Hos
         name=_nick(peer.name, peer.nick),
         state=State.CONNECTED if view.state == "established" else State.PENDING,
         address=printable(view.address),
-        trouble=printable(connection.degraded),
+        degraded=printable(connection.degraded),
         rtt_ms=rtt_ms or None,
         slow=rtt_ms >= slow_ms,
         path=tuple((name, printable(value)) for name, value in path),
@@ -132,27 +156,59 @@ def _lost(view: NodeView) -> Iterator[tuple[PeerName, str]]:
 
 
 def _unreached(own: Iterable[OwnConnection], known: set[str]) -> Iterator[Host]:
-    """Yield the given peers that do not answer, without those that are known as hosts."""
+    """Yield the targets without a connection, without those that are known as hosts."""
     for each in own:
         address = printable(each.view.address)
         if each.is_target and address not in known:
-            state = State.AWAY if each.view.error else State.PENDING
-            yield Host(address, address, state, address, trouble=printable(each.view.error or ""))
+            state = State.UNREACHABLE if each.view.error else State.PENDING
+            yield Host(address, address, state, address, degraded=printable(each.view.error or ""))
 
 
 def _nick(name: PeerName, nick: str) -> str:
     return printable(nick) or str(name)
 
 
-def _links(view: NodeView, chosen: str) -> Iterator[tuple[str, str]]:
-    here, peers = PeerName(view.snapshot.name), view.membership.peers
-    for peer in peers:
-        if peer.name == here or (len(peers) > DETAILED_MAX + 1 and str(peer.name) != chosen):
-            continue
-        for link in peer.connections:
-            if link.established and link.name != here:
-                one, other = sorted((str(peer.name), str(link.name)))
-                yield one, other
+def _links(view: NodeView, chosen: str) -> tuple[_Pairs, _Pairs]:
+    """Return the connections between other hosts that are worth drawing, and the missing ones."""
+    here = PeerName(view.snapshot.name)
+    others = [peer for peer in view.membership.peers if peer.name != here]
+    of_chosen = _pairs((peer for peer in others if str(peer.name) == chosen), here)
+    if len(others) > _GAPS_PEERS_MAX:
+        return of_chosen, frozenset()
+    present = _pairs(others, here)
+    possible = itertools.combinations(sorted(str(peer.name) for peer in others), 2)
+    missing = frozenset(possible) - present
+    if len(missing) < len(present):
+        return of_chosen, missing if len(missing) <= len(others) else frozenset()
+    return present if len(others) <= DETAILED_MAX else of_chosen, frozenset()
+
+
+def _pairs(peers: Iterable[PeerView], here: PeerName) -> _Pairs:
+    ends = (
+        (str(peer.name), str(link.name))
+        for peer in peers
+        for link in peer.connections
+        if link.established and link.name != here
+    )
+    return frozenset((min(pair), max(pair)) for pair in ends)
+
+
+def _records(view: NodeView, find: str) -> tuple[Record, ...]:
+    """Return the first DNS names of the whole network whose name or address contains ``find``."""
+    if not find or view.names is None:
+        return ()
+    records = (
+        Record(
+            printable(name.hostname.removesuffix(".")),
+            format_address(name.addr),
+            str(PeerName.from_int(name.origin)),
+        )
+        for name, state in view.names.entries()
+        if not state.tombstone
+    )
+    text = find.casefold()
+    found = (each for each in records if text in each.name.casefold() or text in each.address)
+    return tuple(itertools.islice(found, _RECORDS_MAX))
 
 
 # Addresses and containers -----------------------------------------------------------------------
@@ -186,7 +242,7 @@ def _addresses(known: IpamStatus) -> Addresses:
 def _container(each: Attachment, traffic: Mapping[str, Traffic]) -> Container:
     return Container(
         ident=each.container,
-        name=printable(each.label) or each.container,
+        name=printable(each.label) or short_id(each.container),
         interface=each.ifname,
         addresses=tuple(map(str, each.addresses)),
         traffic=traffic.get(each.host_ifname),

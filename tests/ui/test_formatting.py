@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from weftnet.ui.words import latency, natural, rate, shortened
+from weftnet.ui.formatting import latency, natural, rate, shortened
 
 
 @pytest.mark.parametrize(

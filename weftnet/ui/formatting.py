@@ -8,8 +8,9 @@ from typing import Final
 from weftnet.ui.overview import Host, State
 
 _STEPS: Final = ("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s")
-#: Less than this is what the nodes tell each other, which goes on without any traffic.
+#: Less than this is gossip and heartbeats, which go on in an idle network.
 QUIET_BPS: Final = 20_000
+_ID: Final = re.compile(r"[0-9a-f]{64}")
 _DIGITS: Final = re.compile(r"(\d+)")
 
 
@@ -56,21 +57,33 @@ def shortened(name: str, length: int) -> str:
     return f"{name[: length - 1 - tail]}…{name[len(name) - tail :]}"
 
 
+def short_id(ident: str) -> str:
+    """Return a container's id as runtimes show it, with 12 digits; other names stay whole."""
+    return ident[:12] if _ID.fullmatch(ident) else ident
+
+
 # Hosts ------------------------------------------------------------------------------------------
 
 
 def figures(host: Host) -> str:
-    """Return the state of a host in a few words: trouble, or else latency and throughput."""
+    """Return the state of a host in a few words: its fault, or its latency and throughput."""
     if host.state is not State.CONNECTED:
         return host.state.value
-    parts = []
-    if host.rtt_ms is not None:
-        parts.append(latency(host.rtt_ms) + (", slow" if host.slow else ""))
-    if host.trouble:
-        parts.append("trouble")
+    parts = [headline(host)]
     if host.traffic is not None:
         parts.append(rate(host.traffic.total))
-    return " · ".join(parts)
+    return " · ".join(filter(None, parts))
+
+
+def headline(host: Host) -> str:
+    """Return the one fact about a host that matters most, in at most 13 characters."""
+    if host.state is State.PENDING:
+        return "pending"
+    if host.state is not State.CONNECTED:
+        return host.state.value
+    if host.degraded:
+        return "degraded"
+    return "" if host.rtt_ms is None else latency(host.rtt_ms) + (", slow" if host.slow else "")
 
 
 def spoken(host: Host) -> str:
@@ -80,8 +93,8 @@ def spoken(host: Host) -> str:
         parts.append(f"{'slow, ' if host.slow else ''}latency {latency(host.rtt_ms)}")
     if host.traffic is not None and host.traffic.total >= QUIET_BPS:
         parts += [f"sends {rate(host.traffic.sent)}", f"receives {rate(host.traffic.received)}"]
-    if host.trouble:
-        parts.append(host.trouble)
+    if host.degraded:
+        parts.append(host.degraded)
     if host.owned:
         parts.append(f"{host.used:,} of {count(host.owned, 'address', 'addresses')} in use")
     return f"{host.name}: {', '.join(parts)}"
