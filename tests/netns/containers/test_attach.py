@@ -43,6 +43,7 @@ async def clean(host: Host) -> None:
 
 
 @pytest.mark.smoke
+@pytest.mark.weave_smoke(100)
 async def test_containers_of_two_hosts_reach_each_other() -> None:
     async with Lab(2) as lab:
         await start(lab)
@@ -84,6 +85,7 @@ async def test_containers_of_two_hosts_reach_each_other() -> None:
             assert not {port for port in host.ports() if port.startswith("vethwepl")} - labs_own
 
 
+@pytest.mark.weave_smoke(510)
 async def test_nothing_waits_for_a_ring_that_never_comes() -> None:
     """Addresses outside the range are given at once, even if the node is without a quorum.
 
@@ -112,6 +114,7 @@ async def test_nothing_waits_for_a_ring_that_never_comes() -> None:
 
 
 @pytest.mark.parametrize("with_router", [True, False])
+@pytest.mark.weave_smoke(310)
 async def test_a_bridge_made_anew_has_its_containers_back(*, with_router: bool) -> None:
     async with Lab(1) as lab:
         await start(lab)

@@ -254,7 +254,7 @@ async def test_names_go_with_their_container_and_their_host() -> None:
         assert took_s < 65.0
 
 
-async def test_a_replaced_weave_net_host_answers_as_before() -> None:
+async def test_a_replaced_weave_net_host_resolves_names_as_before() -> None:
     """Containers of Weave Net ask the address of Docker's bridge, and Docker knows their names."""
     async with Lab(2) as lab:
         first, second = lab.hosts

@@ -212,7 +212,7 @@ async def test_it_is_refused_without_the_right_to_load_programs() -> None:
         assert "BPF" in peer["NotFast"]
 
 
-async def test_rules_of_the_host_apply_to_what_the_kernel_carries() -> None:
+async def test_rules_of_the_host_apply_on_the_fast_path() -> None:
     """Port security at the sender, and another controller's policy at the receiver."""
     async with Lab(2) as lab:
         await lab.start_weft("--expect-npc", "--port-security", mesh=True)
@@ -244,7 +244,7 @@ async def test_no_fastdp_leaves_nothing_of_it() -> None:
         assert not any(has_interface(lab.hosts[0], name) for name in DEVICES)
 
 
-async def test_the_sleeve_carries_frames_through_a_vpn(stream_tool: Path) -> None:
+async def test_the_sleeve_forwards_frames_through_a_vpn(stream_tool: Path) -> None:
     async with Lab(2) as lab, underlays.vpn(*lab.hosts):
         await lab.start_weft(mesh=True)
         one, other = lab.containers

@@ -15,7 +15,7 @@ pytestmark = netns(120)
 
 
 @pytest.mark.parametrize(("loops", "sealed"), [("one", False), ("two", True)])
-async def test_each_frame_is_told_with_its_peer(loops: str, sealed: bool) -> None:
+async def test_each_frame_is_logged_with_its_peer(loops: str, sealed: bool) -> None:
     async with Lab(2) as lab:
         password = "correct horse" if sealed else None
         await lab.start_weft("--pkt-debug", "--loops", loops, mesh=True, password=password)

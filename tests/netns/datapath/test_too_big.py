@@ -120,7 +120,7 @@ def _answers(packets: list[Packet], kind: type[ICMP] | type[ICMPv6PacketTooBig])
 
 
 @pytest.mark.smoke
-async def test_ipv4_with_df_is_told(lab: Lab) -> None:
+async def test_ipv4_with_df_gets_fragmentation_needed(lab: Lab) -> None:
     one, other = lab.containers
     before = await counters(lab.hosts[0])
     with one.capture() as capture:
@@ -141,7 +141,7 @@ async def test_ipv4_with_df_is_told(lab: Lab) -> None:
 
 
 @pytest.mark.smoke
-async def test_ipv6_is_told(lab: Lab) -> None:
+async def test_ipv6_gets_packet_too_big(lab: Lab) -> None:
     one, other = lab.containers
     with one.capture() as capture:
         assert await _told(one, other.ipv6, 5000, "-6") == OVERLAY_MTU
@@ -158,14 +158,14 @@ async def test_ipv6_is_told(lab: Lab) -> None:
 
 @pytest.mark.parametrize("size", [1411, 5000, 20000, 60000])
 @pytest.mark.smoke
-async def test_ipv4_without_df_is_cut(lab: Lab, size: int) -> None:
+async def test_ipv4_without_df_is_fragmented(lab: Lab, size: int) -> None:
     one, other = lab.containers
     before = await counters(lab.hosts[0])
     assert (await one.ping(other, size=size, dont_fragment=False)).received == 3
     assert grown(before, await counters(lab.hosts[0]))["fragmented_frames"] >= 3
 
 
-async def test_nobody_answers_an_error_or_a_broadcast(lab: Lab) -> None:
+async def test_no_icmp_for_an_error_or_a_broadcast(lab: Lab) -> None:
     """Flooded frames get no answer, because every neighbour would send one."""
     one, other = lab.containers
     one.ip(f"neigh replace {other.ipv4} lladdr 02:00:00:00:99:99 dev eth0")
@@ -176,7 +176,7 @@ async def test_nobody_answers_an_error_or_a_broadcast(lab: Lab) -> None:
     assert not {"too_big_answers", "drop_too_big_flooded"} & found.keys()
 
 
-async def test_the_relay_before_the_narrow_link_answers(narrow_line: Lab) -> None:
+async def test_the_relay_before_the_narrow_link_sends_icmp(narrow_line: Lab) -> None:
     first, middle, last = narrow_line.containers
     before = [await counters(host) for host in narrow_line.hosts]
     with first.capture() as capture:
@@ -193,7 +193,7 @@ async def test_the_relay_before_the_narrow_link_answers(narrow_line: Lab) -> Non
     assert (await first.ping(middle, size=OVERLAY_MTU - 28, dont_fragment=True)).received == 3
 
 
-async def test_the_relay_answers_ipv6(narrow_line: Lab) -> None:
+async def test_the_relay_sends_icmpv6(narrow_line: Lab) -> None:
     first, _, last = narrow_line.containers
     assert await _told(first, last.ipv6, NARROW_MTU - 47, "-6") == NARROW_MTU
     assert (await first.ping(last, size=3000, ipv6=True, count=4)).received >= 2
@@ -207,7 +207,7 @@ async def test_too_big_for_both_links(narrow_line: Lab) -> None:
     assert (await first.iperf(last)).gbps > 0.02
 
 
-async def test_the_relay_cuts_without_df(narrow_line: Lab) -> None:
+async def test_the_relay_fragments_without_df(narrow_line: Lab) -> None:
     first, _, last = narrow_line.containers
     before = await counters(narrow_line.hosts[1])
     assert (await first.ping(last, size=NARROW_MTU - 27, dont_fragment=False)).received == 3
@@ -215,7 +215,7 @@ async def test_the_relay_cuts_without_df(narrow_line: Lab) -> None:
     assert grown(before, await counters(narrow_line.hosts[1]))["fragmented_frames"] >= 3
 
 
-async def test_answers_are_bounded(lab: Lab) -> None:
+async def test_icmp_is_rate_limited(lab: Lab) -> None:
     """A sender that ignores the answers gets only a limited number of them each second."""
     one, other = lab.containers
     await one.ping(other)
@@ -251,7 +251,7 @@ async def test_a_narrow_bridge_gets_fragments(unlike: Lab, size: int) -> None:
     assert grown(before, await counters(one.host))["fragmented_frames"] >= 6
 
 
-async def test_the_router_of_a_narrow_bridge_answers() -> None:
+async def test_the_router_of_a_narrow_bridge_sends_icmp() -> None:
     """The path carries packets that are longer than the bridge at its end accepts."""
     async with Lab(2, underlay_mtu=9000) as lab:
         first, second = lab.hosts

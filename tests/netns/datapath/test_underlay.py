@@ -114,6 +114,7 @@ def _says_too_big_in_a_vlan(record: Record) -> bool:
     return vlan is not None and (kind, packet[9], packet[20:22]) == (0x0800, 1, b"\3\4")
 
 
+@pytest.mark.weave_smoke(101)
 async def test_mesh(stream_tool: Path) -> None:
     async with Lab(3, "mesh", underlay_mtu=MTU) as lab:
         await lab.start_weft()

@@ -73,6 +73,7 @@ def occurrences(packets: Sequence[bytes], wanted: dict[str, bytes]) -> dict[str,
 
 
 @pytest.mark.smoke
+@pytest.mark.weave_smoke(110, 111)
 async def test_nothing_inner_is_seen_outside(sealed_lab: Lab) -> None:
     lab = sealed_lab
     one, other = lab.containers

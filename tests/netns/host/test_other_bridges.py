@@ -97,7 +97,7 @@ def test_rules_that_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -
     assert "masquerade" in world.sh("nft list table ip weave-storage")
 
 
-def test_packet_filters_that_are_somebody_elses(world: World) -> None:
+def test_third_party_packet_filters(world: World) -> None:
     containers(world)
     expose(world.serve(settings=HostSettings(packet_filter=False)))
     assert "10.41.0.1/16" in world.sh("ip -4 addr show dev storage")

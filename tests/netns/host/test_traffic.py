@@ -64,7 +64,8 @@ def publish(world: World, port: int, target: str) -> None:
     )
 
 
-def test_130_no_reachability_before_expose(world: World) -> None:
+@pytest.mark.weave_smoke(130)
+def test_no_reachability_before_expose(world: World) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     other = world.container(2, "10.32.0.11/12")
     world.listen(pod, POD, 80)
@@ -81,7 +82,8 @@ def test_130_no_reachability_before_expose(world: World) -> None:
         assert world.connect(other, POD, 80)
 
 
-def test_130_subnets_are_exposed_one_by_one(world: World) -> None:
+@pytest.mark.weave_smoke(130)
+def test_subnets_are_exposed_one_by_one(world: World) -> None:
     first = world.container(1, "10.2.1.10/24", gateway="10.2.1.1")
     second = world.container(2, "10.2.2.10/24", gateway="10.2.2.1")
     world.listen(first, "10.2.1.10", 80)
@@ -100,7 +102,8 @@ def test_130_subnets_are_exposed_one_by_one(world: World) -> None:
     check(False, True)
 
 
-def test_130_translation_from_outside_reaches_an_exposed_subnet(world: World) -> None:
+@pytest.mark.weave_smoke(130)
+def test_translation_from_outside_reaches_an_exposed_subnet(world: World) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(pod, POD, 80)
     publish(world, 8080, f"{POD}:80")
@@ -287,7 +290,8 @@ def test_a_joined_bridge_is_not_masqueraded(world: World, tool: str) -> None:
 
 @pytest.mark.parametrize("exposed", [True, False])
 @pytest.mark.smoke
-def test_135_whatever_is_deleted_comes_back(world: World, exposed: bool) -> None:
+@pytest.mark.weave_smoke(135)
+def test_deleted_rules_are_restored(world: World, exposed: bool) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(world.outside, OUTSIDE, 80)
     served = world.serve(FakeAddresses())
@@ -305,7 +309,8 @@ def test_135_whatever_is_deleted_comes_back(world: World, exposed: bool) -> None
             assert world.source_seen(server, pod, OUTSIDE, 80) == HOST
 
 
-def test_191_killed_with_the_bridge_down_and_without_rules(world: World) -> None:
+@pytest.mark.weave_smoke(191)
+def test_killed_with_the_bridge_down_and_without_rules(world: World) -> None:
     pod = world.container(1, f"{POD}/12", gateway=GATEWAY)
     server = world.listen(world.outside, OUTSIDE, 80)
     addresses = FakeAddresses()
@@ -319,7 +324,8 @@ def test_191_killed_with_the_bridge_down_and_without_rules(world: World) -> None
     until(lambda: world.source_seen(server, pod, OUTSIDE, 80, 2) == HOST, "as before")
 
 
-def test_191_a_bridge_made_anew_gets_its_addresses(world: World) -> None:
+@pytest.mark.weave_smoke(191)
+def test_a_bridge_made_anew_gets_its_addresses(world: World) -> None:
     addresses = FakeAddresses()
     served = world.serve(addresses)
     expose(served)
@@ -332,7 +338,8 @@ def test_191_a_bridge_made_anew_gets_its_addresses(world: World) -> None:
     assert world.connect(world.host, POD, 80)
 
 
-def test_370_the_exposed_address_is_kept(world: World) -> None:
+@pytest.mark.weave_smoke(370)
+def test_the_exposed_address_is_kept(world: World) -> None:
     addresses = FakeAddresses()
     served = world.serve(addresses)
     assert expose(served, "net:10.33.0.0/16") == ["10.33.0.1/16"]
@@ -344,7 +351,8 @@ def test_370_the_exposed_address_is_kept(world: World) -> None:
         assert [str(each) for each in addresses.held[EXPOSE_IDENT]] == ["10.33.0.1/16"]
 
 
-def test_510_hide_never_waits(world: World) -> None:
+@pytest.mark.weave_smoke(510)
+def test_hide_never_waits(world: World) -> None:
     """Without consensus nothing can be allocated, but addresses can still be released."""
     addresses = NoConsensus()
     addresses.held[EXPOSE_IDENT] = [IPv4Interface("10.32.0.1/12")]
@@ -362,7 +370,8 @@ class NoConsensus(FakeAddresses):
         raise AssertionError("nothing here has to be allocated")
 
 
-def test_705_hairpin_on_the_port_is_logged(world: World, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.weave_smoke(705)
+def test_hairpin_on_the_port_is_logged(world: World, caplog: pytest.LogCaptureFixture) -> None:
     world.sh("ip tuntap add vethwe-bridge mode tap; ip link set vethwe-bridge master weave up")
     world.sh("bridge link set dev vethwe-bridge hairpin on")
     line = 'Hairpin mode enabled on "vethwe-bridge"'

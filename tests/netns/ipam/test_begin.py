@@ -44,7 +44,8 @@ async def test_three_nodes_by_consensus() -> None:
         await until_all_reach(guests)
 
 
-async def test_380_by_seed_before_they_meet_and_with_another_name() -> None:
+@pytest.mark.weave_smoke(380)
+async def test_seeded_nodes_allocate_before_they_are_connected() -> None:
     async with Lab(3, containers=0) as lab:
         options = (*RANGE, *seeds(lab.hosts))
         for host in lab.hosts:
@@ -71,7 +72,8 @@ async def test_380_by_seed_before_they_meet_and_with_another_name() -> None:
         assert third.peer_name in {peer for _, peer in await until_one_ring(lab.hosts)}
 
 
-async def test_340_350_an_observer_has_no_vote_and_may_ask_for_one() -> None:
+@pytest.mark.weave_smoke(340, 350)
+async def test_an_observer_has_no_vote_but_can_start_the_consensus() -> None:
     async with Lab(3, containers=0) as lab:
         first, second, observer = lab.hosts
         consensus = (*RANGE, "--ipalloc-init", "consensus=2")

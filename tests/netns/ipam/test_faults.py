@@ -85,7 +85,8 @@ async def _until_killed(host: Host, idents: list[str], after: int) -> dict[str, 
 
 
 @pytest.mark.smoke
-async def test_335_what_a_dead_node_owned_is_free_on_all_soon() -> None:
+@pytest.mark.weave_smoke(335)
+async def test_rmpeer_frees_a_dead_nodes_addresses_on_all_nodes() -> None:
     async with Lab(3, containers=0) as lab:
         first, second, third = lab.hosts
         options = ("--ipalloc-range", "10.32.0.0/24", *seeds(lab.hosts))
@@ -154,7 +155,8 @@ async def test_allocations_on_both_sides_of_a_partition() -> None:
         assert sum((await shares(lab.hosts[0])).values()) == 256
 
 
-async def test_320_state_deleted_under_a_running_container() -> None:
+@pytest.mark.weave_smoke(320)
+async def test_state_deleted_under_a_running_container() -> None:
     """The node learns its ring from the others, and the address from the interface."""
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
@@ -179,7 +181,8 @@ async def test_320_state_deleted_under_a_running_container() -> None:
         assert await allocate(second, "at last") == f"{kept}/27"
 
 
-async def test_320_state_deleted_everywhere() -> None:
+@pytest.mark.weave_smoke(320)
+async def test_state_deleted_everywhere() -> None:
     """Without a ring, only addresses outside the range are given; those in use are kept."""
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
+
 from tests.netns.addresses import (
     PATIENCE_S,
     allocate,
@@ -34,7 +36,8 @@ def _processes(host: Host) -> list[int]:
     return [pid for role in ("launch", "control", "router") for pid in host.pids(role)]
 
 
-async def test_360_hosts_that_divided_the_range_alone_become_one_cluster() -> None:
+@pytest.mark.weave_smoke(360)
+async def test_hosts_with_separately_initialised_rings_become_one_cluster() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         for host in lab.hosts:
@@ -74,7 +77,8 @@ async def test_different_ranges_refuse_each_other() -> None:
         assert [_processes(host) for host in lab.hosts] == before
 
 
-async def test_362_another_range_after_a_restart() -> None:
+@pytest.mark.weave_smoke(362)
+async def test_another_range_after_a_restart() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         init = seeds(lab.hosts)
@@ -207,7 +211,7 @@ def _has_said(host: Host, *texts: str) -> bool:
     return any(all(text in line for text in texts) for line in lines)
 
 
-async def test_a_read_only_folder_ends_the_start() -> None:
+async def test_a_read_only_directory_ends_the_start() -> None:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
         folder, prefix = await _small_state(host)

@@ -116,7 +116,7 @@ async def test_a_kernel_without_br_netfilter(tmp_path: Path) -> None:
             await told(cluster, host, "so these do not work: services", "modprobe br_netfilter")
 
 
-async def test_a_read_only_folder_of_plugins(tmp_path: Path) -> None:
+async def test_a_read_only_plugin_directory(tmp_path: Path) -> None:
     async with Lab(1) as lab:
         (host,) = lab.hosts
         with Cluster(lab, tmp_path) as cluster:

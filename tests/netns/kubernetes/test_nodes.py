@@ -58,7 +58,7 @@ async def test_three_nodes_start_at_once_on_an_empty_cluster(
             reach(pods[:3], addresses)
 
 
-async def test_the_api_is_away(tmp_path: Path, pods: list[Pod]) -> None:
+async def test_the_api_is_unreachable(tmp_path: Path, pods: list[Pod]) -> None:
     """Nodes restart, pods come and go, and everything is in order when the API is back."""
     async with Lab(2) as lab:
         first, second = lab.hosts

@@ -191,7 +191,7 @@ async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.smoke
-async def test_from_the_first_packet_and_whatever_is_away(tmp_path: Path) -> None:
+async def test_policy_holds_from_the_first_packet_and_through_outages(tmp_path: Path) -> None:
     async with open_shop(tmp_path) as opened:
         await _check(*opened)
 

@@ -39,6 +39,7 @@ async def tried(host: Host) -> list[str]:
     return [each["Address"] for each in await host.connections() if each["Name"] is None]
 
 
+@pytest.mark.weave_smoke(150, 700)
 async def test_connect_replace_and_forget() -> None:
     """The user can add, replace and remove targets of a running node (row 150)."""
     async with Lab(3) as lab:
@@ -109,6 +110,7 @@ async def test_connect_refuses_what_does_not_resolve() -> None:
         assert await targets(host) == [NOBODY]
 
 
+@pytest.mark.weave_smoke(175)
 async def test_peers_are_remembered_for_resume_and_after_a_crash() -> None:
     """After a crash or with ``--resume``, a node connects to its last targets (row 175)."""
     async with Lab(2) as lab:
@@ -166,6 +168,7 @@ async def _kill(host: Host) -> None:
     )
 
 
+@pytest.mark.weave_smoke(390)
 async def test_a_node_keeps_the_name_that_it_made_up() -> None:
     async with Lab(1) as lab:
         host = lab.hosts[0]
@@ -203,6 +206,7 @@ async def _count(host: Host, count: int) -> bool:
 
 @pytest.mark.parametrize("both", [False, True], ids=["one side", "both sides"])
 @pytest.mark.smoke
+@pytest.mark.weave_smoke(115)
 async def test_trusted_subnets(both: bool) -> None:
     """Connections stay unencrypted only if both ends trust the subnet (row 115)."""
     trust = ("--trusted-subnets", "10.99.0.0/24")
@@ -229,7 +233,7 @@ async def test_trusted_subnets(both: bool) -> None:
             assert any(seen) is both
 
 
-async def test_without_a_password_everybody_is_told() -> None:
+async def test_a_missing_password_is_a_warning_in_log_and_status() -> None:
     async with Lab(1) as lab:
         host = lab.hosts[0]
         await host.start_weft(peers=[])

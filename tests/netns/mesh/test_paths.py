@@ -33,6 +33,7 @@ async def forwarder(host: Host) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("password", [None, PASSWORD], ids=["plain", "encrypted"])
+@pytest.mark.weave_smoke(105)
 async def test_a_path_that_drops_large_packets(password: str | None) -> None:
     """The nodes find the MTU of the path, and gossip passes as well (row 105)."""
     async with Lab(2, switch_mtu=700, underlay_offloads=False) as lab:
@@ -52,7 +53,7 @@ async def test_a_path_that_drops_large_packets(password: str | None) -> None:
         assert "degraded=" in text
 
 
-async def test_a_path_that_becomes_narrow_without_a_word(stream_tool: Path) -> None:
+async def test_a_path_mtu_that_shrinks_without_icmp(stream_tool: Path) -> None:
     async with Lab(2, underlay_offloads=False) as lab:
         await lab.start_weft(mesh=True)
         one, other = lab.containers
@@ -75,6 +76,7 @@ async def test_a_path_that_becomes_narrow_without_a_word(stream_tool: Path) -> N
         assert (await forwarder(lab.hosts[0]))["MTU"] == 1000 + BRIDGE_SLACK - OVERHEAD
 
 
+@pytest.mark.weave_smoke(190)
 async def test_jumbo_containers_over_a_common_underlay(stream_tool: Path) -> None:
     """Containers may have a larger MTU than the underlay (row 190)."""
     async with Lab(2) as lab:

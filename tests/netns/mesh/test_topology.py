@@ -59,6 +59,7 @@ async def reaches(one: Container, other: Container) -> bool:
 
 
 @pytest.mark.smoke
+@pytest.mark.weave_smoke(101)
 async def test_three_nodes_from_one_target() -> None:
     """Nodes that know only the first one connect to each other (row 101)."""
     async with Lab(3) as lab:
@@ -84,6 +85,7 @@ async def test_three_nodes_from_one_target() -> None:
 
 
 @pytest.mark.smoke
+@pytest.mark.weave_smoke(120)
 async def test_a_line_without_discovery_relays_frames_and_gossip() -> None:
     """The middle node relays between the ends (row 120, without discovery)."""
     async with Lab(3, "line") as lab:
@@ -109,6 +111,7 @@ async def alone(host: Host) -> bool:
     return len(await peers_of(host)) == 1
 
 
+@pytest.mark.weave_smoke(120)
 async def test_a_line_with_discovery_survives_its_middle() -> None:
     """The ends connect directly, so they do not need the middle node (row 120, with discovery)."""
     async with Lab(3) as lab:
@@ -207,7 +210,7 @@ async def _says(host: Host, text: str) -> bool:
     return text in await host.weft_status()
 
 
-async def test_two_nodes_with_one_name_hear_of_each_other() -> None:
+async def test_two_nodes_with_one_name_learn_of_each_other() -> None:
     async with Lab(4, "line") as lab:
         lab.hosts[3].peer_name = lab.hosts[0].peer_name
         await lab.start_weft(mesh=True, connect_timeout_s=None)

@@ -126,7 +126,7 @@ async def test_a_weave_net_node_is_replaced_in_place() -> None:
         assert not [line for line in first.alarms(9) if "taken over" in line]
 
 
-async def test_nothing_is_given_out_before_a_peer_was_reached() -> None:
+async def test_nothing_is_allocated_before_a_peer_was_reached() -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts
         await weave_net_was_here(first)
@@ -140,7 +140,7 @@ async def test_nothing_is_given_out_before_a_peer_was_reached() -> None:
         assert await api(first, "POST", "/ip/early") not in (f"{USED}/16", f"{EXPOSED}/16", "")
 
 
-async def test_the_state_file_of_weave_net_is_gone_on_with() -> None:
+async def test_the_state_file_of_weave_net_is_adopted() -> None:
     """The node keeps Weave Net's ring, its addresses in use and its name."""
     async with Lab(1) as lab:
         (first,) = lab.hosts

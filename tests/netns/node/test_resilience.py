@@ -210,6 +210,7 @@ async def _repairs(host: Host) -> int:
     ],
 )
 @pytest.mark.alone
+@pytest.mark.weave_smoke(191)
 async def test_a_damaged_bridge_is_repaired_and_counted(lab: Lab, damage: str) -> None:
     one, other = lab.containers
     host = lab.hosts[0]

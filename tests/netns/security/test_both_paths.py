@@ -130,7 +130,7 @@ async def test_removed_filters_and_changed_devices_are_restored(lab, path) -> No
 
 @both
 @pytest.mark.parametrize("side", ["ingress", "egress"])
-async def test_a_foreign_filter_in_the_way_leads_to_the_sleeve(lab, path, side) -> None:
+async def test_a_third_party_tc_filter_leads_to_the_sleeve(lab, path, side) -> None:
     """It ends the classification, so that frames never meet our programs."""
     host = lab.hosts[0]
     place = ("dev", VXLAN if (side, path) == ("ingress", "fastdp") else "vethwe-bridge")

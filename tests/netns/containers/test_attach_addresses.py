@@ -1,7 +1,6 @@
 """Tests of containers that are attached by command to running nodes.
 
-Ref: docs/protocol/node.md#checked-behaviour, rows 100, 195, 300, 370, 500 and 510, which are in the
-tests' names.
+Ref: docs/protocol/node.md#checked-behaviour.
 """
 
 from __future__ import annotations
@@ -9,6 +8,7 @@ from __future__ import annotations
 from functools import partial
 
 import anyio
+import pytest
 
 from tests.netns.addresses import (
     PATIENCE_S,
@@ -42,7 +42,8 @@ async def refused(host: Host, *words: str) -> str:
     return line
 
 
-async def test_100_fixed_default_and_named_subnets_and_a_restart() -> None:
+@pytest.mark.weave_smoke(100)
+async def test_fixed_and_allocated_addresses_survive_a_restart() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         await lab.start_weft(*RANGE, *seeds(lab.hosts), mesh=True, connect_timeout_s=None)
@@ -73,7 +74,8 @@ async def test_100_fixed_default_and_named_subnets_and_a_restart() -> None:
         assert clean(await second.audit())
 
 
-async def test_195_the_multicast_route_as_asked() -> None:
+@pytest.mark.weave_smoke(195)
+async def test_the_multicast_route_can_be_left_out() -> None:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
         await host.start_weft("--ipalloc-init", "consensus=1", peers=[])
@@ -88,7 +90,8 @@ async def test_195_the_multicast_route_as_asked() -> None:
         assert found[1] == ""
 
 
-async def test_300_an_address_of_another_container_answers_at_once() -> None:
+@pytest.mark.weave_smoke(300)
+async def test_a_reused_address_is_reachable_at_once() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         await lab.start_weft(*seeds(lab.hosts), mesh=True, connect_timeout_s=None)
@@ -118,7 +121,8 @@ async def _knows(guest: Guest, address: str, mac: str) -> bool:
     return await _neighbour(guest, address) == mac
 
 
-async def test_370_what_stopped_while_the_node_was_down() -> None:
+@pytest.mark.weave_smoke(370)
+async def test_containers_that_stopped_while_the_node_was_down_release_their_addresses() -> None:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
         options = (*RANGE, "--ipalloc-init", "consensus=1")
@@ -142,7 +146,8 @@ async def test_370_what_stopped_while_the_node_was_down() -> None:
         assert clean(await host.audit())
 
 
-async def test_500_several_kinds_of_addresses_and_the_lowest_that_is_free() -> None:
+@pytest.mark.weave_smoke(500)
+async def test_attach_takes_several_addresses_and_allocates_the_lowest_free_one() -> None:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
         await host.start_weft(*RANGE, "--ipalloc-init", "consensus=1", peers=[])
@@ -192,7 +197,8 @@ async def test_500_several_kinds_of_addresses_and_the_lowest_that_is_free() -> N
         assert clean(await host.audit())
 
 
-async def test_510_detach_and_hide_never_wait_for_consensus() -> None:
+@pytest.mark.weave_smoke(510)
+async def test_detach_and_hide_never_wait_for_consensus() -> None:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
         await host.start_weft("--ipalloc-init", "consensus=3", peers=[])

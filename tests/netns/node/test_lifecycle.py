@@ -1,12 +1,13 @@
 """Tests of whole nodes: bridge, names, packet filter, reset.
 
-Ref: docs/protocol/node.md#checked-behaviour, rows 120, 130, 135, 191, 330 and 390, which are in the
-tests' names.
+Ref: docs/protocol/node.md#checked-behaviour.
 """
 
 from __future__ import annotations
 
 from functools import partial
+
+import pytest
 
 from tests.netns.addresses import (
     PATIENCE_S,
@@ -34,7 +35,8 @@ ALONE = (*RANGE, "--ipalloc-init", "consensus=1")
 RULES_BACK_S = 12.0
 
 
-async def test_120_addresses_are_divided_along_a_line_without_discovery() -> None:
+@pytest.mark.weave_smoke(120)
+async def test_ipam_works_along_a_line_without_discovery() -> None:
     async with Lab(3, "line", containers=0) as lab:
         first, middle, last = lab.hosts
         options = (*RANGE, "--ipalloc-init", "consensus=3")
@@ -66,7 +68,8 @@ async def _same_rules(host: Host, rules: str) -> bool:
     return await _rules(host) == rules
 
 
-async def test_130_135_191_exposed_meddled_with_and_killed() -> None:
+@pytest.mark.weave_smoke(130, 135, 191)
+async def test_an_exposed_node_restores_its_rules_and_bridge_after_damage_and_a_crash() -> None:
     async with Lab(2, containers=0) as lab:
         host, outside = lab.hosts
         host.sysctl({"net/ipv4/ip_forward": 1})
@@ -133,7 +136,8 @@ async def _reset(host: Host) -> None:
     assert BRIDGE not in (await host.run("nft", "list", "ruleset")).stdout
 
 
-async def test_330_both_nodes_reset_one_after_the_other() -> None:
+@pytest.mark.weave_smoke(330)
+async def test_both_nodes_reset_one_after_the_other() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = (*RANGE, *seeds(lab.hosts))
@@ -161,7 +165,8 @@ async def _has_all(host: Host) -> bool:
     return await shares(host) == {host.peer_name: 1 << 16}
 
 
-async def test_390_the_name_of_the_bridge_the_remembered_and_a_new_one() -> None:
+@pytest.mark.weave_smoke(390)
+async def test_the_peer_name_comes_from_the_bridge_then_the_state_then_chance() -> None:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
         argv = host.launch_argv(peers=[])
