@@ -101,7 +101,7 @@ def test_map_encoder_writes_what_go_writes() -> None:
     assert ours.replace("0eff81", "0d7f").replace("ff82", "ff80") == vector["stream"]
 
 
-def test_clean_end_and_cut_are_told_apart() -> None:
+def test_clean_end_and_truncation_differ() -> None:
     stream = bytes.fromhex(COMPOSITES["slice of strings"]["stream"])
     for length in range(1, len(stream)):
         decoder = gob.Decoder(stream[:length])

@@ -24,7 +24,7 @@ async def test_the_nodes_say_that_the_network_is_there(cluster: Cluster, servers
         assert states["NetworkUnavailable"] == "False"
 
 
-async def test_the_range_is_divided_once(cluster: Cluster, servers: web.Web) -> None:
+async def test_the_ring_is_initialised_once(cluster: Cluster, servers: web.Web) -> None:
     """However many nodes start at the same moment."""
     found = [await owners(node) for node in cluster.nodes]
     assert found[1:] == found[:-1]

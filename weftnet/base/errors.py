@@ -1,6 +1,6 @@
 """The error classes that packages raise to each other.
 
-The user can correct a ConfigError. The subclasses of ProtocolError tell which end broke the
+The user can correct a ConfigError. The subclasses of ProtocolError say which end broke the
 protocol, those of CryptoError why a sealed message was not accepted. PathError and PlatformError
 carry the numbers that a caller needs to act.
 """
@@ -40,7 +40,7 @@ class AccessDeniedError(ConfigError):
 
 
 class ProtocolError(WeftError):
-    """A breach of a wire protocol; the two subclasses tell by which end."""
+    """A breach of a wire protocol; the two subclasses say by which end."""
 
 
 class LocalProtocolError(ProtocolError):
@@ -56,11 +56,11 @@ class CryptoError(WeftError):
 
 
 class DecryptError(CryptoError):
-    """A sealed message that does not open: altered on its way, or sealed with another key."""
+    """A sealed message that does not open: altered in transit, or sealed with another key."""
 
 
 class ReplayError(CryptoError):
-    """An authentic message whose sequence number was used before, or is too old to tell."""
+    """An authentic message whose sequence number was used before, or lies before the window."""
 
 
 class NonceExhaustedError(CryptoError):
@@ -134,11 +134,11 @@ class OutOfBoundsError(AllocationError):
 
 
 class ClaimConflictError(AllocationError):
-    """A claim of an address that another holder has."""
+    """A claim of an address that is allocated to another owner."""
 
 
 class NotHeldError(AllocationError):
-    """A request to free an address that the holder does not have."""
+    """A request to free an address that is not allocated to this owner."""
 
 
 class NoAddressError(AllocationError):

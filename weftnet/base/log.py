@@ -46,7 +46,7 @@ def _timestamp(record: logging.LogRecord) -> str:
 
 
 def _origin(record: logging.LogRecord) -> str:
-    """Return ``package.module`` of the logger, without the folders between the two."""
+    """Return ``package.module`` of the logger, without the subpackages between the two."""
     room, *inside = record.name.removeprefix("weftnet.").split(".")
     return ".".join((room, *inside[-1:]))
 

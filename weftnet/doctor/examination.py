@@ -62,7 +62,7 @@ class DoctorOptions(msgspec.Struct, frozen=True):
         """Read the options of the command line.
 
         Raises:
-            ConfigError: a range is not a valid network, or the host's root is not a folder.
+            ConfigError: a range is not a valid network, or the host's root is not a directory.
         """
         return cls(
             bridge,
@@ -96,10 +96,10 @@ async def _examine(options: DoctorOptions) -> list[Check]:
 
 
 async def _guarded(
-    name: str, look: Callable[[DoctorOptions], Awaitable[list[Check]]], options: DoctorOptions
+    name: str, check: Callable[[DoctorOptions], Awaitable[list[Check]]], options: DoctorOptions
 ) -> list[Check]:
     try:
-        return await look(options)
+        return await check(options)
     except PlatformError as err:
         if os.geteuid() != 0 and err.denied:
             return []  # the first check says so
@@ -375,11 +375,11 @@ def _fast_path(node: dict[str, Any] | None) -> list[Check]:
     peers = () if node is None else node.get("Forwarders") or ()
     if not peers:
         return []
-    carried = sum(each.get("Overlay") == "fastdp" for each in peers)
+    in_kernel = sum(each.get("Overlay") == "fastdp" for each in peers)
     reasons = sorted({each["NotFast"] for each in peers if each.get("NotFast")})
-    detail = f"the kernel carries frames of {carried} of {len(peers)} peers"
+    detail = f"the kernel forwards frames of {in_kernel} of {len(peers)} peers"
     if reasons:
-        detail += f"; the router carries the others: {'; '.join(reasons)}"
+        detail += f"; the router forwards the others: {'; '.join(reasons)}"
     return [Check("fast path", OK, detail)]
 
 

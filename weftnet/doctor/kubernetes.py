@@ -31,8 +31,8 @@ def examine_cluster(
     networks = Path(files.path(str(NETWORKS)))
     if (networks / CONFLIST).exists():
         yield first_network(networks) or Check("CNI network", OK, f"{CONFLIST} is the one in use")
-        folder = Path(files.path(str(plugin_folder(None))))
-        if (read_only := unwritable(folder)) is not None:
+        directory = Path(files.path(str(plugin_folder(None))))
+        if (read_only := unwritable(directory)) is not None:
             yield read_only
     if (overlap := service_overlap(universe, environ)) is not None:
         yield overlap
@@ -40,10 +40,10 @@ def examine_cluster(
         yield controller
 
 
-def first_network(folder: Path) -> Check | None:
+def first_network(directory: Path) -> Check | None:
     """Return a check that fails if runtimes use another network: the first by name counts."""
     try:
-        names = sorted(path.name for path in folder.iterdir() if path.suffix in _LISTS)
+        names = sorted(path.name for path in directory.iterdir() if path.suffix in _LISTS)
     except OSError:
         return None
     if not names or names[0] >= CONFLIST:
@@ -51,23 +51,23 @@ def first_network(folder: Path) -> Check | None:
     return Check(
         "CNI network",
         FAIL,
-        f"{names[0]} in {folder} comes before {CONFLIST}, so pods get the network of that file",
+        f"{names[0]} in {directory} comes before {CONFLIST}, so pods get the network of that file",
         f"remove {names[0]} if it is left from another pod network, and start its pods again",
         WarningCode.OTHER_CNI_NETWORK,
     )
 
 
-def unwritable(folder: Path) -> Check | None:
-    """Return a check that fails if ``folder`` is read-only, so no plugin can be installed."""
+def unwritable(directory: Path) -> Check | None:
+    """Return a check that fails if ``directory`` is read-only, so no plugin can be installed."""
     try:
-        if not os.statvfs(folder).f_flag & os.ST_RDONLY:
+        if not os.statvfs(directory).f_flag & os.ST_RDONLY:
             return None
     except OSError:
         return None
     return Check(
         "CNI plugins",
         FAIL,
-        f"{folder} is read-only: plugins are neither installed nor updated",
+        f"{directory} is read-only: plugins are neither installed nor updated",
         WRITABLE,
     )
 

@@ -28,7 +28,7 @@ _NETWORK_MANAGER_CONF: Final = tuple(
 )
 #: Written by systemd-networkd while it runs.
 _NETWORKD: Final = "/run/systemd/netif/state"
-#: A file in an earlier folder replaces one of the same name in a later one.
+#: A file in an earlier directory replaces one of the same name in a later one.
 _NETWORKD_CONF: Final = tuple(
     f"{each}/systemd/network" for each in ("/etc", "/run", "/usr/local/lib", "/usr/lib")
 )
@@ -67,11 +67,11 @@ def _links(bridge: str) -> tuple[tuple[str, str], ...]:
 
 
 def _settings(files: HostFiles) -> Iterator[Path]:
-    """Yield NetworkManager's files; one in an earlier folder hides those of the same name."""
+    """Yield NetworkManager's files; one in an earlier directory hides those of the same name."""
     yield Path(files.path(f"{_NETWORK_MANAGER_CONF[0].parent}/NetworkManager.conf"))
     found: dict[str, Path] = {}
-    for folder in (Path(files.path(str(each))) for each in _NETWORK_MANAGER_CONF):
-        for file in folder.glob("*.conf") if folder.is_dir() else ():
+    for directory in (Path(files.path(str(each))) for each in _NETWORK_MANAGER_CONF):
+        for file in directory.glob("*.conf") if directory.is_dir() else ():
             found.setdefault(file.name, file)
     yield from (file for _, file in sorted(found.items()))
 
@@ -152,8 +152,8 @@ def _fits(value: str, patterns: list[str]) -> bool:
 def _networks(files: HostFiles) -> Iterator[_Network]:
     """Yield all ``.network`` files in the order in which systemd-networkd tries them."""
     found: dict[str, Path] = {}
-    for folder in (Path(files.path(each)) for each in _NETWORKD_CONF):
-        for file in folder.glob("*.network") if folder.is_dir() else ():
+    for directory in (Path(files.path(each)) for each in _NETWORKD_CONF):
+        for file in directory.glob("*.network") if directory.is_dir() else ():
             found.setdefault(file.name, file)
     for _, file in sorted(found.items()):
         try:

@@ -17,7 +17,7 @@ from weftnet.base.errors import (
     RequestCancelledError,
 )
 from weftnet.control.api.guard import RefusedError
-from weftnet.control.api.routing import answer_error
+from weftnet.control.api.routing import error_response
 from weftnet.linux.errors import InterfaceExistsError, NetnsGoneError
 from weftnet.state.store import StateWriteError
 
@@ -44,16 +44,16 @@ PAGES = ("/ip/c1", "/attach/c1", "/expose")
     ],
     ids=lambda value: type(value).__name__,
 )
-async def test_each_error_has_one_status_on_a_page(
+async def test_each_error_has_one_status_for_an_endpoint(
     error: Exception, statuses: tuple[int | None, ...]
 ) -> None:
     for path, status in zip(PAGES, statuses, strict=True):
         request = Request({"type": "http", "method": "POST", "path": path, "headers": []})
         if status is None:  # nothing there asks the kernel: a bug, which the server logs
             with pytest.raises(type(error)):
-                await answer_error(request, error)
+                await error_response(request, error)
             continue
-        answer = await answer_error(request, error)
+        answer = await error_response(request, error)
         assert answer.status_code == status
         assert bytes(answer.body).endswith(b"\n")
         assert bytes(answer.body).count(b"\n") == 1

@@ -74,7 +74,7 @@ def on_bridge() -> set[str]:
 
 
 @in_netns
-async def test_as_the_original_answers() -> None:
+async def test_as_weave_net_responds() -> None:
     path = "/expose/10.32.0.200/16"
     vector = sample(path, "POST")
     async with served() as it:
@@ -175,7 +175,7 @@ class Patient(FakeAddresses):
 
 
 @in_netns
-async def test_who_leaves_withdraws() -> None:
+async def test_a_client_that_disconnects_withdraws_its_request() -> None:
     addresses = Patient()
     async with served(addresses) as it:
         with anyio.move_on_after(20):

@@ -46,7 +46,7 @@ def _id(each: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("each", _ROWS, ids=_id)
-def test_answers_of_the_vectors(served: Served, each: dict[str, Any]) -> None:
+def test_responses_of_the_vectors(served: Served, each: dict[str, Any]) -> None:
     with served.client() as client:
         answer = client.request(
             each["method"], each["path"], content=each["form_body"], headers=FORM

@@ -124,8 +124,8 @@ def test_every_node_has_a_line_and_lost_owners_have_a_remedy() -> None:
     assert found[3] == "2 more owners of addresses are unreachable; see 'weft status ipam'"
 
 
-def test_a_range_that_is_not_divided_yet() -> None:
-    assert status.ipam(seen(FRESH)) == "10.32.0.0/16 is not divided yet: idle\n"
+def test_a_ring_that_is_not_initialised_yet() -> None:
+    assert status.ipam(seen(FRESH)) == "10.32.0.0/16 is not initialised yet: idle\n"
 
 
 def test_who_has_voted_and_who_has_not() -> None:

@@ -104,7 +104,7 @@ async def served(
 
 
 @in_netns
-async def test_answers_of_the_vectors() -> None:
+async def test_responses_of_the_vectors() -> None:
     form = {"Content-Type": "application/x-www-form-urlencoded"}
     async with served() as api:
         api.containers.running.add("c1")

@@ -13,7 +13,7 @@ from weftnet.control.api.server import ApiServer
 
 
 @pytest.mark.anyio
-async def test_a_request_that_the_stop_cuts_short_is_told_to_try_again() -> None:
+async def test_a_request_that_the_shutdown_cancels_gets_503() -> None:
     async def endless(_scope: Scope, _receive: Receive, _send: Send) -> None:
         server.stop()
         await anyio.sleep_forever()

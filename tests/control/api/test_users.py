@@ -74,14 +74,14 @@ def ask(where: str, uid: int, gid: int, requests: list[str]) -> set[str]:
     return {answer.split()[1] for answer in answers(where, uid, gid, requests)}
 
 
-def test_nobody_changes_nothing(served: Served) -> None:
+def test_an_unprivileged_user_changes_nothing(served: Served) -> None:
     assert ask(served.tcp, 65534, 65534, CHANGES) == {"403"}
     served.unix.chmod(0o666)  # somebody's mistake
     assert ask(str(served.unix), 65534, 65534, [*CHANGES, *READS]) == {"403"}
     assert not served.orders.connected
 
 
-def test_nobody_reads(served: Served) -> None:
+def test_an_unprivileged_user_may_read(served: Served) -> None:
     assert ask(served.tcp, 65534, 65534, ["GET /status", "GET /metrics"]) == {"200"}
 
 

@@ -1,6 +1,6 @@
 """Tests of packets on a host: exposed addresses, masquerading, filters, and their repair.
 
-Rows of docs/protocol/node.md#checked-behaviour are in the tests' names.
+Ref: docs/protocol/node.md#checked-behaviour.
 """
 
 from __future__ import annotations

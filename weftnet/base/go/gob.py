@@ -39,7 +39,7 @@ UINT_LEN_MAX: Final = 9
 _USER_ID_MIN: Final = 64
 _NESTING_MAX: Final = 32
 _TYPES_MAX: Final = 256
-#: Definitions up to this number of bytes are remembered.
+#: Definitions up to this number of bytes are cached.
 _KNOWN_LEN_MAX: Final = 512
 _FLOAT: Final = struct.Struct("<d")
 

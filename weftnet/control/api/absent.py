@@ -1,4 +1,4 @@
-"""The answer of a node with a peers file to requests about containers: there are none, and why."""
+"""The response of a node with a peers file to requests about containers: it has none."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _CHANGES: Final = ("/attach/{id}", "/expose", "/expose/{ip}/{length}")
 
 
 def routes() -> list[Route]:
-    """Return the routes that a node without a peers file has, each with this answer."""
+    """Return the routes that a node without a peers file has, each with this response."""
     return [
         *(route(path, _absent, method) for path in _CHANGES for method in ("POST", "DELETE")),
         *(route(path, _absent) for path in ("/attach", "/audit", "/expose")),

@@ -53,7 +53,7 @@ Records = Callable[[NodeView], Any]
 class Tenants(msgspec.Struct, frozen=True):
     """The parts of a node that the API serves next to status; each may be absent.
 
-    ``commands`` None: peers can't be changed, and requests are told so. ``ipam`` None: addresses
+    ``commands`` None: peers can't be changed, and requests get an error. ``ipam`` None: addresses
     are not allocated, and their paths are unknown. ``tracker``: see
     :func:`control.api.ipam.routes`. ``containers`` None: no containers are attached. ``host`` None:
     no address of this host can be exposed. ``names`` None: names are switched off. ``policy`` None:
@@ -86,7 +86,7 @@ def build_app(observe: Observe, tenants: Tenants, group: int | None = None) -> S
             *(absent.routes() if commands is None and tenants.containers is None else ()),
             *_status_routes(observe),
             *ui.routes(observe, tenants.containers),
-            route("/metrics", _metrics_page(observe)),
+            route("/metrics", _metrics_handler(observe)),
             route("/connect", _connect(commands), "POST"),
             route("/forget", _forget(commands), "POST"),
         ],
@@ -96,17 +96,17 @@ def build_app(observe: Observe, tenants: Tenants, group: int | None = None) -> S
 
 def build_status_app(observe: Observe) -> Starlette:
     """Build the application for ``--status-addr``, where nothing can be changed."""
-    routes = [*_status_routes(observe), route("/metrics", _metrics_page(observe))]
+    routes = [*_status_routes(observe), route("/metrics", _metrics_handler(observe))]
     return _application(routes, [Middleware(Guard)])
 
 
 def build_metrics_app(observe: Observe) -> Starlette:
     """Build the application for ``--metrics-addr``."""
-    return _application([route("/metrics", _metrics_page(observe))])
+    return _application([route("/metrics", _metrics_handler(observe))])
 
 
 def _status_routes(observe: Observe) -> list[Route]:
-    pages: list[tuple[str, Text, Records]] = [
+    endpoints: list[tuple[str, Text, Records]] = [
         ("/status", status.summary, report.summary),
         ("/status/connections", status.connections, report.connections),
         ("/status/peers", status.peers, report.peers),
@@ -115,8 +115,11 @@ def _status_routes(observe: Observe) -> list[Route]:
         ("/status/dns", names_routes.status, names_routes.records),
     ]
     return [
-        *(route(path, _status_page(observe, text, records)) for path, text, records in pages),
-        route("/report", _report_page(observe)),
+        *(
+            route(path, _status_handler(observe, text, records))
+            for path, text, records in endpoints
+        ),
+        route("/report", _report_handler(observe)),
     ]
 
 
@@ -130,17 +133,17 @@ def _application(routes: list[Route], middleware: Sequence[Middleware] = ()) -> 
             **ERROR_HANDLERS,
         },
     )
-    app.router.redirect_slashes = False  # "/status/" is not a page, as in Weave Net
+    app.router.redirect_slashes = False  # "/status/" is not an endpoint, as in Weave Net
     return app
 
 
-# Pages ------------------------------------------------------------------------------------------
+# Queries ----------------------------------------------------------------------------------------
 
 
-def _status_page(observe: Observe, text: Text, records: Records) -> Endpoint:
-    """Make a page of text or JSON; a page without content (None) is unknown."""
+def _status_handler(observe: Observe, text: Text, records: Records) -> Endpoint:
+    """Make a handler for text or JSON; without content (None) it responds with 404."""
 
-    async def page(request: Request) -> Response:
+    async def handle(request: Request) -> Response:
         view = await observe(0)
         code = 200 if view.is_ready else 503
         if _wants_json(request) and (found := records(view)) is not None:
@@ -148,11 +151,11 @@ def _status_page(observe: Observe, text: Text, records: Records) -> Endpoint:
         body = text(view)
         return await _not_found(request, None) if body is None else _text(body, code)
 
-    return page
+    return handle
 
 
-def _report_page(observe: Observe) -> Endpoint:
-    async def page(request: Request) -> Response:
+def _report_handler(observe: Observe) -> Endpoint:
+    async def handle(request: Request) -> Response:
         if _wants_json(request):
             body = json_bytes(report.build(await observe(MACS_MAX)), indent=4)
             return Response(body, media_type=_JSON)
@@ -163,18 +166,18 @@ def _report_page(observe: Observe) -> Endpoint:
         data = report.for_template(await observe(MACS_MAX))
         try:
             return _text(await anyio.to_thread.run_sync(template.render, data))
-        except RenderError as err:  # Weave Net does not tell the client more
+        except RenderError as err:  # Weave Net gives the client no more detail
             raise RenderError("error during template execution") from err
 
-    return page
+    return handle
 
 
-def _metrics_page(observe: Observe) -> Endpoint:
-    async def page(_: Request) -> Response:
+def _metrics_handler(observe: Observe) -> Endpoint:
+    async def handle(_: Request) -> Response:
         body = metrics.exposition(await observe(0))
         return Response(body, headers={"Content-Type": metrics.CONTENT_TYPE})
 
-    return page
+    return handle
 
 
 # Changes ----------------------------------------------------------------------------------------
@@ -206,7 +209,7 @@ async def _form(request: Request) -> PeersForm:
     return parse_peers(await read_body(request), request.url.query)
 
 
-# Answers ----------------------------------------------------------------------------------------
+# Responses --------------------------------------------------------------------------------------
 
 
 def _wants_json(request: Request) -> bool:
@@ -214,13 +217,13 @@ def _wants_json(request: Request) -> bool:
 
 
 def _text(text: str, code: int = 200) -> Response:
-    """Return an answer in plain text; an empty one has no content type, as in Weave Net."""
+    """Return a response in plain text; an empty one has no content type, as in Weave Net."""
     return PlainTextResponse(text, code) if text else Response(status_code=code)
 
 
 async def _not_found(request: Request, _: Exception | None) -> Response:
     path = request.scope["path"]
-    # as in Weave Net, whether there is such a page or not
+    # as in Weave Net, whether there is such an endpoint or not
     if path.startswith("/") and (clean := _cleaned(path)) != path:
         query = request.url.query
         where = quote(clean) + (f"?{query}" if query else "")

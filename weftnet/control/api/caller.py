@@ -3,7 +3,7 @@
 :class:`CallerProtocol` is uvicorn's own protocol with two additions: it asks the kernel whose
 connection this is, and it cancels a waiting request when the client has disconnected.
 
-The kernel's answer is about the moment of connect(2): a socket that is handed on keeps its owner.
+The credentials are those of the moment of connect(2): a socket that is handed on keeps its owner.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Credentials(msgspec.Struct, frozen=True):
 class Caller:
     """The client of one connection.
 
-    Over a Unix socket it has ``credentials``, None if the kernel did not tell them, and the
+    Over a Unix socket it has ``credentials``, None if the kernel did not report them, and the
     ``group`` of the socket's file, whose members may call. Over TCP it has the ``user``, None if
     the client is on another host or has closed the connection.
     """
@@ -133,7 +133,7 @@ def caller_of(request: Request) -> Caller:
 
 
 def caller_in(scope: Any) -> Caller | None:
-    """Return the caller in an ASGI scope; None when the request came another way."""
+    """Return the caller in an ASGI scope; None if another server received the request."""
     found = scope.get("state", {}).get(_STATE)
     return found if isinstance(found, Caller) else None
 

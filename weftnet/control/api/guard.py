@@ -48,7 +48,7 @@ class RefusedError(Exception):
 
 
 class Guard:
-    """ASGI middleware that answers refused requests with 403.
+    """ASGI middleware that rejects requests with 403.
 
     Members of ``group`` may change the node over TCP.
     """

@@ -3,7 +3,7 @@
     POST   /expose/{ip}/{len}[?skipNAT=true]   expose this address; 204, as in Weave Net
     DELETE /expose/{ip}/{len}                  hide it; 204, also if it was not exposed
     POST   /expose   addr=SPEC… skipNAT=true fqdn=NAME   allocate and expose; ``a.b.c.d/len …``
-    DELETE /expose   addr=SPEC…                hide and give back; answers what was hidden
+    DELETE /expose   addr=SPEC…                hide and release; returns what was hidden
     GET    /expose                             JSON list of what is exposed
 
 SPEC: see :mod:`host.address_spec`; none: the default subnet. A POST that waits for allocation is
@@ -48,13 +48,13 @@ def routes(host: HostService | None) -> list[Route]:
     """Return the routes; without a ``host`` there are none, so that the paths are unknown."""
     if host is None:
         return []
-    pages = _Pages(host)
+    handlers = _Handlers(host)
     return [
-        route("/expose/{ip}/{length}", pages.expose_address, "POST"),
-        route("/expose/{ip}/{length}", pages.hide_address, "DELETE"),
-        route("/expose", pages.expose, "POST"),
-        route("/expose", pages.hide, "DELETE"),
-        route("/expose", pages.exposed, "GET"),
+        route("/expose/{ip}/{length}", handlers.expose_address, "POST"),
+        route("/expose/{ip}/{length}", handlers.hide_address, "DELETE"),
+        route("/expose", handlers.expose, "POST"),
+        route("/expose", handlers.hide, "DELETE"),
+        route("/expose", handlers.exposed, "GET"),
     ]
 
 
@@ -73,7 +73,7 @@ def metrics(view: HostView) -> Iterator[Metric]:
     )
 
 
-class _Pages:
+class _Handlers:
     """The handlers of the routes, one method each."""
 
     def __init__(self, host: HostService) -> None:

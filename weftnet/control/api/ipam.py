@@ -1,7 +1,7 @@
 """Address allocation over HTTP: ``/ip``, ``/ipinfo``, ``/ring`` and ``/peer``, as in Weave Net.
 
 A request that waits is withdrawn when its client disconnects. A request that is cancelled for
-another reason (the container died, IPAM was shut down) is answered 200 with ``cancelled``, as
+another reason (the container died, IPAM was shut down) gets status 200 with ``cancelled``, as
 clients of Weave Net expect.
 
     400  the request is wrong, or a claim or a release cannot be granted
@@ -49,7 +49,7 @@ _JSON: Final = "application/json"
 def routes(ipam: IpamService | None, tracker: str = "") -> list[Route]:
     """Return the routes; without ``ipam`` only those that a node needs to leave.
 
-    All other paths are unknown then. ``tracker`` is the name of what follows the ranges that this
+    All other paths are unknown then. ``tracker`` is the name of what tracks the ranges that this
     node owns, for ``/ipinfo/tracker``.
     """
     if ipam is None:
@@ -58,27 +58,27 @@ def routes(ipam: IpamService | None, tracker: str = "") -> list[Route]:
             route("/peer", _nothing(204), "POST"),
             route("/peer/{id}", _nothing(200), "DELETE"),
         ]
-    pages = _Pages(ipam, tracker)
+    handlers = _Handlers(ipam, tracker)
     return [
-        _route("/ip/{id}", pages.allocate, "POST"),
-        _route("/ip/{id}", pages.lookup, "GET"),
-        _route("/ip/{id}", pages.delete, "DELETE"),
-        _route("/ip/{id}/{ip}/{length}", pages.allocate, "POST"),
-        _route("/ip/{id}/{ip}/{length}", pages.claim, "PUT"),
-        _route("/ip/{id}/{ip}/{length}", pages.lookup, "GET"),
-        _route("/ip/{id}/{ip}", pages.free, "DELETE"),
-        _route("/ip", pages.owned, "GET"),
-        _route("/ipinfo/defaultsubnet", pages.default_subnet, "GET"),
-        _route("/ipinfo/tracker", pages.tracker, "GET"),
-        _route("/ipinfo/waiting", pages.waiting, "GET"),
-        _route("/ring", pages.prime, "GET"),
-        _route("/peer", pages.leave, "DELETE"),
-        _route("/peer", pages.resume, "POST"),
-        _route("/peer/{id}", pages.take_over, "DELETE"),
+        _route("/ip/{id}", handlers.allocate, "POST"),
+        _route("/ip/{id}", handlers.lookup, "GET"),
+        _route("/ip/{id}", handlers.delete, "DELETE"),
+        _route("/ip/{id}/{ip}/{length}", handlers.allocate, "POST"),
+        _route("/ip/{id}/{ip}/{length}", handlers.claim, "PUT"),
+        _route("/ip/{id}/{ip}/{length}", handlers.lookup, "GET"),
+        _route("/ip/{id}/{ip}", handlers.free, "DELETE"),
+        _route("/ip", handlers.owned, "GET"),
+        _route("/ipinfo/defaultsubnet", handlers.default_subnet, "GET"),
+        _route("/ipinfo/tracker", handlers.tracker, "GET"),
+        _route("/ipinfo/waiting", handlers.waiting, "GET"),
+        _route("/ring", handlers.prime, "GET"),
+        _route("/peer", handlers.leave, "DELETE"),
+        _route("/peer", handlers.resume, "POST"),
+        _route("/peer/{id}", handlers.take_over, "DELETE"),
     ]
 
 
-class _Pages:
+class _Handlers:
     """The handlers of the routes, one method each."""
 
     def __init__(self, ipam: IpamService, tracker: str) -> None:
@@ -168,10 +168,10 @@ class _Pages:
         return _text(f"{gained} IPs taken over from {printable(peer)}\n")
 
 
-def _route(path: str, page: Endpoint, method: str) -> Route:
+def _route(path: str, handle: Endpoint, method: str) -> Route:
     async def guarded(request: Request) -> Response:
         try:
-            return await page(request)
+            return await handle(request)
         except RequestCancelledError:
             return _text(_CANCELLED)
 
@@ -179,10 +179,10 @@ def _route(path: str, page: Endpoint, method: str) -> Route:
 
 
 def _nothing(code: int) -> Endpoint:
-    async def page(_: Request) -> Response:
+    async def handle(_: Request) -> Response:
         return Response(status_code=code)
 
-    return page
+    return handle
 
 
 def _cidr_text(request: Request) -> str:
@@ -239,5 +239,5 @@ async def _owned_json(owned: list[tuple[str, tuple[Cidr, ...]]]) -> AsyncIterato
 
 
 def _text(text: str, code: int = 200) -> Response:
-    """Return an answer in plain text; an empty one has no content type, as in Weave Net."""
+    """Return a response in plain text; an empty one has no content type, as in Weave Net."""
     return PlainTextResponse(text, code) if text else Response(status_code=code)

@@ -7,7 +7,7 @@
     GET    /domain, /dns-address, /dns-address-port
     GET    /dns-args                 options for podman and Docker
 
-A name outside of the domain is ignored, and the answer is 204 all the same. Weave Net does not have
+A name outside of the domain is ignored, and the status is 204 all the same. Weave Net does not have
 the second and the last request. 503: no address is served now, or the disk did not take the change.
 
 Source of truth: docs/protocol/dns.md#requests, vectors ``http_api_samples.json``.
@@ -43,22 +43,22 @@ def routes(names: NameService | None) -> list[Route]:
     """Return the routes; without ``names`` there are none, so that the paths are unknown."""
     if names is None:
         return []
-    pages = _Pages(names)
+    handlers = _Handlers(names)
     return [
-        route("/name/{container}/{ip}", pages.add, "PUT"),
-        route("/name/{container}", pages.name_container, "PUT"),
-        route("/name/{container}/{ip}", pages.remove, "DELETE"),
-        route("/name/{container}", pages.remove, "DELETE"),
-        route("/name", pages.remove, "DELETE"),
-        route("/name", pages.entries),
-        route("/domain", pages.domain),
-        route("/dns-address", pages.address),
-        route("/dns-address-port", pages.address_port),
-        route("/dns-args", pages.arguments),
+        route("/name/{container}/{ip}", handlers.add, "PUT"),
+        route("/name/{container}", handlers.name_container, "PUT"),
+        route("/name/{container}/{ip}", handlers.remove, "DELETE"),
+        route("/name/{container}", handlers.remove, "DELETE"),
+        route("/name", handlers.remove, "DELETE"),
+        route("/name", handlers.entries),
+        route("/domain", handlers.domain),
+        route("/dns-address", handlers.address),
+        route("/dns-address-port", handlers.address_port),
+        route("/dns-args", handlers.arguments),
     ]
 
 
-class _Pages:
+class _Handlers:
     """The handlers of the routes, one method each."""
 
     def __init__(self, names: NameService) -> None:
@@ -123,17 +123,17 @@ class _Pages:
         return PlainTextResponse(self._names.domain.text)
 
     async def address(self, _: Request) -> Response:
-        """Return the address that containers can ask."""
+        """Return the address that containers can query."""
         found = self._names.resolver()
         return _text(self._names.no_address(), 503) if found is None else PlainTextResponse(found)
 
     async def address_port(self, _: Request) -> Response:
-        """Return the address that containers can ask, with its port."""
+        """Return the address that containers can query, with its port."""
         found = self._names.view().addresses
         return PlainTextResponse(found[0]) if found else _text(self._names.no_address(), 503)
 
     async def arguments(self, _: Request) -> Response:
-        """Return the options that let a container ask this node."""
+        """Return the options that make this node a container's resolver."""
         if (address := self._names.resolver()) is None:
             return _text(self._names.no_address(), 503)
         search = [f"--dns-search={domain}" for domain in self._names.search()]
@@ -212,8 +212,8 @@ def metrics(view: NamesView) -> Iterator[Metric]:
     yield GaugeMetricFamily("weft_dns_names", "Names known in the network.", value=view.living)
     for name, documentation in (
         ("queries", "DNS queries."),
-        ("forwarded", "DNS queries that the host's resolvers had to answer."),
-        ("unanswered", "DNS queries that no resolver has answered."),
+        ("forwarded", "DNS queries forwarded to the host's resolvers."),
+        ("unanswered", "DNS queries to which no resolver responded."),
         ("damaged", "Messages of other routers about names that could not be read."),
     ):
         yield CounterMetricFamily(f"weft_dns_{name}", documentation, value=view.counters[name])

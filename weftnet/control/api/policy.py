@@ -4,8 +4,8 @@
     GET /policy/explain    source=END destination=END port=PORT   who reaches whom, and why
     GET /policy/denied     after=NUMBER   JSON list of denied connections; waits for one if needed
 
-For END and PORT see :mod:`policy.questions`. The answer of ``/policy/explain`` is text, or JSON for
-clients that accept it. 400: the question is wrong, or this node does not enforce policies.
+For END and PORT see :mod:`policy.questions`. The response of ``/policy/explain`` is text, or JSON
+for clients that accept it. 400: the query is invalid, or this node does not enforce policies.
 
 Source of truth: docs/policy.md.
 """
@@ -41,12 +41,12 @@ _ABSENT: Final = (
 
 
 def routes(policy: PolicyService | None) -> list[Route]:
-    """Return the routes; without ``policy`` each answers with the reason."""
-    pages = _Pages(policy)
+    """Return the routes; without ``policy`` each responds with the reason."""
+    handlers = _Handlers(policy)
     return [
-        route("/policy", pages.policies),
-        route("/policy/explain", pages.explain),
-        route("/policy/denied", pages.denied),
+        route("/policy", handlers.policies),
+        route("/policy/explain", handlers.explain),
+        route("/policy/denied", handlers.denied),
     ]
 
 
@@ -74,7 +74,7 @@ def metrics(view: PolicyView) -> Iterator[Metric]:
     yield denied
 
 
-class _Pages:
+class _Handlers:
     """The handlers of the routes, one method each."""
 
     def __init__(self, policy: PolicyService | None) -> None:
@@ -102,15 +102,15 @@ class _Pages:
         )
 
     async def explain(self, request: Request) -> Response:
-        """Answer a question about a pod or a connection."""
-        asked = request.query_params
-        if not asked.get("source"):
+        """Explain the policies of a pod, or the verdict on a connection."""
+        query = request.query_params
+        if not query.get("source"):
             raise FormError("source: it is missing; name a pod, as in source=shop/web")
         names = ("source", "destination", "port")
-        answer = self._service.cluster().ask(*(asked.get(name, "") for name in names))
+        result = self._service.cluster().ask(*(query.get(name, "") for name in names))
         if _JSON in request.headers.get("accept", ""):
-            return _json(answer)
-        return PlainTextResponse(f"{answer.text()}\n")
+            return _json(result)
+        return PlainTextResponse(f"{result.text()}\n")
 
     async def denied(self, request: Request) -> Response:
         """Return denied connections after a number, as soon as there is one."""

@@ -1,7 +1,7 @@
-"""Routes that accept one method each, as in Weave Net, and the answers to errors.
+"""Routes that accept one method each, as in Weave Net, and the responses to errors.
 
-A page raises its errors. :func:`answer_error` turns each of them into one line of plain text, and
-:data:`_STATUSES` has the HTTP status.
+A handler raises its errors. :func:`error_response` turns each of them into one line of plain text,
+and :data:`_STATUSES` has the HTTP status.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from weftnet.linux.errors import InterfaceExistsError
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 
-#: The pages that have a column of their own in the table, by the first word of their path.
+#: The endpoints that have a column of their own in the table, by the first word of their path.
 _COLUMNS: Final = {"attach": 1, "audit": 1, "expose": 2}
 #: Error → HTTP status. A class that is missing has the status of its base. With None the error is a
-#: bug: the server logs it and answers 500.
+#: bug: the server logs it and responds with 500.
 _STATUSES: Final[Mapping[type[Exception], tuple[int | None, int, int]]] = {
     # others, /attach and /audit, /expose
     FormError: (400, 400, 400),
@@ -57,8 +57,8 @@ def route(path: str, endpoint: Endpoint, method: str = "GET") -> Route:
     return made
 
 
-async def answer_error(request: Request, error: Exception) -> Response:
-    """Return the answer to a request whose page has raised an error."""
+async def error_response(request: Request, error: Exception) -> Response:
+    """Return the response to a request whose handler has raised an error."""
     if isinstance(error, RefusedError):
         # what is left of the body is not read
         return PlainTextResponse(f"{error}\n", error.status, headers={"Connection": "close"})
@@ -70,4 +70,4 @@ async def answer_error(request: Request, error: Exception) -> Response:
 
 
 #: The handlers of a Starlette application.
-ERROR_HANDLERS: Final = dict.fromkeys((RefusedError, *_STATUSES), answer_error)
+ERROR_HANDLERS: Final = dict.fromkeys((RefusedError, *_STATUSES), error_response)

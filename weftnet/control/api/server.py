@@ -18,7 +18,7 @@ _GRACE_S: Final = 1
 
 
 class _QuietServer(uvicorn.Server):
-    """A uvicorn server that leaves signals to the daemon and sleeps until told to stop."""
+    """A uvicorn server that leaves signals to the daemon and sleeps until it is stopped."""
 
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
@@ -32,21 +32,21 @@ class _QuietServer(uvicorn.Server):
         await self.stop_requested.wait()
 
 
-def _telling_of_the_stop(app: ASGIApp) -> ASGIApp:
-    """Answer 503 to requests that the stop cancels; uvicorn would answer a bare 500."""
+def _reject_on_shutdown(app: ASGIApp) -> ASGIApp:
+    """Respond with 503 to requests that the shutdown cancels; uvicorn would send a bare 500."""
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        answered = False
+        responded = False
 
-        async def answer(message: Message) -> None:
-            nonlocal answered
-            answered = True
+        async def respond(message: Message) -> None:
+            nonlocal responded
+            responded = True
             await send(message)
 
         try:
-            await app(scope, receive, answer)
+            await app(scope, receive, respond)
         except anyio.get_cancelled_exc_class():  # the request's task ends here in any case
-            if answered:
+            if responded:
                 raise
             refusal = PlainTextResponse("the node stops; try again when it runs\n", 503)
             await refusal(scope, receive, send)
@@ -59,7 +59,7 @@ class ApiServer:
 
     def __init__(self, app: ASGIApp) -> None:
         config = uvicorn.Config(
-            _telling_of_the_stop(app),
+            _reject_on_shutdown(app),
             http=CallerProtocol,
             ws="none",
             lifespan="off",

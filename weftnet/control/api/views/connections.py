@@ -28,8 +28,8 @@ class OwnConnection(msgspec.Struct, frozen=True):
 
     ``mtu`` (overlay) and ``pmtu_bytes`` (underlay) are in bytes; they and ``rtt_us`` are 0 when not
     known. ``cipher`` is "none" for datagrams in clear. ``degraded`` says what is worse than it
-    could be, "" for nothing. ``not_fast`` says why the kernel does not carry the frames, "" when it
-    does.
+    could be, "" for nothing. ``not_fast`` says why the kernel does not forward the frames, "" when
+    it does.
     """
 
     view: ConnectionView
@@ -91,11 +91,13 @@ def _live(
             degraded=worse(forwarder),
             not_fast=forwarder.not_fast,
         )
-    asked = wanted.get(peer)
-    cipher = "none" if asked is None else asked.cipher
+    requested = wanted.get(peer)
+    cipher = "none" if requested is None else requested.cipher
     if (path := view.path_mtus.get(peer)) is not None:
         return OwnConnection(each, info, None, path.mtu, path.pmtu_bytes, cipher)
-    return OwnConnection(each, info, None, mtu=0 if asked is None else asked.mtu, cipher=cipher)
+    return OwnConnection(
+        each, info, None, mtu=0 if requested is None else requested.mtu, cipher=cipher
+    )
 
 
 def _target(each: ConnectionView, now_s: float) -> OwnConnection:

@@ -95,7 +95,7 @@ def _containers(view: AttachmentsView) -> Iterator[Metric]:
     yield failures
     yield _counter(
         "weft_port_repairs",
-        "Repairs of containers' ports on a bridge that somebody had changed.",
+        "Repairs of containers' ports on a bridge that another program changed.",
         view.repairs,
     )
 
@@ -152,10 +152,12 @@ def _ipam(view: IpamView) -> Iterator[Metric]:
     yield _gauge(
         "weave_ipam_pending_claims", "Number of pending claims.", len(known.pending_claims)
     )
-    yield _gauge("weft_ipam_has_ring", "1 once the range is divided.", int(bool(known.entries)))
+    yield _gauge(
+        "weft_ipam_has_ring", "1 once the IPAM ring is initialised.", int(bool(known.entries))
+    )
     yield _gauge(
         "weft_ipam_owned_ips",
-        "Addresses that this peer owns, handed out or free.",
+        "Addresses that this peer owns, allocated or free.",
         sum(share.ip_count for share in known.shares if share.is_ourself),
     )
     yield _counter("weft_ipam_commits", "Changes made durable.", view.commits)
@@ -174,9 +176,11 @@ def _node(view: NodeView) -> Iterator[Metric]:
     )
     info.add_metric((view.version, view.snapshot.name.hex(":"), printable(view.snapshot.nick)), 1)
     yield info
-    yield _gauge("weft_ready", "1 when the node does its work.", int(view.is_ready))
+    yield _gauge("weft_ready", "1 when the node is ready.", int(view.is_ready))
     yield _gauge("weft_peers", "Routers known, this one included.", len(view.membership.peers))
-    yield _gauge("weft_targets", "Peers that the user wants.", len(view.membership.targets))
+    yield _gauge(
+        "weft_targets", "Peers given at launch or by weft connect.", len(view.membership.targets)
+    )
     family = GaugeMetricFamily(
         "weft_warnings", "Current warnings, by code.", labels=("code", "severity")
     )
@@ -233,7 +237,7 @@ def _peers(report: RouterReport) -> Iterator[Metric]:
 def _data_path(report: RouterReport) -> Iterator[Metric]:
     counters = report.counters
     drops = CounterMetricFamily(
-        "weft_drops", "Frames and datagrams thrown away, by reason.", labels=("reason",)
+        "weft_drops", "Frames and datagrams dropped, by reason.", labels=("reason",)
     )
     for reason in Counter:
         if reason in DROP_REASONS and reason.value in counters:

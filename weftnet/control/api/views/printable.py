@@ -1,7 +1,7 @@
 """Text from other routers, made safe for a terminal.
 
 Nicknames and error texts are chosen by other routers: an escape sequence or a newline among them
-must neither move the cursor nor forge a line of a status page.
+must neither move the cursor nor forge a line of a status text.
 """
 
 from __future__ import annotations

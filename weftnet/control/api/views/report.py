@@ -1,7 +1,8 @@
 """The JSON report: Weave Net's keys in its order, then those that this router adds.
 
 A list without elements is null in JSON, as in Weave Net (Targets, Connections, MACs, Via and
-those of IPAM); the pages below ``/status``, which take their records from here too, keep ``[]``.
+those of IPAM); the endpoints below ``/status``, which take their records from here too, keep
+``[]``.
 
 Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
 BridgeRepairs, Sequence, Counters, Forwarders; in Router: MACsTotal; in each connection: Name to

@@ -158,7 +158,7 @@ def ipam(view: NodeView) -> str | None:
         return None
     known = view.ipam.status
     if not known.shares:
-        return f"{known.range} is not divided yet: {known.text}\n"
+        return f"{known.range} is not initialised yet: {known.text}\n"
     owners = {share.peer for share in known.shares}
     others = [
         PeerShare(each.name, each.nick, 0, reachable=True, is_ourself=False)
