@@ -26,7 +26,7 @@ WIDTH: Final = 960.0
 #: Least height of a host with its name, next to others.
 _ROW_HEIGHT_PX: Final = 28.0
 _MARGIN_PX: Final = 14.0
-_ACROSS_PX: Final = 250.0
+_ACROSS_PX: Final = 226.0
 _STEPS: Final = 720
 _ROW_PX: Final = 22.0
 #: Least distance between two hosts of a row.
@@ -119,7 +119,7 @@ def _beside(middle: Point, row: int, rows: int, side: int) -> Point:
 def _in_groups(names: Sequence[str]) -> Layout:
     height = 660.0
     middle = Point(WIDTH / 2, height / 2, 0.0, 0.0)
-    ellipse = _Ellipse(middle, 392.0, 288.0)
+    ellipse = _Ellipse(middle, 346.0, 288.0)
     groups = grouped(names)
     slots = len(names) + _GAP * len(groups)
     rows = math.ceil(slots * _APART_PX / ellipse.length)

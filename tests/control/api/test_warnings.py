@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import defaultdict
 
 from msgspec.structs import replace
 
@@ -15,7 +16,7 @@ from weftnet.control.password import NO_PASSWORD
 from weftnet.host.status import HostView
 
 LOOP = NodeWarning(WarningCode.LAN_LOOP, "a loop", "run 'ip link delete a'", "a")
-VIEW = node(member(warnings=(NO_PASSWORD,)), host=HostView((), {}, (LOOP,)))
+VIEW = node(member(warnings=(NO_PASSWORD,)), host=HostView((), defaultdict(int), (LOOP,)))
 
 
 def test_status_shows_the_most_severe_warning_first_with_its_code():
