@@ -23,7 +23,7 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.cni.request import DEFAULT_BRIDGE
+from weftnet.cni.config import DEFAULT_BRIDGE
 from weftnet.cni.result import SUPPORTED, at_least
 
 PLUGIN_FOLDERS: Final = (Path("/opt/cni/bin"), Path("/home/kubernetes/bin"))

@@ -20,12 +20,12 @@ from typing import Final
 
 from weftnet.base.errors import NotHeldError, WeftError
 from weftnet.base.log import kv
+from weftnet.cni.config import BUILT_IN_IPAM
 from weftnet.cni.hostlocal.config import DEFAULT_FOLDER
 from weftnet.cni.hostlocal.store import Store
 from weftnet.cni.ipams import HOST_LOCAL_TYPES
+from weftnet.cni.memo import Memo
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.request import BUILT_IN_IPAM
-from weftnet.cni.weave_net import Memo
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.files import HostFiles
 from weftnet.ipam.addresses import Addresses

@@ -13,9 +13,10 @@ import anyio
 
 from weftnet.base.errors import CniError
 from weftnet.cni.codes import Code
+from weftnet.cni.config import valid_attachments
 from weftnet.cni.hostlocal.config import folder_of
+from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.records import LentRecord, Records, record_key
-from weftnet.cni.request import Call, Plugin, valid_attachments
 from weftnet.cni.result import Result
 from weftnet.cni.weave_ipam import WeaveIpam
 from weftnet.linux.boot import boot_id

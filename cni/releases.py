@@ -1,22 +1,9 @@
-"""DELs on the disk: those that wait to be carried out, and those for containers that may get none.
+"""Pending releases: DELs that are stored on disk until they succeed.
 
 A release that could not be carried out is *pending*: the stub writes its DEL into a folder if
 control does not answer, and control does so after a failure. Each container and interface has a
 file ``<container id>@<interface>.<hash of plugin and network>``; a file whose name begins with a
 dot is unfinished.
-
-A container may also end without a DEL. So an ADD is written down as the DEL that undoes it, and
-that file is moved to the pending releases once the container is gone:
-
-- ``weave-ipam`` and ``weft-host-local`` give addresses to interfaces that other plugins make, so
-  the node has neither a port nor a record of the container. Its network namespace shows its end
-  (:class:`EndedContainers`).
-- containerd never calls GC, and a DEL can be lost: in a crash of the runtime, or with its state. If
-  something keeps the namespace alive then, such as its mount, the interface stays as well, and no
-  event shows that the pod has ended. So the runtimes are asked for their sandboxes
-  (:class:`PodCalls`).
-
-For all other containers that weave-net attaches, :mod:`containers.ended` watches the port.
 
 Source of truth: docs/protocol/cni.md#pending-releases.
 """
@@ -25,8 +12,7 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -35,37 +21,19 @@ import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import ConfigError, RemoteProtocolError
-from weftnet.base.importing import code_folder
+from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.log import kv
 from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request, encode_request
-from weftnet.containers.ended import ENDED_S
-from weftnet.containers.runtimes.names import cri_sockets
-from weftnet.host.files import PROC, HostFiles
 
 log = logging.getLogger(__name__)
 
 _FNV_OFFSET: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3
 
-_FOLLOWED: Final = ("weave-ipam", "weft-host-local")
-#: The time between two looks at namespaces, since the kernel does not report that one is gone.
-_NETNS_LOOK_S: Final = 10.0
-#: The variable of a recorded request that identifies the namespace by device and inode.
-_IDENT: Final = "WEFT_NETNS_ID"
 
 #: The folder of pods' recorded DELs, inside the folder of the node's state.
 FOLDER: Final = "cni-pods"
-#: The time between two questions to the runtimes, and the shorter one while a sandbox is missing.
-LOOK_S: Final = 180.0
 GRACE_S: Final = 60.0
-_FIRST_S: Final = 10.0
-_ANSWER_S: Final = 30.0
-#: The part of CNI_ARGS that only containerd and CRI-O send.
-_MARK: Final = "K8S_POD_UID="
-
-#: Returns the ids of all sandboxes, None if the list may be incomplete.
-ListSandboxes = Callable[[], Awaitable[set[str] | None]]
 
 
 class Pending(msgspec.Struct, frozen=True):
@@ -178,213 +146,3 @@ class PendingReleases:
             os.fsync(fd)
         finally:
             os.close(fd)
-
-
-# Containers that may end without a DEL ------------------------------------------------------------
-
-
-class EndedContainers:
-    """A watch over the network namespaces of other plugins' containers.
-
-    ``folder`` holds one recorded DEL for each interface, ``pending`` the pending releases.
-
-    Raises:
-        OSError: the folder cannot be made or read.
-    """
-
-    def __init__(self, folder: Path, pending: Path, files: HostFiles) -> None:
-        self._folder = folder
-        self._pending = pending
-        self._files = files
-        #: File → path of the namespace, and its device and inode.
-        self._followed: dict[str, tuple[str, str]] = {}
-        #: File → time since which its namespace has been gone.
-        self._gone: dict[str, float] = {}
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in folder.glob("[!.]*"):
-            try:
-                variables = decode_request(path.read_bytes()[:REQUEST_LEN_MAX]).variables
-                self._followed[path.name] = variables["CNI_NETNS"], variables[_IDENT]
-            except (RemoteProtocolError, KeyError) as err:
-                log.error(
-                    "file ignored, it does not hold a CNI call", extra=kv(file=path.name, err=err)
-                )
-
-    def begin(self, request: Request, netns_fd: int | None) -> None:
-        """Watch the container of a successful ADD, if this process can see its namespace."""
-        if request.personality not in _FOLLOWED:
-            return
-        netns = request.variables.get("CNI_NETNS", "")
-        ident = self._ident(netns)
-        if ident is None:
-            return
-        if netns_fd is not None and ident != _text(os.fstat(netns_fd)):
-            return  # the path leads to another namespace here than in the runtime's file system
-        try:
-            name = write_down(self._folder, request, **{_IDENT: ident})
-        except OSError as err:  # then only a DEL or a reboot gives the address back
-            log.warning(
-                "container's end is not watched", extra=kv(file=file_name(request), err=err)
-            )
-            return
-        self._followed[name] = netns, ident
-        self._gone.pop(name, None)
-
-    def end(self, request: Request) -> None:
-        """Stop watching the container of a DEL, which has been carried out or is pending."""
-        if self._followed and self._followed.pop(name := file_name(request), None) is not None:
-            (self._folder / name).unlink(missing_ok=True)
-
-    async def run(self) -> None:
-        """Look for ended containers every few seconds, until cancelled."""
-        while True:
-            await self.look(anyio.current_time())
-            await anyio.sleep(_NETNS_LOOK_S)
-
-    async def look(self, now: float) -> None:
-        """Release the addresses of containers that have been gone for long enough."""
-        if not self._followed:
-            return
-        followed = dict(self._followed)
-        gone = await anyio.to_thread.run_sync(
-            lambda: [name for name, netns in followed.items() if self._is_gone(*netns)]
-        )
-        self._gone = {name: self._gone.get(name, now) for name in gone}
-        for name, since in self._gone.items():
-            if now - since >= ENDED_S and self._followed.get(name) == followed[name]:
-                try:
-                    (self._folder / name).replace(self._pending / name)
-                except FileNotFoundError:
-                    pass
-                except OSError as err:
-                    log.warning("address not released", extra=kv(file=name, err=err))
-                    continue
-                del self._followed[name]
-                log.info("container has ended, its address is released", extra=kv(file=name))
-
-    def _is_gone(self, netns: str, ident: str) -> bool:
-        found = self._ident(netns)
-        if found is not None:
-            return found != ident
-        # a missing folder means that this process sees other files than before
-        folder = Path(self._files.path(netns)).parent
-        return netns.startswith(f"{PROC}/") or folder.is_dir()
-
-    def _ident(self, netns: str) -> str | None:
-        """Return device and inode of the namespace that a path leads to; None if there is none."""
-        try:
-            return _text(os.stat(self._files.path(netns))) if netns else None  # noqa: PTH116
-        except OSError:
-            return None
-
-
-def _text(status: os.stat_result) -> str:
-    return f"{status.st_dev}:{status.st_ino}"
-
-
-class PodCalls:
-    """A watch over the sandboxes of pods.
-
-    Every few minutes the runtimes are asked for their sandboxes. A sandbox that is missing in two
-    answers in a row, a minute apart, is released. One answer is not enough, since it may have
-    missed a sandbox that was being made.
-
-    ``folder`` holds one recorded DEL for each interface, ``pending`` the pending releases.
-
-    Raises:
-        OSError: the folder cannot be made or read.
-    """
-
-    def __init__(self, folder: Path, pending: Path, list_sandboxes: ListSandboxes) -> None:
-        self._folder = folder
-        self._pending = pending
-        self._list = list_sandboxes
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        #: Names of the files; the id of the sandbox stands before the "@".
-        self._names = {path.name for path in folder.glob("[!.]*@*")}
-        #: File → time since which no runtime has had its sandbox.
-        self._missing: dict[str, float] = {}
-
-    def begin(self, request: Request, _: int | None) -> None:
-        """Watch the sandbox of a successful ADD, if that was for a pod."""
-        if _MARK not in request.variables.get("CNI_ARGS", ""):
-            return
-        try:
-            name = write_down(self._folder, request)
-        except OSError as err:  # then only a DEL of its runtime releases the pod
-            log.warning("pod's end is not watched", extra=kv(file=file_name(request), err=err))
-            return
-        self._names.add(name)
-        self._missing.pop(name, None)
-
-    def end(self, request: Request) -> None:
-        """Stop watching the sandbox of a DEL, which has been carried out or is pending."""
-        if self._names and (name := file_name(request)) in self._names:
-            self._names.remove(name)
-            (self._folder / name).unlink(missing_ok=True)
-
-    async def run(self) -> None:
-        """Look for pods that are gone every few minutes, until cancelled."""
-        await anyio.sleep(_FIRST_S)
-        while True:
-            await self.look(anyio.current_time())
-            await anyio.sleep(GRACE_S if self._missing else LOOK_S)
-
-    async def look(self, now: float) -> None:
-        """Release pods whose sandboxes have been missing for long enough."""
-        names = set(self._names)
-        sandboxes = await self._list() if names else None
-        if sandboxes is None:
-            return
-        missing = {name for name in names & self._names if _sandbox(name) not in sandboxes}
-        self._missing = {name: self._missing.get(name, now) for name in missing}
-        for name in [name for name, since in self._missing.items() if now - since >= GRACE_S]:
-            try:
-                (self._folder / name).replace(self._pending / name)
-            except OSError as err:
-                log.warning("pod not released", extra=kv(file=name, err=err))
-                continue
-            self._names.discard(name)
-            del self._missing[name]
-            log.warning(
-                "pod ended without a DEL, its addresses are released", extra=kv(pod=_sandbox(name))
-            )
-
-
-def _sandbox(name: str) -> str:
-    return name.partition("@")[0]
-
-
-async def ask_runtimes(seen: Callable[[str], str]) -> set[str] | None:
-    """Ask the runtimes of this host for the ids of all sandboxes; None if that fails.
-
-    :mod:`containers.runtimes.cri.sandboxes` does the work in a process of its own. ``seen`` returns
-    where this process sees a path of the host.
-    """
-    try:
-        sockets = cri_sockets(seen)
-    except ConfigError as err:
-        log.warning("sandboxes not listed", extra=kv(reason=err))
-        return None
-    if not sockets:
-        return None
-    argv = [
-        sys.executable,
-        "-P",
-        "-m",
-        "weftnet.containers.runtimes.cri.sandboxes",
-        *map(str, sockets),
-    ]
-    try:
-        with anyio.fail_after(_ANSWER_S):
-            done = await anyio.run_process(
-                argv, check=False, env={**os.environ, "PYTHONPATH": code_folder()}
-            )
-    except (OSError, TimeoutError) as err:
-        log.warning("sandboxes not listed", extra=kv(reason=err or "no answer"))
-        return None
-    if done.returncode != 0:
-        reason = done.stderr.decode(errors="replace").strip()[-200:]
-        log.warning("sandboxes not listed", extra=kv(reason=reason))
-        return None
-    return set(done.stdout.decode().split())

@@ -29,14 +29,17 @@ from anyio.abc import SocketListener, TaskStatus
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
+from weftnet.cni.dispatch import Admission, Dispatcher
 from weftnet.cni.gateway import Bridges, Exposure, Gateways, PlainExposure
 from weftnet.cni.hostlocal.plugin import HostLocal
 from weftnet.cni.ipams import Ipams
 from weftnet.cni.lent import LentHostLocal
+from weftnet.cni.orphans import EndedContainers, PodCalls, ask_runtimes
+from weftnet.cni.plugin import Plugin
+from weftnet.cni.readiness import Readiness, Served
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.releases import FOLDER, EndedContainers, PendingReleases, PodCalls, ask_runtimes
-from weftnet.cni.request import Plugin, Readiness
-from weftnet.cni.server import Admission, CniServer, Served
+from weftnet.cni.releases import FOLDER, PendingReleases
+from weftnet.cni.server import CniServer
 from weftnet.cni.weave_ipam import WeaveIpam
 from weftnet.cni.weave_net import WeaveNet
 from weftnet.containers.attachments import Attachments
@@ -73,7 +76,7 @@ class CniService:
     ``records`` are those of addresses without an attachment. Without ``exposure`` bridges get their
     addresses without any packet filter rules. ``readiness`` returns the node's problem for STATUS,
     ``mtu`` the MTU of containers whose configuration names none, 0 for the bridge's, and ``dns``
-    their resolver settings. For ``admission`` see :class:`CniServer`.
+    their resolver settings. For ``admission`` see :class:`Dispatcher`.
 
     Raises:
         ConfigError: the folders or the socket cannot be made.
@@ -127,7 +130,7 @@ class CniService:
             }
             if weave is not None:
                 plugins["weave-ipam"] = weave
-            self._server = CniServer(
+            self._dispatcher = Dispatcher(
                 plugins,
                 self._pending,
                 Served(settings.socket),
@@ -149,10 +152,10 @@ class CniService:
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; try the pending releases before the first answer."""
         with FolderWatch(self._pending.folder) as watch:
-            left = await self._server.drain()
+            left = await self._dispatcher.drain()
             async with anyio.create_task_group() as tasks:
                 listener = await SocketListener.from_socket(self._socket)
-                tasks.start_soon(self._server.serve, listener)
+                tasks.start_soon(CniServer(self._dispatcher).serve, listener)
                 tasks.start_soon(self._ended.run)
                 tasks.start_soon(self._pods.run)
                 task_status.started()
@@ -163,7 +166,7 @@ class CniService:
         while True:
             with anyio.move_on_after(patience_s if left else None):
                 await watch.wait()
-            before, left = left, await self._server.drain()
+            before, left = left, await self._dispatcher.drain()
             if left:
                 log.warning("releases failed, they are tried again later", extra=kv(count=left))
             patience_s = min(2 * patience_s, _RETRY_MAX_S) if before and left else _RETRY_FIRST_S

@@ -16,17 +16,16 @@ import anyio
 from weftnet.base.errors import CniError, NotHeldError
 from weftnet.base.log import kv
 from weftnet.cni.codes import Code, invalid
-from weftnet.cni.ipams import Claims
-from weftnet.cni.records import IpamRecord, IpamRecords, record_key
-from weftnet.cni.request import (
-    Call,
-    Plugin,
+from weftnet.cni.config import (
     WeaveIpamConfig,
     parse_static,
     parse_weave_ipam,
     patience,
     valid_attachments,
 )
+from weftnet.cni.ipams import Claims
+from weftnet.cni.plugin import Call, Plugin
+from weftnet.cni.records import IpamRecord, IpamRecords, record_key
 from weftnet.cni.result import Ip, Result
 from weftnet.ipam.addresses import Addresses
 

@@ -2,8 +2,7 @@
 
 :mod:`containers.attachments` makes the attachment, gets its addresses from Weave's IPAM, keeps its
 record and cleans up after a crash. This module does the CNI part: it turns the configuration into a
-request, asks other IPAMs, and turns the record into an answer. The answer itself is not stored. A
-repeated ADD gets the same one, composed again from the record and its :class:`Memo`.
+request, asks other IPAMs, and turns the record into an answer.
 
 Source of truth: docs/protocol/cni.md#configuration, #add, #del, #other-commands.
 """
@@ -12,8 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from ipaddress import ip_address
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, TypeVar
 
 import anyio
 import anyio.to_thread
@@ -23,14 +21,8 @@ from msgspec.structs import replace
 from weftnet.base.errors import CniError, NetlinkError, WeftError
 from weftnet.base.log import kv
 from weftnet.cni.codes import Code, invalid, unsupported
-from weftnet.cni.fields import requested_names
-from weftnet.cni.gateway import Bridges, Gateways, Ways
-from weftnet.cni.hostlocal.config import folder_of
-from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, Claims, Ipams, no_allocation
-from weftnet.cni.request import (
+from weftnet.cni.config import (
     BUILT_IN_IPAM,
-    Call,
-    Readiness,
     WeaveNetConfig,
     parse_static,
     parse_weave_ipam,
@@ -38,10 +30,18 @@ from weftnet.cni.request import (
     patience,
     valid_attachments,
 )
-from weftnet.cni.result import Ip, Link, Result, Route, merge
+from weftnet.cni.fields import requested_names
+from weftnet.cni.gateway import Bridges, Gateways, Ways
+from weftnet.cni.hostlocal.config import folder_of
+from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, Claims, Ipams, no_allocation
+from weftnet.cni.memo import Memo, compose, expected_state
+from weftnet.cni.plugin import Call
+from weftnet.cni.readiness import Readiness
+from weftnet.cni.result import Ip, Result, merge
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.interfaces import Attacher, Wanted, overlaps
+from weftnet.containers.interfaces import Attacher
+from weftnet.containers.inventory import overlaps
 from weftnet.containers.records import Attachment
 from weftnet.containers.verify import problems
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
@@ -50,6 +50,8 @@ from weftnet.linux.link_requests import Interface
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
+
+__all__ = ["Memo"]
 
 _T = TypeVar("_T")
 
@@ -67,35 +69,6 @@ _POD_KEYS: Final = (
 )
 
 log = logging.getLogger(__name__)
-
-
-class Memo(msgspec.Struct, frozen=True, kw_only=True):
-    """The facts about an attachment that only weave-net needs.
-
-    ``sandbox`` is the network namespace as the runtime named it. ``gateway`` serves all addresses
-    that have none of their own in ``gateways``. ``pod`` holds the pod's values of CNI_ARGS,
-    ``names`` those by which the container can be found. ``folder`` is that of host-local's
-    addresses.
-    """
-
-    ipam_type: str = ""
-    sandbox: str = ""
-    gateway: str = ""
-    gateways: dict[str, str] = {}
-    dns: dict[str, Any] = {}
-    pod: dict[str, str] = {}
-    names: tuple[str, ...] = ()
-    folder: str = ""
-
-    @classmethod
-    def of(cls, record: Attachment | None) -> Self:
-        """Return the memo of a record; an empty one if the record has none of weave-net."""
-        if record is None or not record.memo:
-            return cls()
-        try:
-            return msgspec.json.decode(record.memo, type=cls)
-        except msgspec.DecodeError:
-            return cls()
 
 
 class WeaveNet:
@@ -339,7 +312,7 @@ class WeaveNet:
                 f"{call.ifname} of container {call.container_id} is not attached to this network",
             )
         with self._netns(call) as netns:
-            wanted = _expected(known, config, config.previous)
+            wanted = expected_state(known, config, config.previous)
             deadline = anyio.current_time() + _SETTLE_S
             while found := await self._work(
                 lambda: problems(self._attacher.host, netns, wanted, host_name=known.host_ifname)
@@ -394,28 +367,6 @@ class WeaveNet:
         if not bridge.up:
             raise CniError(Code.LIMITED, f"bridge {config.bridge} is down")
         await self._ipams.of_type(call.base.ipam_type).status(call)
-
-
-def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:
-    """Return the CNI result of an attachment.
-
-    ``bridge_mac`` and ``host_mac`` are those of the bridge and of the interface's end on the host.
-    """
-    memo = Memo.of(record)
-    ips = []
-    for address in record.addresses:
-        gateway = memo.gateways.get(str(address)) or memo.gateway
-        ips.append(Ip(address, ip_address(gateway) if gateway else None, 2))
-    return Result(
-        links=(
-            Link(record.bridge, bridge_mac),
-            Link(record.host_ifname, host_mac),
-            Link(record.ifname, record.mac, memo.sandbox or record.netns, record.mtu or None),
-        ),
-        ips=tuple(ips),
-        routes=tuple(Route(one.destination, one.gateway) for one in record.routes),
-        dns=memo.dns,
-    )
 
 
 async def await_bridge(
@@ -480,32 +431,6 @@ def _label(call: Call) -> str:
     args = call.environment.args
     parts = (args.get("K8S_POD_NAMESPACE", ""), args.get("K8S_POD_NAME", ""))
     return "/".join(part for part in parts if part.isprintable() and part)
-
-
-def _expected(known: Attachment, config: WeaveNetConfig, previous: Result) -> Wanted:
-    """Return the expected state: the parts of our attachment that the runtime still lists.
-
-    The hairpin mode is the one configured now.
-    """
-    inside = {
-        index
-        for index, link in enumerate(previous.links)
-        if link.name == known.ifname and link.sandbox
-    }
-    if not inside:
-        raise CniError(Code.GENERAL, f"prevResult does not list {known.ifname}")
-    listed = [ip.address for ip in previous.ips if ip.link in inside]
-    missing = [str(address) for address in known.addresses if address not in listed]
-    if missing:
-        raise CniError(Code.GENERAL, f"prevResult lacks address {missing[0]}")
-    still = {one.destination for one in previous.routes}
-    return replace(
-        known.wanted(),
-        addresses=tuple(listed),
-        routes=tuple(route for route in known.routes if route.destination in still),
-        mtu=None,
-        hairpin=config.hairpin,
-    )
 
 
 def _with_valid(call: Call, valid: set[tuple[str, str]]) -> Call:

@@ -17,9 +17,9 @@ from weftnet.base.resolv_conf import parse_resolver
 from weftnet.base.text import without_mark
 from weftnet.cni import fields
 from weftnet.cni.codes import Code, invalid
+from weftnet.cni.config import BaseConfig, requested_ips
 from weftnet.cni.fields import Address
 from weftnet.cni.hostlocal.ranges import RangeSet, parse_set
-from weftnet.cni.request import BaseConfig, requested_ips
 from weftnet.cni.result import Route, at_least, parse_routes
 
 DEFAULT_FOLDER: Final = "/var/lib/cni/networks"

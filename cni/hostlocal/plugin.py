@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import CniError
 from weftnet.cni.codes import Code
+from weftnet.cni.config import valid_attachments
 from weftnet.cni.fields import Address, Interface
 from weftnet.cni.hostlocal.config import (
     DEFAULT_FOLDER,
@@ -25,7 +26,7 @@ from weftnet.cni.hostlocal.config import (
 )
 from weftnet.cni.hostlocal.ranges import Range, RangeSet, parse_address
 from weftnet.cni.hostlocal.store import Store, WouldBlockError
-from weftnet.cni.request import Call, valid_attachments
+from weftnet.cni.plugin import Call
 from weftnet.cni.result import Ip, Result
 from weftnet.host.files import HostFiles
 

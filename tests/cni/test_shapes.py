@@ -15,6 +15,15 @@ from msgspec.structs import replace
 from tests.cni.calls.shapes import check_result
 from weftnet.base.errors import CniError, RemoteProtocolError
 from weftnet.cni.codes import Code, error_object
+from weftnet.cni.config import (
+    parse_base,
+    parse_weave_ipam,
+    parse_weave_net,
+    requested_ips,
+    timeout_of,
+    valid_attachments,
+)
+from weftnet.cni.environment import parse_environment
 from weftnet.cni.fields import Network
 from weftnet.cni.hostlocal.config import read_resolver
 from weftnet.cni.hostlocal.ranges import parse_set
@@ -24,14 +33,7 @@ from weftnet.cni.request import (
     decode_request,
     encode_answer,
     encode_request,
-    parse_base,
-    parse_environment,
-    parse_weave_ipam,
-    parse_weave_net,
     request_length,
-    requested_ips,
-    timeout_of,
-    valid_attachments,
 )
 from weftnet.cni.result import (
     SUPPORTED,

@@ -9,13 +9,8 @@ import msgspec
 
 from tests.containers.wires import Wire, answers, brport, interface, make_bridge, run_in
 from tests.native.namespace import in_new_netns
-from weftnet.containers.interfaces import (
-    Attacher,
-    Wanted,
-    container_end,
-    host_ends,
-    is_other_end_in,
-)
+from weftnet.containers.interfaces import Attacher, Wanted
+from weftnet.containers.inventory import container_end, host_ends, is_other_end_in
 from weftnet.containers.verify import host_problems, mend_host_end, problems
 from weftnet.linux.interface_names import Alias
 from weftnet.linux.link_requests import Route

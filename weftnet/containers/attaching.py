@@ -16,7 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError, NoAddressError, RequestCancelledError, WeftError
-from weftnet.containers.interfaces import Attached, Wanted, is_other_end_in, logged
+from weftnet.containers.interfaces import Attached, Wanted, logged
+from weftnet.containers.inventory import is_other_end_in
 from weftnet.containers.records import Attachment, besides
 from weftnet.host.address_spec import AddressSpec, FixedAddress, check_length
 from weftnet.linux.interface_names import (

@@ -17,13 +17,8 @@ import anyio.lowlevel
 import msgspec
 
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.interfaces import (
-    Attacher,
-    HostEnd,
-    container_end,
-    host_ends,
-    read_addresses,
-)
+from weftnet.containers.interfaces import Attacher
+from weftnet.containers.inventory import HostEnd, container_end, host_ends, read_addresses
 from weftnet.containers.records import Attachment
 from weftnet.containers.verify import host_problems
 from weftnet.ipam.addresses import ANONYMOUS_IDENT, GATEWAY_IDENT, exposed_bridge

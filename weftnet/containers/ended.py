@@ -18,7 +18,7 @@ import anyio
 from weftnet.base.errors import NetlinkError, WeftError
 from weftnet.base.log import kv
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.interfaces import restore_names
+from weftnet.containers.inventory import restore_names
 from weftnet.containers.records import Attachment
 from weftnet.containers.watch import LOOK_S
 from weftnet.linux.devices import index_of

@@ -15,7 +15,7 @@ from pyroute2.ethtool.ioctl import IoctlEthtool
 
 from weftnet.base.errors import NetlinkError, WeftError
 from weftnet.base.overlays import WEAVE_NET_MTU
-from weftnet.containers.interfaces import host_ends
+from weftnet.containers.inventory import host_ends
 from weftnet.containers.mtus import Namespaces, resize
 from weftnet.host.files import HostFiles
 from weftnet.linux import openvswitch

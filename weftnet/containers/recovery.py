@@ -32,8 +32,8 @@ from msgspec.structs import replace
 from weftnet.base.errors import AllocationError
 from weftnet.base.log import kv
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.interfaces import (
-    Attacher,
+from weftnet.containers.interfaces import Attacher
+from weftnet.containers.inventory import (
     HostEnd,
     container_end,
     host_ends,

@@ -11,12 +11,8 @@ import ipaddress
 from pathlib import Path
 from typing import Any
 
-from weftnet.containers.interfaces import (
-    Wanted,
-    is_host_end,
-    is_other_end_in,
-    read_addresses,
-)
+from weftnet.containers.interfaces import Wanted
+from weftnet.containers.inventory import is_host_end, is_other_end_in, read_addresses
 from weftnet.linux import link_requests as req
 from weftnet.linux.link_requests import Route
 from weftnet.linux.links import Link, find_link, set_mtu

@@ -23,7 +23,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.containers.interfaces import ContainerEnd, HostEnd, container_end
+from weftnet.containers.inventory import ContainerEnd, HostEnd, container_end
 from weftnet.containers.records import Attachment
 from weftnet.linux.interface_names import HOST_PREFIX, Alias, check_container_id
 from weftnet.linux.links import set_alias

@@ -17,8 +17,8 @@ from tests.cni.calls.book import Book
 from weftnet.base import log
 from weftnet.cni.codes import Code
 from weftnet.cni.leftovers import Leftovers
+from weftnet.cni.readiness import Problem
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.request import Problem
 from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher

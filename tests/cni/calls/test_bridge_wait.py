@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 
 from weftnet.base.errors import CniError
+from weftnet.cni.config import parse_base, parse_weave_net
 from weftnet.cni.gateway import Bridge, Bridges
-from weftnet.cni.request import parse_base, parse_weave_net
 from weftnet.cni.weave_net import await_bridge
 from weftnet.linux.rtnetlink import RouteSocket
 

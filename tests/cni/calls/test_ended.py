@@ -9,7 +9,8 @@ import anyio
 import pytest
 
 from tests.cni.calls.runtime import Node, Pod
-from weftnet.cni.releases import EndedContainers, PendingReleases
+from weftnet.cni.orphans import EndedContainers
+from weftnet.cni.releases import PendingReleases
 from weftnet.cni.request import Request
 from weftnet.containers.ended import ENDED_S
 from weftnet.host.files import HostFiles

@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 from weftnet.base.errors import CniError
+from weftnet.cni.config import parse_base
+from weftnet.cni.delegate import Foreign
+from weftnet.cni.environment import parse_environment
 from weftnet.cni.hostlocal.plugin import HostLocal
-from weftnet.cni.ipams import Foreign
-from weftnet.cni.request import Call, parse_base, parse_environment
+from weftnet.cni.plugin import Call
 from weftnet.host.files import HostFiles
 
 pytestmark = [pytest.mark.anyio, pytest.mark.netns]

@@ -11,7 +11,8 @@ import pytest
 from tests.cni.calls.runtime import Node, Pod
 from tests.containers.runtimes.cri.served import FakeRuntime, hosted
 from tests.control.processes import until
-from weftnet.cni.releases import GRACE_S, PendingReleases, PodCalls, ask_runtimes
+from weftnet.cni.orphans import PodCalls, ask_runtimes
+from weftnet.cni.releases import GRACE_S, PendingReleases
 from weftnet.cni.request import Request
 from weftnet.containers.runtimes.names import CRI_VARIABLE
 

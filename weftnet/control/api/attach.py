@@ -29,7 +29,8 @@ from weftnet.base.errors import ConfigError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Owned, audit
-from weftnet.containers.interfaces import Attacher, read_addresses
+from weftnet.containers.interfaces import Attacher
+from weftnet.containers.inventory import read_addresses
 from weftnet.containers.records import Attachment
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.guard import RefusedError, read_body

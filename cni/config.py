@@ -1,0 +1,328 @@
+"""The network configuration that a CNI plugin reads from standard input. Sans-IO.
+
+:func:`parse_base` parses the part that every plugin and command needs, :func:`parse_weave_net` that
+of ``weave-net``, :func:`parse_weave_ipam` that of Weave's own IPAM. Unknown keys are ignored.
+
+Source of truth: docs/protocol/cni.md#configuration, #weaves-ipam, #other-commands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from typing import Any, Final
+
+import msgspec
+
+from weftnet.base.errors import CniError
+from weftnet.base.text import EncodingError, without_mark
+from weftnet.cni import fields
+from weftnet.cni.codes import Code, invalid, unsupported
+from weftnet.cni.environment import (
+    NAME_PATTERN,
+)
+from weftnet.cni.fields import Address, Interface
+from weftnet.cni.result import Result, Route, decode, parse_routes, version_of
+
+CONFIG_LEN_MAX: Final = 1 << 20
+DEFAULT_BRIDGE: Final = "weave"
+DEFAULT_TIMEOUT_S: Final = 25.0
+_TIMEOUT_MAX_S: Final = 3600
+DEFAULT_GRACE_S: Final = 60
+_GRACE_MAX_S: Final = 86_400
+_PATIENCE_SHARE: Final = 0.9
+_MTU_MAX: Final = 65535
+#: Values of ``ipam.type`` that mean Weave's own IPAM.
+BUILT_IN_IPAM: Final = ("", "weave-ipam")
+_ATTACHMENTS_MAX: Final = 100_000
+#: The list for GC. An earlier text of the specification had the second name; libcni sends both.
+_VALID_KEYS: Final = ("cni.dev/valid-attachments", "cni.dev/attachments")
+
+
+class BaseConfig(msgspec.Struct, frozen=True):
+    """The part of a configuration that all plugins need.
+
+    ``raw`` is the whole JSON object, ``given`` the bytes that it was read from.
+    """
+
+    version: str
+    name: str
+    type: str
+    ipam_type: str
+    raw: Mapping[str, Any]
+    given: bytes
+
+
+class WeaveIpamConfig(msgspec.Struct, frozen=True):
+    """The configuration of Weave's own IPAM.
+
+    ``routes`` is None if the configuration says nothing of routes, and empty if it wants none.
+    """
+
+    subnet: IPv4Network | None
+    gateway: IPv4Address | None
+    routes: tuple[Route, ...] | None
+    static: tuple[IPv4Address | IPv4Interface, ...]
+    timeout_s: float
+
+
+class WeaveNetConfig(msgspec.Struct, frozen=True):
+    """The configuration of ``weave-net``.
+
+    An ``mtu`` of 0 means that of the bridge, an empty ``mac`` any address.
+    """
+
+    base: BaseConfig
+    bridge: str
+    mtu: int
+    hairpin: bool
+    multicast_route: bool
+    mac: str
+    dns: Mapping[str, Any]
+    timeout_s: float
+    previous: Result | None
+
+
+def decode_object(given: bytes) -> dict[str, Any]:
+    """Decode standard input as a JSON object.
+
+    Raises:
+        CniError: code 6, it is too long, or not a JSON object.
+    """
+    if len(given) > CONFIG_LEN_MAX:
+        raise CniError(Code.UNDECODABLE, "configuration is too long", f"{len(given)} bytes")
+    try:
+        found = msgspec.json.decode(without_mark(given))
+    except (msgspec.DecodeError, RecursionError, EncodingError, UnicodeDecodeError) as err:
+        raise CniError(Code.UNDECODABLE, "configuration is not valid JSON", str(err)) from err
+    if not isinstance(found, dict):
+        raise CniError(Code.UNDECODABLE, "configuration is not a JSON object")
+    return found
+
+
+def parse_base(given: bytes) -> BaseConfig:
+    """Read and check the part of a configuration that every plugin needs.
+
+    Raises:
+        CniError: code 6, it is not a JSON object; 1, its version is not supported; 7, the name of
+            the network or another value is invalid.
+    """
+    raw = decode_object(given)
+    version = version_of(raw)
+    name = fields.text(raw, "name")
+    if NAME_PATTERN.fullmatch(name) is None:
+        raise invalid(
+            "name is missing" if not name else "name is not a valid network name",
+            f'"{name[:64]}"; letters, digits, "_", "." and "-", beginning with a letter or digit',
+        )
+    ipam_type = fields.text(fields.table(raw, "ipam"), "type")
+    if "/" in ipam_type:
+        raise invalid("ipam.type has a slash", f'"{ipam_type[:64]}"')
+    # other plugins get these bytes too, and not all of them accept a byte order mark
+    plain = without_mark(given)
+    return BaseConfig(version, name, fields.text(raw, "type"), ipam_type, raw, plain)
+
+
+def patience(timeout_s: float) -> float:
+    """Return how long to wait for an address, so that there is time left to report a failure."""
+    return timeout_s * _PATIENCE_SHARE
+
+
+def timeout_of(raw: Mapping[str, Any]) -> float:
+    """Return the configured time-out of a call in seconds."""
+    value = raw.get("timeout")
+    if value is None:
+        return DEFAULT_TIMEOUT_S
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise fields.wrong("", "timeout", "number of seconds", value)
+    if not 0 < value <= _TIMEOUT_MAX_S:
+        raise fields.wrong("", "timeout", f"number from above 0 to {_TIMEOUT_MAX_S}", value)
+    return float(value)
+
+
+def status_grace_of(raw: Mapping[str, Any]) -> float:
+    """Return the seconds for which STATUS stays good after the node last served containers."""
+    found = fields.number(raw, "statusGrace", high=_GRACE_MAX_S)
+    return DEFAULT_GRACE_S if found is None else found
+
+
+def previous_result(base: BaseConfig) -> Result | None:
+    """Return the previous plugin's result, ``prevResult``; None if there is none.
+
+    Raises:
+        CniError: code 7, the result is invalid.
+    """
+    shape = base.raw.get("prevResult")
+    return None if shape is None else decode(fields.entry(shape, "prevResult "), base.version)
+
+
+def requested_ips(raw: Mapping[str, Any], args: Mapping[str, str]) -> list[Address | Interface]:
+    """Return the addresses requested by CNI_ARGS, args.cni.ips and runtimeConfig.ips, each once.
+
+    They keep that order.
+
+    Raises:
+        CniError: code 4 (CNI_ARGS) or 7, a value is not a valid address.
+    """
+    found: dict[str, Address | Interface] = {}
+    for word in filter(None, args.get("IP", "").split(",")):
+        try:
+            found.setdefault(word, _loose(word, "", "IP"))
+        except CniError as err:
+            raise CniError(
+                Code.BAD_ENVIRONMENT, "environment variable CNI_ARGS has a bad IP", word
+            ) from err
+    cni_args = fields.table(fields.table(raw, "args"), "cni", "args.")
+    runtime = fields.table(raw, "runtimeConfig")
+    for where, source in (("args.cni.", cni_args), ("runtimeConfig.", runtime)):
+        for word in fields.rows(source, "ips", where) or ():
+            value = _loose(word, where, "ips entry")
+            found.setdefault(str(value), value)
+    return list(found.values())
+
+
+def _loose(value: object, where: str, key: str) -> Address | Interface:
+    if isinstance(value, str) and "/" in value:
+        return fields.interface(value, where, key)
+    return fields.address(value, where, key)
+
+
+def _requested_mac(raw: Mapping[str, Any], args: Mapping[str, str]) -> str:
+    """Return the requested MAC address, "" for none.
+
+    runtimeConfig comes before args.cni, and that before CNI_ARGS, as for the plugin ``bridge``.
+
+    Raises:
+        CniError: code 4 (CNI_ARGS) or 7, the value is not the MAC address of an interface.
+    """
+    runtime = fields.table(raw, "runtimeConfig")
+    cni_args = fields.table(fields.table(raw, "args"), "cni", "args.")
+    for where, found in (("runtimeConfig.", runtime), ("args.cni.", cni_args)):
+        if text := fields.text(found, "mac"):
+            return fields.mac(text, where, "mac")
+    try:
+        return fields.mac(args["MAC"], "", "MAC") if args.get("MAC") else ""
+    except CniError as err:
+        raise CniError(
+            Code.BAD_ENVIRONMENT, "environment variable CNI_ARGS has a bad MAC", err.details
+        ) from err
+
+
+def parse_weave_net(
+    base: BaseConfig, args: Mapping[str, str], own_bridge: str = DEFAULT_BRIDGE
+) -> WeaveNetConfig:
+    """Read and check the configuration of ``weave-net``.
+
+    ``args`` holds the pairs of CNI_ARGS. A network that names no bridge gets ``own_bridge``, that
+    of the node.
+
+    Raises:
+        CniError: code 7, a value is invalid; 4, CNI_ARGS are; 2, a setting is not supported.
+    """
+    raw = base.raw
+    if fields.flag(raw, "isGateway", default=False):
+        raise unsupported("isGateway", raw["isGateway"], "give the bridge an address: weft expose")
+    if fields.flag(raw, "ipMasq", default=False):
+        raise unsupported("ipMasq", raw["ipMasq"], "weft expose masquerades")
+    runtime = fields.table(raw, "runtimeConfig")
+    if any(fields.table(runtime, "bandwidth", "runtimeConfig.").values()):
+        raise unsupported(
+            "runtimeConfig.bandwidth",
+            runtime["bandwidth"],
+            "put the bandwidth plugin after weave-net in the list of plugins",
+        )
+    if fields.rows(runtime, "ipRanges", "runtimeConfig.") and base.ipam_type in BUILT_IN_IPAM:
+        raise unsupported(
+            "runtimeConfig.ipRanges",
+            runtime["ipRanges"],
+            'only the host-local IPAM has ranges: set ipam.type to "host-local", or leave them out',
+        )
+    bridge = fields.text(raw, "bridge") or own_bridge
+    if len(bridge.encode()) > 15 or "/" in bridge:
+        raise fields.wrong("", "bridge", "interface name", bridge)
+    return WeaveNetConfig(
+        base=base,
+        bridge=bridge,
+        mtu=fields.number(raw, "mtu", high=_MTU_MAX) or 0,
+        hairpin=fields.flag(raw, "hairpinMode", default=True),
+        multicast_route=fields.flag(raw, "multicastRoute", default=False),
+        mac=_requested_mac(raw, args),
+        dns=fields.table(raw, "dns"),
+        timeout_s=timeout_of(raw),
+        previous=previous_result(base),
+    )
+
+
+def parse_weave_ipam(base: BaseConfig, args: Mapping[str, str]) -> WeaveIpamConfig:
+    """Read and check the configuration of Weave's own IPAM.
+
+    Raises:
+        CniError: code 7, a value is invalid; code 4, CNI_ARGS are.
+    """
+    ipam = fields.table(base.raw, "ipam")
+    subnet: IPv4Network | None = None
+    if ipam.get("subnet") not in (None, ""):
+        found = fields.network(ipam["subnet"], "ipam.", "subnet")
+        if not isinstance(found, IPv4Network):
+            raise fields.wrong("ipam.", "subnet", "IPv4 network", str(found))
+        subnet = found
+    gateway = fields.optional_address(ipam, "gateway", "ipam.")
+    if gateway is not None and not isinstance(gateway, IPv4Address):
+        raise fields.wrong("ipam.", "gateway", "IPv4 address", str(gateway))
+    routes = fields.rows(ipam, "routes", "ipam.")
+    static = []
+    for one in requested_ips(base.raw, args):
+        if not isinstance(one, IPv4Address | IPv4Interface):
+            raise fields.wrong("", "requested ip", "IPv4 address", str(one))
+        static.append(one)
+    return WeaveIpamConfig(
+        subnet,
+        gateway,
+        None if routes is None else parse_routes(routes, "ipam.routes "),
+        tuple(static),
+        timeout_of(base.raw),
+    )
+
+
+def valid_attachments(base: BaseConfig) -> frozenset[tuple[str, str]]:
+    """Return container id and interface name of each attachment that GC must keep.
+
+    A runtime in Go writes an empty list as null. So the list counts as missing only if its key is
+    absent.
+
+    Raises:
+        CniError: code 7, the list is missing or invalid.
+    """
+    present = [key for key in _VALID_KEYS if key in base.raw]
+    key = next((key for key in present if base.raw[key]), present[0] if present else None)
+    if key is None:
+        raise invalid(f"{_VALID_KEYS[0]} is missing", "give an empty list to remove everything")
+    found = fields.rows(base.raw, key) or []
+    if len(found) > _ATTACHMENTS_MAX:
+        raise invalid(f"{key} is too long", f"{len(found)} entries")
+    pairs = set()
+    for item in found:
+        one = fields.entry(item, f"{key} ")
+        container_id, ifname = fields.text(one, "containerID"), fields.text(one, "ifname")
+        if not container_id or not ifname:
+            raise invalid(f"{key} has an entry without containerID or ifname")
+        pairs.add((container_id, ifname))
+    return frozenset(pairs)
+
+
+def parse_static(config: WeaveIpamConfig, default: IPv4Network) -> list[IPv4Interface]:
+    """Return the requested addresses; those without a prefix length get that of the subnet.
+
+    Raises:
+        CniError: code 7, an address without a prefix length is not in the subnet.
+    """
+    network = config.subnet or default
+    found = []
+    for one in config.static:
+        if not isinstance(one, IPv4Interface):
+            if one not in network:
+                raise invalid(f"requested address {one} is not in {network}")
+            found.append(IPv4Interface(f"{one}/{network.prefixlen}"))
+        else:
+            found.append(one)
+    return found

@@ -1,0 +1,359 @@
+"""Dispatch of CNI calls: validate the request, run the plugin, encode its result or error.
+
+Calls for one container run one after the other. While an ADD waits for its address, it holds no
+lock or slot that another container's DEL would need. A DEL that fails becomes a pending release.
+
+Source of truth: docs/protocol/cni.md#stub-and-node, #errors, #pending-releases, #other-commands.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from typing import Any, Final, Protocol
+
+import anyio
+import msgspec
+
+from weftnet.base.errors import (
+    AllocationError,
+    ClaimConflictError,
+    CniError,
+    ConfigError,
+    NotStoredError,
+    OutOfBoundsError,
+    PoolExhaustedError,
+    WeftError,
+)
+from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.log import kv
+from weftnet.cni.codes import EXIT_FAILED, Code, error_object
+from weftnet.cni.config import (
+    DEFAULT_TIMEOUT_S,
+    decode_object,
+    parse_base,
+    status_grace_of,
+    timeout_of,
+)
+from weftnet.cni.delegate import DelegateError
+from weftnet.cni.environment import parse_environment
+from weftnet.cni.plugin import Call, Plugin
+from weftnet.cni.readiness import Readiness, Served
+from weftnet.cni.releases import Pending, PendingReleases
+from weftnet.cni.request import (
+    Answer,
+    Request,
+)
+from weftnet.cni.result import NEWEST, SUPPORTED, Result, encode, require, version_answer
+from weftnet.linux.errors import (
+    BridgeMissingError,
+    InterfaceExistsError,
+    NetnsError,
+    NetnsGoneError,
+)
+from weftnet.state.store import StateWriteError
+
+log = logging.getLogger(__name__)
+
+#: Commands that concern a single attachment.
+_OF_ONE: Final = ("ADD", "DEL", "CHECK")
+#: The time between a call's two limits. The stub waits for three seconds more than configured.
+_GRACE_S: Final = 1.0
+#: Errors of a request that it will have again at each attempt.
+_HOPELESS: Final = (
+    Code.UNDECODABLE,
+    Code.INVALID_CONFIG,
+    Code.BAD_ENVIRONMENT,
+    Code.INCOMPATIBLE_VERSION,
+)
+
+
+#: Raises CniError if a container may not start yet; its runtime then tries again.
+Admission = Callable[[Request], Awaitable[None]]
+
+
+class Follower(Protocol):
+    """A watch over containers that may end without a DEL."""
+
+    def begin(self, request: Request, netns_fd: int | None) -> None:
+        """Watch the container of a successful ADD."""
+
+    def end(self, request: Request) -> None:
+        """Stop watching the container of a DEL."""
+
+
+class Dispatcher:
+    """Runs CNI calls on their plugins.
+
+    ``plugins`` maps the name by which a runtime calls the stub to the plugin. ``readiness`` returns
+    the node's problem, if it has one.
+    ``admission`` is awaited before the answer to a successful ADD, after which the container's
+    programs start.
+    """
+
+    def __init__(
+        self,
+        plugins: Mapping[str, Plugin],
+        pending: PendingReleases,
+        served: Served,
+        readiness: Readiness | None,
+        followers: Sequence[Follower],
+        admission: Admission | None = None,
+    ) -> None:
+        self._admission = admission
+        self._plugins = plugins
+        self._pending = pending
+        self._served = served
+        self._readiness = readiness
+        self._followers = followers
+        self._locks = KeyedLocks()
+
+    async def handle(self, request: Request, netns_fd: int | None) -> Answer:
+        """Serve one call; an error becomes an answer, too."""
+        begin = time.monotonic()
+        command = request.variables.get("CNI_COMMAND", "")[:16]
+        try:
+            answer = await self._serve(request, netns_fd)
+        except CniError as err:
+            answer = _failed(err, request)
+            _log_failure(request, err)
+        except Exception as err:
+            # a bug of ours: the runtime gets an error, and the node goes on
+            log.exception("CNI call failed by an internal error", extra=kv(command=command))
+            internal = CniError(Code.INTERNAL, "internal error", f"{type(err).__name__}: {err}")
+            answer = _failed(internal, request)
+        log.debug(
+            "CNI call",
+            extra=kv(command=command, status=answer.status, took_s=time.monotonic() - begin),
+        )
+        return answer
+
+    async def overdue(self, request: Request) -> Answer:
+        """Wait until the call's time is over; return an answer that names what it waits for."""
+        command = request.variables.get("CNI_COMMAND", "")[:16]
+        try:
+            timeout_s = timeout_of(decode_object(request.config))
+        except CniError:
+            timeout_s = DEFAULT_TIMEOUT_S
+        # a DEL that is late gets time to be written down, and so to succeed
+        await anyio.sleep(timeout_s + _GRACE_S if command == "DEL" else timeout_s)
+        problem = None if self._readiness is None else self._readiness()
+        error = _not_done(command, timeout_s, "" if problem is None else problem.reason)
+        _log_failure(request, error)
+        return _failed(error, request)
+
+    async def _serve(self, request: Request, netns_fd: int | None) -> Answer:
+        environment = parse_environment(request.variables)
+        if environment.command == "VERSION":
+            given = decode_object(request.config).get("cniVersion") if request.config else None
+            return Answer(0, _json(version_answer(given)))
+        plugin = self._plugins.get(request.personality)
+        if plugin is None:
+            raise CniError(
+                Code.GENERAL,
+                f"this node has no plugin {request.personality[:64]}",
+                f"it serves {', '.join(self._plugins)}",
+            )
+        try:
+            base = parse_base(request.config)
+            require(environment.command, base.version)
+        except CniError as err:
+            if environment.command != "DEL":
+                raise
+            # such a DEL names nothing to release, and after an error a runtime would repeat it
+            # for ever
+            log.warning("DEL ignored, its configuration cannot be read", extra=kv(err=err))
+            return Answer(0)
+        call = Call(environment, base, netns_fd)
+        result = await self._in_order(plugin, call, request)
+        for follower in self._followers:
+            if environment.command == "ADD":
+                follower.begin(request, netns_fd)
+            elif environment.command == "DEL":
+                follower.end(request)
+        stdout = b"" if result is None else _json(encode(result, base.version))
+        return Answer(0, stdout, "".join(f"{note}\n" for note in call.notes).encode())
+
+    async def _in_order(self, plugin: Plugin, call: Call, request: Request) -> Result | None:
+        command = call.environment.command
+        timeout_s = timeout_of(call.base.raw)
+        try:
+            with anyio.fail_after(timeout_s if command == "DEL" else timeout_s + _GRACE_S):
+                async with AsyncExitStack() as held:
+                    if command in _OF_ONE:
+                        await held.enter_async_context(self._locks.hold(call.container_id))
+                        if command != "DEL":
+                            await self._release_first(call.container_id)
+                    if command == "STATUS":
+                        self._require_ready(call)
+                    result = await _run(plugin, call)
+                    if command == "ADD" and self._admission is not None:
+                        await self._admission(request)
+                    return result
+        except TimeoutError as err:
+            failure = _not_done(command, timeout_s)
+            if command != "DEL":
+                raise failure from err
+            error: CniError = failure
+        except CniError as err:
+            if command != "DEL":
+                raise
+            error = err
+        await self._later(call, request, error)
+        return None
+
+    def _require_ready(self, call: Call) -> None:
+        """Refuse STATUS while the node has a problem; :class:`Served` has the reasons.
+
+        Raises:
+            CniError: the node has a problem. With ``statusGrace`` above 0 this holds only for a
+                problem that harms running containers, and only after that time.
+        """
+        problem = None if self._readiness is None else self._readiness()
+        grace_s = status_grace_of(call.base.raw)
+        if problem is None or (grace_s and not problem.is_grave):
+            self._served.note()
+        elif not self._served.lately(grace_s):
+            raise CniError(problem.code, problem.reason)
+
+    async def _later(self, call: Call, request: Request, error: CniError) -> None:
+        """Write a failed DEL to the disk, so that neither an address leaks nor a pod hangs.
+
+        Raises:
+            CniError: the request is invalid, another plugin refused it, or the disk did.
+        """
+        if isinstance(error, DelegateError) or error.code in (
+            Code.BAD_ENVIRONMENT,
+            Code.INVALID_CONFIG,
+        ):
+            raise error
+        try:
+            await self._pending.write(request)
+        except OSError as err:
+            raise CniError(
+                Code.TRY_AGAIN,
+                error.message,
+                f"{error.details}; and the release cannot be written down: {err}".lstrip("; "),
+            ) from err
+        call.notes.append(f"the release waits and is tried again: {error}")
+        log.warning(
+            "release failed, it is tried again later",
+            extra=kv(container=call.container_id, ifname=call.ifname, err=error),
+        )
+
+    async def _release_first(self, container_id: str) -> None:
+        """Carry out the pending releases of a container, before it gets a new address."""
+        for entry in await self._pending.of_container(container_id):
+            await self._release(entry)
+
+    async def drain(self) -> int:
+        """Carry out the pending releases; return the number of those that have to wait on."""
+        left = 0
+        for entry in await self._pending.entries():
+            container_id = entry.request.variables.get("CNI_CONTAINERID", "")
+            async with self._locks.hold(container_id):
+                left += not await self._release(entry)
+        return left
+
+    async def _release(self, entry: Pending) -> bool:
+        plugin = self._plugins.get(entry.request.personality)
+        try:
+            if plugin is not None:
+                base = parse_base(entry.request.config)
+                call = Call(parse_environment(entry.request.variables), base)
+                with anyio.fail_after(timeout_of(call.base.raw)):
+                    await _run(plugin, call)
+        except (CniError, TimeoutError) as err:
+            details = kv(file=entry.path.name, err=err)
+            if not isinstance(err, CniError) or err.code not in _HOPELESS:
+                log.warning("release failed, it is tried again later", extra=details)
+                return False
+            log.warning("release given up, since the request is not valid", extra=details)
+        await self._pending.done(entry)
+        return True
+
+
+def _not_done(command: str, timeout_s: float, reason: str = "") -> CniError:
+    return CniError(Code.TRY_AGAIN, f"{command} was not done within {timeout_s:g} s", reason)
+
+
+def _log_failure(request: Request, err: CniError) -> None:
+    log.warning(
+        "CNI call failed",
+        extra=kv(
+            command=request.variables.get("CNI_COMMAND", "")[:16],
+            container=request.variables.get("CNI_CONTAINERID", "")[:64],
+            ifname=request.variables.get("CNI_IFNAME", "")[:15],
+            code=int(err.code),
+            err=err,
+        ),
+    )
+
+
+async def _run(plugin: Plugin, call: Call) -> Result | None:
+    """Carry out the command of a call.
+
+    Raises:
+        CniError: the command failed; any other error of ours is translated.
+    """
+    try:
+        match call.environment.command:
+            case "ADD":
+                return await plugin.add(call)
+            case "DEL":
+                await plugin.delete(call)
+            case "CHECK":
+                await plugin.check(call)
+            case "GC":
+                await plugin.collect(call)
+            case "STATUS":
+                await plugin.status(call)
+    except CniError:
+        raise
+    except WeftError as err:
+        raise translate(err) from err
+    return None
+
+
+def translate(error: WeftError) -> CniError:
+    """Return the CNI error for any error of ours."""
+    code = Code.GENERAL
+    match error:
+        case NetnsError():
+            code = Code.INVALID_NETNS
+        case NetnsGoneError():
+            code = Code.UNKNOWN_CONTAINER
+        case InterfaceExistsError():
+            code = Code.INTERFACE_EXISTS
+        case BridgeMissingError():
+            code = Code.BRIDGE_MISSING
+        case NotStoredError() | StateWriteError():
+            code = Code.IO_FAILURE
+        case OutOfBoundsError() | ConfigError():
+            code = Code.INVALID_CONFIG
+        case PoolExhaustedError():
+            code = Code.POOL_EXHAUSTED
+        case ClaimConflictError():
+            code = Code.ADDRESS_IN_USE
+        case AllocationError():
+            code = Code.TRY_AGAIN
+    return CniError(code, str(error))
+
+
+def _failed(error: CniError, request: Request) -> Answer:
+    return Answer(EXIT_FAILED, _json(error_object(error, _version(request.config))))
+
+
+def _version(config: bytes) -> str:
+    """Return the CNI version to name in an error, even if the configuration cannot be read."""
+    try:
+        given = decode_object(config).get("cniVersion", SUPPORTED[0])
+    except CniError:
+        return NEWEST
+    return given if given in SUPPORTED else NEWEST
+
+
+def _json(shape: Mapping[str, Any]) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(shape), indent=4) + b"\n"

@@ -1,0 +1,101 @@
+"""The CNI facts in the record of an attachment, and conversions between record and result.
+
+The result of an ADD is not stored. A repeated ADD gets the same one, composed again from the record
+and its :class:`Memo`.
+
+Source of truth: docs/protocol/cni.md#results, #other-commands.
+"""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from typing import Any, Self
+
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.errors import CniError
+from weftnet.cni.codes import Code
+from weftnet.cni.config import (
+    WeaveNetConfig,
+)
+from weftnet.cni.result import Ip, Link, Result, Route
+from weftnet.containers.interfaces import Wanted
+from weftnet.containers.records import Attachment
+
+
+class Memo(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts about an attachment that only weave-net needs.
+
+    ``sandbox`` is the network namespace as the runtime named it. ``gateway`` serves all addresses
+    that have none of their own in ``gateways``. ``pod`` holds the pod's values of CNI_ARGS,
+    ``names`` those by which the container can be found. ``folder`` is that of host-local's
+    addresses.
+    """
+
+    ipam_type: str = ""
+    sandbox: str = ""
+    gateway: str = ""
+    gateways: dict[str, str] = {}
+    dns: dict[str, Any] = {}
+    pod: dict[str, str] = {}
+    names: tuple[str, ...] = ()
+    folder: str = ""
+
+    @classmethod
+    def of(cls, record: Attachment | None) -> Self:
+        """Return the memo of a record; an empty one if the record has none of weave-net."""
+        if record is None or not record.memo:
+            return cls()
+        try:
+            return msgspec.json.decode(record.memo, type=cls)
+        except msgspec.DecodeError:
+            return cls()
+
+
+def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:
+    """Return the CNI result of an attachment.
+
+    ``bridge_mac`` and ``host_mac`` are those of the bridge and of the interface's end on the host.
+    """
+    memo = Memo.of(record)
+    ips = []
+    for address in record.addresses:
+        gateway = memo.gateways.get(str(address)) or memo.gateway
+        ips.append(Ip(address, ip_address(gateway) if gateway else None, 2))
+    return Result(
+        links=(
+            Link(record.bridge, bridge_mac),
+            Link(record.host_ifname, host_mac),
+            Link(record.ifname, record.mac, memo.sandbox or record.netns, record.mtu or None),
+        ),
+        ips=tuple(ips),
+        routes=tuple(Route(one.destination, one.gateway) for one in record.routes),
+        dns=memo.dns,
+    )
+
+
+def expected_state(known: Attachment, config: WeaveNetConfig, previous: Result) -> Wanted:
+    """Return the expected state: the parts of our attachment that the runtime still lists.
+
+    The hairpin mode is the one configured now.
+    """
+    inside = {
+        index
+        for index, link in enumerate(previous.links)
+        if link.name == known.ifname and link.sandbox
+    }
+    if not inside:
+        raise CniError(Code.GENERAL, f"prevResult does not list {known.ifname}")
+    listed = [ip.address for ip in previous.ips if ip.link in inside]
+    missing = [str(address) for address in known.addresses if address not in listed]
+    if missing:
+        raise CniError(Code.GENERAL, f"prevResult lacks address {missing[0]}")
+    still = {one.destination for one in previous.routes}
+    return replace(
+        known.wanted(),
+        addresses=tuple(listed),
+        routes=tuple(route for route in known.routes if route.destination in still),
+        mtu=None,
+        hairpin=config.hairpin,
+    )

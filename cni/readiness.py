@@ -1,0 +1,62 @@
+"""Whether the node can serve containers, as STATUS reports it.
+
+Source of truth: docs/protocol/cni.md#other-commands.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from weftnet.cni.codes import Code
+
+
+class Problem(NamedTuple):
+    """The reason why this node does not serve containers: code 50 or 51, and a sentence.
+
+    ``is_grave`` is True if the problem also harms containers that run already.
+    """
+
+    code: Code
+    reason: str
+    is_grave: bool = False
+
+
+#: Returns the problem that keeps the node from serving containers, None if there is none.
+Readiness = Callable[[], Problem | None]
+
+
+class Served:
+    """The time at which this node last served containers, kept by a file next to ``socket``.
+
+    The file outlives control. Some runtimes ask for STATUS every few seconds. At the first refusal
+    they report that the host has no network, and the kubelet calls its node NotReady. Services then
+    leave out all pods of the host, and after some minutes the pods are evicted. So STATUS stays
+    good for a while when a node restarts or is updated. The stub looks at the same file when
+    control does not answer.
+    """
+
+    def __init__(self, socket: Path) -> None:
+        self._path = socket.with_name(f"{socket.name}.served")
+
+    def note(self) -> None:
+        """Record that the node serves containers now."""
+        try:
+            with self._path.open("ab") as file:
+                os.utime(file.fileno())
+        except OSError:  # STATUS is then answered as on a node that has never served
+            return
+
+    def forget(self) -> None:
+        """Remove the file, since the node will not serve containers again soon."""
+        self._path.unlink(missing_ok=True)
+
+    def lately(self, within_s: float) -> bool:
+        """Return whether the node served containers within the last ``within_s`` seconds."""
+        try:
+            return abs(time.time() - self._path.stat().st_mtime) < within_s
+        except OSError:
+            return False

@@ -1,0 +1,187 @@
+"""The containers' veth pairs that exist in the kernel, found by their host ends. Blocking.
+
+This needs no path to a container's namespace: the kernel shows the container's interface and
+addresses by the namespace id (netnsid) of the host end's peer. So attachments are found even if
+their records are lost, and without access to the host's processes.
+
+Source of truth: docs/protocol/node.md#records-and-recovery.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from weftnet.base.errors import NetlinkError
+from weftnet.linux import link_requests as req
+from weftnet.linux.interface_names import HOST_PREFIX, Alias, host_ifname
+from weftnet.linux.link_requests import Interface, Network
+from weftnet.linux.links import Link, find_link, find_link_of, read_link
+from weftnet.linux.netns import Netns
+from weftnet.linux.rtnetlink import RouteSocket
+
+
+def is_host_end(link: Link, wanted: Alias) -> bool:
+    """Tell whether a link's alias says that it is the host end for this container and interface."""
+    found = Alias.parse(link.alias)
+    return found is not None and found.names(wanted.container, wanted.ifname)
+
+
+class HostEnd(msgspec.Struct, frozen=True):
+    """The host end of a container's interface pair.
+
+    ``alias`` is None if another program made the pair, or if this one made it and never finished.
+    ``bridge`` is the bridge's name, "" for none.
+    """
+
+    link: Link
+    alias: Alias | None
+    bridge: str
+
+
+class ContainerEnd(msgspec.Struct, frozen=True):
+    """The container's end of an interface pair, as seen from the host."""
+
+    ifname: str
+    mac: str
+    mtu: int
+    up: bool
+    addresses: tuple[Interface, ...]
+
+
+def host_ends(host: RouteSocket, bridge: str = "") -> list[HostEnd]:
+    """List the host ends of containers, in the order in which they were made.
+
+    If ``bridge`` is given, only the host ends on it are listed. A link is taken for a host end if
+    its name has the usual prefix, and its alias is believed if the alias fits the name.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    master: int | None = None
+    if bridge:
+        found = find_link(host, bridge)
+        if found is None:
+            return []
+        master = found.index
+    ends = []
+    names: dict[int, str] = {}
+    for message in host.one(req.list_links(master=master)).found:
+        link = read_link(message)
+        if not link.name.startswith(HOST_PREFIX):
+            continue
+        if link.bridge and link.bridge not in names:
+            port_of = find_link_of(host, link.bridge)
+            names[link.bridge] = "" if port_of is None else port_of.name
+        ends.append(HostEnd(link, _alias_of(link), names.get(link.bridge, "")))
+    return sorted(ends, key=lambda end: end.link.index)
+
+
+def restore_names(host: RouteSocket, names: Mapping[tuple[str, str], str]) -> list[str]:
+    """Give renamed host ends their names back; return the restored names.
+
+    ``names`` has the right name of each host end, by container id and interface name.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    restored = []
+    for message in host.one(req.list_links()).found:
+        link = read_link(message)
+        alias = Alias.parse(link.alias)
+        name = None if alias is None else names.get((alias.container, alias.ifname))
+        if name is not None and link.name != name:
+            for request in req.rename(link.index, name):
+                host.one(request)
+            restored.append(name)
+    return restored
+
+
+def _alias_of(link: Link) -> Alias | None:
+    alias = Alias.parse(link.alias)
+    if alias is None:
+        return None
+    names = [host_ifname(alias.container, alias.ifname, legacy=each) for each in (False, True)]
+    return alias if link.name in names else None
+
+
+def container_end(host: RouteSocket, link: Link) -> ContainerEnd | None:
+    """Read the container's end of the host end ``link``; return None if it cannot be seen.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    if not link.peer_index or link.peer_nsid is None or link.peer_nsid < 0:
+        return None
+    try:
+        far = find_link_of(host, link.peer_index, netnsid=link.peer_nsid)
+        if far is None:
+            return None
+        request = req.list_addresses(link.peer_index, netnsid=link.peer_nsid)
+        found = host.one(request).found
+    except NetlinkError as err:
+        if err.errno in (errno.EINVAL, errno.ENONET, errno.ENODEV):
+            return None  # the namespace ends at this moment
+        raise
+    return ContainerEnd(far.name, far.mac, far.mtu, far.up, read_addresses(found, far.index))
+
+
+class Overlap(msgspec.Struct, frozen=True):
+    """Two subnets of one container that share addresses; ``other`` is that of ``other_ifname``."""
+
+    subnet: Network
+    other: Network
+    other_ifname: str
+
+
+def overlaps(host: RouteSocket, link: Link) -> list[Overlap]:
+    """Find subnets of a container's interface that overlap with those of its other interfaces.
+
+    ``link`` is the host end of that interface. The kernel sends packets for the shared addresses
+    through one of the interfaces only.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    if not link.peer_index or link.peer_nsid is None or link.peer_nsid < 0:
+        return []
+    found = host.one(req.list_addresses(0, netnsid=link.peer_nsid)).found
+    ours = {one.network for one in read_addresses(found, link.peer_index)}
+    made = []
+    for index in sorted({message["index"] for message in found} - {link.peer_index}):
+        theirs = {one.network for one in read_addresses(found, index)}
+        shared = [(one, other) for one in ours for other in theirs if _share(one, other)]
+        if shared and (far := find_link_of(host, index, netnsid=link.peer_nsid)) is not None:
+            made += [Overlap(one, other, far.name) for one, other in shared]
+    return made
+
+
+def _share(one: Network, other: Network) -> bool:
+    return one.version == other.version and one.overlaps(other)
+
+
+def is_other_end_in(host: RouteSocket, link: Link, netns: Netns) -> bool:
+    """Tell whether the other end of ``link`` is in the namespace ``netns``.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    (found,) = host.one(req.get_nsid(netns.fileno())).found
+    number = found.get_attr("NETNSA_NSID")
+    return number is not None and link.peer_nsid is not None and number == link.peer_nsid
+
+
+def read_addresses(messages: list[Any], index: int) -> tuple[Interface, ...]:
+    """Read the addresses of interface ``index`` from pyroute2's messages; skip link-local ones."""
+    found: list[Interface] = []
+    for message in messages:
+        text = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
+        if message["index"] == index and text:
+            address = ipaddress.ip_interface(f"{text}/{message['prefixlen']}")
+            if not address.is_link_local:
+                found.append(address)
+    return tuple(found)
