@@ -99,26 +99,26 @@ class CniService:
             try:
                 pending.mkdir(mode=0o700, parents=True, exist_ok=True)
                 self._ended = EndedContainers(
-                    settings.state / "cni-calls", pending, attachments.files
+                    settings.state / "cni-calls", pending, attachments.host.files
                 )
                 self._pods = PodCalls(
                     settings.state / FOLDER,
                     pending,
-                    partial(ask_runtimes, attachments.files.path),
+                    partial(ask_runtimes, attachments.host.files.path),
                 )
             except OSError as err:
                 raise ConfigError(
                     f"--db-prefix: cannot use {settings.state}: {err.strerror}"
                 ) from err
             self._pending = PendingReleases(pending)
-            files = attachments.files
+            files = attachments.host.files
             local = HostLocal(files)
-            addresses = attachments.addresses
+            addresses = attachments.allocations.allocator
             weave = None
             if addresses is not None:
-                weave = WeaveIpam(addresses, records.given, attachments.has_ident)
+                weave = WeaveIpam(addresses, records.given, attachments.registry.has_ident)
             ipams = Ipams(weave, local, files)
-            bridges = Bridges(attachments.attacher.host, attachments.in_thread)
+            bridges = Bridges(attachments.host.netlink, attachments.host.run)
             exposure = exposure or PlainExposure()
             gateways = Gateways(bridges, addresses, ipams, records.exposed, exposure)
             weave_net = WeaveNet(

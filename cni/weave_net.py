@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
@@ -40,7 +40,6 @@ from weftnet.cni.readiness import Readiness
 from weftnet.cni.result import Ip, Result, merge
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.interfaces import Attacher
 from weftnet.containers.inventory import overlaps
 from weftnet.containers.records import Attachment
 from weftnet.containers.verify import problems
@@ -53,7 +52,6 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 __all__ = ["Memo"]
 
-_T = TypeVar("_T")
 
 #: The part of an ADD's time-out for which it waits for the bridge of a node that is not ready.
 _BRIDGE_SHARE: Final = 0.5
@@ -92,18 +90,14 @@ class WeaveNet:
         self._mtu = mtu or int
         self._dns = dns or dict
         self._attachments = attachments
+        self._registry = attachments.registry
+        self._host = attachments.host
+        self._allocations = attachments.allocations
         self._ipams = ipams
         self._gateways = gateways
         self._bridges = bridges
         self._own_bridge = own_bridge
         self._readiness = readiness
-
-    @property
-    def _attacher(self) -> Attacher:
-        return self._attachments.attacher
-
-    async def _work(self, function: Callable[[], _T]) -> _T:
-        return await self._attachments.in_thread(function)
 
     def _config(self, call: Call) -> WeaveNetConfig:
         return parse_weave_net(call.base, call.environment.args, self._own_bridge)
@@ -117,7 +111,7 @@ class WeaveNet:
             NetnsError, NetnsGoneError, PlatformError: as :meth:`Netns.open`.
         """
         path, fd = call.environment.netns, call.netns_fd
-        files = self._attachments.files
+        files = self._host.files
         netns = files.netns(path) if fd is None else Netns.from_fd(fd, path)
         try:
             netns.refuse_own()
@@ -133,7 +127,7 @@ class WeaveNet:
         config = self._config(call)
         await await_bridge(self._bridges, config, self._own_bridge, self._readiness)
         with self._netns(call) as netns:
-            known = self._attachments.get(call.container_id, call.ifname)
+            known = self._registry.get(call.container_id, call.ifname)
             if known is not None and known.network not in ("", call.base.name):
                 raise CniError(
                     Code.INTERFACE_EXISTS,
@@ -143,7 +137,7 @@ class WeaveNet:
                 known is not None
                 and known.memo
                 and known.netns_id == netns.ident
-                and await self._work(lambda: _has_link(netns, call.ifname))
+                and await self._host.run(_has_link, netns, call.ifname)
             ):
                 return await self._answer(config, known)
             if call.base.ipam_type in BUILT_IN_IPAM:
@@ -158,14 +152,13 @@ class WeaveNet:
 
         Without the warning nothing shows why packets take the wrong interface.
         """
-        host = self._attacher.host
-        for text in await self._work(lambda: describe_overlaps(host, record)):
+        for text in await self._host.run(describe_overlaps, self._host.netlink, record):
             call.notes.append(f"warning: {text}")
             log.warning("subnets overlap", extra=kv(container=call.container_id, reason=text))
 
     async def _attach_ours(self, call: Call, config: WeaveNetConfig, netns: Netns) -> Attachment:
         """Attach the container with addresses from Weave's own IPAM."""
-        addresses = self._attachments.addresses
+        addresses = self._allocations.allocator
         if addresses is None:
             raise no_allocation()
         ipam = parse_weave_ipam(call.base, call.environment.args)
@@ -193,13 +186,8 @@ class WeaveNet:
                 "it needs the interface, which is made only once the address is known",
             )
         ipam = self._ipams.of_type(ipam_type)
-        known = self._attachments.get(call.container_id, call.ifname)
-        ident = (
-            self._attachments.new_ident(call.container_id, call.ifname)
-            if known is None
-            else known.ident
-        )
-        claims = Claims(self._attachments.addresses, ident)
+        ident = self._attachments.ident_for(call.container_id, call.ifname)
+        claims = Claims(self._allocations.allocator, ident)
         given = await claims.obtain(call, ipam)
         try:
             ips = [ip for ip in given.ips if _is_for(ip, given, call.ifname)]
@@ -265,9 +253,8 @@ class WeaveNet:
         return self._dns() if config.bridge == self._own_bridge else {}
 
     async def _answer(self, config: WeaveNetConfig, record: Attachment) -> Result:
-        host = self._attacher.host
         bridge = await self._bridges.get(record.bridge)
-        outer = await self._work(lambda: find_link(host, record.host_ifname))
+        outer = await self._host.run(find_link, self._host.netlink, record.host_ifname)
         ours = compose(record, bridge.mac, "" if outer is None else outer.mac)
         return ours if config.previous is None else merge(config.previous, ours)
 
@@ -275,7 +262,7 @@ class WeaveNet:
 
     async def delete(self, call: Call) -> None:
         """Detach the container and give its addresses back."""
-        known = self._attachments.get(call.container_id, call.ifname)
+        known = self._registry.get(call.container_id, call.ifname)
         if known is not None and known.network not in ("", call.base.name):
             call.notes.append(
                 f"{call.ifname} belongs to network {known.network}, so nothing is released"
@@ -305,7 +292,7 @@ class WeaveNet:
         config = self._config(call)
         if config.previous is None:
             raise invalid("prevResult is missing", "CHECK needs it")
-        known = self._attachments.get(call.container_id, call.ifname)
+        known = self._registry.get(call.container_id, call.ifname)
         if known is None or known.network not in ("", call.base.name):
             raise CniError(
                 Code.GENERAL,
@@ -314,8 +301,8 @@ class WeaveNet:
         with self._netns(call) as netns:
             wanted = expected_state(known, config, config.previous)
             deadline = anyio.current_time() + _SETTLE_S
-            while found := await self._work(
-                lambda: problems(self._attacher.host, netns, wanted, host_name=known.host_ifname)
+            while found := await self._host.run(
+                problems, self._host.netlink, netns, wanted, host_name=known.host_ifname
             ):
                 if anyio.current_time() > deadline:
                     raise CniError(Code.GENERAL, found[0], "; ".join(found[1:]))
@@ -326,7 +313,7 @@ class WeaveNet:
             await self._ipams.of_type(call.base.ipam_type).check(call)
 
     async def _check_held(self, known: Attachment) -> None:
-        held = set(await self._attachments.held(known.ident))
+        held = set(await self._allocations.held(known.ident))
         missing = [address for address in known.addresses if address not in held]
         if missing:
             raise CniError(
@@ -337,7 +324,7 @@ class WeaveNet:
         """Detach every attachment of this network that is not valid, and release its addresses."""
         valid = set(valid_attachments(call.base)) | self._gateways.exposed(call.base.name)
         failed: list[str] = []
-        for record in self._attachments.records:
+        for record in self._registry.records:
             if record.network != call.base.name or record.key in valid:
                 continue
             try:
@@ -357,9 +344,8 @@ class WeaveNet:
     async def status(self, call: Call) -> None:
         """Check that an ADD could be served now."""
         config = self._config(call)
-        host = self._attacher.host
         try:
-            bridge = await self._work(lambda: find_link(host, config.bridge))
+            bridge = await self._host.run(find_link, self._host.netlink, config.bridge)
         except NetlinkError as err:
             raise CniError(Code.UNAVAILABLE, "netlink does not answer", str(err)) from err
         if bridge is None:

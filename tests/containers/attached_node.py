@@ -74,11 +74,11 @@ class Node:
 
     @property
     def attacher(self) -> Attacher:
-        return self.attachments.attacher
+        return self.attachments.host.attacher
 
     @property
     def store(self) -> AttachmentStore:
-        return self.attachments.store
+        return AttachmentStore(self.state)
 
     async def attach(
         self,

@@ -44,8 +44,8 @@ async def test_a_container_gets_an_address(tmp_path: Path) -> None:
             assert [str(each) for each in second.addresses] == ["10.32.1.2/24"]
             assert answers(one, "10.32.1.2")
             assert "224.0.0.0/4 dev ethwe scope link" in routes_in(one)
-            assert node.store.load() == node.attachments.records == [first, second]
-            assert node.attachments.get("c1", "ethwe") == first
+            assert node.store.load() == node.attachments.registry.records == [first, second]
+            assert node.attachments.registry.get("c1", "ethwe") == first
             view = node.attachments.view()
             assert (view.attached, view.pending, sum(view.attach.counts)) == (2, 0, 2)
             await node.clean()
@@ -63,7 +63,7 @@ async def test_fixed_default_and_named_subnet(tmp_path: Path) -> None:
             assert [str(each) for each in made.addresses] == texts
             assert addresses_in(one) == texts
             assert set(node.owned()["c1"]) == set(texts)
-            ((host_ifname, port),) = node.attachments.ports().items()
+            ((host_ifname, port),) = node.attachments.registry.ports().items()
             assert (host_ifname, port.mac) == (made.host_ifname, made.mac)
             assert port.addresses == made.addresses
             await node.clean()
@@ -161,7 +161,7 @@ async def test_a_move_that_fails_leaves_the_container_where_it_was(
             assert (routes_in(one), addresses_in(one)) == (routes, addresses)
             (link,) = one.run(lambda: ip_json("link", "show", "ethwe"))
             assert link["address"] == before.mac
-            assert node.attachments.records == node.store.load() == [before]
+            assert node.attachments.registry.records == node.store.load() == [before]
             assert set(node.owned()["c1"]) == set(addresses)
             await node.clean()
 
@@ -293,9 +293,9 @@ async def test_some_addresses_of_a_namespace_that_has_no_path_any_more(tmp_path:
             with pytest.raises(NetnsGoneError):
                 await node.detach("c1")
             assert addresses_in(one) == ["10.32.1.1/24", "10.32.2.1/24"]
-            assert [str(each) for each in node.attachments.records[0].addresses] == addresses_in(
-                one
-            )
+            assert [
+                str(each) for each in node.attachments.registry.records[0].addresses
+            ] == addresses_in(one)
             gone = await node.attachments.detach("c1", "ethwe", netns=one)
             assert [str(each) for each in gone] == ["10.32.1.1/24"]
             await node.clean()
@@ -320,7 +320,8 @@ async def test_detach_never_waits_for_consensus(tmp_path: Path) -> None:
             with anyio.fail_after(60):
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(wait)
-                    await until(lambda: ("c1", "ethwe") in node.attachments.waiting)
+                    attaches = node.attachments._running
+                    await until(lambda: any(one._waiting for one in attaches.values()))
                     assert await node.detach("c1", everything=True) == []
                 assert told
                 await node.detach("plain", "192.168.7.1/24")
@@ -335,7 +336,7 @@ async def test_no_address_in_time_leaves_nothing(tmp_path: Path) -> None:
             with pytest.raises(AllocationError):
                 await node.attach("c1", one, timeout_s=0.05)
             assert node.store.load() == []
-            assert node.attachments.records == []
+            assert node.attachments.registry.records == []
             await node.clean()
 
 
@@ -359,7 +360,9 @@ async def test_many_at_once(tmp_path: Path) -> None:
             for number, netns in enumerate(namespaces):
                 tasks.start_soon(node.attach, f"c{number}", netns)
                 tasks.start_soon(node.attach, f"c{number}", netns, "net:10.32.2.0/24")
-        addresses = [str(each) for record in node.attachments.records for each in record.addresses]
+        addresses = [
+            str(each) for record in node.attachments.registry.records for each in record.addresses
+        ]
         assert len(set(addresses)) == len(addresses) == 48
         await node.clean()
         async with anyio.create_task_group() as tasks:
@@ -376,7 +379,7 @@ async def test_many_at_once(tmp_path: Path) -> None:
 async def test_whoever_watches_is_told(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         told: list[dict[str, Port]] = []
-        node.attachments.watch(lambda ports: told.append(dict(ports)))
+        node.attachments.registry.watch(lambda ports: told.append(dict(ports)))
         with new_netns() as one:
             made = await node.attach("c1", one)
             await node.detach("c1")
@@ -425,13 +428,13 @@ async def test_a_fault_anywhere_leaves_nothing(
             assert step == 4
             addresses = addresses_in(one)
             for step in range(1, 10):
-                before = node.attachments.records
+                before = node.attachments.registry.records
                 fault.arm(step)
                 try:
                     await node.attach("c1", one, "net:10.32.3.0/24")
                 except NetlinkError:
                     fault.arm(0)
-                    assert node.attachments.records == node.store.load() == before, step
+                    assert node.attachments.registry.records == node.store.load() == before, step
                     assert addresses_in(one) == addresses, step
                     await node.clean()
                 else:
@@ -447,7 +450,7 @@ async def test_a_caller_that_leaves(tmp_path: Path) -> None:
             with new_netns() as one:
                 with anyio.move_on_after(delay):
                     await node.attach("c1", one)
-                assert len(node.store.load()) == len(node.attachments.records)
+                assert len(node.store.load()) == len(node.attachments.registry.records)
                 await until(node.is_clean)  # the allocator may still be withdrawing an answer
                 await node.detach("c1", everything=True)
                 await node.clean()

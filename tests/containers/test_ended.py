@@ -17,7 +17,7 @@ from weftnet.containers.ended import ENDED_S
 async def is_left_with(node: Node, *containers: str) -> None:
     def is_so() -> bool:
         node.containers.look_at_bridges()  # as when the kernel tells of links
-        return {record.container for record in node.attachments.records} == set(containers)
+        return {record.container for record in node.attachments.registry.records} == set(containers)
 
     await until(is_so)
     assert set(node.owned()) == {*containers}
@@ -78,7 +78,7 @@ async def test_a_container_whose_port_was_renamed_has_not_ended(
     async with running(tmp_path) as node:
         with new_netns() as one:
             await node.attach("c1", one)
-            port = node.attachments.records[0].host_ifname
+            port = node.attachments.registry.records[0].host_ifname
             rename = ("ip", "link", "set", port, "down", "name", "renamed", "up")
             await anyio.run_process(rename)
             await node.containers.ended.look(anyio.current_time())
@@ -99,7 +99,7 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
     async with running(tmp_path) as node:
         with new_netns() as one:
             await node.attach("c1", one)
-            port = node.attachments.records[0].host_ifname
+            port = node.attachments.registry.records[0].host_ifname
             await anyio.run_process(("ip", "link", "set", port, "down", "name", "renamed", "up"))
             with monkeypatch.context() as broken:
                 broken.setattr(attachment_ended, "restore_names", refuse)

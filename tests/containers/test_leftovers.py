@@ -63,10 +63,12 @@ async def test_host_local_addresses_of_containers_that_are_gone(
                         memo=MEMO,
                     )
                     await node.attachments.attach(request)
-                (left,) = (each for each in node.attachments.records if each.container == "c3")
+                (left,) = (
+                    each for each in node.attachments.registry.records if each.container == "c3"
+                )
             await until(lambda: attachment_gone(node, left.host_ifname))
         async with running(tmp_path) as node:
-            assert [record.container for record in node.attachments.records] == ["c2"]
+            assert [record.container for record in node.attachments.registry.records] == ["c2"]
             # c4 is none of the node's
             assert given(folder) == {"10.99.5.2": "c2", "10.99.5.4": "c4"}
             await node.clean()
@@ -92,7 +94,7 @@ async def test_a_folder_that_refuses_is_tried_again(
     broken.unlink()
     broken.mkdir()
     async with running(tmp_path) as node:
-        assert node.attachments.records == []
+        assert node.attachments.registry.records == []
         assert len(node.store.load()) == 1
     broken.rmdir()
     (folder / "10.99.5.2").write_text("c1\r\nethwe")

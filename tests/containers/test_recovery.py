@@ -18,8 +18,8 @@ from tests.containers.wires import (
     make_bridge,
     new_netns,
 )
+from weftnet.containers.allocations import Allocations
 from weftnet.containers.attaching import Attaching
-from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.linux.netns import Netns
@@ -35,9 +35,9 @@ async def test_a_restart_keeps_everything(tmp_path: Path) -> None:
         async with running(tmp_path) as node:
             await node.attach("c1", one, "net:default", "192.168.7.1/24")
             await node.attach("c2", other)
-            before = node.attachments.records
+            before = node.attachments.registry.records
         async with running(tmp_path) as node:
-            assert node.attachments.records == before
+            assert node.attachments.registry.records == before
             assert answers(one, "10.32.1.2")
             await node.clean()
             with new_netns() as third:
@@ -56,9 +56,9 @@ async def test_containers_that_went_meanwhile_are_released(tmp_path: Path) -> No
             # namespaces are taken apart a moment after the last has left them
             await until(lambda: len(links_here()) == 3)
         async with running(tmp_path) as node:
-            assert [record.container for record in node.attachments.records] == ["c1"]
+            assert [record.container for record in node.attachments.registry.records] == ["c1"]
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
-            assert node.store.load() == node.attachments.records
+            assert node.store.load() == node.attachments.registry.records
             await node.clean()
 
 
@@ -67,11 +67,11 @@ async def test_a_port_that_was_renamed_meanwhile_is_no_end_of_its_container(tmp_
     with new_netns() as one:
         async with running(tmp_path) as node:
             await node.attach("c1", one)
-            (record,) = node.attachments.records
+            (record,) = node.attachments.registry.records
         ip("link", "set", record.host_ifname, "down", "name", "other")
         ip("link", "set", "other", "up")
         async with running(tmp_path) as node:
-            assert node.attachments.records == [record]
+            assert node.attachments.registry.records == [record]
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
             assert "other" not in links_here()
             await node.clean()
@@ -94,7 +94,7 @@ async def test_a_lost_state_file(tmp_path: Path) -> None:
             await node.attach("c1", one, "net:10.32.3.0/24", ifname="net1")
         lose(tmp_path)
         async with running(tmp_path) as node:
-            first, second = node.attachments.records
+            first, second = node.attachments.registry.records
             assert (first.container, first.ifname) == ("c1", "ethwe")
             assert [str(each) for each in first.addresses] == addresses_in(one)
             assert (second.ident, second.ifname) == ("c1:net1", "net1")
@@ -112,7 +112,9 @@ async def test_allocation_off_for_a_while(tmp_path: Path) -> None:
         async with running(tmp_path) as node:
             await node.attach("c1", one)
         async with running(tmp_path, ipam=False) as node:
-            assert [str(each) for each in node.attachments.records[0].addresses] == ["10.32.1.1/24"]
+            assert [str(each) for each in node.attachments.registry.records[0].addresses] == [
+                "10.32.1.1/24"
+            ]
             await node.clean()
         async with running(tmp_path) as node:
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
@@ -171,7 +173,7 @@ async def test_a_container_that_weave_net_attached(tmp_path: Path) -> None:
         one.run(lambda: ip("link", "set", "eth0", "up"))
         for _ in range(2):
             async with running(tmp_path) as node:
-                (record,) = node.attachments.records
+                (record,) = node.attachments.registry.records
                 assert (record.container, record.ifname) == ("vethwepl0123456", "eth0")
                 assert node.owned() == {"vethwepl0123456": ["10.32.1.1/24"]}
                 await node.clean()
@@ -240,7 +242,7 @@ def crash(monkeypatch: pytest.MonkeyPatch) -> Crash:
     )
     waiting: tuple[tuple[type, str], ...] = (
         (Attaching, "_obtain_one"),
-        (Attachments, "release"),
+        (Allocations, "release"),
     )
     for owner, name in blocking:
         monkeypatch.setattr(owner, name, made.behind(getattr(owner, name)))
@@ -264,9 +266,9 @@ async def test_killed_anywhere_in_an_attach(tmp_path: Path, crash: Crash) -> Non
             async with running(tmp_path) as node:
                 await node.clean()
                 whole = links_in(one) == {"lo", "ethwe"}
-                assert len(node.attachments.records) == int(whole), step
+                assert len(node.attachments.registry.records) == int(whole), step
                 assert bool(node.owned()) == whole, step
-                assert node.store.load() == node.attachments.records
+                assert node.store.load() == node.attachments.registry.records
                 await node.detach("c1", everything=True)
                 await node.clean()
         if not died:
@@ -291,7 +293,7 @@ async def test_killed_anywhere_while_adding(tmp_path: Path, crash: Crash) -> Non
             crash.at = 0
             async with running(tmp_path) as node:
                 await node.clean()
-                (record,) = node.attachments.records
+                (record,) = node.attachments.registry.records
                 assert [str(each) for each in record.addresses] == addresses_in(one), step
                 assert addresses_in(one)[0] == "10.32.1.1/24"
                 await node.detach("c1", everything=True)
@@ -318,7 +320,7 @@ async def test_killed_anywhere_in_a_detach(tmp_path: Path, crash: Crash) -> None
                 crash.at = 0
                 async with running(tmp_path) as node:
                     await node.clean()
-                    for record in node.attachments.records:
+                    for record in node.attachments.registry.records:
                         texts = [str(each) for each in record.addresses]
                         assert texts == addresses_in(one), step
                     await node.detach("c1", everything=True)

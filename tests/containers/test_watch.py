@@ -54,7 +54,7 @@ async def test_a_changed_port_is_put_right(tmp_path: Path, bridge: str) -> None:
             for number, words in enumerate(WRONG, 1):
                 ip("link", "set", made.host_ifname, *words)
                 await until(lambda: state(made.host_ifname) == (bridge, True, True, BRIDGE_MTU))
-                await until(lambda n=number: node.attachments.view().repairs >= n)
+                await until(lambda n=number: node.containers.view().repairs >= n)
             assert (await node.audit()).problems == []
             if bridge == "blue":
                 assert answers(one, "10.32.7.254")
@@ -150,16 +150,16 @@ async def test_whoever_undoes_it_again_and_again_is_named(tmp_path: Path) -> Non
             port = (await node.attach("c1", one)).host_ifname
             for _ in range(OFTEN):
                 assert warnings(node) == ()
-                before = node.attachments.view().repairs
+                before = node.containers.view().repairs
                 ip("link", "set", port, "nomaster")
-                await until(lambda n=before: node.attachments.view().repairs > n)
+                await until(lambda n=before: node.containers.view().repairs > n)
             (text,) = warnings(node)
             assert f"port {port} of container c1: " in text
             assert "NetworkManager" in text
 
 
 def warnings(node: Node) -> tuple[str, ...]:
-    return tuple(map(str, node.attachments.view().warnings))
+    return tuple(map(str, node.containers.view().warnings))
 
 
 def test_a_quarrel_is_answered_less_often_and_forgotten() -> None:

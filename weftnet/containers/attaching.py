@@ -1,24 +1,23 @@
-"""The course of one attach request: its addresses, its interface and its record, or none of them.
-
-The caller holds the container's lock. :class:`containers.attachments.Attachments` does.
-"""
+"""The steps of an attach: allocate addresses, create the interface, store the record; or undo."""
 
 from __future__ import annotations
 
 import contextlib
 import time
 from collections.abc import Iterator
-from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import anyio
 import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError, NoAddressError, RequestCancelledError, WeftError
+from weftnet.containers.allocations import NO_IPAM, Allocations
+from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import Attached, Wanted, logged
 from weftnet.containers.inventory import is_other_end_in
 from weftnet.containers.records import Attachment, besides
+from weftnet.containers.registry import LockedContainer
 from weftnet.host.address_spec import AddressSpec, FixedAddress, check_length
 from weftnet.linux.interface_names import (
     DEFAULT_IFNAME,
@@ -30,12 +29,8 @@ from weftnet.linux.link_requests import Interface, Route
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
 
-if TYPE_CHECKING:
-    from weftnet.containers.attachments import Attachments
-
 ADDRESSES_MAX: Final = 64
 ROUTES_MAX: Final = 256
-NO_IPAM: Final = "IP address allocation must be enabled to use 'net:'"
 _UNDO_TIMEOUT_S: Final = 60.0
 _NOTHING: Final = Attachment("", "", "", "", "")
 
@@ -77,13 +72,26 @@ class AttachRequest(msgspec.Struct, frozen=True):
 
 
 class Attaching:
-    """The execution of one attach request."""
+    """One attach of a locked container, whose addresses are allocated under ``ident``."""
 
-    def __init__(self, service: Attachments, request: AttachRequest) -> None:
-        self._service = service
+    def __init__(
+        self,
+        locked: LockedContainer,
+        host: HostAccess,
+        allocations: Allocations,
+        request: AttachRequest,
+        ident: str,
+        *,
+        legacy_name: bool,
+    ) -> None:
+        self.ident = ident
+        self._locked = locked
+        self._host = host
+        self._allocations = allocations
         self._request = request
-        self._key = (request.container, request.ifname)
-        self._before = service.get(*self._key)
+        self._legacy_name = legacy_name
+        self._waiting: anyio.CancelScope | None = None
+        self._before = locked.get(request.ifname)
         #: The earlier attachment, if it is in the requested namespace. A container that was started
         #: again has a new namespace without its old interfaces.
         self._known: Attachment | None = None
@@ -91,25 +99,26 @@ class Attaching:
         self._obtained: list[Interface] = []
         self._made: Attached | None = None
 
-    async def run(self) -> Attachment:
-        """Attach the container and return the record, which is then on the disk.
+    def cancel_wait(self) -> None:
+        """Fail the attach if it is waiting for an address."""
+        if self._waiting is not None:
+            self._waiting.cancel()
 
-        This raises what :meth:`Attachments.attach` raises.
+    async def run(self) -> Attachment:
+        """Attach the container and return the record, which is then in the registry.
+
+        Raises as :meth:`weftnet.containers.attachments.Attachments.attach`.
         """
-        service = self._service
-        if self._before is not None and await service.in_thread(
-            partial(self._is_here, self._before)
-        ):
+        if self._before is not None and await self._host.run(self._is_here, self._before):
             self._known = self._before
         begun = await self._draft()
-        service.pending[self._key] = begun
         try:
-            await service.in_thread(partial(service.store.put, begun))
-            await self._obtain(begun.ident)
+            await self._locked.stage(begun)
+            await self._obtain()
             kept = begun.addresses
             addresses = (*kept, *(each for each in self._obtained if each not in kept))
             wanted = replace(self._wanted(addresses), label=begun.label)
-            self._made = await service.in_thread(partial(self._attach, wanted))
+            self._made = await self._host.run(self._attach, wanted)
             record = replace(
                 begun,
                 addresses=addresses,
@@ -120,16 +129,15 @@ class Attaching:
             surplus = self._surplus(record)
             if not surplus:
                 record = record.finished()
-            await service.in_thread(partial(service.store.put, record))
+            await self._locked.stage(record)
         except BaseException:  # also a cancellation: nothing may be left half made
             with anyio.move_on_after(_UNDO_TIMEOUT_S, shield=True):
                 await self._undo(begun)
             raise
-        finally:
-            del service.pending[self._key]
         if surplus:
             with anyio.CancelScope(shield=True):
                 record = await self._give_back(record, surplus)
+        self._locked.publish(record)
         return record
 
     def _is_here(self, before: Attachment) -> bool:
@@ -138,11 +146,11 @@ class Attaching:
         if before.netns_id is not None:
             return before.netns_id == netns.ident
         # an attachment that was found without a record has no namespace id; ask the kernel
-        link = find_link(self._service.attacher.host, before.host_ifname)
-        return link is not None and is_other_end_in(self._service.attacher.host, link, netns)
+        link = find_link(self._host.netlink, before.host_ifname)
+        return link is not None and is_other_end_in(self._host.netlink, link, netns)
 
     def _attach(self, wanted: Wanted) -> Attached:
-        attacher, before = self._service.attacher, self._before
+        attacher, before = self._host.attacher, self._before
         if before is not None and self._known is None and before.host_ifname != wanted.host_ifname:
             # attach() replaces an old pair of the same name; under another name the old pair would
             # stay, and both would have the addresses
@@ -155,15 +163,13 @@ class Attaching:
         Properties that the request leaves out come from the existing attachment, so that a request
         which only adds addresses need not repeat them.
         """
-        service, request = self._service, self._request
-        before, known = self._before, self._known
+        request, known = self._request, self._known
         kept = _NOTHING if known is None else known
-        ident = service.new_ident(*self._key) if before is None else before.ident
-        self._had = await service.held(ident)
+        self._had = await self._allocations.held(self.ident)
         return Attachment(
             container=request.container,
             ifname=request.ifname,
-            ident=ident,
+            ident=self.ident,
             bridge=request.bridge,
             host_ifname=kept.host_ifname or self._wanted(()).host_ifname,
             network=request.network or kept.network,
@@ -177,39 +183,36 @@ class Attaching:
             label=request.label or kept.label,
             memo=request.memo or kept.memo,
             made_at_s=time.time() if known is None else known.made_at_s,
-            under_way=besides(self._had, before),
+            under_way=besides(self._had, self._before),
         )
 
-    async def _obtain(self, ident: str) -> None:
+    async def _obtain(self) -> None:
         """Allocate and claim the requested addresses, in their order.
 
         A detach of the same interface ends the wait.
         """
-        waiting = self._service.waiting
         with anyio.CancelScope() as scope:
-            waiting[self._key] = scope
-            try:
-                for spec in self._request.addresses:
-                    await self._obtain_one(ident, spec)
-            finally:
-                del waiting[self._key]
+            self._waiting = scope
+            for spec in self._request.addresses:
+                await self._obtain_one(spec)
+        self._waiting = None
         if scope.cancelled_caught:
             raise RequestCancelledError("the container was detached meanwhile")
         self._obtained += [each for each in self._request.fixed if each not in self._obtained]
 
-    async def _obtain_one(self, ident: str, spec: AddressSpec) -> None:
-        addresses, timeout_s = self._service.addresses, self._request.timeout_s
+    async def _obtain_one(self, spec: AddressSpec) -> None:
+        addresses, timeout_s = self._allocations.allocator, self._request.timeout_s
         if isinstance(spec, FixedAddress):
             found = spec.address
             there = () if self._known is None else self._known.addresses
             check_length(found, (*there, *self._obtained))
             if addresses is not None:
                 with _bounded(timeout_s, found):
-                    await addresses.claim(ident, found)
+                    await addresses.claim(self.ident, found)
         elif addresses is None:
             raise ConfigError(NO_IPAM)
         else:
-            found = await addresses.allocate(ident, spec.subnet, timeout_s=timeout_s)
+            found = await addresses.allocate(self.ident, spec.subnet, timeout_s=timeout_s)
         if found not in self._obtained:
             self._obtained.append(found)
 
@@ -225,7 +228,7 @@ class Attaching:
             mac=request.mac,
             hairpin=request.hairpin,
             multicast_route=request.multicast_route,
-            legacy_name=self._service.legacy_names,
+            legacy_name=self._legacy_name,
             label=request.label,
         )
 
@@ -240,55 +243,48 @@ class Attaching:
         If that fails, the record stays unfinished. The next attach or detach of this interface
         finishes it, or the next start of the node.
         """
-        service = self._service
         done = False
         with logged("address not released"):
             for each in surplus:
-                await service.release(record.ident, each)
-            await service.in_thread(partial(service.store.put, record.finished()))
+                await self._allocations.release(record.ident, each)
+            await self._locked.stage(record.finished())
             done = True
         return record.finished() if done else record
 
     async def _undo(self, begun: Attachment) -> None:
-        service, request, made = self._service, self._request, self._made
+        attacher, request, made = self._host.attacher, self._request, self._made
         if made is not None:
             with logged("failed attachment not undone"):
                 if made.created:
-                    undo = partial(service.attacher.detach, request.container, request.ifname)
-                    await service.in_thread(undo)
+                    await self._host.run(attacher.detach, request.container, request.ifname)
                 else:
-                    take = service.attacher.remove_addresses
-                    await service.in_thread(
-                        partial(take, request.netns, request.ifname, made.added)
+                    await self._host.run(
+                        attacher.remove_addresses, request.netns, request.ifname, made.added
                     )
         if self._before is not None and self._known is None:
             with logged("earlier interface of the container not restored"):
-                await service.in_thread(partial(self._put_back, self._before))
+                await self._host.run(self._put_back, self._before)
         held_before = {each.ip for each in self._had}
         for each in self._obtained:
             if each.ip not in held_before:
                 with logged("address not released"):
-                    await service.release(begun.ident, each)
+                    await self._allocations.release(begun.ident, each)
         with logged("record of the attachment stays marked as unfinished"):
-            if self._before is not None:
-                await service.in_thread(partial(service.store.put, self._before))
-            else:
-                await service.in_thread(partial(service.store.delete, begun))
+            await self._locked.roll_back(begun)
 
     def _put_back(self, before: Attachment) -> None:
         """Restore the interface of the earlier attachment, if its namespace still exists."""
-        service = self._service
-        if find_link(service.attacher.host, before.host_ifname) is not None:
+        if find_link(self._host.netlink, before.host_ifname) is not None:
             return
         with contextlib.ExitStack() as held:
             try:
-                netns = held.enter_context(service.files.netns(before.netns))
+                netns = held.enter_context(self._host.files.netns(before.netns))
             except WeftError:
                 return  # its container is gone; the record keeps the addresses for the next attach
             if netns.ident == before.netns_id:
                 legacy = before.host_ifname == host_ifname(before.container, "", legacy=True)
                 wanted = replace(before.wanted(), mac=before.mac or None, legacy_name=legacy)
-                service.attacher.attach(netns, wanted)
+                self._host.attacher.attach(netns, wanted)
 
 
 @contextlib.contextmanager

@@ -9,7 +9,6 @@ Source of truth: docs/protocol/node.md#records-and-recovery; the form of the ans
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
 from typing import Any, Final
 
@@ -17,7 +16,6 @@ import anyio.lowlevel
 import msgspec
 
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.interfaces import Attacher
 from weftnet.containers.inventory import HostEnd, container_end, host_ends, read_addresses
 from weftnet.containers.records import Attachment
 from weftnet.containers.verify import host_problems
@@ -65,10 +63,10 @@ async def audit(
         NetlinkError: the kernel refused to list links or addresses.
         ConfigError: the records cannot be read.
     """
-    stored = await attachments.in_thread(attachments.store.load)
-    look = partial(_look_at_kernel, attachments.attacher, attachments.records)
-    result, ends = await attachments.in_thread(look)
-    records = {record.key: record for record in attachments.records}
+    registry, host = attachments.registry, attachments.host
+    stored = await registry.stored()
+    result, ends = await host.run(_look_at_kernel, host.netlink, registry.records)
+    records = {record.key: record for record in registry.records}
     known = {record.host_ifname for record in records.values()}
     for end in ends:
         if end.link.name in known:
@@ -76,12 +74,12 @@ async def audit(
         if end.alias is None or end.bridge not in ("", bridge):
             if end.bridge == bridge:
                 result.notes.append(f"interface {end.link.name} does not say whose it is")
-        elif (end.alias.container, end.alias.ifname) not in records and not attachments.busy(
+        elif (end.alias.container, end.alias.ifname) not in records and not registry.is_locked(
             end.alias.container
         ):
             result.leaks.append(f"interface {end.link.name} of {end.alias} has no record")
     for record in stored:
-        if attachments.busy(record.container):
+        if registry.is_locked(record.container):
             continue
         if record.key not in records:
             result.leaks.append(f"record of {_name(record)} belongs to no attachment")
@@ -92,17 +90,17 @@ async def audit(
     return result
 
 
-def _look_at_kernel(attacher: Attacher, records: list[Attachment]) -> tuple[Audit, list[HostEnd]]:
+def _look_at_kernel(host: RouteSocket, records: list[Attachment]) -> tuple[Audit, list[HostEnd]]:
     result = Audit()
-    ends = host_ends(attacher.host)
+    ends = host_ends(host)
     by_name = {end.link.name: end for end in ends}
     for record in records:
         end = by_name.get(record.host_ifname)
         if end is None:
             result.leaks.append(f"record of {_name(record)} has no interface")
             continue
-        found = host_problems(attacher.host, record.wanted(), host_name=record.host_ifname)
-        seen = container_end(attacher.host, end.link)
+        found = host_problems(host, record.wanted(), host_name=record.host_ifname)
+        seen = container_end(host, end.link)
         if seen is None:
             found.append("its other end cannot be seen")
         else:
@@ -116,7 +114,8 @@ def _look_at_kernel(attacher: Attacher, records: list[Attachment]) -> tuple[Audi
 
 
 async def _compare_addresses(result: Audit, attachments: Attachments, owned: Owned) -> None:
-    by_ident = {record.ident: record for record in attachments.records}
+    registry, host = attachments.registry, attachments.host
+    by_ident = {record.ident: record for record in registry.records}
     exposed: list[tuple[str, IPv4Interface]] = []
     held: dict[str, set[IPv4Address]] = {}  # an interface may have one address in nested subnets
     for number, (ident, cidrs) in enumerate(owned):
@@ -132,9 +131,9 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
                 for each in cidrs
             ]
             continue
-        if ident == ANONYMOUS_IDENT or attachments.busy(ident.partition(":")[0]):
+        if ident == ANONYMOUS_IDENT or registry.is_locked(ident.partition(":")[0]):
             continue
-        if ident in attachments.other_ipams.idents:
+        if ident in attachments.allocations.other_ipams.idents:
             continue  # a container of another CNI plugin has these addresses
         record = by_ident.get(ident)
         used = set() if record is None else {each.ip for each in record.addresses}
@@ -144,8 +143,8 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
         text = f"{', '.join(texts)} held for {ident}, which has no interface with it"
         # only this program makes idents of the form <id>:<interface>
         (result.leaks if ":" in ident else result.unattached).append(text)
-    for record in attachments.records:
-        if attachments.other_ipams.serve(record):
+    for record in registry.records:
+        if attachments.allocations.other_ipams.serve(record):
             continue
         missing = [
             str(each)
@@ -155,9 +154,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
         if missing:
             result.problems.append(f"{_name(record)}: {', '.join(missing)} not held for it")
     if exposed:
-        absent = await attachments.in_thread(
-            lambda: _not_on_bridges(attachments.attacher.host, exposed)
-        )
+        absent = await host.run(_not_on_bridges, host.netlink, exposed)
         result.unattached += [
             f"{address} held for bridge {bridge}, which does not have it"
             for bridge, address in absent

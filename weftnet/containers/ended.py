@@ -10,16 +10,18 @@ Containers that end while the node does not run are found at its start (:mod:`co
 from __future__ import annotations
 
 import logging
-from functools import partial
 from typing import Final
 
 import anyio
 
 from weftnet.base.errors import NetlinkError, WeftError
 from weftnet.base.log import kv
-from weftnet.containers.attachments import Attachments
+from weftnet.containers.allocations import Allocations
+from weftnet.containers.detaching import Detaching
+from weftnet.containers.host_access import HostAccess
 from weftnet.containers.inventory import restore_names
 from weftnet.containers.records import Attachment
+from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.watch import LOOK_S
 from weftnet.linux.devices import index_of
 
@@ -34,8 +36,12 @@ _AGAIN_S: Final = 5.0
 class EndedContainers:
     """The task that releases the addresses of ended containers. Runs in the event loop's thread."""
 
-    def __init__(self, attachments: Attachments) -> None:
-        self._attachments = attachments
+    def __init__(
+        self, registry: AttachmentRegistry, host: HostAccess, allocations: Allocations
+    ) -> None:
+        self._registry = registry
+        self._host = host
+        self._allocations = allocations
         #: Attachments without their host end → time at which their addresses are released.
         self._due: dict[Attachment, float] = {}
         self._news = anyio.Event()
@@ -58,12 +64,10 @@ class EndedContainers:
 
     async def look(self, now: float) -> None:
         """Find containers that have ended, and release the addresses that are due."""
-        records = self._attachments.records
-        gone = await self._attachments.in_thread(
-            lambda: [one for one in records if not _has_link(one)]
-        )
+        records = self._registry.records
+        gone = await self._host.run(lambda: [one for one in records if not _has_link(one)])
         if fresh := [one for one in gone if one not in self._due]:
-            back = await self._attachments.in_thread(partial(self._restore_names, fresh))
+            back = await self._host.run(self._restore_names, fresh)
             gone = [one for one in gone if one.host_ifname not in back]
         self._due = {one: self._due.get(one, now + ENDED_S) for one in gone}
         for record, due_at in list(self._due.items()):
@@ -75,7 +79,7 @@ class EndedContainers:
 
         Returns the restored names.
         """
-        host = self._attachments.attacher.host
+        host = self._host.netlink
         try:
             back = restore_names(host, {one.key: one.host_ifname for one in records})
         except NetlinkError as err:
@@ -87,22 +91,20 @@ class EndedContainers:
 
     async def _release(self, record: Attachment) -> bool:
         """Release the addresses of an ended container; return False if another try is needed."""
-        attachments = self._attachments
-        if attachments.busy(record.container):
+        if self._registry.is_locked(record.container):
             return False
-        async with attachments.alone_with(record.container):
-            if attachments.get(*record.key) != record or _has_link(record):
+        async with self._registry.lock(record.container) as locked:
+            if locked.get(record.ifname) != record or _has_link(record):
                 return True  # the container is back
             addresses = " ".join(map(str, record.addresses))
             name_again = {record.key: record.host_ifname}
             try:
-                if await attachments.in_thread(
-                    partial(restore_names, attachments.attacher.host, name_again)
-                ):
+                if await self._host.run(restore_names, self._host.netlink, name_again):
                     return True  # the container still runs; only its host end was renamed
-                if await attachments.in_thread(partial(attachments.other_ipams.release, [record])):
+                if await self._host.run(self._allocations.other_ipams.release, [record]):
                     return False
-                await attachments.forget(record)
+                with anyio.CancelScope(shield=True):
+                    await Detaching(locked, self._host, self._allocations).remove(record)
             except WeftError as err:
                 log.warning(
                     "addresses of an ended container not released, trying again",

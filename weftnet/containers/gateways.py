@@ -22,9 +22,12 @@ import anyio
 from weftnet.base.errors import ConfigError, NetlinkError, WeftError
 from weftnet.base.log import kv
 from weftnet.containers.attachments import Attachments
+from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment
+from weftnet.containers.registry import AttachmentRegistry
+from weftnet.host.files import HostFiles
 from weftnet.host.gateways import give_gateway, given_gateways
-from weftnet.ipam.addresses import expose_ident
+from weftnet.ipam.addresses import Addresses, expose_ident
 from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
@@ -51,12 +54,16 @@ class GatewayKeeper:
 
     def __init__(
         self,
-        attachments: Attachments,
+        registry: AttachmentRegistry,
+        host: HostAccess,
+        allocator: Addresses | None,
         state: StateStore,
         own: str,
         on_restored: Callable[[], None],
     ) -> None:
-        self._attachments = attachments
+        self._registry = registry
+        self._host = host
+        self._allocator = allocator
         self._state = state
         self._own = own
         self._on_restored = on_restored
@@ -81,16 +88,14 @@ class GatewayKeeper:
 
     async def _remember(self) -> None:
         """Load the gateways that earlier runs of the node knew."""
-        stored = await self._attachments.in_thread(lambda: self._state.setting(_SETTING))
+        stored = await self._host.run(self._state.setting, _SETTING)
         for word in (stored or "").split():
             bridge, _, address = word.partition("=")
             self._stored.add((bridge, IPv4Interface(address)))
         self._known |= self._stored
-        if (
-            self._attachments.addresses is not None
-        ):  # earlier releases stored them only in the allocator
+        if self._allocator is not None:  # earlier releases stored them only in the allocator
             for bridge in self._bridges():
-                held = await self._attachments.addresses.lookup(expose_ident(bridge), _EVERYWHERE)
+                held = await self._allocator.lookup(expose_ident(bridge), _EVERYWHERE)
                 self._known |= {(bridge, address) for address in held}
 
     async def look(self) -> None:
@@ -103,7 +108,7 @@ class GatewayKeeper:
         bridges = self._bridges()
         if not bridges and not self._known:
             return
-        given, missing = await self._attachments.in_thread(lambda: _compare(self._known, bridges))
+        given, missing = await self._host.run(_compare, self._known, bridges)
         for bridge, address in missing:
             log.warning(
                 "missing gateway address put back", extra=kv(bridge=bridge, addr=str(address))
@@ -112,11 +117,11 @@ class GatewayKeeper:
             self._on_restored()
         self._known = {each for each in (*given, *self._known) if each[0] in bridges}
         if self._known != self._stored:
-            await self._attachments.in_thread(lambda: self._store(self._known))
+            await self._host.run(self._store, self._known)
             self._stored = set(self._known)
 
     def _bridges(self) -> set[str]:
-        return {record.bridge for record in self._attachments.records} - {self._own}
+        return {record.bridge for record in self._registry.records} - {self._own}
 
     def _store(self, gateways: set[Gateway]) -> None:
         text = " ".join(sorted(f"{bridge}={address}" for bridge, address in gateways))
@@ -145,13 +150,13 @@ async def is_gateway(attachments: Attachments, bridge: str, address: IPv4Address
     """
     near = [
         record
-        for record in attachments.records
+        for record in attachments.registry.records
         if record.bridge == bridge and any(_holds(each, address) for each in record.addresses)
     ]
     if any(route.gateway == address for record in near for route in record.routes):
         return True
-    return await attachments.in_thread(
-        lambda: any(_sends_to(attachments, one, address) for one in near)
+    return await attachments.host.run(
+        lambda: any(_sends_to(attachments.host.files, one, address) for one in near)
     )
 
 
@@ -159,7 +164,7 @@ def _holds(each: object, address: IPv4Address) -> bool:
     return isinstance(each, IPv4Interface) and address in each.network
 
 
-def _sends_to(attachments: Attachments, record: Attachment, address: IPv4Address) -> bool:
+def _sends_to(files: HostFiles, record: Attachment, address: IPv4Address) -> bool:
     def gateways() -> set[str]:
         with RouteSocket() as inside:
             link = find_link(inside, record.ifname)
@@ -169,7 +174,7 @@ def _sends_to(attachments: Attachments, record: Attachment, address: IPv4Address
             return {str(route.get_attr("RTA_GATEWAY")) for route in found}
 
     try:
-        with attachments.files.netns(record.netns) as netns:
+        with files.netns(record.netns) as netns:
             return netns.ident == record.netns_id and str(address) in netns.run(gateways)
     except WeftError:
         return True

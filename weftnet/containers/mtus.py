@@ -19,8 +19,9 @@ from msgspec.structs import replace
 from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.warnings import NodeWarning, WarningCode
-from weftnet.containers.attachments import Attachments
+from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment
+from weftnet.containers.registry import AttachmentRegistry, LockedContainer
 from weftnet.host.files import HostFiles
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import Link, find_link, find_link_of, set_mtu
@@ -92,8 +93,11 @@ def resize(host: RouteSocket, end: Link, netns: Netns, mtu: int) -> str:
 class MtuKeeper:
     """The task that keeps the MTUs of containers on ``bridge`` equal."""
 
-    def __init__(self, attachments: Attachments, state: StateStore, bridge: str) -> None:
-        self._attachments = attachments
+    def __init__(
+        self, registry: AttachmentRegistry, host: HostAccess, state: StateStore, bridge: str
+    ) -> None:
+        self._registry = registry
+        self._host = host
         self._state = state
         self._bridge = bridge
         self._mtu = 0
@@ -129,38 +133,43 @@ class MtuKeeper:
         return (NodeWarning(WarningCode.CONTAINER_MTU, text, remedy),)
 
     def _ours(self) -> list[Attachment]:
-        return [each for each in self._attachments.records if each.bridge == self._bridge]
+        return [each for each in self._registry.records if each.bridge == self._bridge]
 
     async def _follow(self, mtu: int) -> None:
-        attachments = self._attachments
-        before = await attachments.in_thread(partial(self._state.setting, _SETTING))
-        with RouteSocket() as host:
-            namespaces = Namespaces(host, attachments.files)
-            for key in [each.key for each in self._ours()]:
-                async with attachments.alone_with(key[0]):
-                    record = attachments.get(*key)
+        before = await self._host.run(self._state.setting, _SETTING)
+        with RouteSocket() as netlink:
+            namespaces = Namespaces(netlink, self._host.files)
+            for container, ifname in [each.key for each in self._ours()]:
+                async with self._registry.lock(container) as locked:
+                    record = locked.get(ifname)
                     # an adopted container's record has no namespace
                     if record is None or (record.netns and str(record.mtu) != before):
                         continue
                     if record.mtu != mtu:
-                        await self._change(host, namespaces, replace(record, mtu=mtu))
+                        await self._change(locked, netlink, namespaces, replace(record, mtu=mtu))
         if before != str(mtu):
-            await attachments.in_thread(partial(self._remember, mtu))
+            await self._host.run(self._remember, mtu)
         self._mtu = mtu
 
-    async def _change(self, host: RouteSocket, namespaces: Namespaces, record: Attachment) -> None:
+    async def _change(
+        self,
+        locked: LockedContainer,
+        netlink: RouteSocket,
+        namespaces: Namespaces,
+        record: Attachment,
+    ) -> None:
         def change() -> None:
-            if (end := find_link(host, record.host_ifname)) is not None:
+            if (end := find_link(netlink, record.host_ifname)) is not None:
                 with namespaces.of(end) as netns:
-                    resize(host, end, netns, record.mtu)
+                    resize(netlink, end, netns, record.mtu)
 
         fields = partial(kv, container=record.container, ifname=record.ifname, mtu=record.mtu)
         try:
-            await self._attachments.in_thread(change)
+            await self._host.run(change)
         except WeftError as err:
             log.warning("MTU of a container not changed", extra=fields(err=str(err)))
             return
-        await self._attachments.rewrite(record)
+        await locked.put(record)
         log.info("MTU of a container changed", extra=fields())
 
     def _remember(self, mtu: int) -> None:

@@ -31,7 +31,9 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import AllocationError
 from weftnet.base.log import kv
+from weftnet.containers.allocations import Allocations
 from weftnet.containers.attachments import Attachments
+from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.inventory import (
     HostEnd,
@@ -62,6 +64,7 @@ class Found(msgspec.Struct):
     bridge that are held under the ident of another bridge.
     """
 
+    store: AttachmentStore
     alive: list[Attachment] = msgspec.field(default_factory=list)
     gone: list[Attachment] = msgspec.field(default_factory=list)
     adopted: set[Key] = msgspec.field(default_factory=set)
@@ -101,7 +104,7 @@ def prepare(
     records = {record.key: record for record in store.load()}
     by_link = {record.host_ifname: record for record in records.values()}
     _restore_names(attacher.host, records.values())
-    found = Found(gateways=_own_gateways(attacher.host, bridge, holder))
+    found = Found(store, gateways=_own_gateways(attacher.host, bridge, holder))
     ends: dict[Key, HostEnd] = {}
     others: list[HostEnd] = []
     for end in host_ends(attacher.host):
@@ -168,19 +171,19 @@ def _restore_names(host: RouteSocket, records: Iterable[Attachment]) -> None:
         log.warning("renamed interface of a container has its name back", extra=kv(ifname=name))
 
 
-async def release_leftovers(found: Found, attachments: Attachments) -> None:
+async def release_leftovers(found: Found, host: HostAccess, allocations: Allocations) -> None:
     """Release the addresses that other IPAMs and plugins gave to containers that are gone.
 
     This comes before :func:`settle`, which deletes the records of these containers.
     """
-    work, others = attachments.in_thread, attachments.other_ipams
-    found.kept = await work(lambda: others.release(found.gone))
-    await work(others.release_lent)
-    if await work(others.rebooted):
-        if attachments.addresses is None:
+    others = allocations.other_ipams
+    found.kept = await host.run(others.release, found.gone)
+    await host.run(others.release_lent)
+    if await host.run(others.rebooted):
+        if allocations.allocator is None:
             return  # left to the next run in which this node allocates addresses
-        await others.release_recorded(attachments.addresses)
-    await work(others.remember_boot)
+        await others.release_recorded(allocations.allocator)
+    await host.run(others.remember_boot)
 
 
 async def settle(found: Found, attachments: Attachments) -> None:
@@ -191,60 +194,49 @@ async def settle(found: Found, attachments: Attachments) -> None:
     Raises:
         ConfigError: the records cannot be written.
     """
-    store = attachments.store
+    host, allocations = attachments.host, attachments.allocations
     for record in found.gone:
         log.info("container is gone, releasing its addresses", extra=_fields(record))
         try:
-            await _release_gone(attachments, record)
+            await allocations.release_all(record)
         except AllocationError as err:
             log.warning("address not released", extra=_fields(record, err))
             continue
-        if record.key in found.kept:
-            continue
-        await attachments.in_thread(lambda record=record: store.delete(record))  # type: ignore[misc]
+        if record.key not in found.kept:
+            await host.run(found.store.delete, record)
     for record in found.alive:
-        await _settle_one(attachments, record, adopted=record.key in found.adopted)
-    attachments.begin(record.finished() for record in found.alive)
+        await _claim(allocations, record)
+        adopted = record.key in found.adopted
+        if adopted or record.under_way is not None:
+            log.warning(
+                "container found attached without a record"
+                if adopted
+                else "attachment found unfinished",
+                extra=_fields(record),
+            )
+            await host.run(found.store.put, record.finished())
+    attachments.registry.open(record.finished() for record in found.alive)
 
 
-async def _release_gone(attachments: Attachments, record: Attachment) -> None:
-    gone: tuple[Interface, ...] = record.addresses
+async def _claim(allocations: Allocations, record: Attachment) -> None:
+    """Claim the addresses of an existing attachment; release those of an unfinished change."""
+    if allocations.allocator is None:
+        return
+    held = await allocations.held(record.ident)
     if record.under_way is not None:
-        keep = {each.ip for each in record.under_way}
-        gone = (
-            *gone,
-            *(each for each in await attachments.held(record.ident) if each.ip not in keep),
-        )
-    for address in dict.fromkeys(gone):
-        await attachments.release(record.ident, address)
-
-
-async def _settle_one(attachments: Attachments, record: Attachment, *, adopted: bool) -> None:
-    addresses = attachments.addresses
-    if addresses is not None:
-        held = await attachments.held(record.ident)
-        if record.under_way is not None:
-            keep = {each.ip for each in (*record.under_way, *record.addresses)}
-            for each in held:
-                if each.ip not in keep:
-                    await attachments.release(record.ident, each)
-        for address in record.addresses:
-            if isinstance(address, IPv4Interface) and address not in held:
-                try:
-                    await addresses.claim(record.ident, address, no_error_on_unknown=True)
-                except AllocationError as err:
-                    log.error(
-                        "container uses an address that cannot be claimed for it",
-                        extra=_fields(record, err),
-                    )
-    if adopted or record.under_way is not None:
-        log.warning(
-            "container found attached without a record"
-            if adopted
-            else "attachment found unfinished",
-            extra=_fields(record),
-        )
-        await attachments.in_thread(lambda: attachments.store.put(record.finished()))
+        keep = {each.ip for each in (*record.under_way, *record.addresses)}
+        for each in held:
+            if each.ip not in keep:
+                await allocations.release(record.ident, each)
+    for address in record.addresses:
+        if isinstance(address, IPv4Interface) and address not in held:
+            try:
+                await allocations.allocator.claim(record.ident, address, no_error_on_unknown=True)
+            except AllocationError as err:
+                log.error(
+                    "container uses an address that cannot be claimed for it",
+                    extra=_fields(record, err),
+                )
 
 
 def _is_half_made(end: HostEnd, records: Iterable[Attachment]) -> bool:

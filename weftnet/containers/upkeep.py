@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 
 import anyio
@@ -35,11 +36,18 @@ class Upkeep:
     ) -> None:
         self.attachments = attachments
         self._found = found
-        self._ports = PortWatch(attachments)
-        self.ended = EndedContainers(attachments)
+        registry, host, allocations = (
+            attachments.registry,
+            attachments.host,
+            attachments.allocations,
+        )
+        self._ports = PortWatch(registry, host)
+        self.ended = EndedContainers(registry, host, allocations)
         #: Its owner runs it, since only that knows the MTU of new containers.
-        self.mtus = MtuKeeper(attachments, state, own_bridge)
-        self._gateways = GatewayKeeper(attachments, state, own_bridge, on_gateway)
+        self.mtus = MtuKeeper(registry, host, state, own_bridge)
+        self._gateways = GatewayKeeper(
+            registry, host, allocations.allocator, state, own_bridge, on_gateway
+        )
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
 
@@ -49,7 +57,7 @@ class Upkeep:
         Raises:
             ConfigError: the records of existing attachments cannot be written.
         """
-        await release_leftovers(self._found, self.attachments)
+        await release_leftovers(self._found, self.attachments.host, self.attachments.allocations)
         await settle(self._found, self.attachments)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._ports.run)
@@ -64,15 +72,16 @@ class Upkeep:
 
     def view(self) -> AttachmentsView:
         """Return the numbers of attachments and operations, with all warnings about them."""
-        view = self.attachments.view()
-        return replace(view, warnings=(*view.warnings, *self.mtus.warnings()))
+        repairs = self._ports.repairs
+        warnings = (*repairs.warnings(time.monotonic()), *self.mtus.warnings())
+        return replace(self.attachments.view(), repairs=repairs.count, warnings=warnings)
 
     def look_at_bridges(self) -> None:
         """Check ports, gateways and ended containers after links or addresses have changed.
 
         Ports are checked only if a bridge is new.
         """
-        names = {record.bridge for record in self.attachments.records}
+        names = {record.bridge for record in self.attachments.registry.records}
         found = {name: index_of(name) for name in names}
         if any(index not in (0, self._bridges.get(name)) for name, index in found.items()):
             self._ports.look_soon()

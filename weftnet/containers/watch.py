@@ -12,16 +12,17 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterable, Mapping
-from functools import partial
 from typing import Final
 
 import anyio
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
-from weftnet.containers.attachments import Attachments
+from weftnet.containers.host_access import HostAccess
 from weftnet.containers.ports import PortEvents, list_ports
 from weftnet.containers.records import Attachment
+from weftnet.containers.registry import AttachmentRegistry
+from weftnet.containers.repairs import Repairs
 from weftnet.containers.verify import guard_port, is_in_order, mend_host_end
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import Link
@@ -39,8 +40,10 @@ _BUSY_S: Final = 0.5
 class PortWatch:
     """The task that repairs containers' ports. Runs in the event loop's thread."""
 
-    def __init__(self, attachments: Attachments) -> None:
-        self._attachments = attachments
+    def __init__(self, registry: AttachmentRegistry, host: HostAccess) -> None:
+        self.repairs = Repairs()
+        self._registry = registry
+        self._host = host
         self._waiting = anyio.CancelScope()
         self._all_due = True  # ports may have changed while the node did not run
         #: Port → time of its next check.
@@ -81,9 +84,9 @@ class PortWatch:
             NetlinkError: the kernel refused to list its links.
         """
         self._due.clear()
-        ports = {port.name: port for port in await self._attachments.in_thread(list_ports)}
-        records = {record.host_ifname: record for record in self._attachments.records}
-        changed = await self._attachments.in_thread(partial(_guard, ports.keys() & records.keys()))
+        ports = {port.name: port for port in await self._host.run(list_ports)}
+        records = {record.host_ifname: record for record in self._registry.records}
+        changed = await self._host.run(_guard, ports.keys() & records.keys())
         return changed + await self._repair(_wrong(ports, records))
 
     async def _look_at(self, news: Mapping[str, Link], now: float) -> None:
@@ -91,7 +94,7 @@ class PortWatch:
         for port in due:
             del self._due[port]
         if news or due:
-            records = {record.host_ifname: record for record in self._attachments.records}
+            records = {record.host_ifname: record for record in self._registry.records}
             again = [records[port] for port in due if port in records and port not in news]
             await self._repair([*_wrong(news, records), *again])
 
@@ -99,23 +102,23 @@ class PortWatch:
         changed: list[str] = []
         for record in records:
             port, now = record.host_ifname, time.monotonic()
-            due_s = self._attachments.repairs.due_at(port, now)
-            if self._attachments.busy(record.container):
+            due_s = self.repairs.due_at(port, now)
+            if self._registry.is_locked(record.container):
                 due_s = now + _BUSY_S
             if due_s > now:
                 self._due[port] = due_s
                 continue
-            host = self._attachments.attacher.host
-            mend = partial(mend_host_end, host, record.wanted(), host_name=port)
             try:
-                found = await self._attachments.in_thread(mend)
+                found = await self._host.run(
+                    mend_host_end, self._host.netlink, record.wanted(), host_name=port
+                )
             except NetlinkError as err:
                 fields = kv(container=record.container, ifname=port, err=err)
                 log.warning("container's port not repaired", extra=fields)
                 continue
             if found:
                 what = ", ".join(found)
-                self._attachments.repairs.note(port, record.container, what, now)
+                self.repairs.note(port, record.container, what, now)
                 fields = kv(container=record.container, what=what)
                 log.info("container's port repaired", extra=fields)
             changed += found

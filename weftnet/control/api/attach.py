@@ -17,7 +17,6 @@ client disconnects. 400: the request is wrong, 409: the interface is taken, 500:
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -29,7 +28,6 @@ from weftnet.base.errors import ConfigError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Owned, audit
-from weftnet.containers.interfaces import Attacher
 from weftnet.containers.inventory import read_addresses
 from weftnet.containers.records import Attachment
 from weftnet.control.api.caller import caller_of
@@ -41,6 +39,7 @@ from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
+from weftnet.linux.rtnetlink import RouteSocket
 
 _JSON: Final = "application/json"
 _CLIENT_GONE: Final = 499
@@ -135,7 +134,7 @@ class _Pages:
             )
         if made is None:
             return Response(status_code=_CLIENT_GONE)
-        requested = self._attachments.requested(made, specs)
+        requested = self._attachments.allocations.requested(made, specs)
         return _json(record(made) | {"Requested": list(map(str, requested))})
 
     async def detach(self, request: Request) -> Response:
@@ -158,9 +157,9 @@ class _Pages:
 
     async def listed(self, _: Request) -> Response:
         """Return all attachments, and the bridge's own addresses."""
-        look = partial(_expose, self._attachments.attacher, self._host.bridge)
-        expose = await self._attachments.in_thread(look)
-        found = list(map(record, self._attachments.records))
+        host = self._attachments.host
+        expose = await host.run(_expose, host.netlink, self._host.bridge)
+        found = list(map(record, self._attachments.registry.records))
         return _json({"Attachments": found, "Expose": expose})
 
     async def audit(self, _: Request) -> Response:
@@ -176,14 +175,14 @@ class _Pages:
             raise ConfigError(f'netns: "{path}" is not an absolute path')
         if pid < 0:
             raise ConfigError(f"pid: {pid} is not the id of a process")
-        return self._attachments.files.netns(path or f"/proc/{pid}/ns/net")
+        return self._attachments.host.files.netns(path or f"/proc/{pid}/ns/net")
 
 
-def _expose(attacher: Attacher, bridge: str) -> dict[str, Any]:
-    link = find_link(attacher.host, bridge)
+def _expose(netlink: RouteSocket, bridge: str) -> dict[str, Any]:
+    link = find_link(netlink, bridge)
     if link is None:
         return {"Mac": "", "Addresses": []}
-    found = attacher.host.one(req.list_addresses(link.index)).found
+    found = netlink.one(req.list_addresses(link.index)).found
     return {"Mac": link.mac, "Addresses": list(map(str, read_addresses(found, link.index)))}
 
 

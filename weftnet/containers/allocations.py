@@ -1,0 +1,98 @@
+"""The addresses of attachments in the node's allocator and in other IPAMs."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable
+from ipaddress import IPv4Interface, IPv4Network
+from typing import Final, Protocol
+
+from weftnet.base.errors import (
+    ConfigError,
+    NotHeldError,
+)
+from weftnet.containers.records import Attachment, Key
+from weftnet.host.address_spec import AddressSpec, FixedAddress
+from weftnet.ipam.addresses import Addresses
+from weftnet.linux.link_requests import Interface
+
+NO_IPAM: Final = "IP address allocation must be enabled to use 'net:'"
+_EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
+
+
+class OtherIpams(Protocol):
+    """The addresses that containers have from other IPAMs, or by other plugins.
+
+    Methods that are not async block.
+    """
+
+    @property
+    def idents(self) -> Collection[str]:
+        """The idents under which the node's allocator holds addresses for other plugins."""
+
+    def serve(self, record: Attachment) -> bool:
+        """Tell whether an attachment has its addresses from another IPAM."""
+
+    def release(self, gone: Iterable[Attachment]) -> set[Key]:
+        """Release the addresses of these attachments; return the keys of those that failed."""
+
+    def release_lent(self) -> None:
+        """Release addresses that ``weft-host-local`` gave to other plugins before this boot."""
+
+    def rebooted(self) -> bool:
+        """Tell whether the host was rebooted since the last call of :meth:`remember_boot`."""
+
+    def remember_boot(self) -> None:
+        """Store the current boot's identifier, once all addresses of earlier boots are released."""
+
+    async def release_recorded(self, addresses: Addresses) -> None:
+        """Release addresses that the node's own allocator gave to other plugins' containers."""
+
+
+class Allocations:
+    """The addresses of attachments. ``allocator`` is None on a node without IPAM."""
+
+    def __init__(self, allocator: Addresses | None, other_ipams: OtherIpams) -> None:
+        self.allocator = allocator
+        self.other_ipams = other_ipams
+
+    async def held(self, ident: str) -> tuple[Interface, ...]:
+        """Return all addresses that are allocated to an ident, also those outside the range."""
+        if self.allocator is None:
+            return ()
+        return tuple(await self.allocator.lookup(ident, _EVERYWHERE))
+
+    async def release(self, ident: str, address: Interface) -> None:
+        """Release an address; do nothing if it is not allocated."""
+        if self.allocator is not None and isinstance(address, IPv4Interface):
+            with contextlib.suppress(NotHeldError):
+                await self.allocator.free(ident, address.ip)
+
+    async def release_all(self, record: Attachment) -> None:
+        """Release the addresses of an attachment, also those that an unfinished change left."""
+        addresses = record.addresses
+        if record.under_way is not None:
+            unrelated = {each.ip for each in record.under_way}
+            held = await self.held(record.ident)
+            addresses = (*addresses, *(each for each in held if each.ip not in unrelated))
+        for address in dict.fromkeys(addresses):
+            await self.release(record.ident, address)
+
+    def matches(self, address: Interface, spec: AddressSpec) -> bool:
+        """Return whether ``spec`` names this address or its subnet.
+
+        Raises:
+            ConfigError: it names the default subnet, and the node has no IPAM.
+        """
+        if isinstance(spec, FixedAddress):
+            return address == spec.address
+        if spec.subnet is not None:
+            return address.network == spec.subnet
+        if self.allocator is None:
+            raise ConfigError(NO_IPAM)
+        return address.network == self.allocator.default_subnet
+
+    def requested(self, record: Attachment, specs: Iterable[AddressSpec]) -> list[Interface]:
+        """Return the addresses of an attachment that ``specs`` name, in the order of ``specs``."""
+        found = [each for spec in specs for each in record.addresses if self.matches(each, spec)]
+        return list(dict.fromkeys(found))

@@ -1,0 +1,39 @@
+"""Access to the host's kernel and files for the work on attachments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, ParamSpec, TypeVar
+
+import anyio
+import anyio.to_thread
+
+from weftnet.containers.interfaces import Attacher
+from weftnet.host.files import HostFiles
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+CONCURRENCY: Final = 8
+
+
+class HostAccess:
+    """The blocking interfaces to the host, and the worker threads in which they are called.
+
+    ``files`` resolves paths of the host, such as those of network namespaces.
+    """
+
+    def __init__(self, attacher: Attacher, files: HostFiles) -> None:
+        self.attacher = attacher
+        self.netlink = attacher.host
+        self.files = files
+        self._limiter = anyio.CapacityLimiter(CONCURRENCY)
+
+    async def run(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        """Run a blocking function in a worker thread; cancellation waits for it to return.
+
+        At most :data:`CONCURRENCY` such functions run at the same time.
+        """
+        call = partial(function, *args, **kwargs)
+        return await anyio.to_thread.run_sync(call, limiter=self._limiter)

@@ -1,0 +1,163 @@
+"""The registry of a node's attachments: their records, a lock for each container, and watchers.
+
+Any task may read the registry. A record changes only through the :class:`LockedContainer` that
+:meth:`AttachmentRegistry.lock` yields, and it is on disk before readers and watchers see it.
+
+Source of truth: docs/protocol/node.md#records-and-recovery.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable
+from ipaddress import IPv4Interface
+
+import anyio
+
+from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.containers.host_access import HostAccess
+from weftnet.containers.records import Attachment, AttachmentStore, Key
+from weftnet.host.firewall.ports import Port, Ports
+
+
+class AttachmentRegistry:
+    """The records of all attachments. Call its methods in the event loop's thread."""
+
+    def __init__(self, store: AttachmentStore, host: HostAccess) -> None:
+        self._store = store
+        self._host = host
+        self._records: dict[Key, Attachment] = {}
+        self._opened = anyio.Event()
+        self._locks = KeyedLocks()
+        self._watchers: list[Callable[[Ports], None]] = []
+
+    def open(self, records: Iterable[Attachment]) -> None:
+        """Load the recovered attachments, and start to grant locks."""
+        self._records = {record.key: record for record in records}
+        self._opened.set()
+        self._notify()
+
+    @property
+    def records(self) -> list[Attachment]:
+        """The records of all attachments, oldest first."""
+        return list(self._records.values())
+
+    def get(self, container: str, ifname: str) -> Attachment | None:
+        """Return the record of one attachment, or None."""
+        return self._records.get((container, ifname))
+
+    def has_ident(self, ident: str) -> bool:
+        """Return whether an attachment has its addresses under this ident."""
+        return any(record.ident == ident for record in self._records.values())
+
+    def macs(self, bridge: str) -> list[bytes]:
+        """Return the MAC addresses of all containers on a bridge."""
+        return [
+            bytes.fromhex(record.mac.replace(":", ""))
+            for record in self._records.values()
+            if record.mac and record.bridge == bridge
+        ]
+
+    def ports(self) -> dict[str, Port]:
+        """Return the MAC and IPv4 addresses of all containers, by the names of their host ends."""
+        return {
+            record.host_ifname: Port(
+                record.mac,
+                tuple(each for each in record.addresses if isinstance(each, IPv4Interface)),
+            )
+            for record in self._records.values()
+        }
+
+    async def stored(self) -> list[Attachment]:
+        """Read the records on disk, staged ones included.
+
+        Raises:
+            ConfigError: the records cannot be read.
+        """
+        return await self._host.run(self._store.load)
+
+    def watch(self, watcher: Callable[[Ports], None]) -> None:
+        """Call ``watcher`` with :meth:`ports` once the registry is open, and after each change."""
+        self._watchers.append(watcher)
+        if self._opened.is_set():
+            watcher(self.ports())
+
+    @contextlib.asynccontextmanager
+    async def lock(self, container: str) -> AsyncIterator[LockedContainer]:
+        """Wait for the lock of a container; yield the handle that changes its records."""
+        await self._opened.wait()
+        async with self._locks.hold(container):
+            with contextlib.closing(LockedContainer(self, container)) as locked:
+                yield locked
+
+    def is_locked(self, container: str) -> bool:
+        """Return whether a task holds the lock of this container or waits for it."""
+        return self._locks.is_held(container)
+
+    def _notify(self) -> None:
+        ports = self.ports()
+        for watcher in self._watchers:
+            watcher(ports)
+
+
+class LockedContainer:
+    """The right to change the records of one container, valid while its lock is held.
+
+    A change of several steps first stages a record, so that recovery finds it after a crash, and
+    ends with :meth:`publish` or :meth:`roll_back`. Async methods raise ConfigError if the disk
+    cannot be written, and have changed nothing then.
+    """
+
+    def __init__(self, registry: AttachmentRegistry, container: str) -> None:
+        self.container = container
+        self._registry = registry
+        self._is_open = True
+
+    def close(self) -> None:
+        """Invalidate the handle."""
+        self._is_open = False
+
+    @property
+    def is_attached(self) -> bool:
+        """True if the container has any attachment."""
+        return any(record.container == self.container for record in self._registry.records)
+
+    def get(self, ifname: str) -> Attachment | None:
+        """Return the record of one of the container's interfaces, or None."""
+        return self._registry.get(self.container, ifname)
+
+    async def stage(self, record: Attachment) -> None:
+        """Write a record to disk only; readers still see the earlier one."""
+        registry = self._checked(record)
+        await registry._host.run(registry._store.put, record)
+
+    def publish(self, record: Attachment) -> None:
+        """Show a staged record to readers, and notify the watchers."""
+        registry = self._checked(record)
+        registry._records[record.key] = record
+        registry._notify()
+
+    async def roll_back(self, staged: Attachment) -> None:
+        """Replace a staged record on disk by the published one; delete it if there is none."""
+        registry = self._checked(staged)
+        if (published := self.get(staged.ifname)) is not None:
+            await self.stage(published)
+        else:
+            await registry._host.run(registry._store.delete, staged)
+
+    async def put(self, record: Attachment) -> None:
+        """Stage and publish a record."""
+        await self.stage(record)
+        self.publish(record)
+
+    async def forget(self, record: Attachment) -> None:
+        """Delete a published record, and notify the watchers."""
+        registry = self._checked(record)
+        await registry._host.run(registry._store.delete, record)
+        del registry._records[record.key]
+        registry._notify()
+
+    def _checked(self, record: Attachment) -> AttachmentRegistry:
+        if not self._is_open or record.container != self.container:
+            raise RuntimeError(f"the lock of container {record.container} is not held")
+        return self._registry
