@@ -26,6 +26,7 @@ import anyio
 import msgspec
 from anyio.abc import SocketListener, TaskStatus
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
@@ -162,14 +163,15 @@ class CniService:
                 await self._follow(watch, left)
 
     async def _follow(self, watch: FolderWatch, left: int) -> None:
-        patience_s = _RETRY_FIRST_S
+        backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         while True:
-            with anyio.move_on_after(patience_s if left else None):
+            with anyio.move_on_after(backoff.next_delay() if left else None):
                 await watch.wait()
-            before, left = left, await self._dispatcher.drain()
+            left = await self._dispatcher.drain()
             if left:
                 log.warning("releases failed, they are tried again later", extra=kv(count=left))
-            patience_s = min(2 * patience_s, _RETRY_MAX_S) if before and left else _RETRY_FIRST_S
+            else:
+                backoff.reset()
 
 
 class FolderWatch:

@@ -16,6 +16,7 @@ import anyio
 
 from weftnet.base.errors import NetlinkError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.detaching import Detaching
 from weftnet.containers.host_access import HostAccess
@@ -44,11 +45,11 @@ class EndedContainers:
         self._allocations = allocations
         #: Attachments without their host end → time at which their addresses are released.
         self._due: dict[Attachment, float] = {}
-        self._news = anyio.Event()
+        self._trigger = Trigger()
 
     def look_soon(self) -> None:
         """Look for ended containers soon, because links of the host have changed."""
-        self._news.set()
+        self._trigger.set()
 
     async def run(self) -> None:
         """Look for ended containers until cancelled.
@@ -56,11 +57,9 @@ class EndedContainers:
         That is after changes of links, when a release is due, and once a minute.
         """
         while True:
-            self._news = anyio.Event()
             await self.look(anyio.current_time())
             now = anyio.current_time()
-            with anyio.move_on_after(min((now + LOOK_S, *self._due.values())) - now):
-                await self._news.wait()
+            await self._trigger.wait(min((now + LOOK_S, *self._due.values())) - now)
 
     async def look(self, now: float) -> None:
         """Find containers that have ended, and release the addresses that are due."""

@@ -17,10 +17,9 @@ from collections.abc import Callable
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
-import anyio
-
 from weftnet.base.errors import ConfigError, NetlinkError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment
@@ -69,11 +68,11 @@ class GatewayKeeper:
         self._on_restored = on_restored
         self._known: set[Gateway] = set()
         self._stored: set[Gateway] = set()
-        self._changed = anyio.Event()
+        self._trigger = Trigger()
 
     def look_soon(self) -> None:
         """Check the gateways soon, because links or addresses of the host have changed."""
-        self._changed.set()
+        self._trigger.set()
 
     async def run(self) -> None:
         """Check the gateways at the start and after each change, until cancelled."""
@@ -83,8 +82,7 @@ class GatewayKeeper:
                 await self.look()
             except (NetlinkError, ConfigError) as err:
                 log.warning("gateway addresses of bridges not checked", extra=kv(err=err))
-            await self._changed.wait()
-            self._changed = anyio.Event()
+            await self._trigger.wait()
 
     async def _remember(self) -> None:
         """Load the gateways that earlier runs of the node knew."""

@@ -23,6 +23,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 
 #: Time between announcements, well below the ten minutes for which routers remember an address.
 PERIOD_S: Final = 240.0
@@ -52,7 +53,7 @@ class MacAnnouncer:
         self._bridge = bridge
         self._macs = macs
         self._reachable: frozenset[bytes] = frozenset()
-        self._joined = anyio.Event()
+        self._joined = Trigger()
 
     def peers_changed(self, reachable: frozenset[bytes]) -> None:
         """Take the names of all routers that frames reach now; announce soon if one is new."""
@@ -63,12 +64,9 @@ class MacAnnouncer:
     async def run(self) -> None:
         """Announce until cancelled."""
         while True:
-            with anyio.move_on_after(PERIOD_S):
-                await self._joined.wait()
-            if not self._joined.is_set():
+            if not await self._joined.wait(PERIOD_S):
                 await self._announce()
                 continue
-            self._joined = anyio.Event()
             for gap_s in GAPS_S:
                 await anyio.sleep(gap_s)
                 await self._announce()

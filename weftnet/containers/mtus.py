@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import anyio
 from msgspec.structs import replace
 
 from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment
@@ -101,23 +101,21 @@ class MtuKeeper:
         self._state = state
         self._bridge = bridge
         self._mtu = 0
-        self._due = anyio.Event()
+        self._trigger = Trigger()
 
     def check_soon(self) -> None:
         """Ask for the MTU at once, since the router may have another."""
-        self._due.set()
+        self._trigger.set()
 
     async def run(self, usual: Callable[[], int]) -> None:
         """Follow ``usual``, the MTU of new containers or 0 for unknown, until cancelled."""
         while True:
-            self._due = anyio.Event()
             if (mtu := usual()) not in (0, self._mtu):
                 try:
                     await self._follow(mtu)
                 except WeftError as err:
                     log.warning("MTU of containers not changed", extra=kv(err=str(err)))
-            with anyio.move_on_after(_POLL_S):
-                await self._due.wait()
+            await self._trigger.wait(_POLL_S)
 
     def warnings(self) -> tuple[NodeWarning, ...]:
         """Return a warning if containers have a smaller MTU than the others send with."""

@@ -21,6 +21,7 @@ from typing import Final
 import anyio
 import msgspec
 
+from weftnet.base.trigger import Trigger
 from weftnet.nameserver.answers import TCP_LEN_MAX
 from weftnet.nameserver.exchange import Exchange
 
@@ -54,7 +55,7 @@ class Questions:
         self._asked: dict[int, _Asked] = {}
         self._due: list[tuple[float, int, Question]] = []
         self._numbers = itertools.count()
-        self._rearm = anyio.Event()
+        self._rearm = Trigger()
         self._wakes_at = math.inf
         #: A socket for the next query: its server, the time when it was opened, and the socket.
         self._spare: tuple[str, float, socket.socket] | None = None
@@ -82,10 +83,9 @@ class Questions:
 
     async def _watch_time(self) -> None:
         while True:
-            self._rearm = anyio.Event()
+            self._rearm.clear()
             self._wakes_at = self._due[0][0] if self._due else math.inf
-            with anyio.move_on_after(self._wakes_at - time.monotonic()):
-                await self._rearm.wait()
+            await self._rearm.wait(self._wakes_at - time.monotonic())
             now = time.monotonic()
             while self._due and self._due[0][0] <= now:
                 _, _, question = heapq.heappop(self._due)
