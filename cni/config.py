@@ -56,7 +56,7 @@ class BaseConfig(msgspec.Struct, frozen=True):
 class WeaveIpamConfig(msgspec.Struct, frozen=True):
     """The configuration of Weave's own IPAM.
 
-    ``routes`` is None if the configuration says nothing of routes, and empty if it wants none.
+    ``routes`` is None if the configuration has no ``routes``, and empty if it wants none.
     """
 
     subnet: IPv4Network | None
@@ -101,7 +101,7 @@ def decode_object(given: bytes) -> dict[str, Any]:
 
 
 def parse_base(given: bytes) -> BaseConfig:
-    """Read and check the part of a configuration that every plugin needs.
+    """Parse and validate the part of a configuration that every plugin needs.
 
     Raises:
         CniError: code 6, it is not a JSON object; 1, its version is not supported; 7, the name of
@@ -129,7 +129,7 @@ def patience(timeout_s: float) -> float:
 
 
 def timeout_of(raw: Mapping[str, Any]) -> float:
-    """Return the configured time-out of a call in seconds."""
+    """Return the configured timeout of a call in seconds."""
     value = raw.get("timeout")
     if value is None:
         return DEFAULT_TIMEOUT_S
@@ -141,7 +141,7 @@ def timeout_of(raw: Mapping[str, Any]) -> float:
 
 
 def status_grace_of(raw: Mapping[str, Any]) -> float:
-    """Return the seconds for which STATUS stays good after the node last served containers."""
+    """Return the seconds for which STATUS still succeeds after the node last served containers."""
     found = fields.number(raw, "statusGrace", high=_GRACE_MAX_S)
     return DEFAULT_GRACE_S if found is None else found
 
@@ -211,7 +211,7 @@ def _requested_mac(raw: Mapping[str, Any], args: Mapping[str, str]) -> str:
 def parse_weave_net(
     base: BaseConfig, args: Mapping[str, str], own_bridge: str = DEFAULT_BRIDGE
 ) -> WeaveNetConfig:
-    """Read and check the configuration of ``weave-net``.
+    """Parse and validate the configuration of ``weave-net``.
 
     ``args`` holds the pairs of CNI_ARGS. A network that names no bridge gets ``own_bridge``, that
     of the node.
@@ -254,7 +254,7 @@ def parse_weave_net(
 
 
 def parse_weave_ipam(base: BaseConfig, args: Mapping[str, str]) -> WeaveIpamConfig:
-    """Read and check the configuration of Weave's own IPAM.
+    """Parse and validate the configuration of Weave's own IPAM.
 
     Raises:
         CniError: code 7, a value is invalid; code 4, CNI_ARGS are.

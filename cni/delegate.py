@@ -40,10 +40,10 @@ class Foreign:
         self._files = files
 
     async def add(self, call: Call) -> Result:
-        """Carry out the plugin's ADD; after a failure carry out its DEL, too.
+        """Run the plugin's ADD; after a failure run its DEL, too.
 
         Raises:
-            CniError: as :meth:`_run`; also if the plugin gives no address.
+            CniError: as :meth:`_run`; also if the plugin returns no address.
         """
         try:
             stdout = await self._run(call, "ADD")
@@ -70,19 +70,19 @@ class Foreign:
             raise
 
     async def delete(self, call: Call) -> None:
-        """Carry out the plugin's DEL."""
+        """Run the plugin's DEL."""
         await self._pass(call, "DEL")
 
     async def check(self, call: Call) -> None:
-        """Carry out the plugin's CHECK."""
+        """Run the plugin's CHECK."""
         await self._pass(call, "CHECK")
 
     async def collect(self, call: Call) -> None:
-        """Carry out the plugin's GC."""
+        """Run the plugin's GC."""
         await self._pass(call, "GC")
 
     async def status(self, call: Call) -> None:
-        """Carry out the plugin's STATUS."""
+        """Run the plugin's STATUS."""
         await self._pass(call, "STATUS")
 
     async def _pass(self, call: Call, command: str) -> None:
@@ -157,7 +157,7 @@ async def _start(argv: list[str], environment: dict[str, str]) -> anyio.abc.Proc
             if err.errno != errno.ETXTBSY or not left:
                 reason = err.strerror or str(err)
                 raise CniError(Code.GENERAL, f"cannot run {argv[-1]}", reason) from err
-        await anyio.sleep(_BUSY_PAUSE_S)  # the executable is being written at this moment
+        await anyio.sleep(_BUSY_PAUSE_S)  # the executable is being written
     raise AssertionError("the last round returns or raises")
 
 

@@ -61,7 +61,7 @@ log = logging.getLogger(__name__)
 _OF_ONE: Final = ("ADD", "DEL", "CHECK")
 #: The time between a call's two limits. The stub waits for three seconds more than configured.
 _GRACE_S: Final = 1.0
-#: Errors of a request that it will have again at each attempt.
+#: Errors that a retry of the same request cannot resolve.
 _HOPELESS: Final = (
     Code.UNDECODABLE,
     Code.INVALID_CONFIG,
@@ -75,7 +75,7 @@ Admission = Callable[[Request], Awaitable[None]]
 
 
 class Follower(Protocol):
-    """A watch over containers that may end without a DEL."""
+    """A watch of containers that may end without a DEL."""
 
     def begin(self, request: Request, netns_fd: int | None) -> None:
         """Watch the container of a successful ADD."""
@@ -89,7 +89,7 @@ class Dispatcher:
 
     ``plugins`` maps the name by which a runtime calls the stub to the plugin. ``readiness`` returns
     the node's problem, if it has one.
-    ``admission`` is awaited before the answer to a successful ADD, after which the container's
+    ``admission`` is awaited before the response to a successful ADD, after which the container's
     programs start.
     """
 
@@ -111,7 +111,7 @@ class Dispatcher:
         self._locks = KeyedLocks()
 
     async def handle(self, request: Request, netns_fd: int | None) -> Answer:
-        """Serve one call; an error becomes an answer, too."""
+        """Serve one call; an error becomes a response, too."""
         begin = time.monotonic()
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
@@ -120,7 +120,7 @@ class Dispatcher:
             answer = _failed(err, request)
             _log_failure(request, err)
         except Exception as err:
-            # a bug of ours: the runtime gets an error, and the node goes on
+            # a bug of ours: the runtime gets an error, and the node keeps running
             log.exception("CNI call failed by an internal error", extra=kv(command=command))
             internal = CniError(Code.INTERNAL, "internal error", f"{type(err).__name__}: {err}")
             answer = _failed(internal, request)
@@ -131,13 +131,13 @@ class Dispatcher:
         return answer
 
     async def overdue(self, request: Request) -> Answer:
-        """Wait until the call's time is over; return an answer that names what it waits for."""
+        """Wait until the call times out; return an error response that names the cause."""
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
             timeout_s = timeout_of(decode_object(request.config))
         except CniError:
             timeout_s = DEFAULT_TIMEOUT_S
-        # a DEL that is late gets time to be written down, and so to succeed
+        # a DEL that is late gets time to be stored as pending, and so to succeed
         await anyio.sleep(timeout_s + _GRACE_S if command == "DEL" else timeout_s)
         problem = None if self._readiness is None else self._readiness()
         error = _not_done(command, timeout_s, "" if problem is None else problem.reason)
@@ -205,7 +205,7 @@ class Dispatcher:
         return None
 
     def _require_ready(self, call: Call) -> None:
-        """Refuse STATUS while the node has a problem; :class:`Served` has the reasons.
+        """Fail STATUS while the node has a problem; :class:`Served` has the reasons.
 
         Raises:
             CniError: the node has a problem. With ``statusGrace`` above 0 this holds only for a
@@ -222,7 +222,7 @@ class Dispatcher:
         """Write a failed DEL to the disk, so that neither an address leaks nor a pod hangs.
 
         Raises:
-            CniError: the request is invalid, another plugin refused it, or the disk did.
+            CniError: the request is invalid, another plugin failed, or the disk write did.
         """
         if isinstance(error, DelegateError) or error.code in (
             Code.BAD_ENVIRONMENT,
@@ -235,21 +235,21 @@ class Dispatcher:
             raise CniError(
                 Code.TRY_AGAIN,
                 error.message,
-                f"{error.details}; and the release cannot be written down: {err}".lstrip("; "),
+                f"{error.details}; and the release cannot be stored: {err}".lstrip("; "),
             ) from err
-        call.notes.append(f"the release waits and is tried again: {error}")
+        call.notes.append(f"the release is pending and will be retried: {error}")
         log.warning(
-            "release failed, it is tried again later",
+            "release failed, will retry",
             extra=kv(container=call.container_id, ifname=call.ifname, err=error),
         )
 
     async def _release_first(self, container_id: str) -> None:
-        """Carry out the pending releases of a container, before it gets a new address."""
+        """Run the pending releases of a container, before it gets a new address."""
         for entry in await self._pending.of_container(container_id):
             await self._release(entry)
 
     async def drain(self) -> int:
-        """Carry out the pending releases; return the number of those that have to wait on."""
+        """Run the pending releases; return the number of those that remain pending."""
         left = 0
         for entry in await self._pending.entries():
             container_id = entry.request.variables.get("CNI_CONTAINERID", "")
@@ -268,9 +268,9 @@ class Dispatcher:
         except (CniError, TimeoutError) as err:
             details = kv(file=entry.path.name, err=err)
             if not isinstance(err, CniError) or err.code not in _HOPELESS:
-                log.warning("release failed, it is tried again later", extra=details)
+                log.warning("release failed, will retry", extra=details)
                 return False
-            log.warning("release given up, since the request is not valid", extra=details)
+            log.warning("release dropped, its request is invalid", extra=details)
         await self._pending.done(entry)
         return True
 
@@ -293,7 +293,7 @@ def _log_failure(request: Request, err: CniError) -> None:
 
 
 async def _run(plugin: Plugin, call: Call) -> Result | None:
-    """Carry out the command of a call.
+    """Run the command of a call.
 
     Raises:
         CniError: the command failed; any other error of ours is translated.

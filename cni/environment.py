@@ -75,7 +75,7 @@ def check_ifname(ifname: str) -> None:
 
 
 def parse_environment(variables: Mapping[str, str]) -> Environment:
-    """Read and check the environment variables of one call.
+    """Parse and validate the environment variables of one call.
 
     Raises:
         CniError: code 4; the message names all missing variables, or the first invalid one.

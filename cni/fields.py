@@ -135,13 +135,13 @@ def network(value: object, where: str, key: str, *, strict: bool = True) -> Netw
         raise wrong(where, key, "network address with prefix length", value) from err
 
 
-@lru_cache(maxsize=256)  # each call of a plugin brings the same few
+@lru_cache(maxsize=256)  # every plugin call has the same few
 def _parse_network(text: str, strict: bool) -> Network:
     return ip_network(text, strict=strict)
 
 
 def mac(value: str, where: str, key: str) -> str:
-    """Read the MAC address of an interface; return it in small letters and with colons."""
+    """Read the MAC address of an interface; return it in lower case and with colons."""
     if _MAC.fullmatch(value) is None:
         raise wrong(where, key, "MAC address", value)
     octets = bytes.fromhex(re.sub("[:.-]", "", value))
@@ -159,7 +159,7 @@ def _string(value: object) -> str:
 def requested_names(raw: Mapping[str, Any], args: Mapping[str, str]) -> tuple[str, ...]:
     """Return the names that a runtime gives a container.
 
-    ``raw`` is the network's configuration, ``args`` are the pairs of CNI_NAMES. Podman and runtimes
+    ``raw`` is the network's configuration, ``args`` are the pairs of CNI_ARGS. Podman and runtimes
     of pods name a container by ``K8S_POD_NAME``, nerdctl by ``NERDCTL_CNI_DHCP_HOSTNAME``. The
     capability ``aliases`` has further names, as one list or as a list for each network.
     """

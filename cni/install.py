@@ -51,7 +51,7 @@ _CONFIG_LEN_MAX: Final = 1 << 20
 
 
 class Wishes(msgspec.Struct, frozen=True):
-    """The contents wanted for a configuration.
+    """The options of the network configuration list.
 
     The defaults apply where a path is None or ``bridge`` is "".
     """
@@ -109,7 +109,7 @@ def install_plugins(folder: Path, version: str, into: Installed, stub: Path = ST
         except OSError as err:
             _discard(fresh)
             raise _refused("--plugin-dir", link, err) from err
-        into.done.append(f"{link} now leads to {target.name}")
+        into.done.append(f"{link} now links to {target.name}")
     _sync(folder)
     for old in _plugins_in(folder):
         if old != target:
@@ -144,9 +144,9 @@ def _plugins_in(folder: Path) -> Iterator[Path]:
 
 
 def portmap_versions(folder: Path, path: str = "") -> list[str] | None:
-    """Return the versions that the portmap plugin supports, None if no such plugin answers.
+    """Return the versions that the portmap plugin supports, None if it is missing or fails.
 
-    ``path`` lists further folders to look in, in the form of CNI_PATH.
+    ``path`` lists further folders to search, in the form of CNI_PATH.
     """
     for part in (folder, *map(Path, filter(None, path.split(":")))):
         plugin = part / "portmap"

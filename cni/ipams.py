@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 #: Types that mean our own host-local; the first is the reference plugin's, which it replaces.
 HOST_LOCAL_TYPES: Final = ("host-local", "weft-host-local")
-#: The type that asks a DHCP server through the container's interface, which must exist before.
+#: The type that queries a DHCP server through the container's interface, which must exist before.
 NEEDS_INTERFACE: Final = "dhcp"
 _UNDO_TIMEOUT_S: Final = 10
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
@@ -61,13 +61,13 @@ def no_allocation() -> CniError:
 
 
 class Claims:
-    """The claims that one ADD makes for ``ident`` on addresses that another IPAM gives.
+    """The claims that one ADD makes for ``ident`` on addresses from another IPAM.
 
-    An IPAM such as host-local knows nothing of the node's allocator. If it gives addresses out of
-    the node's own range, both could give one address to two containers, on this host or on another.
-    So such an address is claimed. One that has a holder already goes back to its IPAM, which is
-    asked for another one until it offers the same one for the second time. A claim does not wait
-    for peers that cannot be reached, since such an IPAM works without them, too.
+    An IPAM such as host-local knows nothing of the node's allocator. If it allocates from the
+    node's own range, both could allocate one address to two containers, on this host or on another.
+    So such an address is claimed. One that is in use is returned to its IPAM, which is asked for
+    another one until it offers the same one for the second time. A claim does not wait for
+    unreachable peers, since such an IPAM works without them, too.
 
     ``addresses`` is None on a node without an allocator, where nothing needs to be claimed.
     """
@@ -79,12 +79,12 @@ class Claims:
         self.made: list[IPv4Interface] = []
 
     async def obtain(self, call: Call, ipam: Plugin) -> Result:
-        """Carry out the IPAM's ADD and claim the addresses that it gives.
+        """Run the IPAM's ADD and claim the addresses that it returns.
 
         Raises:
-            ClaimConflictError: every address that the IPAM offers has another holder.
-            CniError, WeftError: the IPAM gives no address, or the claim cannot be recorded. After
-                any error the addresses are given back.
+            ClaimConflictError: every address that the IPAM offers is in use.
+            CniError, WeftError: the IPAM returns no address, or the claim cannot be recorded. After
+                any error the addresses are released.
         """
         refused: set[IPv4Interface] = set()
         while True:
@@ -126,7 +126,7 @@ class Claims:
                     await _free(self._addresses, self._ident, self.made.pop())
                 await ipam.delete(call)
             except (WeftError, OSError) as err:
-                log.error("address not released", extra=kv(container=call.container_id, err=err))
+                log.error("cannot release address", extra=kv(container=call.container_id, err=err))
 
 
 async def _free(addresses: Addresses, ident: str, address: IPv4Interface) -> None:

@@ -1,8 +1,8 @@
-"""Release, at the node's start, of addresses that CNI gave to containers which are gone.
+"""Release, at the node's start, of addresses that CNI allocated to containers which are gone.
 
 This happens before the node serves any call:
 
-- An attachment whose interface is gone gives its host-local address back.
+- An attachment whose interface is gone releases its host-local address.
 - After a reboot, which a new boot id of the kernel shows, no container of any plugin is left. So
   all addresses that other plugins' containers had from ``weave-ipam`` or ``weft-host-local`` are
   free.
@@ -38,7 +38,7 @@ _SETTING: Final = "boot"
 
 
 class Leftovers:
-    """The :class:`containers.attachments.OtherIpams` of CNI.
+    """The :class:`weftnet.containers.allocations.OtherIpams` of CNI.
 
     ``files`` translates paths of the host into those that this process sees.
     """
@@ -54,7 +54,7 @@ class Leftovers:
         return Memo.of(record).ipam_type not in BUILT_IN_IPAM
 
     def release(self, gone: Iterable[Attachment]) -> set[Key]:
-        """Give back host-local addresses; return the keys of those that have to be tried again."""
+        """Release host-local addresses; return the keys of those that have to be tried again."""
         folders: dict[Path, set[Key]] = {}
         for record in gone:
             memo = Memo.of(record)
@@ -64,7 +64,7 @@ class Leftovers:
         return self._release_all(folders)
 
     def release_lent(self) -> None:
-        """Give back addresses that ``weft-host-local`` gave to others' containers before boot."""
+        """Release other plugins' ``weft-host-local`` addresses of earlier boots."""
         folders: dict[Path, set[Key]] = {}
         gone = [record for record in self._records.lent.all() if record.boot != boot_id()]
         for record in gone:
@@ -76,13 +76,13 @@ class Leftovers:
                 self._records.lent.remove(record.key)
 
     def _release_all(self, folders: dict[Path, set[Key]]) -> set[Key]:
-        """Give back the addresses of all keys; return the keys for which that failed."""
+        """Release the addresses of all keys; return the keys for which that failed."""
         failed: set[Key] = set()
         for folder, keys in folders.items():
             try:
                 self._release(folder, keys)
             except (OSError, WeftError) as err:
-                log.warning("addresses not released", extra=kv(folder=str(folder), err=err))
+                log.warning("cannot release addresses", extra=kv(folder=str(folder), err=err))
                 failed |= keys
         return failed
 
@@ -114,11 +114,11 @@ class Leftovers:
                 connection.execute(SET_SETTING, (_SETTING, boot))
 
     async def release_recorded(self, addresses: Addresses) -> None:
-        """Give back the addresses that ``weave-ipam`` gave to other plugins' containers."""
+        """Release the addresses that ``weave-ipam`` allocated to other plugins' containers."""
         for record in self._records.given.all():
             try:
                 with suppress(NotHeldError):
                     await addresses.delete(record.ident)
                 self._records.given.remove(record.key)
             except (OSError, WeftError) as err:
-                log.warning("address not released", extra=kv(file=f"{record.key}.ipam", err=err))
+                log.warning("cannot release address", extra=kv(file=f"{record.key}.ipam", err=err))

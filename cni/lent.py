@@ -1,8 +1,8 @@
 """host-local as the IPAM of another plugin, such as ``bridge``, whose containers we do not attach.
 
 Each interface has a record on disk, which names the folder of its addresses. With that record they
-are given back after a reboot, which no container survives (:mod:`cni.leftovers`).
-Addresses that host-local gives out of the node's own range are claimed from the allocator, too.
+are released after a reboot, which no container survives (:mod:`weftnet.cni.leftovers`).
+Addresses that host-local allocates from the node's own range are claimed from the allocator, too.
 
 Source of truth: docs/protocol/cni.md#host-local.
 """
@@ -57,7 +57,7 @@ class LentHostLocal:
         return given
 
     async def delete(self, call: Call) -> None:
-        """Give back the addresses of the interface."""
+        """Release the addresses of the interface."""
         if self._weave is not None:
             await self._weave.release_given(call)
         await self._local.delete(call)
@@ -68,7 +68,7 @@ class LentHostLocal:
         await self._local.check(call)
 
     async def collect(self, call: Call) -> None:
-        """Give back the addresses of attachments that are not valid."""
+        """Release the addresses of attachments that are not valid."""
         if self._weave is not None:
             await self._weave.collect(call)
         await self._local.collect(call)

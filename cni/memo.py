@@ -29,7 +29,7 @@ class Memo(msgspec.Struct, frozen=True, kw_only=True):
 
     ``sandbox`` is the network namespace as the runtime named it. ``gateway`` serves all addresses
     that have none of their own in ``gateways``. ``pod`` holds the pod's values of CNI_ARGS,
-    ``names`` those by which the container can be found. ``folder`` is that of host-local's
+    ``names`` the container's DNS names. ``folder`` is that of host-local's
     addresses.
     """
 

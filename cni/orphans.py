@@ -41,11 +41,11 @@ log = logging.getLogger(__name__)
 
 
 _FOLLOWED: Final = ("weave-ipam", "weft-host-local")
-#: The time between two looks at namespaces, since the kernel does not report that one is gone.
+#: The time between two polls of namespaces, since the kernel does not report that one is gone.
 _NETNS_LOOK_S: Final = 10.0
 #: The variable of a recorded request that identifies the namespace by device and inode.
 _IDENT: Final = "WEFT_NETNS_ID"
-#: The time between two questions to the runtimes, and the shorter one while a sandbox is missing.
+#: The time between two polls of the runtimes, while no sandbox is missing.
 LOOK_S: Final = 180.0
 _FIRST_S: Final = 10.0
 _ANSWER_S: Final = 30.0
@@ -58,12 +58,12 @@ ListSandboxes = Callable[[], Awaitable[set[str] | None]]
 
 
 class EndedContainers:
-    """A watch over the network namespaces of other plugins' containers.
+    """A watch of the network namespaces of other plugins' containers.
 
     ``folder`` holds one recorded DEL for each interface, ``pending`` the pending releases.
 
     Raises:
-        OSError: the folder cannot be made or read.
+        OSError: the folder cannot be created or read.
     """
 
     def __init__(self, folder: Path, pending: Path, files: HostFiles) -> None:
@@ -96,21 +96,21 @@ class EndedContainers:
             return  # the path leads to another namespace here than in the runtime's file system
         try:
             name = write_down(self._folder, request, **{_IDENT: ident})
-        except OSError as err:  # then only a DEL or a reboot gives the address back
+        except OSError as err:  # then only a DEL or a reboot releases the address
             log.warning(
-                "container's end is not watched", extra=kv(file=file_name(request), err=err)
+                "cannot watch for the container's end", extra=kv(file=file_name(request), err=err)
             )
             return
         self._followed[name] = netns, ident
         self._gone.pop(name, None)
 
     def end(self, request: Request) -> None:
-        """Stop watching the container of a DEL, which has been carried out or is pending."""
+        """Stop watching the container of a DEL, which is complete or is pending."""
         if self._followed and self._followed.pop(name := file_name(request), None) is not None:
             (self._folder / name).unlink(missing_ok=True)
 
     async def run(self) -> None:
-        """Look for ended containers every few seconds, until cancelled."""
+        """Check for ended containers every few seconds, until cancelled."""
         while True:
             await self.look(anyio.current_time())
             await anyio.sleep(_NETNS_LOOK_S)
@@ -131,7 +131,7 @@ class EndedContainers:
                 except FileNotFoundError:
                     pass
                 except OSError as err:
-                    log.warning("address not released", extra=kv(file=name, err=err))
+                    log.warning("cannot release address", extra=kv(file=name, err=err))
                     continue
                 del self._followed[name]
                 log.info("container has ended, its address is released", extra=kv(file=name))
@@ -157,16 +157,16 @@ def _text(status: os.stat_result) -> str:
 
 
 class PodCalls:
-    """A watch over the sandboxes of pods.
+    """A watch of the sandboxes of pods.
 
-    Every few minutes the runtimes are asked for their sandboxes. A sandbox that is missing in two
-    answers in a row, a minute apart, is released. One answer is not enough, since it may have
-    missed a sandbox that was being made.
+    Every few minutes the runtimes are polled for their sandboxes. A sandbox that is missing in two
+    responses in a row, a minute apart, is released. One response is not enough, since it may have
+    missed a sandbox that was being created.
 
     ``folder`` holds one recorded DEL for each interface, ``pending`` the pending releases.
 
     Raises:
-        OSError: the folder cannot be made or read.
+        OSError: the folder cannot be created or read.
     """
 
     def __init__(self, folder: Path, pending: Path, list_sandboxes: ListSandboxes) -> None:
@@ -186,19 +186,21 @@ class PodCalls:
         try:
             name = write_down(self._folder, request)
         except OSError as err:  # then only a DEL of its runtime releases the pod
-            log.warning("pod's end is not watched", extra=kv(file=file_name(request), err=err))
+            log.warning(
+                "cannot watch for the pod's end", extra=kv(file=file_name(request), err=err)
+            )
             return
         self._names.add(name)
         self._missing.pop(name, None)
 
     def end(self, request: Request) -> None:
-        """Stop watching the sandbox of a DEL, which has been carried out or is pending."""
+        """Stop watching the sandbox of a DEL, which is complete or is pending."""
         if self._names and (name := file_name(request)) in self._names:
             self._names.remove(name)
             (self._folder / name).unlink(missing_ok=True)
 
     async def run(self) -> None:
-        """Look for pods that are gone every few minutes, until cancelled."""
+        """Check for pods that are gone every few minutes, until cancelled."""
         await anyio.sleep(_FIRST_S)
         while True:
             await self.look(anyio.current_time())
@@ -216,7 +218,7 @@ class PodCalls:
             try:
                 (self._folder / name).replace(self._pending / name)
             except OSError as err:
-                log.warning("pod not released", extra=kv(file=name, err=err))
+                log.warning("cannot release pod", extra=kv(file=name, err=err))
                 continue
             self._names.discard(name)
             del self._missing[name]
@@ -230,15 +232,15 @@ def _sandbox(name: str) -> str:
 
 
 async def ask_runtimes(seen: Callable[[str], str]) -> set[str] | None:
-    """Ask the runtimes of this host for the ids of all sandboxes; None if that fails.
+    """Query the runtimes of this host for the ids of all sandboxes; None if that fails.
 
-    :mod:`containers.runtimes.cri.sandboxes` does the work in a process of its own. ``seen`` returns
-    where this process sees a path of the host.
+    :mod:`weftnet.containers.runtimes.cri.sandboxes` does the work in a process of its own. ``seen``
+    returns where this process sees a path of the host.
     """
     try:
         sockets = cri_sockets(seen)
     except ConfigError as err:
-        log.warning("sandboxes not listed", extra=kv(reason=err))
+        log.warning("cannot list sandboxes", extra=kv(reason=err))
         return None
     if not sockets:
         return None
@@ -255,10 +257,10 @@ async def ask_runtimes(seen: Callable[[str], str]) -> set[str] | None:
                 argv, check=False, env={**os.environ, "PYTHONPATH": code_folder()}
             )
     except (OSError, TimeoutError) as err:
-        log.warning("sandboxes not listed", extra=kv(reason=err or "no answer"))
+        log.warning("cannot list sandboxes", extra=kv(reason=err or "no response"))
         return None
     if done.returncode != 0:
         reason = done.stderr.decode(errors="replace").strip()[-200:]
-        log.warning("sandboxes not listed", extra=kv(reason=reason))
+        log.warning("cannot list sandboxes", extra=kv(reason=reason))
         return None
     return set(done.stdout.decode().split())

@@ -19,8 +19,8 @@ class Call(msgspec.Struct, frozen=True):
     """One call of a plugin.
 
     ``netns_fd`` is an O_PATH descriptor of the container's network namespace. It belongs to the
-    dispatcher, and is None if the stub sent none. ``notes`` are lines for the runtime's log: the
-    stub prints them on standard error.
+    server, and is None if the stub sent none. ``notes`` are lines for the runtime's log: the stub
+    prints them on standard error.
     """
 
     environment: Environment
@@ -40,16 +40,16 @@ class Call(msgspec.Struct, frozen=True):
 
 
 class Plugin(Protocol):
-    """The commands of a plugin. Each may raise any WeftError; the runtime is told a CniError."""
+    """The commands of a plugin. Each may raise any WeftError; the runtime gets a CniError."""
 
     async def add(self, call: Call) -> Result:
-        """Make an attachment, or this plugin's part of it (ADD)."""
+        """Create an attachment, or this plugin's part of it (ADD)."""
 
     async def delete(self, call: Call) -> None:
         """Undo an attachment, if there is one (DEL)."""
 
     async def check(self, call: Call) -> None:
-        """Check that an attachment is still as it was made (CHECK)."""
+        """Check that an attachment is still as ADD left it (CHECK)."""
 
     async def collect(self, call: Call) -> None:
         """Undo every attachment of this network that is not among the valid ones (GC)."""

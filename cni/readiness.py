@@ -32,11 +32,11 @@ Readiness = Callable[[], Problem | None]
 class Served:
     """The time at which this node last served containers, kept by a file next to ``socket``.
 
-    The file outlives control. Some runtimes ask for STATUS every few seconds. At the first refusal
+    The file outlives control. Some runtimes call STATUS every few seconds. At the first failure
     they report that the host has no network, and the kubelet calls its node NotReady. Services then
-    leave out all pods of the host, and after some minutes the pods are evicted. So STATUS stays
-    good for a while when a node restarts or is updated. The stub looks at the same file when
-    control does not answer.
+    leave out all pods of the host, and after some minutes the pods are evicted. So STATUS still
+    succeeds for a while when a node restarts or is updated. The stub reads the same file when
+    control does not respond.
     """
 
     def __init__(self, socket: Path) -> None:
@@ -47,7 +47,7 @@ class Served:
         try:
             with self._path.open("ab") as file:
                 os.utime(file.fileno())
-        except OSError:  # STATUS is then answered as on a node that has never served
+        except OSError:  # STATUS then behaves as on a node that has never served
             return
 
     def forget(self) -> None:

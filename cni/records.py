@@ -1,8 +1,8 @@
-"""Records on disk of addresses that CNI gave without an attachment, a file for each interface.
+"""Records on disk of addresses that CNI allocated without an attachment, a file for each interface.
 
 IPAM decides which addresses are taken. A record adds what IPAM does not know: the network of an
-address, and the name under which IPAM has it. Files are replaced whole, but not forced to disk: a
-power cut that loses them ends their containers, too.
+address, and the name under which IPAM has it. Files are replaced whole, but without fsync: a power
+failure that loses them ends their containers, too.
 
     <container id>@<interface>.ipam              addresses of weave-ipam for another plugin
     <container id>@<interface>.lent              addresses of host-local for another plugin
@@ -44,7 +44,7 @@ class ExposeRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class IpamRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Addresses that Weave's IPAM gave to the holder ``ident``."""
+    """Addresses that Weave's IPAM allocated to ``ident``."""
 
     container: str
     ifname: str
@@ -59,10 +59,10 @@ class IpamRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LentRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Addresses that host-local gave.
+    """Addresses that host-local allocated for another plugin.
 
     ``folder`` is the host's path of host-local's files, ``boot`` the kernel's id of the boot in
-    which the addresses were given.
+    which the addresses were allocated.
     """
 
     container: str
@@ -89,7 +89,7 @@ class Records(Generic[_Record]):
     """Records of one kind. Methods may be called from any thread.
 
     Raises:
-        OSError: the folder cannot be made or read.
+        OSError: the folder cannot be created or read.
     """
 
     def __init__(self, folder: Path, suffix: str, kind: type[_Record]) -> None:
@@ -166,7 +166,7 @@ class Records(Generic[_Record]):
 
 
 class IpamRecords(Records[IpamRecord]):
-    """Records of addresses from Weave's IPAM; ``idents`` are the holders of all of them."""
+    """Records of addresses from Weave's IPAM; ``idents`` are the owners of all of them."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, ".ipam", IpamRecord)
@@ -190,7 +190,7 @@ class AddressRecords:
     ``state`` is the folder of the node's state; they are in its folder ``cni``.
 
     Raises:
-        ConfigError: the folder cannot be made or read.
+        ConfigError: the folder cannot be created or read.
     """
 
     def __init__(self, state: Path) -> None:

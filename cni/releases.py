@@ -1,7 +1,7 @@
 """Pending releases: DELs that are stored on disk until they succeed.
 
-A release that could not be carried out is *pending*: the stub writes its DEL into a folder if
-control does not answer, and control does so after a failure. Each container and interface has a
+A release that could not be completed is *pending*: the stub writes its DEL into a folder if
+control does not respond, and control does so after a failure. Each container and interface has a
 file ``<container id>@<interface>.<hash of plugin and network>``; a file whose name begins with a
 dot is unfinished.
 
@@ -33,6 +33,7 @@ _FNV_PRIME: Final = 0x100000001B3
 
 #: The folder of pods' recorded DELs, inside the folder of the node's state.
 FOLDER: Final = "cni-pods"
+#: The time for which a sandbox has to be missing before its pod is released.
 GRACE_S: Final = 60.0
 
 
@@ -59,7 +60,7 @@ def file_name(request: Request) -> str:
 
 
 def write_down(folder: Path, request: Request, **more: str) -> str:
-    """Write an ADD into ``folder`` as the DEL that undoes it; return the name of the file.
+    """Store an ADD in ``folder`` as the DEL that undoes it; return the file's name.
 
     ``more`` are additional variables.
 
@@ -92,7 +93,7 @@ class PendingReleases:
 
     def _names(self) -> list[str]:
         try:
-            # the folder is almost always empty, so reading it takes less time than another thread
+            # the folder is almost always empty, so listing it is quicker than a thread switch
             return [name for name in os.listdir(self.folder) if not name.startswith(".")]  # noqa: PTH208
         except FileNotFoundError:
             return []
@@ -114,7 +115,7 @@ class PendingReleases:
         return [entry for _, entry in sorted(found, key=lambda pair: pair[0])]
 
     async def write(self, request: Request) -> None:
-        """Write a release to the disk, and wait until it is safe there.
+        """Write a release to disk, with fsync.
 
         Raises:
             OSError: the release could not be written.
@@ -137,7 +138,7 @@ class PendingReleases:
             raise
 
     async def done(self, entry: Pending) -> None:
-        """Remove a release that was carried out; to carry it out again would do no harm."""
+        """Remove a completed release; without fsync, since repeating it does no harm."""
         await anyio.to_thread.run_sync(lambda: entry.path.unlink(missing_ok=True))
 
     def _sync(self) -> None:

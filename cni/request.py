@@ -110,7 +110,7 @@ def encode_request(request: Request) -> bytes:
 
 
 def encode_answer(answer: Answer) -> bytes:
-    """Encode an answer with its length."""
+    """Encode a response with its length."""
     length = _ANSWER_HEADER.size - LENGTH_LEN + len(answer.stderr) + len(answer.stdout)
     header = _ANSWER_HEADER.pack(length, answer.status, len(answer.stderr))
     return header + answer.stderr + answer.stdout

@@ -77,7 +77,7 @@ def require(command: str, version: str) -> None:
 
 
 def version_answer(given: object) -> dict[str, Any]:
-    """Return the answer to VERSION; ``given`` is the configuration's cniVersion, if it has one."""
+    """Return the result of VERSION; ``given`` is the configuration's cniVersion, if it has one."""
     asked = given if isinstance(given, str) and given else NEWEST
     return {"cniVersion": asked, "supportedVersions": list(SUPPORTED)}
 

@@ -63,7 +63,7 @@ class CniServer:
         except RemoteProtocolError as err:
             log.warning("invalid request on the CNI socket", extra=kv(err=err))
         except (anyio.BrokenResourceError, anyio.EndOfStream, TimeoutError):
-            log.debug("CNI caller left before its answer, or sent no whole request in time")
+            log.debug("CNI caller disconnected early, or sent no complete request in time")
         finally:
             for fd in fds:
                 os.close(fd)
@@ -71,7 +71,7 @@ class CniServer:
     async def _answer(
         self, stream: UNIXSocketStream, request: Request, netns_fd: int | None
     ) -> None:
-        """Answer a request, unless the caller disconnects before that."""
+        """Respond to a request, unless the caller disconnects before that."""
         answer: Answer | None = None
         told = False
         lasting = request.variables.get("CNI_COMMAND") == "DEL"

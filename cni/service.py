@@ -4,7 +4,7 @@
 
     cni = CniService(settings, attachments, records, exposure)
     async with anyio.create_task_group() as tasks:
-        await tasks.start(cni.run)     # pending releases have been tried, the socket answers
+        await tasks.start(cni.run)     # pending releases have been tried, the socket is served
 
 The service for attachments has to run already. Source of truth:
 docs/protocol/cni.md#stub-and-node, #pending-releases.
@@ -80,7 +80,7 @@ class CniService:
     their resolver settings. For ``admission`` see :class:`Dispatcher`.
 
     Raises:
-        ConfigError: the folders or the socket cannot be made.
+        ConfigError: the folders or the socket cannot be created.
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class CniService:
         self._held.close()
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; try the pending releases before the first answer."""
+        """Serve until cancelled; try the pending releases before the first call."""
         with FolderWatch(self._pending.folder) as watch:
             left = await self._dispatcher.drain()
             async with anyio.create_task_group() as tasks:
@@ -169,7 +169,7 @@ class CniService:
                 await watch.wait()
             left = await self._dispatcher.drain()
             if left:
-                log.warning("releases failed, they are tried again later", extra=kv(count=left))
+                log.warning("releases failed, will retry", extra=kv(count=left))
             else:
                 backoff.reset()
 

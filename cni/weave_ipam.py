@@ -29,7 +29,7 @@ from weftnet.cni.records import IpamRecord, IpamRecords, record_key
 from weftnet.cni.result import Ip, Result
 from weftnet.ipam.addresses import Addresses
 
-#: The time limit for giving back the addresses of an ADD that failed.
+#: The time limit for releasing the addresses of an ADD that failed.
 _RELEASE_TIMEOUT_S: Final = 10
 
 log = logging.getLogger(__name__)
@@ -70,11 +70,11 @@ class WeaveIpam:
         )
 
     async def add_given(self, call: Call, ipam: Plugin) -> Result:
-        """Let another IPAM give the addresses; claim and record those in the node's own range.
+        """Let another IPAM allocate the addresses; claim and record those in the node's own range.
 
         Raises:
-            CniError, WeftError: as :meth:`cni.ipams.Claims.obtain`; the addresses have
-                been given back.
+            CniError, WeftError: as :meth:`weftnet.cni.ipams.Claims.obtain`; the addresses have
+                been released.
         """
         ident = self._ident(call.container_id, call.ifname)
         claims = Claims(self._addresses, ident)
@@ -127,14 +127,14 @@ class WeaveIpam:
             raise CniError(Code.IO_FAILURE, "cannot record the address", str(err)) from err
 
     async def delete(self, call: Call) -> None:
-        """Give back every address of the interface."""
+        """Release every address of the interface."""
         await self.release(call.container_id, call.ifname)
 
     async def release(self, container: str, ifname: str) -> None:
-        """Give back every address of the interface, and remove its record.
+        """Release every address of the interface, and remove its record.
 
         Raises:
-            AllocationError: the addresses could not be given back.
+            AllocationError: the addresses could not be released.
             CniError: code 5, their record cannot be removed.
         """
         known = self._records.get(record_key(container, ifname))
@@ -143,7 +143,7 @@ class WeaveIpam:
         elif not await self._delete_ident(f"{container}:{ifname}") and not self._is_anothers(
             container
         ):
-            # the record is lost, or an older release made none: try the container's id alone,
+            # the record is lost, or an older release wrote none: try the container's id alone,
             # unless another interface has its addresses under that
             await self._delete_ident(container)
         try:
@@ -175,7 +175,7 @@ class WeaveIpam:
             )
 
     async def collect(self, call: Call) -> None:
-        """Give back the addresses of this network's attachments that are not valid."""
+        """Release the addresses of this network's attachments that are not valid."""
         valid = valid_attachments(call.base)
         failed: list[str] = []
         for record in self._records.of_network(call.base.name):
@@ -187,7 +187,7 @@ class WeaveIpam:
             except Exception as err:  # noqa: BLE001 - the others have to be released all the same
                 failed.append(f"{record.container} {record.ifname}: {err}")
         if failed:
-            raise CniError(Code.GENERAL, f"{len(failed)} addresses not given back", failed[0])
+            raise CniError(Code.GENERAL, f"{len(failed)} addresses not released", failed[0])
 
     async def status(self, call: Call) -> None:
         """Check that the configured subnet lies in the node's address range."""

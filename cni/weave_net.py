@@ -1,8 +1,8 @@
 """The plugin ``weave-net``: a container's interface on the bridge, with addresses and routes.
 
-:mod:`containers.attachments` makes the attachment, gets its addresses from Weave's IPAM, keeps its
-record and cleans up after a crash. This module does the CNI part: it turns the configuration into a
-request, asks other IPAMs, and turns the record into an answer.
+:mod:`weftnet.containers.attachments` creates the attachment, gets its addresses from Weave's IPAM,
+keeps its record and cleans up after a crash. This module does the CNI part: it turns the
+configuration into a request, calls other IPAMs, and turns the record into a result.
 
 Source of truth: docs/protocol/cni.md#configuration, #add, #del, #other-commands.
 """
@@ -53,7 +53,7 @@ from weftnet.linux.rtnetlink import RouteSocket
 __all__ = ["Memo"]
 
 
-#: The part of an ADD's time-out for which it waits for the bridge of a node that is not ready.
+#: The part of an ADD's timeout for which it waits for the bridge of a node that is not ready.
 _BRIDGE_SHARE: Final = 0.5
 _BRIDGE_STEP_S: Final = 0.05
 #: CHECK waits this long for the expected state, since a change right after ADD may take a moment.
@@ -123,7 +123,7 @@ class WeaveNet:
     # --- ADD -------------------------------------------------------------------------------------
 
     async def add(self, call: Call) -> Result:
-        """Attach the container; if it is attached already, give the same answer again."""
+        """Attach the container; if it is attached already, return the same result again."""
         config = self._config(call)
         await await_bridge(self._bridges, config, self._own_bridge, self._readiness)
         with self._netns(call) as netns:
@@ -177,13 +177,13 @@ class WeaveNet:
         return await self._attach(call, config, netns, ways, addresses=tuple(specs))
 
     async def _attach_foreign(self, call: Call, config: WeaveNetConfig, netns: Netns) -> Attachment:
-        """Attach the container with addresses from another IPAM; give them back after a failure."""
+        """Attach the container with addresses from another IPAM; release them after a failure."""
         ipam_type = call.base.ipam_type
         if ipam_type == NEEDS_INTERFACE:
             raise unsupported(
                 "ipam.type",
                 ipam_type,
-                "it needs the interface, which is made only once the address is known",
+                "it needs the interface, which is created only once the address is known",
             )
         ipam = self._ipams.of_type(ipam_type)
         ident = self._attachments.ident_for(call.container_id, call.ifname)
@@ -261,7 +261,7 @@ class WeaveNet:
     # --- DEL -------------------------------------------------------------------------------------
 
     async def delete(self, call: Call) -> None:
-        """Detach the container and give its addresses back."""
+        """Detach the container and release its addresses."""
         known = self._registry.get(call.container_id, call.ifname)
         if known is not None and known.network not in ("", call.base.name):
             call.notes.append(
@@ -288,7 +288,7 @@ class WeaveNet:
     # --- CHECK, GC, STATUS -----------------------------------------------------------------------
 
     async def check(self, call: Call) -> None:
-        """Check that the attachment is as ADD made it, as far as ``prevResult`` still lists it."""
+        """Check that the attachment is as ADD left it, as far as ``prevResult`` still lists it."""
         config = self._config(call)
         if config.previous is None:
             raise invalid("prevResult is missing", "CHECK needs it")
@@ -347,7 +347,7 @@ class WeaveNet:
         try:
             bridge = await self._host.run(find_link, self._host.netlink, config.bridge)
         except NetlinkError as err:
-            raise CniError(Code.UNAVAILABLE, "netlink does not answer", str(err)) from err
+            raise CniError(Code.UNAVAILABLE, "netlink request failed", str(err)) from err
         if bridge is None:
             raise missing_bridge(config.bridge, self._own_bridge, Code.LIMITED)
         if not bridge.up:
@@ -360,16 +360,16 @@ async def await_bridge(
 ) -> None:
     """Wait until the configured bridge exists, while the node is not ready.
 
-    Control answers calls before a starting node has made its ``own`` bridge.
+    Control serves calls before a starting node has created its ``own`` bridge.
 
     Raises:
         CniError: code 102, the bridge is missing, and did not appear in time either.
-        NetlinkError: the kernel refused the question.
+        NetlinkError: the kernel refused.
     """
     deadline = anyio.current_time() + config.timeout_s * _BRIDGE_SHARE
     while not (await bridges.get(config.bridge)).mac:
         if readiness is None or readiness() is None or anyio.current_time() > deadline:
-            bridges.changed()  # the node may have made the bridge since the last look
+            bridges.changed()  # the node may have created the bridge since the last lookup
             if (await bridges.get(config.bridge)).mac:
                 return
             raise missing_bridge(config.bridge, own)
@@ -377,11 +377,11 @@ async def await_bridge(
 
 
 def missing_bridge(bridge: str, own: str, code: Code = Code.BRIDGE_MISSING) -> CniError:
-    """Return the error for a missing bridge; the node itself makes only the one called ``own``."""
+    """Return the error for a missing bridge; the node itself creates only the one called ``own``."""
     remedy = (
-        f"make it, at each boot: ip link add {bridge} type bridge && ip link set {bridge} up"
+        f"create it at each boot: ip link add {bridge} type bridge && ip link set {bridge} up"
         if bridge != own
-        else "the node makes it when its router starts; see weft status"
+        else "the node creates it when its router starts; see weft status"
     )
     return CniError(code, f"bridge {bridge} is missing", remedy)
 
@@ -392,7 +392,7 @@ def describe_overlaps(host: RouteSocket, record: Attachment) -> list[str]:
     Blocking.
 
     Raises:
-        NetlinkError: the kernel refused the question.
+        NetlinkError: the kernel refused.
     """
     link = find_link(host, record.host_ifname)
     return [
@@ -409,7 +409,7 @@ def _has_link(netns: Netns, ifname: str) -> bool:
 
 
 def _is_for(ip: Ip, given: Result, ifname: str) -> bool:
-    """Return whether IPAM gave the address to this interface, so named no other one."""
+    """Return whether IPAM allocated the address to this interface, so named no other one."""
     return ip.link is None or ip.link >= len(given.links) or given.links[ip.link].name == ifname
 
 

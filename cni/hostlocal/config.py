@@ -1,4 +1,4 @@
-"""The configuration of host-local. Sans-IO, except for the resolver's file that it may name.
+"""The configuration of host-local. Sans-IO, except for the resolv.conf that it may name.
 
 Source of truth: docs/protocol/cni.md#host-local.
 """
@@ -28,7 +28,7 @@ _ONE_RANGE: Final = ("subnet", "rangeStart", "rangeEnd", "gateway")
 
 
 class HostLocalConfig(msgspec.Struct, frozen=True):
-    """A checked configuration of host-local.
+    """A validated configuration of host-local.
 
     ``folder`` holds the addresses of this network only. An empty ``resolv_conf`` means that the
     result has no DNS settings.
@@ -81,14 +81,14 @@ def parse_host_local(base: BaseConfig, args: Mapping[str, str]) -> HostLocalConf
         folder=folder_of(base),
         sets=sets,
         routes=parse_routes(fields.rows(ipam, "routes", "ipam."), "ipam.routes "),
-        # the prefix length is the range's, whatever was asked for
+        # the prefix length is the range's, whatever was requested
         requested=tuple(getattr(one, "ip", one) for one in requested_ips(base.raw, args)),
         resolv_conf=fields.text(ipam, "resolvConf"),
     )
 
 
 def read_resolver(path: str) -> dict[str, Any]:
-    """Return the ``dns`` of a result from the resolver's file at ``path``; empty without a path.
+    """Return the ``dns`` of a result from the resolv.conf at ``path``; empty without a path.
 
     Raises:
         CniError: code 5, the file cannot be read.

@@ -1,4 +1,4 @@
-"""The IPAM host-local: its commands, then the functions that carry them out and may block.
+"""The IPAM host-local: its commands, then the blocking functions that implement them.
 
 Source of truth: docs/protocol/cni.md#host-local. The reference plugin has neither GC nor STATUS.
 """
@@ -38,7 +38,7 @@ _THREADS: Final = 8
 class HostLocal:
     """The built-in host-local IPAM.
 
-    Quick work is done in the event loop's thread: changing to another thread and back would take
+    Quick work is done in the event loop's thread: switching to another thread and back would take
     longer than the work itself.
     """
 
@@ -73,7 +73,7 @@ class HostLocal:
             raise
 
     async def delete(self, call: Call) -> None:
-        """Give back the addresses of the interface."""
+        """Release the addresses of the interface."""
         try:
             _delete(self._seen(call), wait=False)
         except WouldBlockError:
@@ -84,7 +84,7 @@ class HostLocal:
         await self._run(_check, call)
 
     async def collect(self, call: Call) -> None:
-        """Give back the addresses of attachments that are not valid."""
+        """Release the addresses of attachments that are not valid."""
         await self._run(_collect, call)
 
     async def status(self, call: Call) -> None:
@@ -182,7 +182,7 @@ def _interface(address: Address, found: Range) -> Interface:
 
 
 def _delete(call: Call, *, wait: bool = True) -> None:
-    """Give back every address of the interface, if it has any.
+    """Release every address of the interface, if it has any.
 
     Raises:
         CniError: code 7, the configuration is invalid; code 5, a file cannot be used.
@@ -222,7 +222,7 @@ def _check(call: Call) -> None:
 
 
 def _collect(call: Call) -> None:
-    """Give back the addresses of attachments that the runtime does not call valid (GC).
+    """Release the addresses of attachments that the runtime does not call valid (GC).
 
     Raises:
         CniError: code 7, the configuration is invalid; code 5, a file cannot be used.

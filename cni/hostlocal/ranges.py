@@ -29,7 +29,7 @@ class Range(msgspec.Struct, frozen=True):
     gateway: Address
 
     def holds(self, address: Address) -> bool:
-        """Return whether the range holds the address."""
+        """Return whether the range contains the address."""
         return address.version == self.start.version and (
             int(self.start) <= int(address) <= int(self.end)
         )
@@ -88,7 +88,7 @@ class RangeSet(msgspec.Struct, frozen=True):
         return self.ranges[0].subnet.version
 
     def range_of(self, address: Address) -> Range | None:
-        """Return the range that holds the address, or None."""
+        """Return the range that contains the address, or None."""
         return next((one for one in self.ranges if one.holds(address)), None)
 
     def is_gateway(self, address: Address) -> bool:
@@ -100,13 +100,13 @@ class RangeSet(msgspec.Struct, frozen=True):
         return any(mine.overlaps(theirs) for mine in self.ranges for theirs in other.ranges)
 
     def size(self) -> int:
-        """Return the number of addresses that can be given out, so without gateways."""
+        """Return the number of addresses that can be allocated, which excludes gateways."""
         total = sum(int(one.end) - int(one.start) + 1 for one in self.ranges)
         gateways = {one.gateway for one in self.ranges}
         return total - sum(self.range_of(gateway) is not None for gateway in gateways)
 
     def candidates(self, last: Address | None) -> Iterator[tuple[Address, Range]]:
-        """Yield every address once, except gateways; begin after ``last`` if a range holds that."""
+        """Yield every address once, except gateways; begin after ``last`` if it is in a range."""
         begin = self.range_of(last) if last is not None else None
         first = 0
         offset = 0

@@ -1,11 +1,11 @@
 r"""The folder of a network's addresses, with the same files as the reference plugin's.
 
-    <address>                 "<container id>\r\n<interface>", made exclusively, mode 0600
-    last_reserved_ip.<set>    the address given last from that set
-    lock                      flock'ed while addresses are searched or given back
+    <address>                 "<container id>\r\n<interface>", created exclusively, mode 0600
+    last_reserved_ip.<set>    the last address allocated from that set
+    lock                      flock'ed while addresses are allocated or released
 
-An empty address file comes from a plugin that died between making the file and writing to it. After
-a minute no plugin writes to it any more, and the address counts as free.
+An empty address file comes from a plugin that died between creating the file and writing to it.
+After a minute no plugin writes to it any more, and the address counts as free.
 
 Blocking; every method is short. Source of truth: docs/protocol/cni.md#host-local.
 """
@@ -26,13 +26,13 @@ from weftnet.cni.hostlocal.ranges import parse_address
 _SEPARATOR: Final = "\r\n"
 _EMPTY_AGE_S: Final = 60
 _CONTENT_LEN_MAX: Final = 1024
-#: The most files in a folder that is read without a thread; each file takes some 10 µs.
+#: The most files in a folder that is read without a worker thread.
 _QUICK_FILES_MAX: Final = 64
 _LAST: Final = "last_reserved_ip."
 
 
 class WouldBlockError(Exception):
-    """A refusal to wait: the caller asked for none, and the work would take long."""
+    """The operation would block, and the caller asked not to wait."""
 
 
 class Store:
@@ -46,10 +46,10 @@ class Store:
 
     @classmethod
     def open(cls, folder: Path, *, wait: bool = True) -> Self:
-        """Open the folder, which is made if it is missing, and wait for its lock.
+        """Open the folder, which is created if it is missing, and wait for its lock.
 
         Raises:
-            OSError: the folder cannot be made, or its lock not be opened.
+            OSError: the folder cannot be created, or its lock cannot be opened.
             WouldBlockError: ``wait`` is False, and another process has the lock, or there are many
                 files to read.
         """
@@ -74,7 +74,7 @@ class Store:
 
     @classmethod
     def open_existing(cls, folder: Path, *, wait: bool = True) -> Self | None:
-        """Open the folder as :meth:`open` does; None if it is missing, so nothing was given out."""
+        """Open the folder as :meth:`open` does; return None if it does not exist."""
         return cls.open(folder, wait=wait) if folder.is_dir() else None
 
     def close(self) -> None:
@@ -93,7 +93,7 @@ class Store:
         self.close()
 
     def reserve(self, container_id: str, ifname: str, address: Address, set_index: int) -> bool:
-        """Give the address to the interface; return False if the address is taken."""
+        """Allocate the address to the interface; return False if the address is taken."""
         path = f"{self._prefix}{address}"
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         try:
@@ -126,7 +126,7 @@ class Store:
             os.close(fd)
 
     def last_reserved(self, set_index: int) -> Address | None:
-        """Return the address that was given last from a set, or None."""
+        """Return the last address allocated from a set, or None."""
         try:
             return parse_address(self._read(f"{_LAST}{set_index}"))
         except FileNotFoundError:
@@ -140,10 +140,10 @@ class Store:
             os.close(fd)
 
     def records(self) -> Iterator[tuple[str, str, str]]:
-        """Yield file name, container id and interface (or "") of every address given out."""
+        """Yield file name, container id and interface (or "") of every allocated address."""
         for name in os.listdir(self._folder):  # noqa: PTH208 - names are all we want
             if name[0] not in "0123456789abcdef:" or parse_address(name) is None:
-                continue  # the quick first test sorts out "lock" and "last_reserved_ip.0"
+                continue  # the quick first test skips "lock" and "last_reserved_ip.0"
             try:
                 content = self._read(name)
             except OSError:
@@ -164,7 +164,7 @@ class Store:
         ]
 
     def release(self, container_id: str, ifname: str) -> None:
-        """Take back every address of an interface, if it has any."""
+        """Release every address of an interface, if it has any."""
         self.remove(self.names_of(container_id, ifname))
 
     def remove(self, names: list[str]) -> None:

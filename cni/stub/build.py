@@ -1,8 +1,8 @@
 """Compile the stub: ``python cni/stub/build.py [TARGET]``.
 
 The stub is linked statically, so that it runs on any host of this CPU family, whatever its libc.
-``WEFT_SANITIZE``, with a value for ``-fsanitize``, makes a dynamic one for tests instead. The build
-needs only a C compiler. setup.py runs it for a wheel, tools/setup.sh in the source tree.
+``WEFT_SANITIZE``, with a value for ``-fsanitize``, builds a dynamic one for tests instead. The
+build needs only a C compiler. setup.py runs it for a wheel, tools/setup.sh in the source tree.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-/* The exchange of a request and its answer with control, limited by the deadline of the call. */
+/* The exchange of a request and its response with control, limited by the deadline of the call. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -140,8 +140,8 @@ static int is_launched(const struct call *call)
 }
 
 /*
- * Return whether the node served containers within the grace time. It may just restart or be
- * updated, and after a refusal a runtime reports that the whole host has no network. Control keeps
+ * Return whether the node served containers within the grace period. It may just restart or be
+ * updated, and after a failure a runtime reports that the whole host has no network. Control keeps
  * the time as that of a file next to its socket.
  */
 int has_served_lately(const struct call *call)
@@ -180,7 +180,8 @@ static int connect_patiently(const struct call *call)
     }
 }
 
-/* Send the request to control and receive the answer. Return 0 or an errno. After 0 the answer has
+/* Send the request to control and receive the response. Return 0 or an errno. After 0 the response
+has
    *answer_len bytes, at least a whole header. */
 int ask(const struct call *call, size_t *answer_len)
 {

@@ -1,5 +1,5 @@
-/* Pending releases: DELs that control does not answer, written to disk so that they outlive power
-   cuts. */
+/* Pending releases: DELs to which control does not respond, written to disk so that they survive
+   a power failure. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -10,7 +10,7 @@
 
 #include "stub.h"
 
-/* Make the folder and those above it. An error shows when a file is made in the folder. */
+/* Create the directory and its parents. An error shows when a file is created in it. */
 static void make_folders(const char *path)
 {
     char part[VALUE_MAX];
@@ -52,7 +52,7 @@ static uint64_t hash(const struct call *call)
     return sum;
 }
 
-/* Write the request to disk, and wait until it is safe there. Return 0 or an errno. */
+/* Write the request to disk, with fsync. Return 0 or an errno. */
 int write_down(const struct call *call, const char *id, const char *ifname)
 {
     char name[ID_MAX + IFNAME_MAX + 32], fresh[sizeof name + 32];

@@ -22,14 +22,14 @@ enum {
     ID_MAX = 200,
     IFNAME_MAX = 15,
     VALUE_MAX = 256,
-    MARGIN_MS = 3000, /* extra time for control, which keeps to the time-out itself */
-    /* An ADD waits for control for this fraction of the time-out: a half while `weft launch` runs,
+    MARGIN_MS = 3000, /* extra time for control, which keeps to the timeout itself */
+    /* An ADD waits for control for this fraction of the timeout: a half while `weft launch` runs,
        else a twelfth. That is 2 s of 25: a launch that has just begun takes its lock only once the
        interpreter runs. */
     LAUNCHED_SHARE = 2,
     NOT_LAUNCHED_SHARE = 12,
     RETRY_MS = 20,
-    STATUS_GRACE_S = 60, /* STATUS is good for so long after the node last served containers */
+    STATUS_GRACE_S = 60, /* STATUS succeeds for so long after the node last served containers */
 };
 
 /* The request is filled once, from the environment and standard input. Both buffers are too large

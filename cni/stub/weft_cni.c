@@ -2,15 +2,14 @@
  * The executable that a container runtime calls as weave-net, weave-ipam or weft-host-local.
  *
  * It knows nothing of networks: it sends its name, the CNI variables, standard input and the opened
- * network namespace to control over a Unix socket, and prints the answer. It is linked statically
+ * network namespace to control over a Unix socket, and prints the response. It is linked statically
  * and uses only libc and no heap, since it may be our only file on the host, and a pod's start
  * waits for it.
  *
- * It does two things without control. It answers VERSION at once. A DEL that control does not
- * answer is written to disk, one file per container and interface, and counts as done. Control
- * carries out the DELs in that folder at its start and whenever a file appears.
+ * It does two things without control. It handles VERSION itself. A DEL to which control does not respond is written to disk, one file per container and interface, and counts as done. Control
+ * runs the DELs in that folder at its start and whenever a file appears.
  *
- * The request, with at most one descriptor attached to its first byte, and the answer; numbers are
+ * The request, with at most one descriptor attached to its first byte, and the response; numbers are
  * big endian:
  *
  *   +----------------+---------+----------------------------------+----+---------------+
@@ -177,7 +176,7 @@ static void scan_config(struct call *call)
 
 static int without_control(const struct call *call, int reason)
 {
-    static const char message[] = "the node service does not answer";
+    static const char message[] = "the node service does not respond";
     const char *help = "is the weave-net pod (DaemonSet weave-net in kube-system), or weft launch, "
                        "running on this node?";
     const int is_status = strcmp(call->command, "STATUS") == 0;
@@ -199,7 +198,7 @@ static int without_control(const struct call *call, int reason)
         return fail(call, CODE_TRY_AGAIN, message,
                     "%s: %s; and the release cannot be written to %s: %s; %s", call->socket,
                     strerror(reason), call->pending, strerror(failed), help);
-    fprintf(stderr, "%s: %s: %s; the release waits in %s\n", call->name, call->socket,
+    fprintf(stderr, "%s: %s: %s; the release is pending in %s\n", call->name, call->socket,
             strerror(reason), call->pending);
     return 0;
 }

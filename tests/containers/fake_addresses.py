@@ -8,7 +8,7 @@ from weftnet.base.errors import ClaimConflictError, NotHeldError
 
 
 class FakeAddresses:
-    """Keeps the promises of :class:`ipam.addresses.Addresses`."""
+    """Keeps the promises of :class:`weftnet.ipam.addresses.Addresses`."""
 
     def __init__(self, universe: str = "10.32.0.0/12", default: str | None = None) -> None:
         self.universe = IPv4Network(universe)

@@ -46,7 +46,7 @@ async def test_gateways_of_bridges(tmp_path: Path) -> None:
     ]
     async with running(tmp_path) as node:
         given = await addresses(node).allocate(expose_ident("storage"))
-        said = f"{given} held for bridge storage, which does not have it"
+        said = f"{given} allocated to bridge storage, which does not have it"
         assert await node.audit() == Audit(unattached=[said])
         make_bridge("storage", str(given))
         await node.clean()

@@ -293,7 +293,7 @@ def test_an_interface_of_somebody_else() -> None:
     with Wire.up() as wire:
         inner = wire.netns()
         run_in(inner, "ip", "link", "add", "ethwe", "type", "veth", "peer", "name", "other")
-        with pytest.raises(InterfaceExistsError, match="was not made for this container"):
+        with pytest.raises(InterfaceExistsError, match="was not created for this container"):
             wire.attacher.attach(inner, Wanted("c1", (interface("10.32.0.2/12"),)))
         assert links_in(inner) == {"lo", "ethwe", "other"}
         assert links_here() == {"lo", "weave"}

@@ -157,7 +157,7 @@ async def test_what_others_made_is_left(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         assert links_here() == before
         found = await node.audit()
-        assert found.notes == ["interface vethweplmine does not say whose it is"]
+        assert found.notes == ["interface vethweplmine has no alias that names its container"]
         assert found.leaks == []
 
 

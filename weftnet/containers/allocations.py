@@ -31,22 +31,22 @@ class OtherIpams(Protocol):
         """The idents under which the node's allocator holds addresses for other plugins."""
 
     def serve(self, record: Attachment) -> bool:
-        """Tell whether an attachment has its addresses from another IPAM."""
+        """Return whether an attachment has its addresses from another IPAM."""
 
     def release(self, gone: Iterable[Attachment]) -> set[Key]:
         """Release the addresses of these attachments; return the keys of those that failed."""
 
     def release_lent(self) -> None:
-        """Release addresses that ``weft-host-local`` gave to other plugins before this boot."""
+        """Release other plugins' ``weft-host-local`` addresses of earlier boots."""
 
     def rebooted(self) -> bool:
-        """Tell whether the host was rebooted since the last call of :meth:`remember_boot`."""
+        """Return whether the host was rebooted since the last call of :meth:`remember_boot`."""
 
     def remember_boot(self) -> None:
         """Store the current boot's identifier, once all addresses of earlier boots are released."""
 
     async def release_recorded(self, addresses: Addresses) -> None:
-        """Release addresses that the node's own allocator gave to other plugins' containers."""
+        """Release the addresses that other plugins' containers have from the node's allocator."""
 
 
 class Allocations:

@@ -38,10 +38,11 @@ _NOTHING: Final = Attachment("", "", "", "", "")
 class AttachRequest(msgspec.Struct, frozen=True):
     """A request of a user or a runtime to attach a container.
 
-    The caller keeps ``netns`` open until the answer. ``addresses`` are in the order in which the
-    container shall have them; ``fixed`` are further addresses, which this node does not allocate.
-    ``timeout_s`` limits the wait for each address; None means no limit. For the other fields see
-    :class:`containers.records.Attachment` and :class:`containers.interfaces.Wanted`.
+    The caller keeps ``netns`` open until the attach returns. ``addresses`` are in the order in
+    which the container gets them; ``fixed`` are further addresses, which this node does not
+    allocate. ``timeout_s`` limits the wait for each address; None means no limit. For the other
+    fields see :class:`weftnet.containers.records.Attachment` and
+    :class:`weftnet.containers.interfaces.Wanted`.
     """
 
     container: str
@@ -61,7 +62,7 @@ class AttachRequest(msgspec.Struct, frozen=True):
     timeout_s: float | None = None
 
     def check(self) -> None:
-        """Raise ConfigError if no node could carry out this request."""
+        """Raise ConfigError if the request is invalid on any node."""
         check_container_id(self.container)
         check_ifname(self.ifname)
         check_ifname(self.bridge)
@@ -92,8 +93,8 @@ class Attaching:
         self._legacy_name = legacy_name
         self._waiting: anyio.CancelScope | None = None
         self._before = locked.get(request.ifname)
-        #: The earlier attachment, if it is in the requested namespace. A container that was started
-        #: again has a new namespace without its old interfaces.
+        #: The earlier attachment, if it is in the requested namespace. A container that was
+        #: restarted has a new namespace without its old interfaces.
         self._known: Attachment | None = None
         self._had: tuple[Interface, ...] = ()
         self._obtained: list[Interface] = []
@@ -130,7 +131,7 @@ class Attaching:
             if not surplus:
                 record = record.finished()
             await self._locked.stage(record)
-        except BaseException:  # also a cancellation: nothing may be left half made
+        except BaseException:  # also a cancellation: nothing may be left half done
             with anyio.move_on_after(_UNDO_TIMEOUT_S, shield=True):
                 await self._undo(begun)
             raise
@@ -141,7 +142,7 @@ class Attaching:
         return record
 
     def _is_here(self, before: Attachment) -> bool:
-        """Tell whether the earlier attachment is in the requested namespace."""
+        """Return whether the earlier attachment is in the requested namespace."""
         netns = self._request.netns
         if before.netns_id is not None:
             return before.netns_id == netns.ident
@@ -158,7 +159,7 @@ class Attaching:
         return attacher.attach(self._request.netns, wanted)
 
     async def _draft(self) -> Attachment:
-        """Make the record of the unfinished attachment.
+        """Build the record of the unfinished attachment.
 
         Properties that the request leaves out come from the existing attachment, so that a request
         which only adds addresses need not repeat them.
@@ -189,7 +190,7 @@ class Attaching:
     async def _obtain(self) -> None:
         """Allocate and claim the requested addresses, in their order.
 
-        A detach of the same interface ends the wait.
+        A detach of the same interface cancels the wait.
         """
         with anyio.CancelScope() as scope:
             self._waiting = scope
@@ -244,7 +245,7 @@ class Attaching:
         finishes it, or the next start of the node.
         """
         done = False
-        with logged("address not released"):
+        with logged("cannot release address"):
             for each in surplus:
                 await self._allocations.release(record.ident, each)
             await self._locked.stage(record.finished())
@@ -254,7 +255,7 @@ class Attaching:
     async def _undo(self, begun: Attachment) -> None:
         attacher, request, made = self._host.attacher, self._request, self._made
         if made is not None:
-            with logged("failed attachment not undone"):
+            with logged("cannot undo the failed attach"):
                 if made.created:
                     await self._host.run(attacher.detach, request.container, request.ifname)
                 else:
@@ -262,12 +263,12 @@ class Attaching:
                         attacher.remove_addresses, request.netns, request.ifname, made.added
                     )
         if self._before is not None and self._known is None:
-            with logged("earlier interface of the container not restored"):
+            with logged("cannot restore the container's previous interface"):
                 await self._host.run(self._put_back, self._before)
         held_before = {each.ip for each in self._had}
         for each in self._obtained:
             if each.ip not in held_before:
-                with logged("address not released"):
+                with logged("cannot release address"):
                     await self._allocations.release(begun.ident, each)
         with logged("record of the attachment stays marked as unfinished"):
             await self._locked.roll_back(begun)
@@ -292,7 +293,7 @@ def _bounded(timeout_s: float | None, address: Interface) -> Iterator[None]:
     """Limit the time that the enclosed claim of ``address`` may take.
 
     Raises:
-        NoAddressError: the time is over.
+        NoAddressError: the timeout has expired.
     """
     try:
         with anyio.fail_after(timeout_s):

@@ -82,8 +82,8 @@ class Durations(msgspec.Struct):
 class AttachmentsView(msgspec.Struct, frozen=True):
     """The state of the attachment service at one moment.
 
-    ``attached`` is the number of attachments, ``pending`` the number of those that are being made
-    or extended. ``repairs`` counts the repairs of ports so far.
+    ``attached`` is the number of attachments, ``pending`` the number of attaches in progress.
+    ``repairs`` counts the repairs of ports so far.
     """
 
     attached: int

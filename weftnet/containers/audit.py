@@ -3,7 +3,7 @@
 The audit changes nothing, and leaves out containers that are being attached or detached. Addresses
 are compared only if the allocator can list them.
 
-Source of truth: docs/protocol/node.md#records-and-recovery; the form of the answer is our own.
+Source of truth: docs/protocol/node.md#records-and-recovery; the output format is Weftnet's own.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class Audit(msgspec.Struct):
     """The result of an audit, as sentences for people.
 
     ``leaks`` are leftovers of errors, ``problems`` are faults of existing attachments. The others
-    may be intended: ``unattached`` addresses are held for an ident that a user chose, and ``notes``
-    are mostly about interfaces without an alias that names their container.
+    may be intended: ``unattached`` addresses are allocated to an ident that a user chose, and
+    ``notes`` are mostly about interfaces without an alias that names their container.
     """
 
     leaks: list[str] = msgspec.field(default_factory=list)
@@ -73,7 +73,9 @@ async def audit(
             continue  # _look_at_kernel has compared it with its record
         if end.alias is None or end.bridge not in ("", bridge):
             if end.bridge == bridge:
-                result.notes.append(f"interface {end.link.name} does not say whose it is")
+                result.notes.append(
+                    f"interface {end.link.name} has no alias that names its container"
+                )
         elif (end.alias.container, end.alias.ifname) not in records and not registry.is_locked(
             end.alias.container
         ):
@@ -102,7 +104,7 @@ def _look_at_kernel(host: RouteSocket, records: list[Attachment]) -> tuple[Audit
         found = host_problems(host, record.wanted(), host_name=record.host_ifname)
         seen = container_end(host, end.link)
         if seen is None:
-            found.append("its other end cannot be seen")
+            found.append("its veth peer is not visible")
         else:
             found += [
                 f"address {each} is missing"
@@ -127,7 +129,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
             continue
         if ident == GATEWAY_IDENT:
             result.notes += [
-                f"{each.ip} is kept for the bridge: containers have it as their gateway"
+                f"{each.ip} is kept for the bridge: containers use it as their gateway"
                 for each in cidrs
             ]
             continue
@@ -140,8 +142,8 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
         texts = [str(each) for each in cidrs if each.ip not in used]
         if not texts:
             continue
-        text = f"{', '.join(texts)} held for {ident}, which has no interface with it"
-        # only this program makes idents of the form <id>:<interface>
+        text = f"{', '.join(texts)} allocated to {ident}, which has no interface with it"
+        # only Weftnet creates idents of the form <id>:<interface>
         (result.leaks if ":" in ident else result.unattached).append(text)
     for record in registry.records:
         if attachments.allocations.other_ipams.serve(record):
@@ -156,7 +158,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
     if exposed:
         absent = await host.run(_not_on_bridges, host.netlink, exposed)
         result.unattached += [
-            f"{address} held for bridge {bridge}, which does not have it"
+            f"{address} allocated to bridge {bridge}, which does not have it"
             for bridge, address in absent
         ]
 

@@ -4,7 +4,8 @@ Nobody runs ``weft detach`` for a container that ends by itself, and a runtime m
 can report the end. But the kernel deletes the host end of the pair with the container's namespace.
 A container that is back within :data:`ENDED_S` seconds was only restarted and keeps its addresses.
 
-Containers that end while the node does not run are found at its start (:mod:`containers.recovery`).
+Containers that end while the node does not run are found at its start
+(:mod:`weftnet.containers.recovery`).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ log = logging.getLogger(__name__)
 
 #: Time for which an ended container keeps its addresses.
 ENDED_S: Final = 30.0
-#: Pause before another try if the container was locked or an address could not be released.
+#: Delay before a retry if the container was locked or an address could not be released.
 _AGAIN_S: Final = 5.0
 
 
@@ -48,13 +49,13 @@ class EndedContainers:
         self._trigger = Trigger()
 
     def look_soon(self) -> None:
-        """Look for ended containers soon, because links of the host have changed."""
+        """Request a check, because links of the host have changed."""
         self._trigger.set()
 
     async def run(self) -> None:
-        """Look for ended containers until cancelled.
+        """Check for ended containers until cancelled.
 
-        That is after changes of links, when a release is due, and once a minute.
+        Checks run after link changes, when a release is due, and once a minute.
         """
         while True:
             await self.look(anyio.current_time())
@@ -74,7 +75,7 @@ class EndedContainers:
                 self._due[record] = now + _AGAIN_S
 
     def _restore_names(self, records: list[Attachment]) -> list[str]:
-        """Give renamed host ends their names back, since their containers still run.
+        """Restore the names of renamed host ends, since their containers still run.
 
         Returns the restored names.
         """
@@ -82,14 +83,14 @@ class EndedContainers:
         try:
             back = restore_names(host, {one.key: one.host_ifname for one in records})
         except NetlinkError as err:
-            log.warning("cannot look for renamed interfaces of containers", extra=kv(err=err))
+            log.warning("cannot check for renamed container interfaces", extra=kv(err=err))
             return []
         for name in back:
-            log.warning("renamed interface of a container has its name back", extra=kv(ifname=name))
+            log.warning("container interface was renamed, name restored", extra=kv(ifname=name))
         return back
 
     async def _release(self, record: Attachment) -> bool:
-        """Release the addresses of an ended container; return False if another try is needed."""
+        """Release the addresses of an ended container; return False if a retry is needed."""
         if self._registry.is_locked(record.container):
             return False
         async with self._registry.lock(record.container) as locked:
@@ -106,7 +107,7 @@ class EndedContainers:
                     await Detaching(locked, self._host, self._allocations).remove(record)
             except WeftError as err:
                 log.warning(
-                    "addresses of an ended container not released, trying again",
+                    "cannot release the addresses of an ended container, will retry",
                     extra=kv(container=record.container, addrs=addresses, err=err),
                 )
                 return False

@@ -1,10 +1,10 @@
 """Gateway addresses on bridges other than the node's own, restored while containers need them.
 
-The kernel shows which addresses are gateways, by a mark (:mod:`host.gateways`). If such an address
-disappears, because its bridge was made again or somebody flushed its addresses, it is put back:
+The kernel shows which addresses are gateways, by a mark (:mod:`weftnet.host.gateways`). If such an
+address disappears, because its bridge was recreated or its addresses were flushed, it is restored:
 containers send their packets to it. The state file keeps the list while the node does not run.
 
-:func:`is_gateway` tells for any bridge whether containers use one of its addresses as gateway.
+:func:`is_gateway` reports for any bridge whether containers use one of its addresses as gateway.
 
 Source of truth: docs/protocol/cni.md#gateway.
 """
@@ -44,10 +44,10 @@ Gateway = tuple[str, IPv4Interface]
 
 
 class GatewayKeeper:
-    """The task that puts gateway addresses back.
+    """The task that restores gateway addresses.
 
-    It leaves out the node's bridge ``own``, whose addresses the host's service keeps.
-    ``on_restored`` is called after a gateway was put back, since it may need rules in the packet
+    It skips the node's bridge ``own``, whose addresses the host service reconciles.
+    ``on_restored`` is called after a gateway was restored, since it may need rules in the packet
     filter, too.
     """
 
@@ -71,7 +71,7 @@ class GatewayKeeper:
         self._trigger = Trigger()
 
     def look_soon(self) -> None:
-        """Check the gateways soon, because links or addresses of the host have changed."""
+        """Request a check, because links or addresses of the host have changed."""
         self._trigger.set()
 
     async def run(self) -> None:
@@ -81,7 +81,7 @@ class GatewayKeeper:
             try:
                 await self.look()
             except (NetlinkError, ConfigError) as err:
-                log.warning("gateway addresses of bridges not checked", extra=kv(err=err))
+                log.warning("cannot check the gateway addresses of bridges", extra=kv(err=err))
             await self._trigger.wait()
 
     async def _remember(self) -> None:
@@ -97,7 +97,7 @@ class GatewayKeeper:
                 self._known |= {(bridge, address) for address in held}
 
     async def look(self) -> None:
-        """Put back the missing gateways of every existing bridge that has containers.
+        """Restore the missing gateways of every existing bridge that has containers.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -109,7 +109,7 @@ class GatewayKeeper:
         given, missing = await self._host.run(_compare, self._known, bridges)
         for bridge, address in missing:
             log.warning(
-                "missing gateway address put back", extra=kv(bridge=bridge, addr=str(address))
+                "missing gateway address restored", extra=kv(bridge=bridge, addr=str(address))
             )
         if missing:
             self._on_restored()
@@ -128,7 +128,7 @@ class GatewayKeeper:
 
 
 def _compare(known: set[Gateway], bridges: set[str]) -> tuple[list[Gateway], list[Gateway]]:
-    """Put missing gateways back; return those that were there and those that were put back."""
+    """Restore missing gateways; return those that were present and those that were restored."""
     with RouteSocket() as host:
         given = given_gateways(host)
         missing = [
@@ -140,11 +140,11 @@ def _compare(known: set[Gateway], bridges: set[str]) -> tuple[list[Gateway], lis
 
 
 async def is_gateway(attachments: Attachments, bridge: str, address: IPv4Address) -> bool:
-    """Tell whether a container on ``bridge`` has a route with ``address`` as gateway.
+    """Return whether a container on ``bridge`` has a route with ``address`` as gateway.
 
-    Both the records and the containers' own routes count, because a route that somebody has added
-    by hand inside a container is in no record. A container whose routes cannot be read counts as
-    one that has such a route.
+    Both the records and the containers' own routes count, because a route that was added by hand
+    inside a container is in no record. A container whose routes cannot be read counts as one that
+    has such a route.
     """
     near = [
         record

@@ -1,8 +1,8 @@
-"""Preparation of a bridge and its running containers for the Weave Net router that comes back.
+"""Preparation of a bridge and its running containers for a rollback to Weave Net.
 
-Weave Net tells its mode from the devices, and refuses to start in another: a bridge with a datapath
-is its fast datapath, a bridge alone is ``WEAVE_NO_FASTDP``. Its new containers get its own MTU, and
-its packet capture takes no frames with unfinished checksums.
+Weave Net detects its mode from the devices, and refuses to start in another: a bridge with a
+datapath is its fast datapath, a bridge alone is ``WEAVE_NO_FASTDP``. Its new containers get its own
+MTU, and its packet capture cannot handle frames with partial checksums.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _MTU_WITHOUT_FASTDP: Final = 65535
 
 
 def make_datapath() -> bool:
-    """Make the datapath of Weave Net's default mode; return False if the kernel has none.
+    """Create the datapath of Weave Net's default mode; return False if the kernel has none.
 
     Raises:
         NetlinkError: the kernel refused for another reason.

@@ -1,11 +1,11 @@
 """Creation and removal of a container's veth pair, with its addresses and routes.
 
-All calls block and belong in worker threads; one :class:`Attacher` serves many threads. An
-attachment is made completely or not at all: after a failure the new pair is deleted, or, if the
-pair existed before, the additions to it are removed.
+All calls block and belong in worker threads; one :class:`Attacher` serves many threads. An attach
+is atomic: after a failure the new pair is deleted, or, if the pair existed before, the additions to
+it are removed.
 
-1. One request makes the pair, with the container's end in its namespace under its final name.
-2. Both ends get their kernel settings while they are down.
+1. One request creates the pair, with the container's end in its namespace under its final name.
+2. Both ends get their sysctl settings while they are down.
 3. The host end gets its alias and hairpin mode and goes up. Then one batch adds the addresses to
    the container's end, sets it up and adds the routes.
 4. Once the bridge's port forwards, the addresses are announced.
@@ -58,11 +58,11 @@ log = logging.getLogger(__name__)
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """The properties that an attachment shall have.
+    """The desired state of a container's interface.
 
-    ``container`` and ``ifname`` are checked names (:mod:`linux.interface_names`). ``mtu`` None
-    means the bridge's MTU, ``mac`` None an address that the kernel chooses. A gateway outside all
-    networks of ``addresses`` gets a route of its own first. ``label`` goes into the alias.
+    ``container`` and ``ifname`` are validated names (:mod:`weftnet.linux.interface_names`). ``mtu``
+    None means the bridge's MTU, ``mac`` None an address that the kernel chooses. A gateway outside
+    all networks of ``addresses`` gets a route of its own first. ``label`` goes into the alias.
     """
 
     container: str
@@ -89,7 +89,7 @@ class Wanted(msgspec.Struct, frozen=True):
 
 
 class Attached(msgspec.Struct, frozen=True):
-    """The properties of a finished attachment.
+    """The actual state of a container's veth pair after an attach.
 
     ``created`` is false if the pair existed before; ``added`` lists the addresses that are new.
     """
@@ -106,7 +106,7 @@ class Attached(msgspec.Struct, frozen=True):
 
 
 class _Job(msgspec.Struct):
-    """The progress of one attachment that is being made."""
+    """The progress of one attach."""
 
     wanted: Wanted
     netns: Netns
@@ -119,7 +119,7 @@ class _Job(msgspec.Struct):
 
 
 class Attacher:
-    """The means to attach containers to bridges of the namespace in which this object is made.
+    """Attaches containers to the bridges of the namespace in which this object is created.
 
     Raises:
         NetlinkError: a netlink socket cannot be opened.
@@ -167,7 +167,7 @@ class Attacher:
         bridge = find_link(self.host, wanted.bridge)
         if bridge is None or bridge.kind != "bridge":
             reason = (
-                "no such bridge; weft launch makes the node's own, others are yours to make: "
+                "no such bridge; weft launch creates the node's own, create any other with: "
                 f"ip link add {wanted.bridge} type bridge"
             )
             if bridge is not None:
@@ -193,7 +193,7 @@ class Attacher:
             or host.peer_index != container.index
             or not is_host_end(host, wanted.alias)
         ):
-            reason = "it exists and was not made for this container"
+            reason = "it exists and was not created for this container"
             known = None if host is None else Alias.parse(host.alias)
             if known is not None:  # a sidecar, or a container of Weave Net whose id was not known
                 reason += (
@@ -204,7 +204,7 @@ class Attacher:
         return host
 
     def _joined(self, host: Link, wanted: Wanted, bridge: Link) -> Link:
-        """Return an existing host end on ``bridge``; put it there first if it is on no bridge."""
+        """Return an existing host end on ``bridge``; add it there if it is on no bridge."""
         if host.bridge == bridge.index:
             return host
         other = find_link_of(self.host, host.bridge) if host.bridge else None
@@ -241,7 +241,7 @@ class Attacher:
             host = read_link(look.found[0])
             container = find_link(inside, wanted.ifname)
             if container is None:
-                raise NetlinkError("find", wanted.ifname, "gone just after it was made")
+                raise NetlinkError("find", wanted.ifname, "it disappeared right after its creation")
         except BaseException:
             self._delete_named(name)
             raise
@@ -251,8 +251,8 @@ class Attacher:
         try:
             return self.host.batch([req.make_pair(pair), req.get_link(pair.host_ifname)])
         except BaseException:
-            # the pair may have been made in spite of the error; one of an earlier attachment has an
-            # alias and must stay
+            # the pair may have been created in spite of the error; one of an earlier attachment has
+            # an alias and must stay
             self._delete_named(pair.host_ifname, unmarked=True)
             raise
 
@@ -329,7 +329,7 @@ class Attacher:
             self._announcer.announce(job.host.name, sock, frames)
 
     def _undo(self, job: _Job) -> None:
-        with logged("failed attachment not undone"):
+        with logged("cannot undo the failed attach"):
             self._announcer.cancel(job.host.name)
             if job.created:
                 self._delete_named(job.host.name)
@@ -338,7 +338,7 @@ class Attacher:
                 job.inside.batch(requests)
 
     def _delete_named(self, name: str, *, unmarked: bool = False) -> None:
-        with logged("interface not removed"):
+        with logged("cannot remove interface"):
             link = find_link(self.host, name)
             if link is not None and not (unmarked and link.alias):
                 self.host.one(req.delete_link(link.index, name), errno.ENODEV)
@@ -354,12 +354,12 @@ class Attacher:
         host_name: str = "",
         mac: str = "",
     ) -> bool:
-        """Delete the interface pair of an attachment; return False if there was none.
+        """Delete the veth pair of an attachment; return False if there was none.
 
         The host end is found by its alias and its name, which is ``host_name`` or the usual one. So
-        ``netns`` may be gone. If somebody has changed the alias, the host end is found by ``mac``,
-        the address of the container's end. Interfaces that Weave Net made have no alias on the host
-        end; they are found if ``netns`` is given.
+        ``netns`` may be gone. If the alias was changed, the host end is found by ``mac``,
+        the address of the container's end. Interfaces that Weave Net created have no alias on the
+        host end; they are found if ``netns`` is given.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -379,9 +379,9 @@ class Attacher:
         return False
 
     def detach_inside(self, netns: Netns, ifname: str, mac: str) -> bool:
-        """Delete an interface pair by the container's end; return False if there was none.
+        """Delete a veth pair by the container's end; return False if there was none.
 
-        This serves for host ends that somebody has renamed. The container's end must have the
+        This is for host ends that were renamed. The container's end must have the
         address ``mac``.
 
         Raises:
@@ -399,7 +399,7 @@ class Attacher:
         return self.host.one(req.delete_link(link.index, link.name), errno.ENODEV).errno == 0
 
     def _unmarked_host_end(self, netns: Netns, ifname: str) -> Link | None:
-        """Find the host end of ``ifname`` if Weave Net made it, so that it has no alias."""
+        """Find the host end of ``ifname`` if Weave Net created it, so that it has no alias."""
         with netns.run(RouteSocket) as inside:
             container = find_link(inside, ifname)
         if container is None or container.kind != "veth" or not container.peer_index:

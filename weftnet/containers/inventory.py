@@ -26,16 +26,16 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 
 def is_host_end(link: Link, wanted: Alias) -> bool:
-    """Tell whether a link's alias says that it is the host end for this container and interface."""
+    """Return whether a link's alias marks it as the host end for this container and interface."""
     found = Alias.parse(link.alias)
     return found is not None and found.names(wanted.container, wanted.ifname)
 
 
 class HostEnd(msgspec.Struct, frozen=True):
-    """The host end of a container's interface pair.
+    """The host end of a container's veth pair.
 
-    ``alias`` is None if another program made the pair, or if this one made it and never finished.
-    ``bridge`` is the bridge's name, "" for none.
+    ``alias`` is None if another program created the pair, or if this one created it and never
+    finished. ``bridge`` is the bridge's name, "" for none.
     """
 
     link: Link
@@ -44,7 +44,7 @@ class HostEnd(msgspec.Struct, frozen=True):
 
 
 class ContainerEnd(msgspec.Struct, frozen=True):
-    """The container's end of an interface pair, as seen from the host."""
+    """The container's end of a veth pair, as seen from the host."""
 
     ifname: str
     mac: str
@@ -54,10 +54,10 @@ class ContainerEnd(msgspec.Struct, frozen=True):
 
 
 def host_ends(host: RouteSocket, bridge: str = "") -> list[HostEnd]:
-    """List the host ends of containers, in the order in which they were made.
+    """List the host ends of containers, oldest first.
 
     If ``bridge`` is given, only the host ends on it are listed. A link is taken for a host end if
-    its name has the usual prefix, and its alias is believed if the alias fits the name.
+    its name has the usual prefix, and its alias is trusted if the alias matches the name.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -82,7 +82,7 @@ def host_ends(host: RouteSocket, bridge: str = "") -> list[HostEnd]:
 
 
 def restore_names(host: RouteSocket, names: Mapping[tuple[str, str], str]) -> list[str]:
-    """Give renamed host ends their names back; return the restored names.
+    """Restore the names of renamed host ends; return the restored names.
 
     ``names`` has the right name of each host end, by container id and interface name.
 
@@ -125,7 +125,7 @@ def container_end(host: RouteSocket, link: Link) -> ContainerEnd | None:
         found = host.one(request).found
     except NetlinkError as err:
         if err.errno in (errno.EINVAL, errno.ENONET, errno.ENODEV):
-            return None  # the namespace ends at this moment
+            return None  # the namespace is being deleted
         raise
     return ContainerEnd(far.name, far.mac, far.mtu, far.up, read_addresses(found, far.index))
 
@@ -165,7 +165,7 @@ def _share(one: Network, other: Network) -> bool:
 
 
 def is_other_end_in(host: RouteSocket, link: Link, netns: Netns) -> bool:
-    """Tell whether the other end of ``link`` is in the namespace ``netns``.
+    """Return whether the other end of ``link`` is in the namespace ``netns``.
 
     Raises:
         NetlinkError: the kernel refused.

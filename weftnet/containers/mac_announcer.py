@@ -1,12 +1,12 @@
 """Announcements of containers' MAC addresses, from which other hosts learn where containers are.
 
-Routers learn the place of a MAC address from the source of frames, and forget it after ten minutes.
-Frames for a container that only listens would then go to every host. So this host sends a frame
-with the container's MAC address as source before that time is over, and also after a new router has
-joined, which cannot know the address yet.
+Routers learn the location of a MAC address from the source of frames, and expire it after ten
+minutes. Frames for a container that only listens would then be flooded to every host. So this host
+sends a frame with the container's MAC address as source before the entry expires, and also after a
+new router has joined, which cannot know the address yet.
 
-The frame is a reverse ARP request. Hypervisors send the same after a virtual machine has moved. It
-names no IP address, so no neighbour's table changes, and nobody answers it.
+The frame is a RARP request. Hypervisors send the same after a virtual machine has moved. It
+names no IP address, so no neighbour's table changes, and no host responds.
 
     Ethernet  ff:ff:ff:ff:ff:ff | container's MAC | 0x8035
     RARP      0x0001 0x0800 6 4 0x0003 | its MAC | 0.0.0.0 | its MAC | 0.0.0.0 | padding to 60 bytes
@@ -25,7 +25,7 @@ import anyio
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 
-#: Time between announcements, well below the ten minutes for which routers remember an address.
+#: Time between announcements, well below the ten minutes after which routers expire an FDB entry.
 PERIOD_S: Final = 240.0
 #: Pauses before the announcements after a router has joined, which may still lack connections.
 GAPS_S: Final = (1.0, 5.0, 15.0)
@@ -56,7 +56,7 @@ class MacAnnouncer:
         self._joined = Trigger()
 
     def peers_changed(self, reachable: frozenset[bytes]) -> None:
-        """Take the names of all routers that frames reach now; announce soon if one is new."""
+        """Set the reachable routers; request an announcement if one of them is new."""
         if reachable - self._reachable:
             self._joined.set()
         self._reachable = reachable
@@ -83,5 +83,5 @@ class MacAnnouncer:
                         out.send(announcement(mac))
                     await anyio.sleep(PAUSE_S)
         except OSError as err:
-            # the bridge is down or being made again; the next announcement will do
-            log.debug("containers not announced", extra=kv(bridge=self._bridge, err=err.strerror))
+            # the bridge is down or being recreated; the next announcement will do
+            log.debug("cannot announce containers", extra=kv(bridge=self._bridge, err=err.strerror))

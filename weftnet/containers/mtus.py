@@ -1,8 +1,8 @@
 """One MTU for the containers on the node's bridge.
 
-A bridge drops a packet that is too long for a port, and tells nobody. So the containers that Weave
-Net attached get the MTU of new containers, and all follow when that changes. Only an MTU that a
-user has chosen stays; status warns of it.
+A bridge drops a packet that is too long for a port, without an ICMP error. So the containers that
+Weave Net attached get the MTU of new containers, and all are updated when that changes. Only an MTU
+that a user has chosen stays; status warns of it.
 """
 
 from __future__ import annotations
@@ -104,17 +104,17 @@ class MtuKeeper:
         self._trigger = Trigger()
 
     def check_soon(self) -> None:
-        """Ask for the MTU at once, since the router may have another."""
+        """Request a check, since the router's MTU may have changed."""
         self._trigger.set()
 
     async def run(self, usual: Callable[[], int]) -> None:
-        """Follow ``usual``, the MTU of new containers or 0 for unknown, until cancelled."""
+        """Apply ``usual()``, the MTU of new containers or 0 for unknown, until cancelled."""
         while True:
             if (mtu := usual()) not in (0, self._mtu):
                 try:
                     await self._follow(mtu)
                 except WeftError as err:
-                    log.warning("MTU of containers not changed", extra=kv(err=str(err)))
+                    log.warning("cannot change the MTU of containers", extra=kv(err=str(err)))
             await self._trigger.wait(_POLL_S)
 
     def warnings(self) -> tuple[NodeWarning, ...]:
@@ -165,7 +165,7 @@ class MtuKeeper:
         try:
             await self._host.run(change)
         except WeftError as err:
-            log.warning("MTU of a container not changed", extra=fields(err=str(err)))
+            log.warning("cannot change the MTU of a container", extra=fields(err=str(err)))
             return
         await locked.put(record)
         log.info("MTU of a container changed", extra=fields())

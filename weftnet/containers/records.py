@@ -2,8 +2,8 @@
 
 Lists are stored as text, so that people can read the file: addresses are separated by spaces, and a
 route is ``destination`` or ``destination@gateway``. ``under_way`` is NULL except while an
-attachment is being made or changed. Then it holds the addresses that were allocated under the same
-ident before and do not belong to the attachment.
+attachment is being created or changed. Then it holds the addresses that were allocated under the
+same ident before and do not belong to the attachment.
 
 Source of truth: docs/protocol/node.md#records-and-recovery.
 """
@@ -38,7 +38,7 @@ class Attachment(msgspec.Struct, frozen=True):
     """The record of one interface of one container.
 
     ``ident`` is the name under which its addresses are allocated. ``network`` is the name in the
-    CNI configuration, "" for an attachment by hand. ``mac`` is "" until the interface is made;
+    CNI configuration, "" for an attachment by hand. ``mac`` is "" until the interface exists;
     ``mtu`` is in bytes. ``netns`` is the path by which the container's namespace was opened,
     ``netns_id`` the kernel's identity of it. ``label`` is for people. ``memo`` is up to 64 KiB of
     text for the program that attached the container. ``made_at_s`` is in seconds since 1970. For
@@ -70,7 +70,7 @@ class Attachment(msgspec.Struct, frozen=True):
         return self.container, self.ifname
 
     def wanted(self) -> Wanted:
-        """Return the properties that the attachment shall have, for :mod:`containers.verify`."""
+        """Return the desired state of the attachment's interface."""
         return Wanted(
             container=self.container,
             addresses=self.addresses,
@@ -99,7 +99,7 @@ class AttachmentStore:
         self._state = state
 
     def load(self) -> list[Attachment]:
-        """Read all records, in the order in which the attachments were made.
+        """Read all records, oldest first.
 
         Raises:
             ConfigError: the file cannot be read, or a record in it is not valid.
@@ -173,7 +173,7 @@ def _route(text: str) -> Route:
 
 
 def besides(held: tuple[Interface, ...], record: Attachment | None) -> tuple[Interface, ...]:
-    """Return those of the addresses held under an ident that do not belong to its attachment.
+    """Return those addresses of an ident that do not belong to its attachment.
 
     ``record`` may be that of an unfinished attachment.
     """

@@ -1,18 +1,18 @@
 """Recovery of attachments when the node starts: records are corrected to match the kernel.
 
-An attachment exists if the host end of its interface pair exists, with the right name and alias.
+An attachment exists if the host end of its veth pair exists, with the right name and alias.
 The kernel deletes the pair with the container's namespace, so there is no need to ask a runtime or
 to open a path. Recovery has two steps:
 
 1. :func:`prepare` runs before addresses are allocated. It finds the existing attachments and the
-   addresses in use. Host ends that somebody has renamed get their names back. An interface pair
+   addresses in use. The names of renamed host ends are restored. A veth pair
    that was never finished, because the node stopped meanwhile, is deleted.
 2. :func:`settle` runs once addresses can be allocated. It releases the addresses of containers that
    are gone, claims those that are in use, and writes the records.
 
 An attachment without a record, as after the loss of the state file, is adopted with the addresses
 that its interface has, because they are in use. The same holds for attachments of Weave Net on a
-node that replaced it in place (:mod:`containers.weave_net`).
+node that replaced it in place (:mod:`weftnet.containers.weave_net`).
 
 Source of truth: docs/protocol/node.md#records-and-recovery, #checked-behaviour (rows 310, 320,
 370).
@@ -60,8 +60,8 @@ class Found(msgspec.Struct):
 
     ``alive`` has records of the existing attachments, ``gone`` records of those that no longer
     exist. ``adopted`` has the keys of existing attachments that had no record, ``kept`` the keys of
-    records that the next start needs again. ``gateways`` has those addresses of the node's own
-    bridge that are held under the ident of another bridge.
+    records that the next start needs again. ``store`` has their records. ``gateways`` has those
+    addresses of the node's own bridge that are allocated to the ident of another bridge.
     """
 
     store: AttachmentStore
@@ -93,7 +93,7 @@ def prepare(
 ) -> Found:
     """Find the existing attachments by comparing the records with the kernel's interfaces.
 
-    This blocks, and deletes only interface pairs that were never finished. Attachments without a
+    This blocks, and deletes only veth pairs that were never finished. Attachments without a
     record belong to this node if they are on ``bridge`` or on no bridge. ``holder`` returns the
     ident for which an address was stored.
 
@@ -131,7 +131,7 @@ def prepare(
         elif record.under_way is None:
             found.alive.append(replace(record, host_ifname=end_of.link.name))
         elif not (addresses := _addresses(attacher.host, end_of)) or not record.addresses:
-            # the attach request never got a successful answer, so nobody relies on this interface
+            # the attach request never succeeded, so nothing relies on this interface
             _delete(attacher.host, end_of)
             found.gone.append(record)
         else:
@@ -151,7 +151,7 @@ def prepare(
 
 
 def _own_gateways(host: RouteSocket, bridge: str, holder: Holder) -> list[IPv4Interface]:
-    """Find addresses of the node's own bridge that are held under the ident of another bridge.
+    """Find addresses of the node's own bridge that are allocated to the ident of another bridge.
 
     Earlier releases did that if the node's bridge was not called ``weave``.
     """
@@ -165,10 +165,10 @@ def _own_gateways(host: RouteSocket, bridge: str, holder: Holder) -> list[IPv4In
 
 
 def _restore_names(host: RouteSocket, records: Iterable[Attachment]) -> None:
-    """Give host ends their names back that somebody has renamed while the node did not run."""
+    """Restore the names of host ends that were renamed while the node was down."""
     lost = {each.key: each.host_ifname for each in records if not index_of(each.host_ifname)}
     for name in restore_names(host, lost) if lost else ():
-        log.warning("renamed interface of a container has its name back", extra=kv(ifname=name))
+        log.warning("container interface was renamed, name restored", extra=kv(ifname=name))
 
 
 async def release_leftovers(found: Found, host: HostAccess, allocations: Allocations) -> None:
@@ -187,7 +187,7 @@ async def release_leftovers(found: Found, host: HostAccess, allocations: Allocat
 
 
 async def settle(found: Found, attachments: Attachments) -> None:
-    """Release and claim addresses, write the records, and start to serve the attachments.
+    """Release and claim addresses, write the records, and open the registry.
 
     An address that the allocator refuses to release or claim is logged; the next start tries again.
 
@@ -200,7 +200,7 @@ async def settle(found: Found, attachments: Attachments) -> None:
         try:
             await allocations.release_all(record)
         except AllocationError as err:
-            log.warning("address not released", extra=_fields(record, err))
+            log.warning("cannot release address", extra=_fields(record, err))
             continue
         if record.key not in found.kept:
             await host.run(found.store.delete, record)
@@ -240,7 +240,7 @@ async def _claim(allocations: Allocations, record: Attachment) -> None:
 
 
 def _is_half_made(end: HostEnd, records: Iterable[Attachment]) -> bool:
-    """Tell whether a host end has no alias and belongs to an unfinished attachment."""
+    """Return whether a host end has no alias and belongs to an unfinished attachment."""
     return not end.link.alias and any(
         record.under_way is not None and record.host_ifname == end.link.name for record in records
     )
@@ -255,7 +255,7 @@ def _seen(host: RouteSocket, end: HostEnd, record: Attachment) -> Attachment:
     """Complete a record with the properties that the interfaces have."""
     seen = container_end(host, end.link)
     if seen is None:
-        return record  # the container ends at this moment
+        return record  # the container is exiting
     return replace(
         record,
         mac=seen.mac,

@@ -1,4 +1,4 @@
-"""The upkeep of attachments: their recovery at the start, and the tasks that watch over them."""
+"""Recovery of attachments at the start, and the background tasks that monitor and repair them."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from weftnet.state.store import StateStore
 
 
 class Upkeep:
-    """The upkeep of a node's attachments. Run each object once.
+    """The background tasks of a node's attachments. Run each object once.
 
     ``found`` has the attachments that existed at the start. ``own_bridge`` is the node's own; on
-    other bridges ``on_gateway`` is called after a gateway address was put back.
+    other bridges ``on_gateway`` is called after a gateway address was restored.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Upkeep:
             task_status.started()
 
     def mend_soon(self) -> None:
-        """Check all ports soon, because the bridge may have been made again and lost them."""
+        """Request a check of all ports, because the bridge may have been recreated without them."""
         self._ports.look_soon()
         self.mtus.check_soon()
 

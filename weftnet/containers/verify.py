@@ -94,10 +94,10 @@ def _host_problems(
 
 
 def is_in_order(port: Link, wanted: Wanted, bridge: int) -> bool:
-    """Tell whether a port needs no repair by :func:`mend_host_end`.
+    """Return whether a port needs no repair by :func:`mend_host_end`.
 
-    ``bridge`` is the index of the bridge that the port belongs on. A port that somebody has put on
-    another bridge stays there.
+    ``bridge`` is the index of the bridge that the port belongs on. A port that was moved to another
+    bridge stays there.
     """
     if not bridge or port.bridge not in (0, bridge):
         return True
@@ -112,8 +112,8 @@ def is_in_order(port: Link, wanted: Wanted, bridge: int) -> bool:
 def mend_host_end(host: RouteSocket, wanted: Wanted, *, host_name: str = "") -> list[str]:
     """Repair a host end: its bridge, state, MTU and hairpin mode. Return the changes as phrases.
 
-    A bridge that was deleted and made again has lost all of its ports. A host end that somebody has
-    put on another bridge stays there.
+    A bridge that was recreated has lost all of its ports. A host end that was moved to another
+    bridge stays there.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -155,7 +155,7 @@ def guard_port(name: str) -> list[str]:
     if found.strip() == "0":
         return []
     guard_host_end(name)
-    return [f"{name} takes no router advertisements again"]
+    return [f"{name} set to ignore router advertisements"]
 
 
 def _missing_routes(inside: RouteSocket, index: int, wanted: Wanted) -> list[str]:

@@ -2,7 +2,7 @@
 
 The kernel notifies the node of each link that changes, and only that link is compared. All ports
 are checked once a minute, because some settings change without a notification, and notifications
-can get lost. They are also checked after a bridge was made again, since it has lost its ports.
+can get lost. They are also checked after a bridge was recreated, since it has lost its ports.
 
 Source of truth: docs/protocol/node.md#bridge-settings, #records-and-recovery.
 """
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 60.0
 #: Pause after each check, because notifications come in bursts.
 _SETTLE_S: Final = 0.05
-#: Pause before another look at a container that is being attached or detached.
+#: Pause before another check of a container that is being attached or detached.
 _BUSY_S: Final = 0.5
 
 
@@ -50,7 +50,7 @@ class PortWatch:
         self._due: dict[str, float] = {}
 
     def look_soon(self) -> None:
-        """Check all ports soon, because a bridge may have been made again."""
+        """Request a check of all ports, because a bridge may have been recreated."""
         self._all_due = True
         self._waiting.cancel()
 
@@ -74,7 +74,7 @@ class PortWatch:
                     else:
                         await self._look_at(news, now)
                 except NetlinkError as err:
-                    log.warning("containers' ports not checked", extra=kv(err=err))
+                    log.warning("cannot check containers' ports", extra=kv(err=err))
                 await anyio.sleep(_SETTLE_S)
 
     async def look_at_all(self) -> list[str]:
@@ -114,7 +114,7 @@ class PortWatch:
                 )
             except NetlinkError as err:
                 fields = kv(container=record.container, ifname=port, err=err)
-                log.warning("container's port not repaired", extra=fields)
+                log.warning("cannot repair container's port", extra=fields)
                 continue
             if found:
                 what = ", ".join(found)
@@ -126,7 +126,7 @@ class PortWatch:
 
 
 def _wrong(ports: Mapping[str, Link], records: Mapping[str, Attachment]) -> list[Attachment]:
-    """List the attachments whose port is not as it should be."""
+    """List the attachments whose port differs from its desired state."""
     bridges: dict[str, int] = {}
     wrong = []
     for name in ports.keys() & records.keys():

@@ -1,4 +1,4 @@
-"""Recognition of containers that Weave Net attached, by the host ends of their interface pairs.
+"""Recognition of containers that Weave Net attached, by the host ends of their veth pairs.
 
 Weave Net names these host ends ``vethwepl`` and up to seven more characters:
 
@@ -81,7 +81,7 @@ def recognise(
     name = end.link.name
     record = records.get(name)
     if record is not None and record.mac in ("", seen.mac):
-        # adopted by an earlier run, or somebody has changed the alias
+        # adopted by an earlier run, or the alias was changed
         alias = Alias(record.container, record.ifname, record.label)
         return Adopted(alias, end, marked=end.link.alias == str(alias))
     if end.link.alias:

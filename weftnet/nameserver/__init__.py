@@ -1,1 +1,1 @@
-"""Names of containers on every host: the replicated table, and the DNS server that answers."""
+"""DNS for containers: the replicated table of names, the DNS server and its forwarder."""

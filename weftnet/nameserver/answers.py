@@ -1,13 +1,13 @@
-"""Answers to DNS queries about the names of the network; sans-IO.
+"""Responses to DNS queries for the names of the network; sans-IO.
 
-Most queries repeat: the same program asks the same question again. So replies are kept, and found
-by all bytes of a query but its id. They are dropped when the table has changed. Other queries are
-read by dnspython.
+Most queries repeat: the same program sends the same query again. So responses are cached, keyed by
+all bytes of a query but its id. The cache is flushed when the table changes. Other queries are
+parsed by dnspython.
 
-A name has an answer for each of its addresses, and another address comes first each time. A reply
-that is too long for a datagram holds as many addresses as fit, and says that there are more.
+A name has an A record for each of its addresses, in round-robin order. A reply
+that is too long for a datagram holds as many addresses as fit, and has the TC bit set.
 
-Source of truth: docs/protocol/dns.md#answers, vectors ``dns_queries.json``.
+Source of truth: docs/protocol/dns.md#responses, vectors ``dns_queries.json``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.nameserver.table import NameTable
 
 HEADER_LEN: Final = 12
-#: Length of a datagram for clients that name none, and the longest that is sent to any client.
+#: UDP payload size for clients without EDNS, and the largest that is sent to any client.
 PLAIN_LEN: Final = 512
 DATAGRAM_LEN_MAX: Final = 4096
 TCP_LEN_MAX: Final = 65535
@@ -42,19 +42,19 @@ _KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 #: An OPT record without options, which ends the reply to a client that has sent one.
 _OPT_LEN: Final = 11
 _TRUNCATED: Final = 0x02
-#: The name of the question, then type, class, TTL and length of an answer.
+#: A record of the answer section: pointer to the query name, type, class, TTL and RDLENGTH.
 _RECORD: Final = struct.Struct("!HHHIH")
 _QUESTION_NAME: Final = 0xC00C
 _REVERSE: Final = dns.reversename.ipv4_reverse_domain
-#: Types that resolvers ask for about top-level domains; nobody looks up a container by them.
+#: Types that resolvers query for top-level domains; they never name a container.
 _OF_ZONES: Final = tuple(map(dns.rdatatype.RdataType.make, ("DS", "DNSKEY", "NS", "SOA")))
 
 
 class Reply:
-    """A reply without its id, whose records change their order.
+    """A reply without its id, whose records rotate.
 
-    Each of the ``groups`` of records is turned by itself. ``head`` holds header and question,
-    ``tail`` what follows the answers.
+    Each of the ``groups`` of records rotates separately. ``head`` holds the header and the question
+    section, ``tail`` what follows the answer section.
     """
 
     __slots__ = ("_groups", "_head", "_room", "_tail", "_turn")
@@ -90,14 +90,14 @@ class Reply:
 
 
 class Found(msgspec.Struct, frozen=True):
-    """The answer to a question: a response code, and the records in groups of equal rank."""
+    """The result of a lookup: a response code, and the records in groups of equal rank."""
 
     rcode: dns.rcode.Rcode
     groups: Sequence[list[bytes]] = ()
 
 
 class Answers:
-    """The names of ``domain`` in ``table``, as a DNS server answers them.
+    """Builds the responses for the names of ``domain`` in ``table``.
 
     ``ttl`` is in seconds. With ``prefer_local`` the addresses of this host's containers come first.
     """
@@ -122,7 +122,7 @@ class Answers:
         self._generation = table.generation
 
     def kept(self, query: bytes) -> bytes | None:
-        """Return the reply to a datagram whose question was answered lately; None for others."""
+        """Return the cached response to a UDP query, or None."""
         if self._generation != self._table.generation:
             self._generation = self._table.generation
             self._forget()
@@ -132,7 +132,7 @@ class Answers:
         return query[:2] + (reply if isinstance(reply, bytes) else reply.next())
 
     def answer(self, query: bytes, *, tcp: bool = False) -> bytes | None:
-        """Return the reply to a query; None if another server has to answer it.
+        """Return the reply to a query; None if it has to be forwarded.
 
         An empty reply means that nothing is to be sent.
         """
@@ -165,9 +165,9 @@ class Answers:
         return query[:2] + reply.next()
 
     def _is_foreign(self, query: bytes) -> bool:
-        """Return True for a usual query whose name is certainly not one of the network's.
+        """Return True for a standard query whose name is certainly outside the network's zones.
 
-        For any other query the name has to be read.
+        For any other query the name has to be parsed.
         """
         if query[2] & 0x78 or query[4:6] != b"\0\1" or len(query) == HEADER_LEN:
             return False
@@ -191,13 +191,13 @@ class Answers:
     # --- names and addresses ---------------------------------------------------------------------
 
     def _find(self, asked: dns.rrset.RRset) -> Found | None:
-        """Return the answer to a question; None if another server has to answer it."""
+        """Look up the entry of a question section; None if it has to be forwarded."""
         name = asked.name
         if len(name) == 1 or asked.rdtype == dns.rdatatype.DS:
-            return None  # the root, and records of the zone above
+            return None  # the root, and records of the parent zone
         if name.is_subdomain(_REVERSE):
             return self._find_reverse(asked)
-        if len(name) == 2:  # a bare name never leaves the host
+        if len(name) == 2:  # an unqualified name never leaves the host
             if asked.rdtype in _OF_ZONES:
                 return None
             name = dns.name.Name((name[0], *self.domain.labels))
@@ -247,6 +247,6 @@ def _wire(name: dns.name.Name) -> bytes:
 
 
 def refusal(query: bytes, rcode: int) -> bytes:
-    """Return the reply to a query that is not answered: a header with a response code alone."""
+    """Return the error response to a query: only a header with the response code."""
     flags = 0x80 | query[2] & 0x79  # opcode and "recursion desired" are those of the query
     return query[:2] + bytes((flags, 0x80 | rcode)) + bytes(8)

@@ -1,20 +1,20 @@
-"""The names' channel of the mesh: what is told to other routers, and what is taken from them.
+"""The gossip channel for names: updates that are sent to other routers and received from them.
 
-Own changes are collected for a moment and then broadcast. News of a neighbour goes on to others. A
+Local changes are batched and then broadcast. Updates from a neighbour are relayed to others. A
 new neighbour gets the whole table at once. Unlike in Weave Net
 
-- the table travels in parts, one for each router with names. The periodic gossip has all parts of a
+- the table is sent in parts, one for each router with names. The periodic gossip has all parts of a
   small table, and some of a large one in turn;
-- a part that was merged before is recognised by its digest and not read again, since all neighbours
-  send the same parts;
-- a message with a wrong time is ignored, and :attr:`NameChannel.skew` tells of it; the connection
-  stays;
-- entries of a router that is not known yet are kept for a minute, since they may be faster than
-  the news of that router;
+- a part that was merged before is recognised by its digest and not decoded again, since all
+  neighbours send the same parts;
+- a message with a skewed timestamp is ignored, and :attr:`NameChannel.skew` reports it; the
+  connection stays;
+- entries of a router that is not known yet are kept for a minute, since they may arrive before the
+  topology update;
 - the names of a router that has left stay for ten seconds, since its frames still arrive while its
-  control restarts. Those of a silent one go at once.
+  control restarts. Those of a router that timed out are removed at once.
 
-Source of truth: docs/protocol/dns.md#passing-messages-on; docs/protocol/mesh.md#gossip.
+Source of truth: docs/protocol/dns.md#relaying-messages; docs/protocol/mesh.md#gossip.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _DIGESTS_MAX: Final = 4096
 class Skew(msgspec.Struct, frozen=True):
     """A message whose time is ``seconds`` ahead of this host's clock (or behind: negative).
 
-    ``source`` is the router that made it, None for a neighbour that is not known. ``at`` is the
+    ``source`` is the router that created it, None for a neighbour that is not known. ``at`` is the
     time of its arrival.
     """
 
@@ -69,7 +69,7 @@ class Skew(msgspec.Struct, frozen=True):
 class _Told(msgspec.Struct, frozen=True):
     """Gossip about some entries, whose states are read at the moment of sending.
 
-    ``timestamp`` is that of a broadcast that is passed on, None for the present time.
+    ``timestamp`` is that of a broadcast that is relayed, None for the current time.
     """
 
     channel: NameChannel
@@ -113,7 +113,7 @@ class NameChannel:
 
     def __init__(self, peers: Peers, clock: Callable[[], float], wake: Callable[[], None]) -> None:
         self.table = NameTable(int(peers.ourself.name))
-        #: The last message with a wrong time.
+        #: The last message with a skewed timestamp.
         self.skew: Skew | None = None
         #: Number of messages that were not valid.
         self.damaged = 0
@@ -123,9 +123,9 @@ class NameChannel:
         self._wake = wake
         self._changed: set[Name] = set()
         self._heard: set[Name] = set()
-        #: Routers that have left, with the time at which their names go.
+        #: Routers that have left, with the time at which their names expire.
         self._leaving: dict[int, float] = {}
-        #: Neighbours that have fallen silent; the others may learn of it a little later.
+        #: Neighbours that have timed out; the others may learn of it a little later.
         self._silent: dict[int, float] = {}
         self._early: dict[int, tuple[int, dict[Name, State]]] = {}
         self._merged: dict[bytes, None] = {}
@@ -140,18 +140,18 @@ class NameChannel:
         return int(self._clock())
 
     def add(self, hostname: str, container: str, address: int) -> None:
-        """Add a name of this router, and tell the others. Raises as :meth:`NameTable.add`."""
+        """Add a name of this router, and announce it. Raises as :meth:`NameTable.add`."""
         name = self.table.add(hostname, container, address, self.now())
         if name is not None:
             self._tell([name])
 
     def remove(self, names: Iterable[Name]) -> None:
-        """Delete names of this router, and tell the others."""
+        """Delete names of this router, and announce the deletions."""
         self._tell([name for name in names if self.table.remove(name, self.now())])
         self._merged.clear()  # a router that misses this has to be corrected
 
     def take_news(self) -> tuple[GossipData | None, GossipData | None]:
-        """Return what is to be broadcast, and what neighbours are to hear."""
+        """Return the updates to broadcast, and those to gossip to neighbours."""
         changed, heard = frozenset(self._changed), frozenset(self._heard)
         self._changed.clear()
         self._heard.clear()
@@ -171,11 +171,11 @@ class NameChannel:
         return not self._leaving
 
     def fell_silent(self, peer: PeerName) -> None:
-        """Take note that a router does not answer any more, so that its names go with it."""
+        """Record that a router has timed out, so that its names expire without delay."""
         self._silent[int(peer)] = self._clock() + LEAVE_S
 
     def topology_changed(self) -> None:
-        """Forget the names of routers that have left, and take those of new ones."""
+        """Drop the names of routers that have left, and merge those of new ones."""
         now = self._clock()
         self._silent = {origin: until for origin, until in self._silent.items() if until > now}
         away = {origin for origin in self.table.origins() if not self._is_peer(origin)}
@@ -200,7 +200,7 @@ class NameChannel:
         """Ignore unicasts, which weaveDNS does not use."""
 
     def on_broadcast(self, source: PeerName, data: bytes, _now: float) -> GossipData | None:
-        """Merge a broadcast and pass it on, without entries that its sender may not write."""
+        """Merge a broadcast and relay it, without entries that its sender may not write."""
         if (message := self._read(data, source)) is None:
             return None
         timestamp, entries = message
@@ -211,7 +211,7 @@ class NameChannel:
         return _Told(self, names, timestamp) if names else None
 
     def on_gossip(self, data: bytes, _now: float) -> GossipData | None:
-        """Merge a neighbour's table; return the news in it."""
+        """Merge a neighbour's table; return the updates in it."""
         if (message := self._read(data, None)) is None:
             return None
         known = self._of_peers(message[1])
@@ -230,7 +230,7 @@ class NameChannel:
     def next_part(self, rng: random.Random) -> GossipData | None:
         """Return the periodic gossip: a small table, or of a large one this router's part and more.
 
-        News is sent at once; periodic gossip only repairs what a router has missed.
+        Updates are sent at once; periodic gossip only repairs what a router has missed.
         """
         if len(self.table) <= PART_ENTRIES:
             return self.complete()
@@ -253,9 +253,9 @@ class NameChannel:
     def _read(
         self, data: bytes, source: PeerName | None
     ) -> tuple[int, list[tuple[Name, State]]] | None:
-        """Decode a message; return None if it is damaged, has a wrong time, or is known.
+        """Decode a message; return None if it is malformed, has a skewed timestamp, or is known.
 
-        The neighbour that has sent it may only have passed it on, so its connection stays.
+        The neighbour that has sent it may only have relayed it, so its connection stays.
         """
         try:
             if source is None and digest(data) in self._merged:
@@ -274,7 +274,7 @@ class NameChannel:
         if merge.invalid is not None and not self._invalid_logged:
             self._invalid_logged = True
             log.warning(
-                "a peer's DNS entry is neither kept nor passed on; a name may have letters, "
+                "a peer's DNS entry is neither stored nor relayed; a name may have letters, "
                 'digits, "-", "_" and "."',
                 extra=kv(hostname=merge.invalid.hostname[:255]),
             )
@@ -310,7 +310,7 @@ class NameChannel:
     # --- what is sent ----------------------------------------------------------------------------
 
     def encode(self, names: Iterable[Name], timestamp: int | None) -> list[bytes]:
-        """Encode the present states of these entries."""
+        """Encode the current states of these entries."""
         time = self.now() if timestamp is None else timestamp
         found = [(name, state) for name in names if (state := self.table.state(name)) is not None]
         first, second = _apart(found)
@@ -341,7 +341,7 @@ def _apart(
     """Sort entries for a message, and take out those that differ from another in case only.
 
     Two such entries in one message make Weave Net use ever more memory, and may crash it. Of a pair
-    the living one is in the first list.
+    the live one is in the first list.
     """
     first: dict[tuple[str | int, ...], tuple[Name, State]] = {}
     second: list[tuple[Name, State]] = []

@@ -31,7 +31,7 @@ class Domain:
             raise ConfigError(f'--dns-domain: "{text}" is not a domain; take one like "{DEFAULT}"')
 
     def holds(self, full: str) -> bool:
-        """Return True if a full name is in this domain."""
+        """Return whether a fully qualified name is in this domain."""
         return f".{full.lower()}".endswith(f".{self.text.lower()}")
 
     def of_container(self, name: str) -> str | None:

@@ -1,9 +1,9 @@
-"""The course of one query that the host's resolvers are to answer; sans-IO.
+"""The state machine of one query that is forwarded to the host's resolvers; sans-IO.
 
-The first server is asked, and if it is slow also the next, and so on, and then all of them again.
-The first answer counts. A server that refuses, or cannot be reached, lets the next one be asked at
-once. If nobody has a better answer, the client gets the first refusal, or is told that there is no
-answer, before it stops to wait.
+The query goes to the first server, after a delay also to the next, and so on, and then to all of
+them again. The first valid response wins. After an error response, or if a server is unreachable,
+the next one is queried at once. If no server has a better response, the client gets the first error
+response, or SERVFAIL, before its own timeout.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import dns.rcode
 
 from weftnet.nameserver.answers import HEADER_LEN, refusal
 
-#: Time after which a further server is asked, and between the rounds after the first.
+#: Time after which a further server is queried, and between the rounds after the first.
 NEXT_S: Final = 0.5
 AGAIN_S: Final = 1.0
 #: Pause before a second attempt if no server can be reached, as while a resolver restarts.
@@ -26,13 +26,13 @@ _REFUSALS: Final = (dns.rcode.SERVFAIL, dns.rcode.NOTIMP, dns.rcode.REFUSED)
 class Exchange:
     """One query to ``servers``, which ends with :attr:`reply` within ``timeout_s``.
 
-    Before each wait until :attr:`due`, ask the server that :meth:`next_server` names, if any.
+    Before each wait until :attr:`due`, query the server that :meth:`next_server` names, if any.
     """
 
     def __init__(self, query: bytes, servers: Sequence[str], now: float, timeout_s: float) -> None:
-        #: The reply for the client, with the query's id; None while the exchange goes on.
+        #: The reply for the client, with the query's id; None while the exchange is in progress.
         self.reply: bytes | None = None
-        #: The servers that were asked and have not answered.
+        #: The servers that were queried and have not responded.
         self.silent: set[str] = set()
         self._query = query
         self._question = question_of(query)
@@ -53,7 +53,7 @@ class Exchange:
         return min(self._due, self.end)
 
     def next_server(self, now: float) -> str | None:
-        """Return the server to ask now, None if it is too early or the exchange is over."""
+        """Return the server to query now, None if it is too early or the exchange is over."""
         if self.reply is None and now >= self.end:
             self._give_up()
         if self.reply is not None or now < self._due:
@@ -65,7 +65,7 @@ class Exchange:
         return server
 
     def answered(self, server: str, reply: bytes, now: float) -> None:
-        """Take a datagram from a server, which may be anything."""
+        """Process a datagram from a server; it may hold any bytes."""
         if self.reply is not None or not self._fits(reply):
             return
         self.silent.discard(server)
@@ -77,7 +77,7 @@ class Exchange:
             self.reply = whole
 
     def failed(self, server: str, now: float) -> None:
-        """Take note that a server refuses, or cannot be reached."""
+        """Record that a server returned an error, or is unreachable."""
         self._failed.add(server)
         if len(self._failed) < len(self._servers):
             self._due = now
@@ -92,17 +92,17 @@ class Exchange:
         self.reply = self._refused or refusal(self._query, dns.rcode.SERVFAIL)
 
     def _fits(self, reply: bytes) -> bool:
-        """Return True if a datagram is a reply to our question, and not to a former one."""
+        """Return whether a datagram is a response to this query, and not to an earlier one."""
         if len(reply) < HEADER_LEN or not reply[2] & 0x80:
             return False
-        # a server that does not understand the question may leave it out
+        # a server that cannot parse the query may omit the question section
         return question_of(reply) == self._question or (reply[4:6] == b"\0\0" and reply[3] & 15 > 0)
 
 
 def question_of(message: bytes) -> bytes:
-    """Return name, type and class of a message's first question, the name in small letters.
+    """Return the first entry of the question section: lower-case name, type and class.
 
-    The result is empty for a message without a question.
+    The result is empty for a message without a question section.
     """
     if message[4:6] == b"\0\0":
         return b""

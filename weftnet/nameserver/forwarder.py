@@ -1,6 +1,6 @@
-"""Queries about other names, passed on to the host's resolvers.
+"""Forwarding of queries for other names to the host's resolvers.
 
-:mod:`nameserver.exchange` decides whom to ask, and when to stop.
+:mod:`weftnet.nameserver.exchange` decides which server to query, and when to stop.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.tcp import MessageStream
 
 PORT: Final = 53
-#: Most questions that are under way at once.
+#: Most distinct queries in flight.
 PENDING_MAX: Final = 1000
-#: Time for which a server that gave no answer comes last.
+#: Time for which a server that did not respond is tried last.
 SILENT_S: Final = 30.0
 #: Longest wait for one server by TCP.
 TCP_S: Final = 2.0
 
 
 class Forwarder:
-    """The way to the host's resolvers.
+    """Forwards queries to the host's resolvers.
 
-    ``is_ours`` tells whether this node answers DNS at an address. ``port`` is that of the servers.
+    ``is_ours`` returns whether this node serves DNS on an address. ``port`` is that of the servers.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class Forwarder:
         port: int = PORT,
     ) -> None:
         self.loops = LoopGuard(self._prove)
-        #: Number of queries that no server has answered.
+        #: Number of queries that ended with SERVFAIL.
         self.unanswered = 0
         self._resolvers = resolvers
         self._is_ours = is_ours
@@ -57,7 +57,7 @@ class Forwarder:
         self._questions = Questions(port)
 
     def servers(self) -> list[str]:
-        """Return the servers to ask, the best first."""
+        """Return the servers to query, the best first."""
         now = time.monotonic()
         looping = self.loops.looping()
         found = [
@@ -68,13 +68,14 @@ class Forwarder:
         return sorted(found, key=lambda server: self._silent_until.get(server, now) > now)
 
     async def run(self) -> None:
-        """Take the replies to queries by UDP until cancelled; then no query can begin any more."""
+        """Receive UDP responses until cancelled; no query can begin after that."""
         await self._questions.run()
 
     def begin(self, query: bytes, on_reply: Callable[[bytes], None]) -> bool:
-        """Ask by UDP, and call ``on_reply`` with a reply, at the latest when the time-out is over.
+        """Forward a query by UDP, and call ``on_reply`` with a reply within the timeout.
 
-        Return False if the query may have gone round in a loop: :meth:`ask` has to deal with it.
+        Return False if the query may have come back in a forwarding loop: :meth:`ask` has to deal
+        with it.
         """
         question = question_of(query)
         if question in self._pending or self.loops.awaits(question):
@@ -86,7 +87,7 @@ class Forwarder:
         return True
 
     async def ask(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
-        """Return a reply to the query of ``client``, at the latest when the time-out is over."""
+        """Forward the query of ``client``; return a reply within the timeout."""
         question = question_of(query)
         if self.loops.is_proof(question) or len(self._pending) >= PENDING_MAX:
             return refusal(query, dns.rcode.SERVFAIL)
@@ -155,7 +156,7 @@ class Forwarder:
 
 
 async def _ask_by_tcp(server: str, port: int, query: bytes) -> bytes | None:
-    """Send a query by TCP and return the reply; None if the server does not give one."""
+    """Send a query by TCP and return the reply; None if the server does not respond."""
     ident = secrets.token_bytes(2)
     try:
         async with await anyio.connect_tcp(server, port) as stream:

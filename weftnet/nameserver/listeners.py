@@ -1,4 +1,4 @@
-"""The addresses on which names are answered: they come and go with the host's bridges."""
+"""The addresses on which DNS is served: they come and go with the host's bridges."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from weftnet.nameserver.server import Address, Served
 
 log = logging.getLogger(__name__)
 
-#: What helps if a socket cannot be opened, by the kernel's error.
+#: The remedy if a socket cannot be opened, by errno.
 _REMEDIES: Final[dict[int | None, str]] = {
     errno.EADDRINUSE: (
         "stop the other DNS server there, or choose other addresses with --dns-listen-address"
@@ -70,7 +70,7 @@ class Listeners:
 
     @property
     def forwarded(self) -> int:
-        """The number of queries so far that other servers had to answer."""
+        """The number of queries so far that were forwarded."""
         return self._forwarded + sum(each.server.forwarded for each in self._running.values())
 
     def follow(self, wanted: Iterable[Address], tasks: TaskGroup) -> None:

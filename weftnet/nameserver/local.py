@@ -1,4 +1,4 @@
-"""The names of this host: kept in the state file, and in the table while their holder is there.
+"""The names of this host: kept in the state file, and in the table while their owner exists.
 
 The names of a container end with its interfaces, however the container has ended.
 """
@@ -24,7 +24,7 @@ from weftnet.nameserver.store import NameStore
 
 log = logging.getLogger(__name__)
 
-#: Time between two questions whether containers still run that others have attached.
+#: Time between two polls of the containers that other programs have attached.
 OTHERS_S: Final = 30.0
 
 
@@ -45,7 +45,7 @@ class Host(Protocol):
         """Return the names that an attached container has by itself. May block."""
 
     def runs(self, ident: str) -> bool | None:
-        """Return whether a container runs that others have attached; None: unknown. May block."""
+        """Return whether a container of another program is running; None: unknown. May block."""
 
 
 class LocalNames:
@@ -66,7 +66,7 @@ class LocalNames:
         self._undecided: set[str] = set()
 
     async def follow(self, exposed: Collection[int], tasks: TaskGroup) -> None:
-        """Take the present containers, and the host's own addresses on the network."""
+        """Update the names from the attached containers and the host's exposed addresses."""
         self._exposed = exposed
         attached = {ident: one.addresses for ident, one in self._host.attached().items()}
         for ident in self._registry.follow(attached):
@@ -87,7 +87,7 @@ class LocalNames:
                     await self._try_to_save()
 
     async def runs(self, ident: str) -> bool | None:
-        """Return whether a container runs; None if nobody can tell."""
+        """Return whether a container runs; None if that is unknown."""
         if ident in self._host.attached():
             return True
         return await anyio.to_thread.run_sync(self._host.runs, ident)
@@ -104,7 +104,7 @@ class LocalNames:
         """Add a single name; return False if it is not in the domain.
 
         Raises:
-            ConfigError: the disk refuses the write; nothing was changed.
+            ConfigError: the disk write failed; nothing was changed.
         """
         if (full := self._domain.of_user(name)) is None:
             return False
@@ -123,7 +123,7 @@ class LocalNames:
         """Remove the names that match everything that is given.
 
         Raises:
-            ConfigError: the disk refuses the write, which the next change repeats. After a restart
+            ConfigError: the disk write failed, which the next change repeats. After a restart
                 before that the names are back.
         """
         full = None if name is None else self._domain.of_user(name)
@@ -135,7 +135,7 @@ class LocalNames:
     # --- inside ----------------------------------------------------------------------------------
 
     async def _decide(self, ident: str) -> None:
-        """Find the names of a container for which nobody has given any."""
+        """Find the names of a container for which none were given."""
         names = await anyio.to_thread.run_sync(self._host.names_of, ident)
         self._undecided.discard(ident)
         if ident not in self._registry:
@@ -146,7 +146,7 @@ class LocalNames:
         try:
             await self._save()
         except ConfigError as err:
-            log.warning("names of containers not stored", extra=kv(err=err))
+            log.warning("cannot store the names of containers", extra=kv(err=err))
 
     async def _save(self) -> None:
         async with self._saving:
@@ -169,7 +169,7 @@ class LocalNames:
             try:
                 self._channel.add(wanted[key], *key[1:])
             except ConfigError as err:
-                log.warning("name not kept", extra=kv(container=key[1], err=err))
+                log.warning("cannot register name", extra=kv(container=key[1], err=err))
 
 
 def _is_there(link: str) -> bool:

@@ -1,9 +1,9 @@
-"""Detection of resolvers that send this node's questions back to it.
+"""Detection of forwarding loops: resolvers that send this node's queries back to it.
 
-The host's resolver may have this node as one of its own servers. A question about a foreign name
-would then go round without end. If a question comes back while it is under way, that may also be
-another program's. So each resolver gets a question about a random name, and whoever lets it come
-back makes a loop.
+The host's resolver may have this node as one of its own servers. A query for an external name would
+then circulate for ever. A query that arrives while an equal one is in flight may also be another
+program's. So each resolver gets a probe, a query for a random name, and one whose probe comes back
+forms a loop.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from weftnet.base.log import kv
 
 log = logging.getLogger(__name__)
 
-#: Time for which a resolver that makes a loop is not asked.
+#: Time for which a resolver that forms a loop is not queried.
 LOOP_S: Final = 60.0
-#: Longest wait for the random question, and the shortest time between two tests.
+#: Longest wait for a probe, and the shortest time between two tests.
 PROOF_S: Final = 0.5
 TEST_S: Final = 5.0
 _HEADER: Final = b"\1\0\0\1\0\0\0\0\0\0"
@@ -32,7 +32,7 @@ Send = Callable[[str, bytes], Awaitable[object]]
 
 
 class LoopGuard:
-    """The resolvers that make a loop. ``send`` sends a query to one of them and awaits a reply."""
+    """The resolvers that form a loop. ``send`` sends a query to one of them and awaits a reply."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -41,25 +41,27 @@ class LoopGuard:
         self._test_at = float("-inf")
 
     def looping(self) -> list[str]:
-        """Return the resolvers that make a loop."""
+        """Return the resolvers that form a loop."""
         now = time.monotonic()
         self._until = {server: until for server, until in self._until.items() if until > now}
         return list(self._until)
 
     def awaits(self, question: bytes) -> bool:
-        """Return whether ``question`` is a random one that may come back."""
+        """Return whether ``question`` belongs to a probe in flight."""
         return question in self._proofs
 
     def is_proof(self, question: bytes) -> bool:
-        """Take note if ``question`` is a random one that has come back."""
+        """Return whether ``question`` belongs to a probe, and record the loop if it does."""
         if (server := self._proofs.pop(question, None)) is None:
             return False
-        log.warning("a resolver of this host asks this node in turn", extra=kv(addr=server))
+        log.warning(
+            "forwarding loop: a resolver of this host queries this node", extra=kv(addr=server)
+        )
         self._until[server] = time.monotonic() + LOOP_S
         return True
 
     async def test(self, question: bytes, servers: Iterable[str]) -> bool:
-        """Test ``servers`` because a question has come back; return True if one makes a loop."""
+        """Test ``servers`` because a query has come back; return whether one forms a loop."""
         now = time.monotonic()
         if now >= self._test_at:
             self._test_at = now + TEST_S
@@ -70,7 +72,7 @@ class LoopGuard:
         return bool(self.looping())
 
     async def _prove(self, server: str, question: bytes) -> None:
-        # a resolver may choose the way by the domain, so only the first label is another one
+        # a resolver may forward by domain, so only the first label is replaced
         label = secrets.token_hex(_RANDOM_LEN).encode()
         proof = bytes((len(label),)) + label + question[1 + question[0] :]
         self._proofs[proof] = server

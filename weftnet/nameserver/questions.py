@@ -1,8 +1,8 @@
-"""Queries under way to the host's resolvers by UDP.
+"""Queries in flight to the host's resolvers by UDP.
 
-One task serves all queries. Each has sockets of its own, so that a stranger who wants to forge a
+One task serves all queries. Each has sockets of its own, so that an attacker who wants to spoof a
 reply has to guess its port and its id. The first datagram leaves in the call that begins a query,
-and what can wait is done after the client has its answer.
+and what can wait is done after the client has its response.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FRESH_S: Final = 1.0
 
 
 class Question(msgspec.Struct, eq=False):
-    """A query under way; ``on_end`` is called when its exchange has ended."""
+    """A query in flight; ``on_end`` is called when its exchange has ended."""
 
     query: bytes
     exchange: Exchange
@@ -39,7 +39,7 @@ class Question(msgspec.Struct, eq=False):
 
 
 class _Asked(msgspec.Struct, eq=False):
-    """A server that was asked, and the id under which it was."""
+    """A server that was queried, and the id of that query."""
 
     question: Question
     server: str
@@ -47,7 +47,7 @@ class _Asked(msgspec.Struct, eq=False):
 
 
 class Questions:
-    """All queries under way. ``port`` is that of the servers."""
+    """All queries in flight. ``port`` is that of the servers."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -61,7 +61,7 @@ class Questions:
         self._spare: tuple[str, float, socket.socket] | None = None
 
     async def run(self) -> None:
-        """Take replies, and ask further servers in time, until cancelled."""
+        """Receive responses, and query further servers in time, until cancelled."""
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._watch_time)
@@ -76,7 +76,7 @@ class Questions:
             self._epoll.close()
 
     def begin(self, question: Question) -> None:
-        """Ask the first server now."""
+        """Send the query to the first server."""
         self._go_on(question, time.monotonic())
 
     # --- inside ----------------------------------------------------------------------------------
@@ -93,7 +93,7 @@ class Questions:
                     self._go_on(question, now)
 
     def _go_on(self, question: Question, now: float) -> None:
-        """Ask the servers whose turn it is, until one has to be waited for, or all is over."""
+        """Query the servers that are due, until the exchange has to wait or has ended."""
         exchange = question.exchange
         while (server := exchange.next_server(now)) is not None:
             if not self._send(question, server):
@@ -125,7 +125,7 @@ class Questions:
             self._go_on(question, now)
 
     def _send(self, question: Question, server: str) -> bool:
-        """Send the query under an id of its own; return False if the server cannot be reached."""
+        """Send the query under an id of its own; return False if the server is unreachable."""
         try:
             if (sock := question.sockets.get(server)) is None:
                 sock = question.sockets[server] = self._take(server)
@@ -161,7 +161,7 @@ def connect(server: str, port: int) -> socket.socket:
     """Return a UDP socket that is connected to a server, given by its address.
 
     Raises:
-        OSError: no route leads there, or this process has too many files open.
+        OSError: there is no route, or this process has too many files open.
     """
     family = socket.AF_INET6 if ":" in server else socket.AF_INET
     host, _, zone = server.partition("%")

@@ -1,9 +1,9 @@
-"""The names that this host's containers have, and which of them hold now; sans-IO.
+"""The names that this host's containers have, and which of them are active; sans-IO.
 
-A name belongs to a holder and leads to one address. Holders are containers on the network, the host
-itself (``weave:expose``), nobody on this host (``weave:extern``), and containers that another
-program has attached. The names of a container hold while it is there; those of the host while its
-bridge has the address.
+A name belongs to an owner and maps to one address. Owners are containers on the network, the host
+itself (``weave:expose``), machines elsewhere (``weave:extern``), and containers that another
+program has attached. The names of a container are active while it exists; those of the host while
+its bridge has the address.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ EXTERN: Final = "weave:extern"
 
 
 class Row(NamedTuple):
-    """A full name and the address that it leads to."""
+    """A full name and the address that it maps to."""
 
     hostname: str
     address: int
@@ -56,7 +56,7 @@ class Registry:
         return ident in self._held
 
     def has(self, ident: str, row: Row) -> bool:
-        """Return True if a holder has this name."""
+        """Return True if an owner has this name."""
         return ident in self._held and row in self._held[ident].rows
 
     # --- names -----------------------------------------------------------------------------------
@@ -89,14 +89,14 @@ class Registry:
                 self._changed.add(holder)
 
     def forget(self, ident: str) -> None:
-        """Forget a holder."""
+        """Remove an owner."""
         if self._held.pop(ident, None) is not None:
             self._changed.add(ident)
 
     # --- the host --------------------------------------------------------------------------------
 
     def follow(self, addresses: Mapping[str, frozenset[int]]) -> list[str]:
-        """Take the attached containers with their addresses; return those without a decision.
+        """Update from the attached containers and their addresses; return those not yet named.
 
         A container that is not attached any more loses its names. One that gets another address has
         its names there, too, and none at an address that it has lost.
@@ -127,7 +127,7 @@ class Registry:
         ]
 
     def living(self, ended: Collection[str], exposed: Collection[int]) -> set[tuple[str, str, int]]:
-        """Return name, holder and address of everything that holds now.
+        """Return name, holder and address of every active name.
 
         ``ended`` are attached containers that have ended, ``exposed`` the host's own addresses.
         """

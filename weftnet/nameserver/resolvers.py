@@ -1,4 +1,4 @@
-"""The host's own resolvers, as its resolver file names them."""
+"""The host's own resolvers, as its resolv.conf lists them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from weftnet.base.text import without_mark
 
 log = logging.getLogger(__name__)
 
-#: Shortest time between two looks at the file.
+#: Shortest time between two checks of the file.
 LOOK_S: Final = 1.0
 _LEN_MAX: Final = 65536
 #: The server of a file that names none, as in resolver(5).
@@ -26,7 +26,7 @@ _LOCAL: Final = "127.0.0.1"
 
 
 class Resolvers(msgspec.Struct, frozen=True):
-    """The addresses of the ``servers``, and the domains to ``search`` for bare names."""
+    """The addresses of the ``servers``, and the domains to ``search`` for unqualified names."""
 
     servers: tuple[str, ...] = ()
     search: tuple[str, ...] = ()
@@ -35,7 +35,7 @@ class Resolvers(msgspec.Struct, frozen=True):
 class HostResolvers:
     """The content of a resolver file, which is read again when it has changed.
 
-    ``path`` returns the file's path. If the file cannot be read, the last content holds.
+    ``path`` returns the file's path. If the file cannot be read, the last content stays in use.
     """
 
     def __init__(self, path: Callable[[], str]) -> None:
@@ -45,7 +45,7 @@ class HostResolvers:
         self._found = Resolvers()
 
     def read(self, now: float) -> Resolvers:
-        """Return the present content; ``now`` is monotonic, in seconds."""
+        """Return the current content; ``now`` is monotonic, in seconds."""
         if now >= self._looked_at + LOOK_S:
             self._looked_at = now
             self._look()
@@ -63,11 +63,13 @@ class HostResolvers:
                 found = parse(without_mark(file.read(_LEN_MAX)).decode("utf-8", "replace"))
         except (OSError, ValueError, ConfigError) as err:
             if self._identity:
-                log.warning("resolver file not read, the old one holds", extra=kv(err=err))
+                log.warning(
+                    "cannot read the resolver file, keeping the previous servers", extra=kv(err=err)
+                )
             self._identity = ()
             return
         if found != self._found:
-            log.info("names are forwarded", extra=kv(servers=",".join(found.servers)))
+            log.info("forwarding DNS queries", extra=kv(servers=",".join(found.servers)))
         self._found = found
 
 

@@ -1,7 +1,7 @@
 """The DNS server on one address, by UDP and TCP.
 
-Datagrams are read until there are none, so a burst of queries costs one wake-up. Replies that are
-kept go out at once; for others a task waits.
+Datagrams are read until there are none, so a burst of queries costs one wake-up. Responses for the
+network's names are sent at once; other queries go to the forwarder.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Served:
     """The server of one address; close it or use it as a context manager.
 
     Raises:
-        OSError: the address is not there, or another server has the port.
+        OSError: the host lacks the address, or another server has the port.
     """
 
     def __init__(self, address: Address, answers: Answers, forwarder: Forwarder) -> None:
@@ -72,7 +72,7 @@ class Served:
         self.close()
 
     async def run(self) -> None:
-        """Answer queries until cancelled."""
+        """Serve queries until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._accept, tasks)
             with Readiness(self._udp.fileno()) as readiness:
@@ -83,7 +83,7 @@ class Served:
     # --- UDP -------------------------------------------------------------------------------------
 
     def _read(self, tasks: TaskGroup) -> None:
-        """Answer the datagrams that have arrived."""
+        """Serve the queries that have arrived."""
         receive, send, kept = self._udp.recvfrom, self._udp.sendto, self._answers.kept
         for _ in range(BURST):
             try:
@@ -101,7 +101,7 @@ class Served:
             except BlockingIOError:
                 return
             except OSError:
-                continue  # a client that is gone, or that cannot be reached
+                continue  # a client that is gone, or unreachable
 
     async def _forward(self, query: bytes, client: Address) -> None:
         self._reply(client, await self._forwarder.ask(query, client[0]))
@@ -128,7 +128,7 @@ class Served:
                     client.close()
 
     async def _serve(self, client: socket.socket, address: Address) -> None:
-        """Answer the queries of one connection, one after the other."""
+        """Serve the queries of one connection, one after the other."""
         client.setblocking(False)
         async with self._connections, await SocketStream.from_socket(client) as stream:
             messages = MessageStream(stream)

@@ -19,7 +19,7 @@ _ATTACHED: Final = "attached"
 
 
 class NameStore:
-    """The names in a state file. Methods block until the disk has answered."""
+    """The names in a state file. Methods block until the write is on disk."""
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
@@ -37,7 +37,7 @@ class NameStore:
         """Write changed holders, and delete those that are None.
 
         Raises:
-            StateWriteError: the disk refuses the write; nothing was changed.
+            StateWriteError: the disk write failed; nothing was changed.
         """
         if changes:
             with self._state.change() as connection:

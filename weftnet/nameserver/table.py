@@ -47,7 +47,7 @@ class Merge(msgspec.Struct):
 
     @property
     def all(self) -> list[Name]:
-        """All entries that others should hear of."""
+        """All entries that others should receive."""
         return self.news + self.corrected
 
     @property
@@ -68,7 +68,7 @@ class NameTable:
         self._of_origin: Counter[int] = Counter()
         self._living: dict[str, tuple[Name, ...]] = {}
         self._at: dict[int, tuple[Name, ...]] = {}
-        #: The spelling of this router's own names, by name in small letters, container and address.
+        #: The spelling of this router's own names, by name in lower case, container and address.
         self._spelling: dict[tuple[str, str, int], Name] = {}
 
     def __len__(self) -> int:
@@ -77,14 +77,14 @@ class NameTable:
     def __contains__(self, name: Name) -> bool:
         return name in self._states
 
-    # --- what is asked ---------------------------------------------------------------------------
+    # --- lookups ---------------------------------------------------------------------------------
 
     def lookup(self, hostname: str) -> list[Name]:
-        """Return the living entries of a full name, in any spelling; sorted."""
+        """Return the live entries of a full name, in any spelling; sorted."""
         return sorted(self._living.get(hostname.lower(), ()), key=_stored)
 
     def reverse(self, address: int) -> list[Name]:
-        """Return the living entries of an address, sorted."""
+        """Return the live entries of an address, sorted."""
         return sorted(self._at.get(address, ()), key=_stored)
 
     def state(self, name: Name) -> State | None:
@@ -100,7 +100,7 @@ class NameTable:
         return [entry for entry in self._states.items() if entry[0].origin in origins]
 
     def own(self) -> set[Name]:
-        """Return the living entries of this router."""
+        """Return the live entries of this router."""
         return {name for name in self._spelling.values() if name not in self._dead}
 
     def origins(self) -> dict[int, int]:
@@ -108,13 +108,13 @@ class NameTable:
         return dict(self._of_origin)
 
     def living(self) -> int:
-        """Return the number of living entries."""
+        """Return the number of live entries."""
         return len(self._states) - len(self._dead)
 
     # --- this router's own names -----------------------------------------------------------------
 
     def add(self, hostname: str, container: str, address: int, now: int) -> Name | None:
-        """Add a name of this router; return the entry if it is new or lives again.
+        """Add a name of this router; return the entry if it is new or revived.
 
         Raises:
             ConfigError: the name is not valid, or there are too many.
@@ -165,7 +165,7 @@ class NameTable:
         return merge
 
     def _merge_own(self, name: Name, theirs: State, merge: Merge, now: int) -> None:
-        """Take a state of an own entry from before a restart; the present state has to win."""
+        """Merge a state of an own entry from before a restart; the current state has to win."""
         ours = self._states.get(name)
         if ours is None and theirs.tombstone:
             self._put(name, theirs)
@@ -176,7 +176,7 @@ class NameTable:
         elif theirs.version >= ours.version:
             self._put(name, State(theirs.version + 1, ours.tombstone))
         elif theirs.tombstone or not ours.tombstone:
-            return  # the other router will hear the present state; but a deletion it has missed
+            return  # gossip corrects the other router; only a missed deletion is repeated
         merge.corrected.append(name)
 
     def forget(self, origins: Collection[int]) -> None:

@@ -1,4 +1,4 @@
-"""Address allocation in one process: :class:`ipam.addresses.Addresses`, with tricks.
+"""Address allocation in one process: :class:`weftnet.ipam.addresses.Addresses`, with tricks.
 
 Files in the folder are the tricks: with ``wait`` allocation waits, with ``refuse`` nothing can be
 given back, with ``forget`` nobody has anything. The whole book is in ``book.json``, so that a

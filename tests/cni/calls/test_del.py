@@ -86,7 +86,7 @@ def test_ipam_that_refuses_is_asked_again_later(node: Node, pod: Pod) -> None:
     try:
         outcome = node.call("DEL", None, pod)
         outcome.nothing()
-        assert "the release waits" in outcome.stderr
+        assert "the release is pending" in outcome.stderr
         assert pod.links() == {"lo"}
         assert pod.container in node.book()
         (entry,) = node.pending.iterdir()
@@ -107,7 +107,7 @@ def test_service_is_down(node: Node, pod: Pod) -> None:
     node.stop()
     outcome = node.call("DEL", None, pod)
     outcome.nothing()
-    assert "the release waits" in outcome.stderr
+    assert "the release is pending" in outcome.stderr
     (entry,) = node.pending.iterdir()
     assert entry.stat().st_mode & 0o777 == 0o600
     assert node.book()[pod.container] == [first]

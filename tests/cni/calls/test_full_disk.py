@@ -52,7 +52,7 @@ def _add_and_remove(node: Node, disk: Path) -> None:
     outcome = node.call("DEL", None, first)
     if outcome.status:  # the log of the state file may have had room left
         assert outcome.code == 11
-        assert "cannot be written down" in outcome.error["details"]
+        assert "cannot be stored" in outcome.error["details"]
     filler.unlink()
     node.call("DEL", None, first).nothing()
     node.call("DEL", None, second).nothing()

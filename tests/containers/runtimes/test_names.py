@@ -151,7 +151,7 @@ def test_sockets_that_nobody_serves(host: Path) -> None:
     dead = host / "docker_socket"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(dead))
-    assert asked("web1") == f"ip netns, {dead} (nobody answers)"
+    assert asked("web1") == f"ip netns, {dead} (not responding)"
 
 
 def test_sockets_of_the_environment(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,7 +209,7 @@ def test_what_is_no_name(host: Path) -> None:
     for name in ("", "/", "a/", "/a", "a/b/c", "ä", "a b", "a\n", "../x", "-x", "x" * 201):
         with pytest.raises(ConfigError, match="container id"):
             look_up(name)
-    assert asked("default/web") == "nobody, as no runtime serves the CRI"
+    assert asked("default/web") == "none, as no runtime serves the CRI"
 
 
 def test_pods_come_last(host: Path) -> None:
@@ -235,7 +235,7 @@ def test_one_that_fails_is_passed_over_and_told(host: Path) -> None:
         FakeRuntime(host / "cri2", **hosted(db="b3")),
     ):
         assert find("db").ident == "b3"
-        told = f"ip netns, {host / 'cri1'} (its answer cannot be read), {host / 'cri2'}"
+        told = f"ip netns, {host / 'cri1'} (invalid response), {host / 'cri2'}"
         assert asked("none") == told
 
 
@@ -245,7 +245,7 @@ def test_the_users_own_place(host: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         for endpoint in (f"unix://{own}", str(own)):
             monkeypatch.setenv(containers.CRI_VARIABLE, endpoint)
             assert find("db").ident == "c3"
-    assert asked("a/b") == f"{own} (nobody answers)"
+    assert asked("a/b") == f"{own} (not responding)"
     for endpoint in ("tcp://127.0.0.1:1", "unix://relative", "run/x.sock", "npipe:////./pipe/x"):
         monkeypatch.setenv(containers.CRI_VARIABLE, endpoint)
         with pytest.raises(ConfigError, match=f"{containers.CRI_VARIABLE}: "):
@@ -268,7 +268,7 @@ def test_a_pod_on_the_hosts_network(host: Path) -> None:
 def test_dockers_adapter_does_not_tell_the_namespace(host: Path) -> None:
     answers = hosted(db="b3") | {"PodSandboxStatus": status()}
     with FakeRuntime(host / "cri1", **answers):
-        with pytest.raises(ConfigError, match="does not tell where its network namespace is"):
+        with pytest.raises(ConfigError, match="does not report its network namespace"):
             look_up("db")
         with docker_at(host / "docker_socket", {"b3": {"Id": "b3", "State": {"Pid": 7}}}):
             assert find("db") == Container("b3", "/proc/7/ns/net", "default/db")

@@ -1,1 +1,1 @@
-"""Questions to container runtimes about the names, processes and state of their containers."""
+"""Clients of container runtimes, for the names, processes and state of their containers."""

@@ -1,8 +1,8 @@
-"""Questions to Docker and podman about a container, on a Unix socket or by the command ``podman``.
+"""Inspection of a Docker or podman container, through a Unix socket or by the command ``podman``.
 
-Podman answers Docker's requests, too. A request path without a version means the newest version
-that the server knows. So one request fits every release of both; the fields that are read here have
-never changed.
+Podman serves Docker's API, too. A request path without a version means the newest version
+that the server knows. So one request suits every release of both; the fields that are read here
+have never changed.
 
 Source of truth: Docker Engine API, "Inspect a container"; podman-container-exists(1) for the exit
 codes.
@@ -32,7 +32,7 @@ _SAID_LEN_MAX: Final = 300
 
 
 class NoAnswerError(WeftError):
-    """A runtime that does not answer; the message is a few words for a longer one."""
+    """A runtime that does not respond; the message is a phrase for a longer one."""
 
 
 class SocketDeniedError(NoAnswerError):
@@ -40,7 +40,7 @@ class SocketDeniedError(NoAnswerError):
 
 
 class RefusalError(WeftError):
-    """A runtime's refusal to describe a container; the message is the runtime's own."""
+    """A runtime's error on inspecting a container; the message is the runtime's own."""
 
 
 class User(msgspec.Struct, frozen=True):
@@ -72,10 +72,10 @@ def ask_socket(socket: Path, name: str) -> dict[str, Any] | None:
     """Inspect a container; return None if the runtime at ``socket`` does not know the container.
 
     Raises:
-        NoAnswerError: nobody answers, or the answer is not HTTP.
-        RefusalError: the answer is neither a container nor "there is no such container".
+        NoAnswerError: the connection fails, or the response is not HTTP.
+        RefusalError: the response is neither a container nor "there is no such container".
     """
-    # hosts without a runtime save 1 MB
+    # imported late: hosts without a runtime save its memory
     from weftnet.base.http_request import NO_ANSWER, is_denied, request
 
     try:
@@ -83,7 +83,7 @@ def ask_socket(socket: Path, name: str) -> dict[str, Any] | None:
     except NO_ANSWER as err:
         if is_denied(err):
             raise SocketDeniedError("permission denied") from err
-        raise NoAnswerError("nobody answers") from err
+        raise NoAnswerError("not responding") from err
     if answer.status == HTTPStatus.NOT_FOUND:
         return None
     found = _object(answer.text)
@@ -96,7 +96,7 @@ def ask_socket(socket: Path, name: str) -> dict[str, Any] | None:
 def ask_podman(podman: str, name: str, user: User | None = None) -> dict[str, Any] | None:
     """Inspect a container with the command ``podman``; return None if podman does not know it.
 
-    ``user``: look among the containers of this user, not among those of the calling user.
+    ``user``: search the containers of this user, not those of the calling user.
 
     Raises:
         NoAnswerError: the command cannot be run, takes too long, or fails for every request.
@@ -141,7 +141,7 @@ def _run(user: User | None, *argv: str) -> subprocess.CompletedProcess[str]:
             **as_user,
         )
     except subprocess.TimeoutExpired as err:
-        raise NoAnswerError(f"no answer in {_TIMEOUT_S:g} s") from err
+        raise NoAnswerError(f"no response in {_TIMEOUT_S:g} s") from err
     except OSError as err:
         raise NoAnswerError(err.strerror or str(err)) from err
 

@@ -2,9 +2,9 @@
 
 Weave Net's script and plugin ask this node for addresses with ``check-alive=true`` and then attach
 the container themselves. The node knows neither a port nor a namespace of such a container, so it
-asks the runtime whether the container still runs. A container that has ended loses its addresses
-after a while, unless it starts again. While a runtime that may have the container does not answer,
-the container keeps its addresses.
+polls the runtime for the container's state. A container that has ended loses its addresses after a
+while, unless it starts again. While a runtime that may have the container does not respond, the
+container keeps its addresses.
 
 Source of truth: docs/protocol/addresses.md#requests.
 """
@@ -29,24 +29,24 @@ from weftnet.host.files import HostFiles
 
 log = logging.getLogger(__name__)
 
-#: Time between two rounds of questions.
+#: Time between two polls.
 LOOK_S: Final = 30.0
 #: The form of these runtimes' container ids. Any other ident was chosen by a user.
 _ID: Final = re.compile("[0-9a-f]{64}")
 
 
 class _Allocation(Protocol):
-    """The methods of :class:`ipam.service.IpamService` that are used here."""
+    """The methods of :class:`weftnet.ipam.service.IpamService` that are used here."""
 
     def container_died(self, ident: str) -> None:
-        """Release the addresses of a container, unless it starts again soon."""
+        """Release the addresses of a container, unless it restarts soon."""
 
     def container_started(self, ident: str) -> None:
         """Let a container keep its addresses."""
 
 
 class RuntimeContainers:
-    """The task that asks runtimes for ended containers.
+    """The task that polls runtimes for ended containers.
 
     ``list_idents`` lists the idents to check; it may block. ``is_attached`` is true for containers
     that this node has attached itself, which are left out.
@@ -66,16 +66,16 @@ class RuntimeContainers:
         self._ended: set[str] = set()
 
     async def run(self) -> None:
-        """Ask the runtimes every :data:`LOOK_S` seconds until cancelled."""
+        """Poll the runtimes every :data:`LOOK_S` seconds until cancelled."""
         while True:
             await anyio.sleep(LOOK_S)
             try:
                 await self.look()
             except ConfigError as err:
-                log.warning("runtimes not asked for ended containers", extra=kv(err=err))
+                log.warning("cannot poll the runtimes for ended containers", extra=kv(err=err))
 
     async def look(self) -> None:
-        """Ask about every container, and tell the allocator which have ended or run again.
+        """Inspect every container, and notify the allocator of those that ended or restarted.
 
         Raises:
             ConfigError: the list of idents cannot be read.
@@ -99,7 +99,7 @@ def sockets_of(files: HostFiles) -> list[Path]:
 
 
 def runs(sockets: Iterable[Path], ident: str) -> bool | None:
-    """Tell whether a container runs; return None if the runtimes' answers leave that open."""
+    """Return whether a container is running; None if the runtimes' responses leave that open."""
     answered = False
     for socket in filter(Path.exists, sockets):
         try:

@@ -1,6 +1,6 @@
-"""The names by which a container of Docker or podman wants to be found.
+"""The DNS names of a Docker or podman container.
 
-These are its name, its host name if somebody chose one, its aliases in the runtime's networks, and
+These are its name, its host name if the user set one, its aliases in the runtime's networks, and
 those in its label ``weftnet.names``, separated by commas. A full name ends in a dot.
 """
 
@@ -13,7 +13,7 @@ from typing import Any, Final
 from weftnet.containers.runtimes.docker import NoAnswerError, RefusalError, ask_socket
 
 LABEL: Final = "weftnet.names"
-#: Host names and aliases that a runtime makes are the beginning of the container's id.
+#: Host names and aliases that a runtime generates are a prefix of the container's id.
 _MADE_LEN: Final = 12
 
 
@@ -34,7 +34,7 @@ def hostnames(found: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def ask_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:
-    """Return the names of a container of the runtimes at ``sockets``; none if nobody knows it."""
+    """Return the names of a container of the runtimes at ``sockets``; empty if it is unknown."""
     for socket in filter(Path.exists, sockets):
         try:
             found = ask_socket(socket, ident)

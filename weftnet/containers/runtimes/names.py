@@ -1,6 +1,6 @@
 """Search for a container by name with ``ip netns``, podman, Docker and runtimes that speak the CRI.
 
-The search asks root's podman and Docker, those that the environment names, and those of the user
+The search queries root's podman and Docker, those that the environment names, and those of the user
 who ran the command by sudo. If podman serves no socket, its command is used. In a CRI runtime
 (containerd, CRI-O) the search finds a pod, by the pod's own name or id or by those of a container
 in it. For any other container, users give ``--pid`` or ``--netns``. The search runs in the command
@@ -61,7 +61,7 @@ class Container(msgspec.Struct, frozen=True):
     """A container or pod: its whole id, the path to its network namespace, and a name for people.
 
     ``netns`` is "" while the container does not run. ``label`` is a pod's ``namespace/name``, or ""
-    for any other container. ``names`` are those by which the container wants to be found.
+    for any other container. ``names`` are its DNS names.
     """
 
     ident: str
@@ -72,7 +72,7 @@ class Container(msgspec.Struct, frozen=True):
 
 
 class _Search(msgspec.Struct):
-    """The progress of a search: the runtimes asked and their refusals, both for messages."""
+    """The progress of a search: the runtimes asked and their errors, both for messages."""
 
     name: str
     asked: list[str] = msgspec.field(default_factory=list)
@@ -81,7 +81,7 @@ class _Search(msgspec.Struct):
     denied: str = ""
 
     def ask(self, who: str, inspect: Callable[[], dict[str, Any] | None]) -> Container | None:
-        """Ask one Docker or podman, called ``who`` in messages; return None if it finds nothing."""
+        """Query one Docker or podman, ``who`` in messages; return None if it finds nothing."""
         try:
             found = inspect()
         except NoAnswerError as err:
@@ -117,8 +117,8 @@ def look_up(name: str) -> Container:
 
     Raises:
         UnknownContainerError: no runtime knows the container; the message lists those asked.
-        ConfigError: the name is not valid, or fits several containers, or the container has no
-            network namespace of its own, or a runtime refused to answer. The message has the
+        ConfigError: the name is not valid, or matches several containers, or the container has no
+            network namespace of its own, or a runtime returned an error. The message has the
             runtime's own words.
     """
     check_name(name)
@@ -135,7 +135,7 @@ def look_up(name: str) -> Container:
         )
     raise UnknownContainerError(
         f'container "{name}" is not known here; asked: '
-        f"{', '.join(search.asked) or 'nobody, as no runtime serves the CRI'}; {_REMEDY}"
+        f"{', '.join(search.asked) or 'none, as no runtime serves the CRI'}; {_REMEDY}"
     )
 
 
@@ -168,7 +168,7 @@ def _look_beside_pods(search: _Search) -> Container | None:
     if found is not None or user is None or os.geteuid() != 0:
         return found
     if not _exists(user.home / _USER_STORAGE):
-        return None  # this user has no containers, and the question would create the storage
+        return None  # this user has no containers, and the command would create the storage
     return search.ask(f"{podman} of {user.name}", partial(ask_podman, podman, name, user))
 
 
@@ -213,8 +213,8 @@ def _look_among_pods(search: _Search) -> Container | None:
             netns = _docker_netns(pod.ident)
             if not netns:
                 raise ConfigError(
-                    f'container "{name}": the runtime at {socket} does not tell where its network '
-                    f"namespace is; {_REMEDY}"
+                    f'container "{name}": the runtime at {socket} does not report its network '
+                    f"namespace; {_REMEDY}"
                 )
         return Container(check_container_id(pod.ident), netns, label)
     return None
@@ -247,7 +247,7 @@ def _docker_netns(ident: str) -> str:
 def _exists(path: Path) -> bool:
     try:
         return path.exists()
-    except OSError:  # the user may not look into the folder
+    except OSError:  # the user may not read the folder
         return False
 
 

@@ -3,15 +3,15 @@
 A caller makes the node enter namespaces. The TCP port, open to every user of this host, must not
 allow that.
 
-    POST   /attach/{id}     JSON, see :class:`AttachBody`; answers the attachment and, as Requested,
-                            which of its addresses were asked for now
-    DELETE /attach/{id}     ?ifname= &addr=SPEC… &all=true &netns=PATH; answers the addresses
+    POST   /attach/{id}     JSON, see :class:`AttachBody`; returns the attachment and, as Requested,
+                            which of its addresses this request named
+    DELETE /attach/{id}     ?ifname= &addr=SPEC… &all=true &netns=PATH; returns the addresses
     GET    /attach          {"Attachments": […], "Expose": {"Mac", "Addresses"}}
     GET    /audit           what is left over: {"Leaks", "Problems", "Unattached", "Notes"}
 
-SPEC: see :mod:`host.address_spec`. A POST that waits for addresses is withdrawn when its
-client disconnects. 400: the request is wrong, 409: the interface is taken, 500: the kernel refused,
-503: no address, or the disk did not take it: try again.
+SPEC: see :mod:`weftnet.host.address_spec`. A POST that waits for addresses is cancelled when its
+client disconnects. 400: the request is invalid, 409: the interface is taken, 500: the kernel
+refused, 503: no address, or the disk write failed: try again.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class _Pages:
         return _json(record(made) | {"Requested": list(map(str, requested))})
 
     async def detach(self, request: Request) -> Response:
-        """Detach a container, or take addresses away."""
+        """Detach a container, or remove some of its addresses."""
         query = request.query_params
         addresses = query.getlist("addr")
         specs = parse_specs(addresses) if addresses else []
@@ -163,7 +163,7 @@ class _Pages:
         return _json({"Attachments": found, "Expose": expose})
 
     async def audit(self, _: Request) -> Response:
-        """Return what an audit finds left over."""
+        """Return the result of an audit."""
         return _json(
             (await audit(self._attachments, self._host.bridge, self._host.owned)).to_json()
         )

@@ -41,10 +41,10 @@ def test_a_pod_that_does_not_run_is_not_asked_about(tmp_path: Path) -> None:
 
 def test_nobody_there(tmp_path: Path) -> None:
     path = tmp_path / "cri"
-    assert complaint(path) == "nobody answers"
+    assert complaint(path) == "not responding"
     with socket.socket(socket.AF_UNIX) as left_behind:
         left_behind.bind(str(path))
-    assert complaint(path) == "nobody answers"
+    assert complaint(path) == "not responding"
 
 
 def test_a_path_that_no_socket_can_have(tmp_path: Path) -> None:
@@ -56,11 +56,11 @@ def test_silence(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as mute:  # takes the connection and says nothing
         mute.bind(str(path))
         mute.listen()
-        assert complaint(path, SHORT_S) == "no answer in 0.2 s"
+        assert complaint(path, SHORT_S) == "no response in 0.2 s"
     path.unlink()
     for method in ("ListPodSandbox", "ListContainers", "PodSandboxStatus"):
         with FakeRuntime(path, **{**hosted(web="a1"), method: SILENCE}):
-            assert complaint(path, SHORT_S) == "no answer in 0.2 s"
+            assert complaint(path, SHORT_S) == "no response in 0.2 s"
 
 
 def test_something_else_listens(tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def test_no_message(tmp_path: Path, method: str) -> None:
         b"\x0b" * 5000,
     ):
         with FakeRuntime(tmp_path / "cri", **{**whole, method: body}):
-            assert complaint(tmp_path / "cri") == "its answer cannot be read"
+            assert complaint(tmp_path / "cri") == "invalid response"
 
 
 def test_an_answer_that_is_too_long(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_an_answer_that_is_too_long(tmp_path: Path) -> None:
         assert find_pod(path, "web", timeout_s=PATIENT_S) is not None
     answers["ListPodSandbox"] = bytes(ANSWER_LEN_MAX + 1)
     with FakeRuntime(path, **answers):
-        assert complaint(path) == "its answer is too long"
+        assert complaint(path) == "response too long"
 
 
 def test_nothing_is_written_to_standard_error(

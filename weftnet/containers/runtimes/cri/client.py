@@ -1,6 +1,6 @@
 """A gRPC client for the CRI service that a runtime offers on a Unix socket.
 
-gRPC is slow to import, so import this module only if there is a socket to ask.
+gRPC is slow to import, so import this module only if there is a socket to connect to.
 
 Source of truth: kubernetes/cri-api, pkg/apis/runtime/v1/api.proto, service RuntimeService.
 """
@@ -24,7 +24,7 @@ from weftnet.containers.runtimes.cri.messages import MESSAGES, Fields, declare
 
 SERVICE: Final = "/runtime.v1.RuntimeService/"
 TIMEOUT_S: Final = 5.0
-#: Longest answer; a kubelet has the same limit, which is enough for thousands of containers.
+#: Longest response; a kubelet has the same limit, which is enough for thousands of containers.
 ANSWER_LEN_MAX: Final = 16 << 20
 
 _OPTIONS: Final = (
@@ -38,7 +38,7 @@ _OPTIONS: Final = (
 
 
 class CriError(WeftError):
-    """A missing, refused or unreadable answer of a runtime; the message is a few words."""
+    """A failed request to a runtime, or an invalid response; the message is a few words."""
 
 
 class NoCriError(CriError):
@@ -64,10 +64,10 @@ class CriClient:
         self._channel = grpc.insecure_channel(f"unix:{quote(str(socket))}", options=_OPTIONS)
 
     def call(self, method: str, **values: Any) -> Any:
-        """Call ``method`` with these values as the request's fields; return the answer's message.
+        """Call ``method`` with these values as the request's fields; return the response.
 
         Raises:
-            CriError: there is no answer, or it cannot be read.
+            CriError: there is no response, or it is invalid.
         """
         request = self._messages[f"{method}Request"](**values)
         unary = self._channel.unary_unary(SERVICE + method)
@@ -78,14 +78,14 @@ class CriClient:
             absent = err.code() is grpc.StatusCode.UNIMPLEMENTED
             raise (NoCriError if absent else CriError)(self._reason(err.code())) from err
         except DecodeError as err:
-            raise CriError("its answer cannot be read") from err
+            raise CriError("invalid response") from err
 
     def _reason(self, code: grpc.StatusCode) -> str:
         known = {
-            grpc.StatusCode.DEADLINE_EXCEEDED: f"no answer in {self._timeout_s:g} s",
-            grpc.StatusCode.UNAVAILABLE: "nobody answers",
+            grpc.StatusCode.DEADLINE_EXCEEDED: f"no response in {self._timeout_s:g} s",
+            grpc.StatusCode.UNAVAILABLE: "not responding",
             grpc.StatusCode.UNIMPLEMENTED: "does not serve the CRI",
-            grpc.StatusCode.RESOURCE_EXHAUSTED: "its answer is too long",
+            grpc.StatusCode.RESOURCE_EXHAUSTED: "response too long",
         }
         return known.get(code, f"error {code.name}")
 

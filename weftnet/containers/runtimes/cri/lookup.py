@@ -34,8 +34,8 @@ def find_pod(socket: Path, name: str, *, timeout_s: float = TIMEOUT_S) -> FoundP
     This makes at most three requests, each of which takes at most ``timeout_s``.
 
     Raises:
-        CriError: the runtime does not answer, or its answer cannot be read.
-        ConfigError: several pods fit the name, or the pod is on the host's own network.
+        CriError: the runtime does not respond, or its response is invalid.
+        ConfigError: several pods match the name, or the pod is on the host's own network.
     """
     with CriClient(socket, timeout_s=timeout_s) as client:
         pods = read_pods(client.call("ListPodSandbox"))

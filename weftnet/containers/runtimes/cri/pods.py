@@ -2,7 +2,7 @@
 
 A user may give the whole id of a pod or of a container in it, or the name of either, or the
 beginning of an id. These are tried in this order. A pod's name may be alone or ``namespace/name``.
-After a pod was started again, its earlier sandbox still has the same name, so ready pods are
+After a pod was restarted, its earlier sandbox still has the same name, so ready pods are
 preferred.
 
 The path to the namespace is in the verbose status of containerd and CRI-O (``info``, JSON).
@@ -84,10 +84,10 @@ def read_containers(answer: Any) -> list[PodContainer]:
 
 
 def choose(name: str, pods: Sequence[Pod], containers: Iterable[PodContainer]) -> Pod | None:
-    """Choose the pod that fits ``name``; return None if there is none.
+    """Choose the pod that matches ``name``; return None if there is none.
 
     Raises:
-        ConfigError: several pods fit the name.
+        ConfigError: several pods match the name.
     """
     by_ident = {pod.ident: pod for pod in pods}
     inside = [(one, by_ident[one.pod_ident]) for one in containers if one.pod_ident in by_ident]
@@ -113,7 +113,7 @@ def choose(name: str, pods: Sequence[Pod], containers: Iterable[PodContainer]) -
 
 
 def on_host_network(answer: Any) -> bool:
-    """Tell whether a ``PodSandboxStatusResponse`` is about a pod on the host's own network."""
+    """Return whether a ``PodSandboxStatusResponse`` is about a pod on the host's own network."""
     mode: int = answer.status.linux.namespaces.options.network
     return mode == NAMESPACE_NODE
 

@@ -2,9 +2,9 @@
 
     python -m weftnet.containers.runtimes.cri.sandboxes SOCKET…
 
-This is a process of its own because gRPC would take 20 MB of memory in control, for one question
+This is a process of its own because gRPC would add much to the memory of control, for one request
 every few minutes. The exit code is 1, with the reason on standard error, if one of the runtimes
-does not answer or if none of them speaks the CRI.
+does not respond or if none of them speaks the CRI.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def list_sandboxes(sockets: Iterable[Path]) -> set[str]:
     """Return the ids of all sandboxes, including those that do not run.
 
     Raises:
-        CriError: a runtime does not answer, or none speaks the CRI.
+        CriError: a runtime does not respond, or none speaks the CRI.
     """
     found: set[str] = set()
     serving = False
