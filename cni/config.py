@@ -30,7 +30,7 @@ DEFAULT_TIMEOUT_S: Final = 25.0
 _TIMEOUT_MAX_S: Final = 3600
 DEFAULT_GRACE_S: Final = 60
 _GRACE_MAX_S: Final = 86_400
-_PATIENCE_SHARE: Final = 0.9
+_ALLOCATION_SHARE: Final = 0.9
 _MTU_MAX: Final = 65535
 #: Values of ``ipam.type`` that mean Weave's own IPAM.
 BUILT_IN_IPAM: Final = ("", "weave-ipam")
@@ -125,7 +125,7 @@ def parse_base(given: bytes) -> BaseConfig:
 
 def patience(timeout_s: float) -> float:
     """Return how long to wait for an address, so that there is time left to report a failure."""
-    return timeout_s * _PATIENCE_SHARE
+    return timeout_s * _ALLOCATION_SHARE
 
 
 def timeout_of(raw: Mapping[str, Any]) -> float:

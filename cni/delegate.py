@@ -22,7 +22,7 @@ from weftnet.cni.plugin import Call
 from weftnet.cni.result import Result, decode
 from weftnet.host.files import HostFiles
 
-_FOREIGN_UNDO_S: Final = 5
+_UNDO_TIMEOUT_S: Final = 5
 _OUTPUT_LEN_MAX: Final = 4 << 20
 _BUSY_TRIES: Final = 20
 _BUSY_PAUSE_S: Final = 0.02
@@ -32,7 +32,7 @@ class DelegateError(CniError):
     """Another plugin's error, which the runtime gets unchanged."""
 
 
-class Foreign:
+class DelegatedIpam:
     """An IPAM plugin whose executable is in CNI_PATH."""
 
     def __init__(self, plugin: str, files: HostFiles) -> None:
@@ -62,7 +62,7 @@ class Foreign:
                 )
             return result
         except BaseException:
-            with anyio.move_on_after(_FOREIGN_UNDO_S, shield=True):
+            with anyio.move_on_after(_UNDO_TIMEOUT_S, shield=True):
                 try:
                     await self._run(call, "DEL")
                 except CniError as err:
@@ -107,7 +107,7 @@ class Foreign:
         environment = {**call.environment.variables, "CNI_COMMAND": command}
         async with await _start(argv, environment) as process:
             try:
-                stdout, stderr = await _talk(process, call.base.given)
+                stdout, stderr = await _communicate(process, call.base.given)
                 status = await process.wait()
             except BaseException:
                 process.kill()
@@ -121,24 +121,24 @@ class Foreign:
         """Return the host's path of the first executable with the plugin's name in CNI_PATH.
 
         Raises:
-            CniError: code 4, CNI_PATH is missing; code 100, no folder has such an executable.
+            CniError: code 4, CNI_PATH is missing; code 100, no directory has such an executable.
         """
-        folders = call.environment.path
-        if not folders:
+        directories = call.environment.path
+        if not directories:
             raise CniError(
                 Code.BAD_ENVIRONMENT,
                 "environment variable CNI_PATH is missing",
                 f"needed for {self._plugin}",
             )
-        for folder in folders:
-            path = str(Path(folder, self._plugin))
+        for directory in directories:
+            path = str(Path(directory, self._plugin))
             seen = self._files.path(path)
             if Path(seen).is_file() and os.access(seen, os.X_OK):
                 return path
         raise CniError(
             Code.GENERAL,
             f'failed to find plugin "{self._plugin}"',
-            f"in path {':'.join(folders)}",
+            f"in path {':'.join(directories)}",
         )
 
 
@@ -161,7 +161,7 @@ async def _start(argv: list[str], environment: dict[str, str]) -> anyio.abc.Proc
     raise AssertionError("the last round returns or raises")
 
 
-async def _talk(process: anyio.abc.Process, given: bytes) -> tuple[bytes, bytes]:
+async def _communicate(process: anyio.abc.Process, given: bytes) -> tuple[bytes, bytes]:
     outputs: dict[str, bytes] = {}
 
     async def collect(name: str, stream: anyio.abc.ByteReceiveStream | None) -> None:
@@ -195,5 +195,5 @@ def _error_of(plugin: str, status: int, stdout: bytes, stderr: bytes) -> CniErro
     code, message, details = (shape.get(key) for key in ("code", "msg", "details"))
     if isinstance(code, int) and isinstance(message, str):
         return CniError(code, message, details if isinstance(details, str) else "")
-    said = stderr.decode(errors="replace").strip() or stdout.decode(errors="replace").strip()
-    return CniError(Code.GENERAL, f"plugin {plugin} failed with status {status}", said[:4096])
+    output = stderr.decode(errors="replace").strip() or stdout.decode(errors="replace").strip()
+    return CniError(Code.GENERAL, f"plugin {plugin} failed with status {status}", output[:4096])

@@ -41,12 +41,12 @@ from weftnet.cni.delegate import DelegateError
 from weftnet.cni.environment import parse_environment
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.readiness import Readiness, Served
-from weftnet.cni.releases import Pending, PendingReleases
+from weftnet.cni.releases import PendingRelease, PendingReleases
 from weftnet.cni.request import (
-    Answer,
     Request,
+    Response,
 )
-from weftnet.cni.result import NEWEST, SUPPORTED, Result, encode, require, version_answer
+from weftnet.cni.result import NEWEST, SUPPORTED, Result, encode, require, version_result
 from weftnet.linux.errors import (
     BridgeMissingError,
     InterfaceExistsError,
@@ -58,11 +58,11 @@ from weftnet.state.store import StateWriteError
 log = logging.getLogger(__name__)
 
 #: Commands that concern a single attachment.
-_OF_ONE: Final = ("ADD", "DEL", "CHECK")
+_PER_ATTACHMENT: Final = ("ADD", "DEL", "CHECK")
 #: The time between a call's two limits. The stub waits for three seconds more than configured.
 _GRACE_S: Final = 1.0
 #: Errors that a retry of the same request cannot resolve.
-_HOPELESS: Final = (
+_PERMANENT: Final = (
     Code.UNDECODABLE,
     Code.INVALID_CONFIG,
     Code.BAD_ENVIRONMENT,
@@ -74,7 +74,7 @@ _HOPELESS: Final = (
 Admission = Callable[[Request], Awaitable[None]]
 
 
-class Follower(Protocol):
+class OrphanWatch(Protocol):
     """A watch of containers that may end without a DEL."""
 
     def begin(self, request: Request, netns_fd: int | None) -> None:
@@ -99,7 +99,7 @@ class Dispatcher:
         pending: PendingReleases,
         served: Served,
         readiness: Readiness | None,
-        followers: Sequence[Follower],
+        watches: Sequence[OrphanWatch],
         admission: Admission | None = None,
     ) -> None:
         self._admission = admission
@@ -107,30 +107,30 @@ class Dispatcher:
         self._pending = pending
         self._served = served
         self._readiness = readiness
-        self._followers = followers
+        self._watches = watches
         self._locks = KeyedLocks()
 
-    async def handle(self, request: Request, netns_fd: int | None) -> Answer:
+    async def handle(self, request: Request, netns_fd: int | None) -> Response:
         """Serve one call; an error becomes a response, too."""
         begin = time.monotonic()
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
-            answer = await self._serve(request, netns_fd)
+            response = await self._serve(request, netns_fd)
         except CniError as err:
-            answer = _failed(err, request)
+            response = _failed(err, request)
             _log_failure(request, err)
         except Exception as err:
             # a bug of ours: the runtime gets an error, and the node keeps running
             log.exception("CNI call failed by an internal error", extra=kv(command=command))
             internal = CniError(Code.INTERNAL, "internal error", f"{type(err).__name__}: {err}")
-            answer = _failed(internal, request)
+            response = _failed(internal, request)
         log.debug(
             "CNI call",
-            extra=kv(command=command, status=answer.status, took_s=time.monotonic() - begin),
+            extra=kv(command=command, status=response.status, took_s=time.monotonic() - begin),
         )
-        return answer
+        return response
 
-    async def overdue(self, request: Request) -> Answer:
+    async def overdue(self, request: Request) -> Response:
         """Wait until the call times out; return an error response that names the cause."""
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
@@ -144,11 +144,11 @@ class Dispatcher:
         _log_failure(request, error)
         return _failed(error, request)
 
-    async def _serve(self, request: Request, netns_fd: int | None) -> Answer:
+    async def _serve(self, request: Request, netns_fd: int | None) -> Response:
         environment = parse_environment(request.variables)
         if environment.command == "VERSION":
             given = decode_object(request.config).get("cniVersion") if request.config else None
-            return Answer(0, _json(version_answer(given)))
+            return Response(0, _json(version_result(given)))
         plugin = self._plugins.get(request.personality)
         if plugin is None:
             raise CniError(
@@ -165,16 +165,16 @@ class Dispatcher:
             # such a DEL names nothing to release, and after an error a runtime would repeat it
             # for ever
             log.warning("DEL ignored, its configuration cannot be read", extra=kv(err=err))
-            return Answer(0)
+            return Response(0)
         call = Call(environment, base, netns_fd)
         result = await self._in_order(plugin, call, request)
-        for follower in self._followers:
+        for watch in self._watches:
             if environment.command == "ADD":
-                follower.begin(request, netns_fd)
+                watch.begin(request, netns_fd)
             elif environment.command == "DEL":
-                follower.end(request)
+                watch.end(request)
         stdout = b"" if result is None else _json(encode(result, base.version))
-        return Answer(0, stdout, "".join(f"{note}\n" for note in call.notes).encode())
+        return Response(0, stdout, "".join(f"{note}\n" for note in call.notes).encode())
 
     async def _in_order(self, plugin: Plugin, call: Call, request: Request) -> Result | None:
         command = call.environment.command
@@ -182,7 +182,7 @@ class Dispatcher:
         try:
             with anyio.fail_after(timeout_s if command == "DEL" else timeout_s + _GRACE_S):
                 async with AsyncExitStack() as held:
-                    if command in _OF_ONE:
+                    if command in _PER_ATTACHMENT:
                         await held.enter_async_context(self._locks.hold(call.container_id))
                         if command != "DEL":
                             await self._release_first(call.container_id)
@@ -201,7 +201,7 @@ class Dispatcher:
             if command != "DEL":
                 raise
             error = err
-        await self._later(call, request, error)
+        await self._defer(call, request, error)
         return None
 
     def _require_ready(self, call: Call) -> None:
@@ -215,10 +215,10 @@ class Dispatcher:
         grace_s = status_grace_of(call.base.raw)
         if problem is None or (grace_s and not problem.is_grave):
             self._served.note()
-        elif not self._served.lately(grace_s):
+        elif not self._served.is_within(grace_s):
             raise CniError(problem.code, problem.reason)
 
-    async def _later(self, call: Call, request: Request, error: CniError) -> None:
+    async def _defer(self, call: Call, request: Request, error: CniError) -> None:
         """Write a failed DEL to the disk, so that neither an address leaks nor a pod hangs.
 
         Raises:
@@ -257,7 +257,7 @@ class Dispatcher:
                 left += not await self._release(entry)
         return left
 
-    async def _release(self, entry: Pending) -> bool:
+    async def _release(self, entry: PendingRelease) -> bool:
         plugin = self._plugins.get(entry.request.personality)
         try:
             if plugin is not None:
@@ -267,7 +267,7 @@ class Dispatcher:
                     await _run(plugin, call)
         except (CniError, TimeoutError) as err:
             details = kv(file=entry.path.name, err=err)
-            if not isinstance(err, CniError) or err.code not in _HOPELESS:
+            if not isinstance(err, CniError) or err.code not in _PERMANENT:
                 log.warning("release failed, will retry", extra=details)
                 return False
             log.warning("release dropped, its request is invalid", extra=details)
@@ -342,8 +342,8 @@ def translate(error: WeftError) -> CniError:
     return CniError(code, str(error))
 
 
-def _failed(error: CniError, request: Request) -> Answer:
-    return Answer(EXIT_FAILED, _json(error_object(error, _version(request.config))))
+def _failed(error: CniError, request: Request) -> Response:
+    return Response(EXIT_FAILED, _json(error_object(error, _version(request.config))))
 
 
 def _version(config: bytes) -> str:

@@ -31,8 +31,8 @@ _IFNAME_FORBIDDEN: Final = re.compile(r"[/:\s]")
 class Environment(msgspec.Struct, frozen=True):
     """The variables of one call. Those that its command does not need may be empty.
 
-    ``args`` holds the pairs of CNI_ARGS, ``path`` the folders of CNI_PATH. ``variables`` holds all
-    variables from the runtime, for plugins that we call in turn.
+    ``args`` holds the pairs of CNI_ARGS, ``path`` the directories of CNI_PATH. ``variables`` holds
+    all variables from the runtime, for plugins that we call in turn.
     """
 
     command: str

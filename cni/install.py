@@ -1,8 +1,8 @@
 """Installation of a node's CNI files: executables, their names, the list of plugins. Blocking.
 
-The files in these folders decide what root runs. So nothing is written through a symbolic link, and
-each file appears whole (temporary file, fsync, rename, fsync of the folder). The list of plugins
-comes last, since a kubelet calls the network ready as soon as the list is there.
+The files in these directories decide what root runs. So nothing is written through a symbolic link,
+and each file appears whole (temporary file, fsync, rename, fsync of the directory). The list of
+plugins comes last, since a kubelet calls the network ready as soon as the list is there.
 
 Source of truth: docs/protocol/cni.md#installed-files.
 """
@@ -39,7 +39,7 @@ _OTHERS: Final = ("portmap", "loopback")
 MARKER: Final = "weaveManaged"
 #: Remedy where plugins cannot be installed.
 WRITABLE: Final = (
-    "let the runtime use a folder that can be written to, and name it in WEAVE_CNI_PLUGIN_DIR"
+    "let the runtime use a directory that can be written to, and name it in WEAVE_CNI_PLUGIN_DIR"
 )
 STUB: Final = Path(__file__).resolve().parent / "stub" / "weft-cni"
 _OURS: Final = ("weft-plugin-", "weave-plugin-")
@@ -71,38 +71,40 @@ class Installed(msgspec.Struct):
 
 
 def plugin_folder(given: Path | None) -> Path:
-    """Return the folder for executables: the given one, else the first usual one that exists.
+    """Return the directory for executables: the given one, else the first usual one that exists.
 
     If none of them exists, return the first.
     """
     if given is not None:
         return given
-    return next((folder for folder in PLUGIN_FOLDERS if folder.is_dir()), PLUGIN_FOLDERS[0])
+    return next(
+        (directory for directory in PLUGIN_FOLDERS if directory.is_dir()), PLUGIN_FOLDERS[0]
+    )
 
 
 # Executables ------------------------------------------------------------------------------------
 
 
-def install_plugins(folder: Path, version: str, into: Installed, stub: Path = STUB) -> None:
+def install_plugins(directory: Path, version: str, into: Installed, stub: Path = STUB) -> None:
     """Install the executable under a name with its version, and link the plugins' names to it.
 
     Raises:
-        ConfigError: the folder cannot be used, or the executable is missing.
+        ConfigError: the directory cannot be used, or the executable is missing.
     """
     if not stub.is_file():
         raise ConfigError(f"setup-cni: {stub} is missing; run tools/setup.sh, which builds it")
-    _folder(folder, "--plugin-dir")
-    target = folder / f"weft-plugin-{version}"
+    _make_directory(directory, "--plugin-dir")
+    target = directory / f"weft-plugin-{version}"
     content = stub.read_bytes()
     if not _is_same(target, content, 0o755):
         _write(target, content, 0o755, "--plugin-dir")
         into.done.append(f"{target} installed")
     for name in NAMES:
-        link = folder / name
+        link = directory / name
         if link.is_symlink() and os.readlink(link) == target.name:  # noqa: PTH115
             continue
-        _guard(folder, "--plugin-dir")
-        fresh = folder / f".{name}.{os.getpid()}"
+        _guard(directory, "--plugin-dir")
+        fresh = directory / f".{name}.{os.getpid()}"
         try:
             fresh.symlink_to(target.name)
             fresh.replace(link)
@@ -110,32 +112,32 @@ def install_plugins(folder: Path, version: str, into: Installed, stub: Path = ST
             _discard(fresh)
             raise _refused("--plugin-dir", link, err) from err
         into.done.append(f"{link} now links to {target.name}")
-    _sync(folder)
-    for old in _plugins_in(folder):
+    _sync(directory)
+    for old in _plugins_in(directory):
         if old != target:
             old.unlink(missing_ok=True)
             into.done.append(f"{old} removed")
 
 
-def install_others(folder: Path, source: Path, into: Installed) -> None:
-    """Copy the reference plugins that Kubernetes needs, unless the folder has them already.
+def install_others(directory: Path, source: Path, into: Installed) -> None:
+    """Copy the reference plugins that Kubernetes needs, unless the directory has them already.
 
     Raises:
         ConfigError: a plugin cannot be written.
     """
     for name in _OTHERS:
-        found, target = source / name, folder / name
+        found, target = source / name, directory / name
         if target.exists():
             continue
         if not found.is_file():
-            into.warnings.append(f"plugin {name} is missing, both in {folder} and in {source}")
+            into.warnings.append(f"plugin {name} is missing, both in {directory} and in {source}")
             continue
         _write(target, found.read_bytes(), 0o755, "--plugin-dir")
         into.done.append(f"{target} installed")
 
 
-def _plugins_in(folder: Path) -> Iterator[Path]:
-    for path in sorted(folder.iterdir()):
+def _plugins_in(directory: Path) -> Iterator[Path]:
+    for path in sorted(directory.iterdir()):
         if path.name.startswith(_OURS) and path.is_file() and not path.is_symlink():
             yield path
 
@@ -143,12 +145,12 @@ def _plugins_in(folder: Path) -> Iterator[Path]:
 # Configuration ----------------------------------------------------------------------------------
 
 
-def portmap_versions(folder: Path, path: str = "") -> list[str] | None:
+def portmap_versions(directory: Path, path: str = "") -> list[str] | None:
     """Return the versions that the portmap plugin supports, None if it is missing or fails.
 
-    ``path`` lists further folders to search, in the form of CNI_PATH.
+    ``path`` lists further directories to search, in the form of CNI_PATH.
     """
-    for part in (folder, *map(Path, filter(None, path.split(":")))):
+    for part in (directory, *map(Path, filter(None, path.split(":")))):
         plugin = part / "portmap"
         if not plugin.is_file():
             continue
@@ -156,7 +158,7 @@ def portmap_versions(folder: Path, path: str = "") -> list[str] | None:
             done = subprocess.run(
                 [str(plugin)],
                 input=json.dumps({"cniVersion": _COMMON}).encode(),
-                env={"CNI_COMMAND": "VERSION", "CNI_PATH": str(folder)},
+                env={"CNI_COMMAND": "VERSION", "CNI_PATH": str(directory)},
                 capture_output=True,
                 check=True,
                 timeout=_PORTMAP_TIMEOUT_S,
@@ -187,24 +189,24 @@ def parse_plugins(text: str, option: str) -> tuple[Mapping[str, Any], ...]:
     return tuple(found)
 
 
-def conflist(wishes: Wishes, portmap: Sequence[str] | None) -> dict[str, Any]:
+def conflist(options: Wishes, portmap: Sequence[str] | None) -> dict[str, Any]:
     """Return the list of plugins.
 
     ``portmap`` holds the versions that the portmap plugin supports; None: there is no such plugin.
     """
     versions = list(portmap or _OFFERED)
     newest = [one for one in versions if at_least(_COMMON, one)]
-    ours: dict[str, Any] = {"type": "weave-net", "hairpinMode": wishes.hairpin, MARKER: True}
-    if wishes.bridge not in ("", DEFAULT_BRIDGE):
-        ours["bridge"] = wishes.bridge
-    if wishes.router_socket not in (None, _SOCKET):
-        ours["routerSocket"] = str(wishes.router_socket)
-    if wishes.pending not in (None, _PENDING):
-        ours["pendingDir"] = str(wishes.pending)
+    ours: dict[str, Any] = {"type": "weave-net", "hairpinMode": options.hairpin, MARKER: True}
+    if options.bridge not in ("", DEFAULT_BRIDGE):
+        ours["bridge"] = options.bridge
+    if options.router_socket not in (None, _SOCKET):
+        ours["routerSocket"] = str(options.router_socket)
+    if options.pending not in (None, _PENDING):
+        ours["pendingDir"] = str(options.pending)
     plugins = [ours]
     if portmap:
         plugins.append({"type": "portmap", "capabilities": {"portMappings": True}, "snat": True})
-    plugins += [dict(one) for one in wishes.extra]
+    plugins += [dict(one) for one in options.extra]
     return {
         "cniVersion": newest[-1] if newest else versions[0],
         "cniVersions": versions,
@@ -213,14 +215,14 @@ def conflist(wishes: Wishes, portmap: Sequence[str] | None) -> dict[str, Any]:
     }
 
 
-def write_conflist(folder: Path, shape: Mapping[str, Any], into: Installed) -> None:
+def write_conflist(directory: Path, shape: Mapping[str, Any], into: Installed) -> None:
     """Write the list of plugins, unless the user has put another one in its place.
 
     Raises:
         ConfigError: the list cannot be written, or its path is a symbolic link.
     """
-    _folder(folder, "--config-dir")
-    path = folder / CONFLIST
+    _make_directory(directory, "--config-dir")
+    path = directory / CONFLIST
     content = json.dumps(shape, indent=4).encode() + b"\n"
     found = _read(path)
     if found is not None and not is_managed(found):
@@ -231,11 +233,11 @@ def write_conflist(folder: Path, shape: Mapping[str, Any], into: Installed) -> N
     if not _is_same(path, content, 0o600):
         _write(path, content, 0o600, "--config-dir")
         into.done.append(f"{path} written")
-    old = folder / OLD_CONF
+    old = directory / OLD_CONF
     if old.exists() and not old.is_symlink():
         old.unlink()
         into.done.append(f"{old} removed")
-        _sync(folder)
+        _sync(directory)
 
 
 def is_managed(content: bytes) -> bool:
@@ -286,19 +288,19 @@ def uninstall(plugins: Path, configs: Path, into: Installed) -> None:
         _remove(plugins / name, into)
 
 
-def remove_records(folder: Path) -> None:
-    """Remove the records of CNI calls from the folder of the node's state, when the node leaves.
+def remove_records(directory: Path) -> None:
+    """Remove the records of CNI calls from the directory of the node's state, when the node leaves.
 
     Raises:
         ConfigError: a record cannot be removed.
     """
     for name in ("cni", "cni-calls", "cni-pods", "pending-del"):
         try:
-            shutil.rmtree(folder / name)
+            shutil.rmtree(directory / name)
         except FileNotFoundError:
             continue
         except OSError as err:
-            raise _refused("--db-prefix", folder / name, err) from err
+            raise _refused("--db-prefix", directory / name, err) from err
 
 
 # Files ------------------------------------------------------------------------------------------
@@ -309,24 +311,24 @@ def _refused(option: str, path: Path, err: OSError) -> ConfigError:
     return ConfigError(f"{option}: {path}: {err.strerror or err}{remedy}")
 
 
-def _folder(folder: Path, option: str) -> None:
+def _make_directory(directory: Path, option: str) -> None:
     try:
-        folder.mkdir(mode=0o755, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
     except OSError as err:
-        raise _refused(option, folder, err) from err
-    _guard(folder, option)
+        raise _refused(option, directory, err) from err
+    _guard(directory, option)
 
 
-def _guard(folder: Path, option: str) -> None:
-    """Refuse a folder that is a link, or that others than its owner may write to."""
-    found = folder.lstat()
+def _guard(directory: Path, option: str) -> None:
+    """Refuse a directory that is a link, or that others than its owner may write to."""
+    found = directory.lstat()
     if stat.S_ISLNK(found.st_mode):
-        raise ConfigError(f"{option}: {folder} is a symbolic link; name the folder itself")
+        raise ConfigError(f"{option}: {directory} is a symbolic link; name the directory itself")
     if not stat.S_ISDIR(found.st_mode):
-        raise ConfigError(f"{option}: {folder} is not a folder")
+        raise ConfigError(f"{option}: {directory} is not a directory")
     if found.st_uid != os.geteuid() or found.st_mode & 0o022:
         raise ConfigError(
-            f"{option}: {folder} belongs to another user, or others may write to it; run chown "
+            f"{option}: {directory} belongs to another user, or others may write to it; run chown "
             "root and chmod go-w on it"
         )
 
@@ -387,8 +389,8 @@ def _remove(path: Path, into: Installed) -> None:
     into.done.append(f"{path} removed")
 
 
-def _sync(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+def _sync(directory: Path) -> None:
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
     finally:

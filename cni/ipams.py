@@ -16,7 +16,7 @@ from weftnet.base.errors import ClaimConflictError, CniError, NotHeldError, Weft
 from weftnet.base.log import kv
 from weftnet.cni.codes import Code
 from weftnet.cni.config import BUILT_IN_IPAM
-from weftnet.cni.delegate import Foreign
+from weftnet.cni.delegate import DelegatedIpam
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.result import Result
 from weftnet.host.files import HostFiles
@@ -52,7 +52,7 @@ class Ipams:
             return self._weave
         if ipam_type in HOST_LOCAL_TYPES:
             return self._local
-        return Foreign(ipam_type, self._files)
+        return DelegatedIpam(ipam_type, self._files)
 
 
 def no_allocation() -> CniError:
@@ -60,7 +60,7 @@ def no_allocation() -> CniError:
     return CniError(Code.TRY_AGAIN, "this node allocates no addresses", "name another ipam.type")
 
 
-class Claims:
+class AddressClaims:
     """The claims that one ADD makes for ``ident`` on addresses from another IPAM.
 
     An IPAM such as host-local knows nothing of the node's allocator. If it allocates from the
@@ -95,12 +95,12 @@ class Claims:
                     await self._claim(wanted)
                 return given
             except ClaimConflictError:
-                await self.give_back(call, ipam)
+                await self.release(call, ipam)
                 if wanted is None or wanted in refused:
                     raise
                 refused.add(wanted)
             except BaseException:
-                await self.give_back(call, ipam)
+                await self.release(call, ipam)
                 raise
 
     def _in_range(self, given: Result) -> list[IPv4Interface]:
@@ -118,7 +118,7 @@ class Claims:
         if address.ip not in {each.ip for each in held}:
             self.made.append(address)
 
-    async def give_back(self, call: Call, ipam: Plugin) -> None:
+    async def release(self, call: Call, ipam: Plugin) -> None:
         """Undo the claims and the IPAM's ADD; log failures instead of raising them."""
         with anyio.move_on_after(_UNDO_TIMEOUT_S, shield=True):
             try:

@@ -21,8 +21,8 @@ from typing import Final
 from weftnet.base.errors import NotHeldError, WeftError
 from weftnet.base.log import kv
 from weftnet.cni.config import BUILT_IN_IPAM
-from weftnet.cni.hostlocal.config import DEFAULT_FOLDER
-from weftnet.cni.hostlocal.store import Store
+from weftnet.cni.hostlocal.config import DEFAULT_DIRECTORY
+from weftnet.cni.hostlocal.store import HostLocalStore
 from weftnet.cni.ipams import HOST_LOCAL_TYPES
 from weftnet.cni.memo import Memo
 from weftnet.cni.records import AddressRecords
@@ -55,45 +55,45 @@ class Leftovers:
 
     def release(self, gone: Iterable[Attachment]) -> set[Key]:
         """Release host-local addresses; return the keys of those that have to be tried again."""
-        folders: dict[Path, set[Key]] = {}
+        directories: dict[Path, set[Key]] = {}
         for record in gone:
             memo = Memo.of(record)
-            if memo.ipam_type in HOST_LOCAL_TYPES:  # memos of older releases name no folder
-                folder = Path(memo.folder or Path(DEFAULT_FOLDER, record.network))
-                folders.setdefault(folder, set()).add(record.key)
-        return self._release_all(folders)
+            if memo.ipam_type in HOST_LOCAL_TYPES:  # memos of older releases name no directory
+                directory = Path(memo.directory or Path(DEFAULT_DIRECTORY, record.network))
+                directories.setdefault(directory, set()).add(record.key)
+        return self._release_all(directories)
 
-    def release_lent(self) -> None:
+    def release_standalone(self) -> None:
         """Release other plugins' ``weft-host-local`` addresses of earlier boots."""
-        folders: dict[Path, set[Key]] = {}
+        directories: dict[Path, set[Key]] = {}
         gone = [record for record in self._records.lent.all() if record.boot != boot_id()]
         for record in gone:
             key = (record.container, record.ifname)
-            folders.setdefault(Path(record.folder), set()).add(key)
-        failed = self._release_all(folders)
+            directories.setdefault(Path(record.directory), set()).add(key)
+        failed = self._release_all(directories)
         for record in gone:
             if (record.container, record.ifname) not in failed:
                 self._records.lent.remove(record.key)
 
-    def _release_all(self, folders: dict[Path, set[Key]]) -> set[Key]:
+    def _release_all(self, directories: dict[Path, set[Key]]) -> set[Key]:
         """Release the addresses of all keys; return the keys for which that failed."""
         failed: set[Key] = set()
-        for folder, keys in folders.items():
+        for directory, keys in directories.items():
             try:
-                self._release(folder, keys)
+                self._release(directory, keys)
             except (OSError, WeftError) as err:
-                log.warning("cannot release addresses", extra=kv(folder=str(folder), err=err))
+                log.warning("cannot release addresses", extra=kv(folder=str(directory), err=err))
                 failed |= keys
         return failed
 
-    def _release(self, folder: Path, keys: set[Key]) -> None:
-        store = Store.open_existing(Path(self._files.path(str(folder))))
+    def _release(self, directory: Path, keys: set[Key]) -> None:
+        store = HostLocalStore.open_existing(Path(self._files.path(str(directory))))
         if store is None:
             return
         with store:
             names = [name for name, *owner in store.records() if (*owner,) in keys]
             store.remove(names)
-        log.info("host-local addresses released", extra=kv(folder=str(folder), addrs=len(names)))
+        log.info("host-local addresses released", extra=kv(folder=str(directory), addrs=len(names)))
 
     def rebooted(self) -> bool:
         """Return whether the host has rebooted since the node's last run; False on the first run.
@@ -103,7 +103,7 @@ class Leftovers:
         """
         return self._state.setting(_SETTING) not in (None, boot_id())
 
-    def remember_boot(self) -> None:
+    def store_boot(self) -> None:
         """Record the id of this boot, once everything is released.
 
         Raises:

@@ -1,7 +1,7 @@
 """host-local as the IPAM of another plugin, such as ``bridge``, whose containers we do not attach.
 
-Each interface has a record on disk, which names the folder of its addresses. With that record they
-are released after a reboot, which no container survives (:mod:`weftnet.cni.leftovers`).
+Each interface has a record on disk, which names the directory of its addresses. With that record
+they are released after a reboot, which no container survives (:mod:`weftnet.cni.leftovers`).
 Addresses that host-local allocates from the node's own range are claimed from the allocator, too.
 
 Source of truth: docs/protocol/cni.md#host-local.
@@ -14,7 +14,7 @@ import anyio
 from weftnet.base.errors import CniError
 from weftnet.cni.codes import Code
 from weftnet.cni.config import valid_attachments
-from weftnet.cni.hostlocal.config import folder_of
+from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.records import LentRecord, Records, record_key
 from weftnet.cni.result import Result
@@ -24,7 +24,7 @@ from weftnet.linux.boot import boot_id
 _UNDO_TIMEOUT_S = 10
 
 
-class LentHostLocal:
+class StandaloneHostLocal:
     """The plugin ``weft-host-local``. ``weave`` is None on a node that allocates no addresses."""
 
     def __init__(
@@ -40,12 +40,12 @@ class LentHostLocal:
         if self._weave is None:
             given = await self._local.add(call)
         else:
-            given = await self._weave.add_given(call, self._local)
+            given = await self._weave.add_delegated(call, self._local)
         record = LentRecord(
             container=call.container_id,
             ifname=call.ifname,
             network=call.base.name,
-            folder=str(folder_of(call.base)),
+            directory=str(directory_of(call.base)),
             boot=self._boot,
         )
         try:
@@ -59,7 +59,7 @@ class LentHostLocal:
     async def delete(self, call: Call) -> None:
         """Release the addresses of the interface."""
         if self._weave is not None:
-            await self._weave.release_given(call)
+            await self._weave.release_delegated(call)
         await self._local.delete(call)
         self._forget(call.container_id, call.ifname)
 

@@ -29,7 +29,7 @@ class Memo(msgspec.Struct, frozen=True, kw_only=True):
 
     ``sandbox`` is the network namespace as the runtime named it. ``gateway`` serves all addresses
     that have none of their own in ``gateways``. ``pod`` holds the pod's values of CNI_ARGS,
-    ``names`` the container's DNS names. ``folder`` is that of host-local's
+    ``names`` the container's DNS names. ``directory`` is that of host-local's
     addresses.
     """
 
@@ -40,7 +40,7 @@ class Memo(msgspec.Struct, frozen=True, kw_only=True):
     dns: dict[str, Any] = {}
     pod: dict[str, str] = {}
     names: tuple[str, ...] = ()
-    folder: str = ""
+    directory: str = msgspec.field(default="", name="folder")
 
     @classmethod
     def of(cls, record: Attachment | None) -> Self:
@@ -93,7 +93,7 @@ def expected_state(known: Attachment, config: WeaveNetConfig, previous: Result) 
         raise CniError(Code.GENERAL, f"prevResult lacks address {missing[0]}")
     still = {one.destination for one in previous.routes}
     return replace(
-        known.wanted(),
+        known.desired(),
         addresses=tuple(listed),
         routes=tuple(route for route in known.routes if route.destination in still),
         mtu=None,

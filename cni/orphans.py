@@ -5,11 +5,11 @@ pending releases (:mod:`weftnet.cni.releases`).
 
 - ``weave-ipam`` and ``weft-host-local`` allocate addresses for interfaces that other plugins
   create, so the node has neither a port nor a record of the container. It polls the container's
-  network namespace (:class:`EndedContainers`).
+  network namespace (:class:`NetnsWatch`).
 - containerd never calls GC, and a DEL can be lost: in a crash of the runtime, or with its state. If
   something keeps the namespace alive then, such as its mount, the interface stays as well, and no
   event shows that the pod has ended. So the node polls the runtimes for their sandboxes
-  (:class:`PodCalls`).
+  (:class:`SandboxWatch`).
 
 For all other containers that weave-net attaches, :mod:`weftnet.containers.ended` watches the port.
 
@@ -40,15 +40,15 @@ from weftnet.host.files import PROC, HostFiles
 log = logging.getLogger(__name__)
 
 
-_FOLLOWED: Final = ("weave-ipam", "weft-host-local")
+_WATCHED_PLUGINS: Final = ("weave-ipam", "weft-host-local")
 #: The time between two polls of namespaces, since the kernel does not report that one is gone.
-_NETNS_LOOK_S: Final = 10.0
+_NETNS_POLL_S: Final = 10.0
 #: The variable of a recorded request that identifies the namespace by device and inode.
 _IDENT: Final = "WEFT_NETNS_ID"
 #: The time between two polls of the runtimes, while no sandbox is missing.
-LOOK_S: Final = 180.0
+POLL_S: Final = 180.0
 _FIRST_S: Final = 10.0
-_ANSWER_S: Final = 30.0
+_LIST_TIMEOUT_S: Final = 30.0
 #: The part of CNI_ARGS that only containerd and CRI-O send.
 _MARK: Final = "K8S_POD_UID="
 
@@ -57,28 +57,28 @@ _MARK: Final = "K8S_POD_UID="
 ListSandboxes = Callable[[], Awaitable[set[str] | None]]
 
 
-class EndedContainers:
+class NetnsWatch:
     """A watch of the network namespaces of other plugins' containers.
 
-    ``folder`` holds one recorded DEL for each interface, ``pending`` the pending releases.
+    ``directory`` holds one recorded DEL for each interface, ``pending`` the pending releases.
 
     Raises:
-        OSError: the folder cannot be created or read.
+        OSError: the directory cannot be created or read.
     """
 
-    def __init__(self, folder: Path, pending: Path, files: HostFiles) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, pending: Path, files: HostFiles) -> None:
+        self._directory = directory
         self._pending = pending
         self._files = files
         #: File → path of the namespace, and its device and inode.
-        self._followed: dict[str, tuple[str, str]] = {}
+        self._watched: dict[str, tuple[str, str]] = {}
         #: File → time since which its namespace has been gone.
         self._gone: dict[str, float] = {}
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in folder.glob("[!.]*"):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path in directory.glob("[!.]*"):
             try:
                 variables = decode_request(path.read_bytes()[:REQUEST_LEN_MAX]).variables
-                self._followed[path.name] = variables["CNI_NETNS"], variables[_IDENT]
+                self._watched[path.name] = variables["CNI_NETNS"], variables[_IDENT]
             except (RemoteProtocolError, KeyError) as err:
                 log.error(
                     "file ignored, it does not hold a CNI call", extra=kv(file=path.name, err=err)
@@ -86,7 +86,7 @@ class EndedContainers:
 
     def begin(self, request: Request, netns_fd: int | None) -> None:
         """Watch the container of a successful ADD, if this process can see its namespace."""
-        if request.personality not in _FOLLOWED:
+        if request.personality not in _WATCHED_PLUGINS:
             return
         netns = request.variables.get("CNI_NETNS", "")
         ident = self._ident(netns)
@@ -95,54 +95,54 @@ class EndedContainers:
         if netns_fd is not None and ident != _text(os.fstat(netns_fd)):
             return  # the path leads to another namespace here than in the runtime's file system
         try:
-            name = write_down(self._folder, request, **{_IDENT: ident})
+            name = write_down(self._directory, request, **{_IDENT: ident})
         except OSError as err:  # then only a DEL or a reboot releases the address
             log.warning(
                 "cannot watch for the container's end", extra=kv(file=file_name(request), err=err)
             )
             return
-        self._followed[name] = netns, ident
+        self._watched[name] = netns, ident
         self._gone.pop(name, None)
 
     def end(self, request: Request) -> None:
         """Stop watching the container of a DEL, which is complete or is pending."""
-        if self._followed and self._followed.pop(name := file_name(request), None) is not None:
-            (self._folder / name).unlink(missing_ok=True)
+        if self._watched and self._watched.pop(name := file_name(request), None) is not None:
+            (self._directory / name).unlink(missing_ok=True)
 
     async def run(self) -> None:
         """Check for ended containers every few seconds, until cancelled."""
         while True:
-            await self.look(anyio.current_time())
-            await anyio.sleep(_NETNS_LOOK_S)
+            await self.poll(anyio.current_time())
+            await anyio.sleep(_NETNS_POLL_S)
 
-    async def look(self, now: float) -> None:
+    async def poll(self, now: float) -> None:
         """Release the addresses of containers that have been gone for long enough."""
-        if not self._followed:
+        if not self._watched:
             return
-        followed = dict(self._followed)
+        watched = dict(self._watched)
         gone = await anyio.to_thread.run_sync(
-            lambda: [name for name, netns in followed.items() if self._is_gone(*netns)]
+            lambda: [name for name, netns in watched.items() if self._is_gone(*netns)]
         )
         self._gone = {name: self._gone.get(name, now) for name in gone}
         for name, since in self._gone.items():
-            if now - since >= ENDED_S and self._followed.get(name) == followed[name]:
+            if now - since >= ENDED_S and self._watched.get(name) == watched[name]:
                 try:
-                    (self._folder / name).replace(self._pending / name)
+                    (self._directory / name).replace(self._pending / name)
                 except FileNotFoundError:
                     pass
                 except OSError as err:
                     log.warning("cannot release address", extra=kv(file=name, err=err))
                     continue
-                del self._followed[name]
+                del self._watched[name]
                 log.info("container has ended, its address is released", extra=kv(file=name))
 
     def _is_gone(self, netns: str, ident: str) -> bool:
         found = self._ident(netns)
         if found is not None:
             return found != ident
-        # a missing folder means that this process sees other files than before
-        folder = Path(self._files.path(netns)).parent
-        return netns.startswith(f"{PROC}/") or folder.is_dir()
+        # a missing directory means that this process sees other files than before
+        directory = Path(self._files.path(netns)).parent
+        return netns.startswith(f"{PROC}/") or directory.is_dir()
 
     def _ident(self, netns: str) -> str | None:
         """Return device and inode of the namespace that a path leads to; None if there is none."""
@@ -156,26 +156,26 @@ def _text(status: os.stat_result) -> str:
     return f"{status.st_dev}:{status.st_ino}"
 
 
-class PodCalls:
+class SandboxWatch:
     """A watch of the sandboxes of pods.
 
     Every few minutes the runtimes are polled for their sandboxes. A sandbox that is missing in two
     responses in a row, a minute apart, is released. One response is not enough, since it may have
     missed a sandbox that was being created.
 
-    ``folder`` holds one recorded DEL for each interface, ``pending`` the pending releases.
+    ``directory`` holds one recorded DEL for each interface, ``pending`` the pending releases.
 
     Raises:
-        OSError: the folder cannot be created or read.
+        OSError: the directory cannot be created or read.
     """
 
-    def __init__(self, folder: Path, pending: Path, list_sandboxes: ListSandboxes) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, pending: Path, list_sandboxes: ListSandboxes) -> None:
+        self._directory = directory
         self._pending = pending
         self._list = list_sandboxes
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         #: Names of the files; the id of the sandbox stands before the "@".
-        self._names = {path.name for path in folder.glob("[!.]*@*")}
+        self._names = {path.name for path in directory.glob("[!.]*@*")}
         #: File → time since which no runtime has had its sandbox.
         self._missing: dict[str, float] = {}
 
@@ -184,7 +184,7 @@ class PodCalls:
         if _MARK not in request.variables.get("CNI_ARGS", ""):
             return
         try:
-            name = write_down(self._folder, request)
+            name = write_down(self._directory, request)
         except OSError as err:  # then only a DEL of its runtime releases the pod
             log.warning(
                 "cannot watch for the pod's end", extra=kv(file=file_name(request), err=err)
@@ -197,16 +197,16 @@ class PodCalls:
         """Stop watching the sandbox of a DEL, which is complete or is pending."""
         if self._names and (name := file_name(request)) in self._names:
             self._names.remove(name)
-            (self._folder / name).unlink(missing_ok=True)
+            (self._directory / name).unlink(missing_ok=True)
 
     async def run(self) -> None:
         """Check for pods that are gone every few minutes, until cancelled."""
         await anyio.sleep(_FIRST_S)
         while True:
-            await self.look(anyio.current_time())
-            await anyio.sleep(GRACE_S if self._missing else LOOK_S)
+            await self.poll(anyio.current_time())
+            await anyio.sleep(GRACE_S if self._missing else POLL_S)
 
-    async def look(self, now: float) -> None:
+    async def poll(self, now: float) -> None:
         """Release pods whose sandboxes have been missing for long enough."""
         names = set(self._names)
         sandboxes = await self._list() if names else None
@@ -216,7 +216,7 @@ class PodCalls:
         self._missing = {name: self._missing.get(name, now) for name in missing}
         for name in [name for name, since in self._missing.items() if now - since >= GRACE_S]:
             try:
-                (self._folder / name).replace(self._pending / name)
+                (self._directory / name).replace(self._pending / name)
             except OSError as err:
                 log.warning("cannot release pod", extra=kv(file=name, err=err))
                 continue
@@ -231,7 +231,7 @@ def _sandbox(name: str) -> str:
     return name.partition("@")[0]
 
 
-async def ask_runtimes(seen: Callable[[str], str]) -> set[str] | None:
+async def query_sandboxes(seen: Callable[[str], str]) -> set[str] | None:
     """Query the runtimes of this host for the ids of all sandboxes; None if that fails.
 
     :mod:`weftnet.containers.runtimes.cri.sandboxes` does the work in a process of its own. ``seen``
@@ -252,7 +252,7 @@ async def ask_runtimes(seen: Callable[[str], str]) -> set[str] | None:
         *map(str, sockets),
     ]
     try:
-        with anyio.fail_after(_ANSWER_S):
+        with anyio.fail_after(_LIST_TIMEOUT_S):
             done = await anyio.run_process(
                 argv, check=False, env={**os.environ, "PYTHONPATH": code_folder()}
             )

@@ -54,7 +54,7 @@ class Served:
         """Remove the file, since the node will not serve containers again soon."""
         self._path.unlink(missing_ok=True)
 
-    def lately(self, within_s: float) -> bool:
+    def is_within(self, within_s: float) -> bool:
         """Return whether the node served containers within the last ``within_s`` seconds."""
         try:
             return abs(time.time() - self._path.stat().st_mtime) < within_s

@@ -61,14 +61,14 @@ class IpamRecord(msgspec.Struct, frozen=True, kw_only=True):
 class LentRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Addresses that host-local allocated for another plugin.
 
-    ``folder`` is the host's path of host-local's files, ``boot`` the kernel's id of the boot in
+    ``directory`` is the host's path of host-local's files, ``boot`` the kernel's id of the boot in
     which the addresses were allocated.
     """
 
     container: str
     ifname: str
     network: str
-    folder: str
+    directory: str = msgspec.field(name="folder")
     boot: str
 
     @property
@@ -89,17 +89,17 @@ class Records(Generic[_Record]):
     """Records of one kind. Methods may be called from any thread.
 
     Raises:
-        OSError: the folder cannot be created or read.
+        OSError: the directory cannot be created or read.
     """
 
-    def __init__(self, folder: Path, suffix: str, kind: type[_Record]) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, suffix: str, kind: type[_Record]) -> None:
+        self._directory = directory
         self._suffix = suffix
         self._lock = threading.Lock()
         self._known: dict[str, _Record] = {}
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         decoder: msgspec.json.Decoder[_Record] = msgspec.json.Decoder(kind)
-        for path in folder.glob(f"[!.]*{suffix}"):
+        for path in directory.glob(f"[!.]*{suffix}"):
             try:
                 if path.stat().st_size > _LEN_MAX:
                     raise ValueError("too long")
@@ -162,42 +162,42 @@ class Records(Generic[_Record]):
         Path(self._path(key)).unlink(missing_ok=True)
 
     def _path(self, key: str) -> str:
-        return f"{self._folder}/{key}{self._suffix}"
+        return f"{self._directory}/{key}{self._suffix}"
 
 
 class IpamRecords(Records[IpamRecord]):
     """Records of addresses from Weave's IPAM; ``idents`` are the owners of all of them."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, ".ipam", IpamRecord)
-        self._holders = {record.key: record.ident for record in self.all()}
-        self.idents: Collection[str] = self._holders.values()  # a view, so always up to date
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, ".ipam", IpamRecord)
+        self._owners = {record.key: record.ident for record in self.all()}
+        self.idents: Collection[str] = self._owners.values()  # a view, so always up to date
 
     def put(self, record: IpamRecord) -> None:
         """Store a record in place of an earlier one of the same interface. Raises OSError."""
         super().put(record)
-        self._holders[record.key] = record.ident
+        self._owners[record.key] = record.ident
 
     def remove(self, key: str) -> None:
         """Remove the record of a key, if there is one. Raises OSError."""
-        self._holders.pop(key, None)
+        self._owners.pop(key, None)
         super().remove(key)
 
 
 class AddressRecords:
     """The records of all kinds: of bridges' addresses, of Weave's IPAM, and of host-local.
 
-    ``state`` is the folder of the node's state; they are in its folder ``cni``.
+    ``state`` is the directory of the node's state; they are in its directory ``cni``.
 
     Raises:
-        ConfigError: the folder cannot be created or read.
+        ConfigError: the directory cannot be created or read.
     """
 
     def __init__(self, state: Path) -> None:
-        folder = state / "cni"
+        directory = state / "cni"
         try:
-            self.exposed = Records(folder, ".expose", ExposeRecord)
-            self.given = IpamRecords(folder)
-            self.lent = Records(folder, ".lent", LentRecord)
+            self.exposed = Records(directory, ".expose", ExposeRecord)
+            self.given = IpamRecords(directory)
+            self.lent = Records(directory, ".lent", LentRecord)
         except OSError as err:
             raise ConfigError(f"--db-prefix: cannot use {state}: {err.strerror}") from err

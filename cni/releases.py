@@ -1,6 +1,6 @@
 """Pending releases: DELs that are stored on disk until they succeed.
 
-A release that could not be completed is *pending*: the stub writes its DEL into a folder if
+A release that could not be completed is *pending*: the stub writes its DEL into a directory if
 control does not respond, and control does so after a failure. Each container and interface has a
 file ``<container id>@<interface>.<hash of plugin and network>``; a file whose name begins with a
 dot is unfinished.
@@ -31,13 +31,13 @@ _FNV_OFFSET: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3
 
 
-#: The folder of pods' recorded DELs, inside the folder of the node's state.
+#: The directory of pods' recorded DELs, inside the directory of the node's state.
 FOLDER: Final = "cni-pods"
 #: The time for which a sandbox has to be missing before its pod is released.
 GRACE_S: Final = 60.0
 
 
-class Pending(msgspec.Struct, frozen=True):
+class PendingRelease(msgspec.Struct, frozen=True):
     """A pending release: the file, and the request for DEL that it holds."""
 
     path: Path
@@ -59,8 +59,8 @@ def file_name(request: Request) -> str:
     return f"{variables['CNI_CONTAINERID']}@{variables['CNI_IFNAME']}.{digest:016x}"
 
 
-def write_down(folder: Path, request: Request, **more: str) -> str:
-    """Store an ADD in ``folder`` as the DEL that undoes it; return the file's name.
+def write_down(directory: Path, request: Request, **more: str) -> str:
+    """Store an ADD in ``directory`` as the DEL that undoes it; return the file's name.
 
     ``more`` are additional variables.
 
@@ -68,44 +68,44 @@ def write_down(folder: Path, request: Request, **more: str) -> str:
         OSError: the file cannot be written.
     """
     name = file_name(request)
-    fresh = folder / f".{name}"
+    fresh = directory / f".{name}"
     undo = replace(request, variables={**request.variables, "CNI_COMMAND": "DEL", **more})
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     fresh.write_bytes(encode_request(undo))
-    fresh.replace(folder / name)
+    fresh.replace(directory / name)
     return name
 
 
 class PendingReleases:
-    """The folder of pending releases. Files that hold something else stay."""
+    """The directory of pending releases. Files that hold something else stay."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
 
-    async def entries(self) -> list[Pending]:
+    async def entries(self) -> list[PendingRelease]:
         """Return all pending releases, oldest first."""
         return await anyio.to_thread.run_sync(self._read, self._names())
 
-    async def of_container(self, container_id: str) -> list[Pending]:
-        """Return the pending releases of a container; if it has none, only list the folder."""
+    async def of_container(self, container_id: str) -> list[PendingRelease]:
+        """Return the pending releases of a container; if it has none, only list the directory."""
         names = [name for name in self._names() if name.partition("@")[0] == container_id]
         return await anyio.to_thread.run_sync(self._read, names) if names else []
 
     def _names(self) -> list[str]:
         try:
-            # the folder is almost always empty, so listing it is quicker than a thread switch
-            return [name for name in os.listdir(self.folder) if not name.startswith(".")]  # noqa: PTH208
+            # the directory is almost always empty, so listing it is quicker than a thread switch
+            return [name for name in os.listdir(self.directory) if not name.startswith(".")]  # noqa: PTH208
         except FileNotFoundError:
             return []
 
-    def _read(self, names: Iterable[str]) -> list[Pending]:
-        found: list[tuple[float, Pending]] = []
+    def _read(self, names: Iterable[str]) -> list[PendingRelease]:
+        found: list[tuple[float, PendingRelease]] = []
         for name in names:
-            path = self.folder / name
+            path = self.directory / name
             try:
                 with path.open("rb") as file:
                     body = file.read(REQUEST_LEN_MAX + 1)
-                found.append((path.stat().st_mtime, Pending(path, decode_request(body))))
+                found.append((path.stat().st_mtime, PendingRelease(path, decode_request(body))))
             except FileNotFoundError:
                 continue
             except (OSError, RemoteProtocolError) as err:
@@ -123,26 +123,26 @@ class PendingReleases:
         await anyio.to_thread.run_sync(self._write, file_name(request), encode_request(request))
 
     def _write(self, name: str, body: bytes) -> None:
-        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        fresh = self.folder / f".{name}.control"
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        fresh = self.directory / f".{name}.control"
         try:
             with fresh.open("wb") as file:
                 os.chmod(file.fileno(), 0o600)  # noqa: PTH101
                 file.write(body)
                 file.flush()
                 os.fsync(file.fileno())
-            fresh.replace(self.folder / name)
+            fresh.replace(self.directory / name)
             self._sync()
         except OSError:
             fresh.unlink(missing_ok=True)
             raise
 
-    async def done(self, entry: Pending) -> None:
+    async def done(self, entry: PendingRelease) -> None:
         """Remove a completed release; without fsync, since repeating it does no harm."""
         await anyio.to_thread.run_sync(lambda: entry.path.unlink(missing_ok=True))
 
     def _sync(self) -> None:
-        fd = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
+        fd = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(fd)
         finally:

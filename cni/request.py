@@ -42,7 +42,7 @@ LENGTH_LEN: Final = 4
 REQUEST_LEN_MAX: Final = (1 << 20) + 64 + (256 << 10)
 _VERSION: Final = 1
 _VARIABLES_MAX: Final = 4096
-_ANSWER_HEADER: Final = struct.Struct(">IBI")
+_RESPONSE_HEADER: Final = struct.Struct(">IBI")
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -57,7 +57,7 @@ class Request(msgspec.Struct, frozen=True):
     config: bytes
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Response(msgspec.Struct, frozen=True):
     """The output that the stub has to print, and its exit status (0 to 255)."""
 
     status: int
@@ -109,8 +109,8 @@ def encode_request(request: Request) -> bytes:
     return bytes([_VERSION]) + "\0".join(words).encode() + b"\0\0" + request.config
 
 
-def encode_answer(answer: Answer) -> bytes:
+def encode_response(response: Response) -> bytes:
     """Encode a response with its length."""
-    length = _ANSWER_HEADER.size - LENGTH_LEN + len(answer.stderr) + len(answer.stdout)
-    header = _ANSWER_HEADER.pack(length, answer.status, len(answer.stderr))
-    return header + answer.stderr + answer.stdout
+    length = _RESPONSE_HEADER.size - LENGTH_LEN + len(response.stderr) + len(response.stdout)
+    header = _RESPONSE_HEADER.pack(length, response.status, len(response.stderr))
+    return header + response.stderr + response.stdout

@@ -29,7 +29,7 @@ from weftnet.cni.fields import Address, Interface, Network
 SUPPORTED: Final = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 NEWEST: Final = SUPPORTED[-1]
 #: The version of a configuration without ``cniVersion``.
-UNSAID: Final = SUPPORTED[0]
+DEFAULT_VERSION: Final = SUPPORTED[0]
 
 #: Command → first version of a configuration that allows it.
 SINCE: Final = {"CHECK": "0.4.0", "GC": "1.1.0", "STATUS": "1.1.0"}
@@ -51,7 +51,7 @@ def version_of(config: dict[str, Any]) -> str:
     version = config.get("cniVersion")
     if not isinstance(version, str | None):
         raise invalid("cniVersion is not a string")
-    version = version or UNSAID
+    version = version or DEFAULT_VERSION
     if version not in SUPPORTED:
         raise CniError(
             Code.INCOMPATIBLE_VERSION,
@@ -76,10 +76,10 @@ def require(command: str, version: str) -> None:
         )
 
 
-def version_answer(given: object) -> dict[str, Any]:
+def version_result(given: object) -> dict[str, Any]:
     """Return the result of VERSION; ``given`` is the configuration's cniVersion, if it has one."""
-    asked = given if isinstance(given, str) and given else NEWEST
-    return {"cniVersion": asked, "supportedVersions": list(SUPPORTED)}
+    requested = given if isinstance(given, str) and given else NEWEST
+    return {"cniVersion": requested, "supportedVersions": list(SUPPORTED)}
 
 
 # Shapes -------------------------------------------------------------------------------------------
@@ -151,8 +151,8 @@ def decode(shape: Mapping[str, Any], fallback_version: str) -> Result:
     Raises:
         CniError: code 1, the version is not supported; code 7, the result is invalid.
     """
-    said = shape.get("cniVersion")
-    version = version_of({"cniVersion": said}) if said else fallback_version
+    declared = shape.get("cniVersion")
+    version = version_of({"cniVersion": declared}) if declared else fallback_version
     dns = fields.table(shape, "dns", "result ")
     if not at_least(version, "0.3.0"):
         return _decode_old(shape, dns)

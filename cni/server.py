@@ -25,10 +25,10 @@ from weftnet.cni.dispatch import Dispatcher, translate
 from weftnet.cni.readiness import Served
 from weftnet.cni.request import (
     LENGTH_LEN,
-    Answer,
     Request,
+    Response,
     decode_request,
-    encode_answer,
+    encode_response,
     request_length,
 )
 
@@ -59,7 +59,7 @@ class CniServer:
             async with stream:
                 with anyio.fail_after(_REQUEST_TIMEOUT_S):
                     request = await _receive(stream, fds)
-                await self._answer(stream, request, fds[0] if fds else None)
+                await self._respond(stream, request, fds[0] if fds else None)
         except RemoteProtocolError as err:
             log.warning("invalid request on the CNI socket", extra=kv(err=err))
         except (anyio.BrokenResourceError, anyio.EndOfStream, TimeoutError):
@@ -68,13 +68,13 @@ class CniServer:
             for fd in fds:
                 os.close(fd)
 
-    async def _answer(
+    async def _respond(
         self, stream: UNIXSocketStream, request: Request, netns_fd: int | None
     ) -> None:
         """Respond to a request, unless the caller disconnects before that."""
-        answer: Answer | None = None
-        told = False
-        lasting = request.variables.get("CNI_COMMAND") == "DEL"
+        response: Response | None = None
+        responded = False
+        is_del = request.variables.get("CNI_COMMAND") == "DEL"
         async with anyio.create_task_group() as tasks:
 
             async def watch() -> None:
@@ -83,21 +83,21 @@ class CniServer:
                 tasks.cancel_scope.cancel()
 
             async def limit() -> None:
-                nonlocal told
-                late = encode_answer(await self._dispatcher.overdue(request))
+                nonlocal responded
+                late = encode_response(await self._dispatcher.overdue(request))
                 with suppress(anyio.BrokenResourceError):
                     await stream.send(late)
-                told = True
-                if not lasting:
+                responded = True
+                if not is_del:
                     tasks.cancel_scope.cancel()
 
             tasks.start_soon(limit)
-            if not lasting:
+            if not is_del:
                 tasks.start_soon(watch)
-            answer = await self._dispatcher.handle(request, netns_fd)
+            response = await self._dispatcher.handle(request, netns_fd)
             tasks.cancel_scope.cancel()
-        if answer is not None and not told:
-            await stream.send(encode_answer(answer))
+        if response is not None and not responded:
+            await stream.send(encode_response(response))
 
 
 async def _receive(stream: UNIXSocketStream, fds: list[int]) -> Request:

@@ -34,8 +34,8 @@ from weftnet.cni.dispatch import Admission, Dispatcher
 from weftnet.cni.gateway import Bridges, Exposure, Gateways, PlainExposure
 from weftnet.cni.hostlocal.plugin import HostLocal
 from weftnet.cni.ipams import Ipams
-from weftnet.cni.lent import LentHostLocal
-from weftnet.cni.orphans import EndedContainers, PodCalls, ask_runtimes
+from weftnet.cni.lent import StandaloneHostLocal
+from weftnet.cni.orphans import NetnsWatch, SandboxWatch, query_sandboxes
 from weftnet.cni.plugin import Plugin
 from weftnet.cni.readiness import Readiness, Served
 from weftnet.cni.records import AddressRecords
@@ -46,7 +46,7 @@ from weftnet.cni.weave_net import WeaveNet
 from weftnet.containers.attachments import Attachments
 from weftnet.linux.unix_sockets import listen_unix
 
-#: The name of the socket, in the folder of the router's socket, by default /run/weave.
+#: The name of the socket, in the directory of the router's socket, by default /run/weave.
 CNI_SOCKET: Final = "cni.sock"
 _BACKLOG: Final = 1024
 _RETRY_FIRST_S: Final = 5.0
@@ -63,8 +63,8 @@ log = logging.getLogger(__name__)
 class CniSettings(msgspec.Struct, frozen=True):
     """The paths of the CNI side.
 
-    ``socket`` is where stubs connect. ``state`` holds the folders ``pending-del``, where the stub
-    writes too, and ``cni``.
+    ``socket`` is where stubs connect. ``state`` holds the directories ``pending-del``, where the
+    stub writes too, and ``cni``.
     """
 
     socket: Path
@@ -80,7 +80,7 @@ class CniService:
     their resolver settings. For ``admission`` see :class:`Dispatcher`.
 
     Raises:
-        ConfigError: the folders or the socket cannot be created.
+        ConfigError: the directories or the socket cannot be created.
     """
 
     def __init__(
@@ -99,13 +99,13 @@ class CniService:
             pending = settings.state / "pending-del"
             try:
                 pending.mkdir(mode=0o700, parents=True, exist_ok=True)
-                self._ended = EndedContainers(
+                self._ended = NetnsWatch(
                     settings.state / "cni-calls", pending, attachments.host.files
                 )
-                self._pods = PodCalls(
+                self._pods = SandboxWatch(
                     settings.state / FOLDER,
                     pending,
-                    partial(ask_runtimes, attachments.host.files.path),
+                    partial(query_sandboxes, attachments.host.files.path),
                 )
             except OSError as err:
                 raise ConfigError(
@@ -127,7 +127,7 @@ class CniService:
             )
             plugins: dict[str, Plugin] = {
                 "weave-net": weave_net,
-                "weft-host-local": LentHostLocal(local, records.lent, weave),
+                "weft-host-local": StandaloneHostLocal(local, records.lent, weave),
             }
             if weave is not None:
                 plugins["weave-ipam"] = weave
@@ -152,7 +152,7 @@ class CniService:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; try the pending releases before the first call."""
-        with FolderWatch(self._pending.folder) as watch:
+        with DirectoryWatch(self._pending.directory) as watch:
             left = await self._dispatcher.drain()
             async with anyio.create_task_group() as tasks:
                 listener = await SocketListener.from_socket(self._socket)
@@ -160,9 +160,9 @@ class CniService:
                 tasks.start_soon(self._ended.run)
                 tasks.start_soon(self._pods.run)
                 task_status.started()
-                await self._follow(watch, left)
+                await self._retry_pending(watch, left)
 
-    async def _follow(self, watch: FolderWatch, left: int) -> None:
+    async def _retry_pending(self, watch: DirectoryWatch, left: int) -> None:
         backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         while True:
             with anyio.move_on_after(backoff.next_delay() if left else None):
@@ -174,8 +174,8 @@ class CniService:
                 backoff.reset()
 
 
-class FolderWatch:
-    """A watch for files that are renamed into ``folder``, which has to exist.
+class DirectoryWatch:
+    """A watch for files that are renamed into ``directory``, which has to exist.
 
     It uses inotify, so nothing wakes up until there is a file.
 
@@ -183,12 +183,12 @@ class FolderWatch:
         PlatformError: the kernel refused the watch.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self._fd = _libc.inotify_init1(_IN_CLOEXEC | _IN_NONBLOCK)
         if self._fd < 0:
-            raise _refused(folder)
-        if _libc.inotify_add_watch(self._fd, os.fsencode(folder), _IN_MOVED_TO) < 0:
-            error = _refused(folder)
+            raise _refused(directory)
+        if _libc.inotify_add_watch(self._fd, os.fsencode(directory), _IN_MOVED_TO) < 0:
+            error = _refused(directory)
             os.close(self._fd)
             raise error
 
@@ -212,6 +212,6 @@ class FolderWatch:
         os.close(self._fd)
 
 
-def _refused(folder: Path) -> PlatformError:
+def _refused(directory: Path) -> PlatformError:
     number = ctypes.get_errno()
-    return PlatformError("watch", str(folder), os.strerror(number), number)
+    return PlatformError("watch", str(directory), os.strerror(number), number)

@@ -23,7 +23,7 @@ from weftnet.cni.config import (
     patience,
     valid_attachments,
 )
-from weftnet.cni.ipams import Claims
+from weftnet.cni.ipams import AddressClaims
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.records import IpamRecord, IpamRecords, record_key
 from weftnet.cni.result import Ip, Result
@@ -58,7 +58,7 @@ class WeaveIpam:
         known = self._records.get(record_key(call.container_id, call.ifname))
         try:
             given = await self._obtain(ident, config)
-            self._remember(call, ident, given)
+            self._record(call, ident, given)
         except BaseException:
             if known is None:
                 with anyio.move_on_after(_RELEASE_TIMEOUT_S, shield=True):
@@ -69,26 +69,26 @@ class WeaveIpam:
             routes=config.routes or (),
         )
 
-    async def add_given(self, call: Call, ipam: Plugin) -> Result:
+    async def add_delegated(self, call: Call, ipam: Plugin) -> Result:
         """Let another IPAM allocate the addresses; claim and record those in the node's own range.
 
         Raises:
-            CniError, WeftError: as :meth:`weftnet.cni.ipams.Claims.obtain`; the addresses have
-                been released.
+            CniError, WeftError: as :meth:`weftnet.cni.ipams.AddressClaims.obtain`; the addresses
+                have been released.
         """
         ident = self._ident(call.container_id, call.ifname)
-        claims = Claims(self._addresses, ident)
+        claims = AddressClaims(self._addresses, ident)
         given = await claims.obtain(call, ipam)
         try:
             if claims.made:
-                self._remember(call, ident, claims.made)
+                self._record(call, ident, claims.made)
         except BaseException:
-            await claims.give_back(call, ipam)
+            await claims.release(call, ipam)
             raise
         return given
 
-    async def release_given(self, call: Call) -> None:
-        """Release the claims of :meth:`add_given`, if it made any. Raises as :meth:`release`."""
+    async def release_delegated(self, call: Call) -> None:
+        """Release the claims of :meth:`add_delegated`, if any. Raises as :meth:`release`."""
         if self._records.get(record_key(call.container_id, call.ifname)) is not None:
             await self.release(call.container_id, call.ifname)
 
@@ -96,10 +96,10 @@ class WeaveIpam:
         known = self._records.get(record_key(container, ifname))
         if known is not None:
             return known.ident
-        used = self._is_anothers(container)
+        used = self._is_ident_taken(container)
         return f"{container}:{ifname}" if used else container
 
-    def _is_anothers(self, container: str) -> bool:
+    def _is_ident_taken(self, container: str) -> bool:
         return self._is_attached(container) or container in self._records.idents
 
     async def _obtain(self, ident: str, config: WeaveIpamConfig) -> list[IPv4Interface]:
@@ -111,7 +111,7 @@ class WeaveIpam:
         limit_s = patience(config.timeout_s)
         return [await self._addresses.allocate(ident, config.subnet, timeout_s=limit_s)]
 
-    def _remember(self, call: Call, ident: str, given: list[IPv4Interface]) -> None:
+    def _record(self, call: Call, ident: str, given: list[IPv4Interface]) -> None:
         record = IpamRecord(
             container=call.container_id,
             ifname=call.ifname,
@@ -140,7 +140,7 @@ class WeaveIpam:
         known = self._records.get(record_key(container, ifname))
         if known is not None:
             await self._delete_ident(known.ident)
-        elif not await self._delete_ident(f"{container}:{ifname}") and not self._is_anothers(
+        elif not await self._delete_ident(f"{container}:{ifname}") and not self._is_ident_taken(
             container
         ):
             # the record is lost, or an older release wrote none: try the container's id alone,

@@ -32,8 +32,8 @@ from weftnet.cni.config import (
 )
 from weftnet.cni.fields import requested_names
 from weftnet.cni.gateway import Bridges, Gateways, Ways
-from weftnet.cni.hostlocal.config import folder_of
-from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, Claims, Ipams, no_allocation
+from weftnet.cni.hostlocal.config import directory_of
+from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
 from weftnet.cni.memo import Memo, compose, expected_state
 from weftnet.cni.plugin import Call
 from weftnet.cni.readiness import Readiness
@@ -57,8 +57,8 @@ __all__ = ["Memo"]
 _BRIDGE_SHARE: Final = 0.5
 _BRIDGE_STEP_S: Final = 0.05
 #: CHECK waits this long for the expected state, since a change right after ADD may take a moment.
-_SETTLE_S: Final = 1.0
-_SETTLE_STEP_S: Final = 0.05
+_CHECK_WAIT_S: Final = 1.0
+_CHECK_STEP_S: Final = 0.05
 _POD_KEYS: Final = (
     "K8S_POD_NAMESPACE",
     "K8S_POD_NAME",
@@ -139,13 +139,13 @@ class WeaveNet:
                 and known.netns_id == netns.ident
                 and await self._host.run(_has_link, netns, call.ifname)
             ):
-                return await self._answer(config, known)
+                return await self._result(config, known)
             if call.base.ipam_type in BUILT_IN_IPAM:
-                record = await self._attach_ours(call, config, netns)
+                record = await self._attach_built_in(call, config, netns)
             else:
-                record = await self._attach_foreign(call, config, netns)
+                record = await self._attach_delegated(call, config, netns)
         await self._warn_of_overlaps(call, record)
-        return await self._answer(config, record)
+        return await self._result(config, record)
 
     async def _warn_of_overlaps(self, call: Call, record: Attachment) -> None:
         """Warn of overlapping subnets in the log and to the runtime.
@@ -156,7 +156,9 @@ class WeaveNet:
             call.notes.append(f"warning: {text}")
             log.warning("subnets overlap", extra=kv(container=call.container_id, reason=text))
 
-    async def _attach_ours(self, call: Call, config: WeaveNetConfig, netns: Netns) -> Attachment:
+    async def _attach_built_in(
+        self, call: Call, config: WeaveNetConfig, netns: Netns
+    ) -> Attachment:
         """Attach the container with addresses from Weave's own IPAM."""
         addresses = self._allocations.allocator
         if addresses is None:
@@ -176,7 +178,9 @@ class WeaveNet:
         )
         return await self._attach(call, config, netns, ways, addresses=tuple(specs))
 
-    async def _attach_foreign(self, call: Call, config: WeaveNetConfig, netns: Netns) -> Attachment:
+    async def _attach_delegated(
+        self, call: Call, config: WeaveNetConfig, netns: Netns
+    ) -> Attachment:
         """Attach the container with addresses from another IPAM; release them after a failure."""
         ipam_type = call.base.ipam_type
         if ipam_type == NEEDS_INTERFACE:
@@ -187,7 +191,7 @@ class WeaveNet:
             )
         ipam = self._ipams.of_type(ipam_type)
         ident = self._attachments.ident_for(call.container_id, call.ifname)
-        claims = Claims(self._allocations.allocator, ident)
+        claims = AddressClaims(self._allocations.allocator, ident)
         given = await claims.obtain(call, ipam)
         try:
             ips = [ip for ip in given.ips if _is_for(ip, given, call.ifname)]
@@ -198,7 +202,7 @@ class WeaveNet:
                 call, config, netns, ways, fixed=fixed, gateways=gateways, dns=given.dns
             )
         except BaseException:
-            await claims.give_back(call, ipam)
+            await claims.release(call, ipam)
             raise
 
     async def _attach(
@@ -222,7 +226,9 @@ class WeaveNet:
             dns=dict(config.dns or dns or self._usual_dns(config)),
             pod={key: args[key] for key in _POD_KEYS if key in args},
             names=requested_names(call.base.raw, args),
-            folder=str(folder_of(call.base)) if call.base.ipam_type in HOST_LOCAL_TYPES else "",
+            directory=str(directory_of(call.base))
+            if call.base.ipam_type in HOST_LOCAL_TYPES
+            else "",
         )
         return await self._attachments.attach(
             AttachRequest(
@@ -252,7 +258,7 @@ class WeaveNet:
         """Return the resolver settings where neither configuration nor IPAM has any."""
         return self._dns() if config.bridge == self._own_bridge else {}
 
-    async def _answer(self, config: WeaveNetConfig, record: Attachment) -> Result:
+    async def _result(self, config: WeaveNetConfig, record: Attachment) -> Result:
         bridge = await self._bridges.get(record.bridge)
         outer = await self._host.run(find_link, self._host.netlink, record.host_ifname)
         ours = compose(record, bridge.mac, "" if outer is None else outer.mac)
@@ -299,14 +305,14 @@ class WeaveNet:
                 f"{call.ifname} of container {call.container_id} is not attached to this network",
             )
         with self._netns(call) as netns:
-            wanted = expected_state(known, config, config.previous)
-            deadline = anyio.current_time() + _SETTLE_S
+            desired = expected_state(known, config, config.previous)
+            deadline = anyio.current_time() + _CHECK_WAIT_S
             while found := await self._host.run(
-                problems, self._host.netlink, netns, wanted, host_name=known.host_ifname
+                problems, self._host.netlink, netns, desired, host_name=known.host_ifname
             ):
                 if anyio.current_time() > deadline:
                     raise CniError(Code.GENERAL, found[0], "; ".join(found[1:]))
-                await anyio.sleep(_SETTLE_STEP_S)
+                await anyio.sleep(_CHECK_STEP_S)
         if call.base.ipam_type in BUILT_IN_IPAM:
             await self._check_held(known)
         else:
@@ -377,7 +383,7 @@ async def await_bridge(
 
 
 def missing_bridge(bridge: str, own: str, code: Code = Code.BRIDGE_MISSING) -> CniError:
-    """Return the error for a missing bridge; the node itself creates only the one called ``own``."""
+    """Return the error for a missing bridge; the node creates only the one called ``own``."""
     remedy = (
         f"create it at each boot: ip link add {bridge} type bridge && ip link set {bridge} up"
         if bridge != own

@@ -22,7 +22,7 @@ from weftnet.cni.fields import Address
 from weftnet.cni.hostlocal.ranges import RangeSet, parse_set
 from weftnet.cni.result import Route, at_least, parse_routes
 
-DEFAULT_FOLDER: Final = "/var/lib/cni/networks"
+DEFAULT_DIRECTORY: Final = "/var/lib/cni/networks"
 _RESOLV_LEN_MAX: Final = 65536
 _ONE_RANGE: Final = ("subnet", "rangeStart", "rangeEnd", "gateway")
 
@@ -30,27 +30,27 @@ _ONE_RANGE: Final = ("subnet", "rangeStart", "rangeEnd", "gateway")
 class HostLocalConfig(msgspec.Struct, frozen=True):
     """A validated configuration of host-local.
 
-    ``folder`` holds the addresses of this network only. An empty ``resolv_conf`` means that the
+    ``directory`` holds the addresses of this network only. An empty ``resolv_conf`` means that the
     result has no DNS settings.
     """
 
-    folder: Path
+    directory: Path
     sets: tuple[RangeSet, ...]
     routes: tuple[Route, ...]
     requested: tuple[Address, ...]
     resolv_conf: str
 
 
-def folder_of(base: BaseConfig) -> Path:
-    """Return the folder of the network's addresses, which is all that DEL needs to know.
+def directory_of(base: BaseConfig) -> Path:
+    """Return the directory of the network's addresses, which is all that DEL needs to know.
 
     Raises:
         CniError: code 7, ``ipam.dataDir`` is not an absolute path.
     """
-    folder = fields.text(fields.table(base.raw, "ipam"), "dataDir") or DEFAULT_FOLDER
-    if not folder.startswith("/") or "\0" in folder:
-        raise fields.wrong("ipam.", "dataDir", "absolute path", folder)
-    return Path(folder, base.name)
+    directory = fields.text(fields.table(base.raw, "ipam"), "dataDir") or DEFAULT_DIRECTORY
+    if not directory.startswith("/") or "\0" in directory:
+        raise fields.wrong("ipam.", "dataDir", "absolute path", directory)
+    return Path(directory, base.name)
 
 
 def parse_host_local(base: BaseConfig, args: Mapping[str, str]) -> HostLocalConfig:
@@ -78,7 +78,7 @@ def parse_host_local(base: BaseConfig, args: Mapping[str, str]) -> HostLocalConf
             f"cniVersion {base.version} does not support more than one address per family"
         )
     return HostLocalConfig(
-        folder=folder_of(base),
+        directory=directory_of(base),
         sets=sets,
         routes=parse_routes(fields.rows(ipam, "routes", "ipam."), "ipam.routes "),
         # the prefix length is the range's, whatever was requested

@@ -18,14 +18,14 @@ from weftnet.cni.codes import Code
 from weftnet.cni.config import valid_attachments
 from weftnet.cni.fields import Address, Interface
 from weftnet.cni.hostlocal.config import (
-    DEFAULT_FOLDER,
+    DEFAULT_DIRECTORY,
     HostLocalConfig,
-    folder_of,
+    directory_of,
     parse_host_local,
     read_resolver,
 )
 from weftnet.cni.hostlocal.ranges import Range, RangeSet, parse_address
-from weftnet.cni.hostlocal.store import Store, WouldBlockError
+from weftnet.cni.hostlocal.store import HostLocalStore, WouldBlockError
 from weftnet.cni.plugin import Call
 from weftnet.cni.result import Ip, Result
 from weftnet.host.files import HostFiles
@@ -50,10 +50,12 @@ class HostLocal:
         """Return the call with the paths of its configuration as this process sees them."""
         if self._files == HostFiles() or not isinstance(given := call.base.raw.get("ipam"), dict):
             return call
-        ipam = {"dataDir": DEFAULT_FOLDER} | given
+        ipam = {"dataDir": DEFAULT_DIRECTORY} | given
         for key in ("dataDir", "resolvConf"):
             if isinstance(path := ipam.get(key), str):
-                ipam[key] = self._files.path(path or (DEFAULT_FOLDER if key == "dataDir" else ""))
+                ipam[key] = self._files.path(
+                    path or (DEFAULT_DIRECTORY if key == "dataDir" else "")
+                )
         return replace(call, base=replace(call.base, raw={**call.base.raw, "ipam": ipam}))
 
     async def _run(self, command: Callable[[Call], _T], call: Call) -> _T:
@@ -92,8 +94,8 @@ class HostLocal:
         await self._run(_status, call)
 
 
-def _io_failure(folder: object, err: OSError) -> CniError:
-    return CniError(Code.IO_FAILURE, f"host-local cannot use {folder}", err.strerror or str(err))
+def _io_failure(directory: object, err: OSError) -> CniError:
+    return CniError(Code.IO_FAILURE, f"host-local cannot use {directory}", err.strerror or str(err))
 
 
 def _add(call: Call, *, wait: bool = True) -> Result:
@@ -110,25 +112,25 @@ def _add(call: Call, *, wait: bool = True) -> Result:
         raise WouldBlockError
     dns = read_resolver(config.resolv_conf)
     try:
-        with Store.open(config.folder, wait=wait) as store:
+        with HostLocalStore.open(config.directory, wait=wait) as store:
             ips = _allocate_all(store, config, call.container_id, call.ifname)
     except OSError as err:
-        raise _io_failure(config.folder, err) from err
+        raise _io_failure(config.directory, err) from err
     return Result(ips=ips, routes=config.routes, dns=dns)
 
 
 def _allocate_all(
-    store: Store, config: HostLocalConfig, container_id: str, ifname: str
+    store: HostLocalStore, config: HostLocalConfig, container_id: str, ifname: str
 ) -> tuple[Ip, ...]:
     mine = store.names_of(container_id, ifname)
     wanted = list(config.requested)
     ips: list[Ip] = []
     try:
         for one in config.sets:
-            asked = next((ip for ip in wanted if one.range_of(ip) is not None), None)
-            if asked is not None:
-                wanted.remove(asked)
-                ips.append(_take(store, one, asked, container_id, ifname))
+            requested = next((ip for ip in wanted if one.range_of(ip) is not None), None)
+            if requested is not None:
+                wanted.remove(requested)
+                ips.append(_take(store, one, requested, container_id, ifname))
             else:
                 _refuse_second(one, mine, container_id)
                 ips.append(_search(store, one, container_id, ifname))
@@ -152,21 +154,25 @@ def _refuse_second(one: RangeSet, mine: list[str], container_id: str) -> None:
             )
 
 
-def _take(store: Store, one: RangeSet, asked: Address, container_id: str, ifname: str) -> Ip:
-    found = one.range_of(asked)
+def _take(
+    store: HostLocalStore, one: RangeSet, requested: Address, container_id: str, ifname: str
+) -> Ip:
+    found = one.range_of(requested)
     if found is None:
         raise AssertionError("the caller has found the address in a range of this set")
-    if one.is_gateway(asked):
-        raise CniError(Code.ADDRESS_IN_USE, f"requested address {asked} is the subnet's gateway")
-    if not store.reserve(container_id, ifname, asked, one.index):
+    if one.is_gateway(requested):
+        raise CniError(
+            Code.ADDRESS_IN_USE, f"requested address {requested} is the subnet's gateway"
+        )
+    if not store.reserve(container_id, ifname, requested, one.index):
         raise CniError(
             Code.ADDRESS_IN_USE,
-            f"requested IP address {asked} is not available in range set {one}",
+            f"requested IP address {requested} is not available in range set {one}",
         )
-    return _ip(asked, found)
+    return _ip(requested, found)
 
 
-def _search(store: Store, one: RangeSet, container_id: str, ifname: str) -> Ip:
+def _search(store: HostLocalStore, one: RangeSet, container_id: str, ifname: str) -> Ip:
     for address, found in one.candidates(store.last_reserved(one.index)):
         if store.reserve(container_id, ifname, address, one.index):
             return _ip(address, found)
@@ -188,14 +194,14 @@ def _delete(call: Call, *, wait: bool = True) -> None:
         CniError: code 7, the configuration is invalid; code 5, a file cannot be used.
         WouldBlockError: ``wait`` is False, and the call could take long; nothing was done.
     """
-    folder = folder_of(call.base)
+    directory = directory_of(call.base)
     try:
-        store = Store.open_existing(folder, wait=wait)
+        store = HostLocalStore.open_existing(directory, wait=wait)
         if store is not None:
             with store:
                 store.release(call.container_id, call.ifname)
     except OSError as err:
-        raise _io_failure(folder, err) from err
+        raise _io_failure(directory, err) from err
 
 
 def _check(call: Call) -> None:
@@ -205,19 +211,19 @@ def _check(call: Call) -> None:
         CniError: code 7, the configuration is invalid; 5, a file cannot be used; 100, the interface
             has no address.
     """
-    folder = folder_of(call.base)
+    directory = directory_of(call.base)
     try:
-        store = Store.open_existing(folder)
+        store = HostLocalStore.open_existing(directory)
         found: list[str] = []
         if store is not None:
             with store:
                 found = store.names_of(call.container_id, call.ifname)
     except OSError as err:
-        raise _io_failure(folder, err) from err
+        raise _io_failure(directory, err) from err
     if not found:
         raise CniError(
             Code.GENERAL,
-            f"host-local has no address for container {call.container_id} in {folder}",
+            f"host-local has no address for container {call.container_id} in {directory}",
         )
 
 
@@ -229,9 +235,9 @@ def _collect(call: Call) -> None:
     """
     valid = valid_attachments(call.base)
     containers = {container_id for container_id, _ in valid}
-    folder = folder_of(call.base)
+    directory = directory_of(call.base)
     try:
-        store = Store.open_existing(folder)
+        store = HostLocalStore.open_existing(directory)
         if store is None:
             return
         with store:
@@ -245,7 +251,7 @@ def _collect(call: Call) -> None:
                 ]
             )
     except OSError as err:
-        raise _io_failure(folder, err) from err
+        raise _io_failure(directory, err) from err
 
 
 def _status(call: Call) -> None:
@@ -257,7 +263,7 @@ def _status(call: Call) -> None:
     """
     config = parse_host_local(call.base, {})
     try:
-        store = Store.open_existing(config.folder)
+        store = HostLocalStore.open_existing(config.directory)
         if store is None:
             return
         with store:
@@ -265,4 +271,4 @@ def _status(call: Call) -> None:
                 if not any(store.is_free(address) for address, _ in one.candidates(None)):
                     raise CniError(Code.UNAVAILABLE, f"no free address in range set {one}")
     except OSError as err:
-        raise _io_failure(config.folder, err) from err
+        raise _io_failure(config.directory, err) from err

@@ -28,7 +28,7 @@ class Range(msgspec.Struct, frozen=True):
     end: Address
     gateway: Address
 
-    def holds(self, address: Address) -> bool:
+    def contains(self, address: Address) -> bool:
         """Return whether the range contains the address."""
         return address.version == self.start.version and (
             int(self.start) <= int(address) <= int(self.end)
@@ -89,7 +89,7 @@ class RangeSet(msgspec.Struct, frozen=True):
 
     def range_of(self, address: Address) -> Range | None:
         """Return the range that contains the address, or None."""
-        return next((one for one in self.ranges if one.holds(address)), None)
+        return next((one for one in self.ranges if one.contains(address)), None)
 
     def is_gateway(self, address: Address) -> bool:
         """Return whether the address is the gateway of one of the ranges."""

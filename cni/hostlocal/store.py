@@ -1,4 +1,4 @@
-r"""The folder of a network's addresses, with the same files as the reference plugin's.
+r"""The directory of a network's addresses, with the same files as the reference plugin's.
 
     <address>                 "<container id>\r\n<interface>", created exclusively, mode 0600
     last_reserved_ip.<set>    the last address allocated from that set
@@ -26,7 +26,7 @@ from weftnet.cni.hostlocal.ranges import parse_address
 _SEPARATOR: Final = "\r\n"
 _EMPTY_AGE_S: Final = 60
 _CONTENT_LEN_MAX: Final = 1024
-#: The most files in a folder that is read without a worker thread.
+#: The most files in a directory that is read without a worker thread.
 _QUICK_FILES_MAX: Final = 64
 _LAST: Final = "last_reserved_ip."
 
@@ -35,33 +35,35 @@ class WouldBlockError(Exception):
     """The operation would block, and the caller asked not to wait."""
 
 
-class Store:
-    """An open, locked folder of addresses. Methods raise OSError if a file cannot be used."""
+class HostLocalStore:
+    """An open, locked directory of addresses. Methods raise OSError if a file cannot be used."""
 
-    def __init__(self, folder: Path, lock_fd: int, clock: Callable[[], float] = time.time) -> None:
-        self._folder = folder
-        self._prefix = f"{folder}/"
+    def __init__(
+        self, directory: Path, lock_fd: int, clock: Callable[[], float] = time.time
+    ) -> None:
+        self._directory = directory
+        self._prefix = f"{directory}/"
         self._lock_fd = lock_fd
         self._clock = clock
 
     @classmethod
-    def open(cls, folder: Path, *, wait: bool = True) -> Self:
-        """Open the folder, which is created if it is missing, and wait for its lock.
+    def open(cls, directory: Path, *, wait: bool = True) -> Self:
+        """Open the directory, which is created if it is missing, and wait for its lock.
 
         Raises:
-            OSError: the folder cannot be created, or its lock cannot be opened.
+            OSError: the directory cannot be created, or its lock cannot be opened.
             WouldBlockError: ``wait`` is False, and another process has the lock, or there are many
                 files to read.
         """
-        lock = f"{folder}/lock"
+        lock = f"{directory}/lock"
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
         try:
             fd = os.open(lock, flags, 0o644)
         except FileNotFoundError:
-            folder.mkdir(mode=0o755, parents=True, exist_ok=True)
+            directory.mkdir(mode=0o755, parents=True, exist_ok=True)
             fd = os.open(lock, flags, 0o644)
         try:
-            if not wait and len(os.listdir(folder)) > _QUICK_FILES_MAX:  # noqa: PTH208
+            if not wait and len(os.listdir(directory)) > _QUICK_FILES_MAX:  # noqa: PTH208
                 raise WouldBlockError
             fcntl.flock(fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
         except BlockingIOError as err:
@@ -70,15 +72,15 @@ class Store:
         except BaseException:
             os.close(fd)
             raise
-        return cls(folder, fd)
+        return cls(directory, fd)
 
     @classmethod
-    def open_existing(cls, folder: Path, *, wait: bool = True) -> Self | None:
-        """Open the folder as :meth:`open` does; return None if it does not exist."""
-        return cls.open(folder, wait=wait) if folder.is_dir() else None
+    def open_existing(cls, directory: Path, *, wait: bool = True) -> Self | None:
+        """Open the directory as :meth:`open` does; return None if it does not exist."""
+        return cls.open(directory, wait=wait) if directory.is_dir() else None
 
     def close(self) -> None:
-        """Unlock the folder."""
+        """Unlock the directory."""
         os.close(self._lock_fd)
 
     def __enter__(self) -> Self:
@@ -110,14 +112,14 @@ class Store:
             raise
         finally:
             os.close(fd)
-        self._remember(set_index, address)
+        self._store_last(set_index, address)
         return True
 
     def _is_abandoned(self, path: str) -> bool:
         found = os.stat(path, follow_symlinks=False)  # noqa: PTH116
         return found.st_size == 0 and self._clock() - found.st_mtime > _EMPTY_AGE_S
 
-    def _remember(self, set_index: int, address: Address) -> None:
+    def _store_last(self, set_index: int, address: Address) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
         fd = os.open(f"{self._prefix}{_LAST}{set_index}", flags, 0o600)
         try:
@@ -141,7 +143,7 @@ class Store:
 
     def records(self) -> Iterator[tuple[str, str, str]]:
         """Yield file name, container id and interface (or "") of every allocated address."""
-        for name in os.listdir(self._folder):  # noqa: PTH208 - names are all we want
+        for name in os.listdir(self._directory):  # noqa: PTH208 - names are all we want
             if name[0] not in "0123456789abcdef:" or parse_address(name) is None:
                 continue  # the quick first test skips "lock" and "last_reserved_ip.0"
             try:
@@ -170,7 +172,7 @@ class Store:
     def remove(self, names: list[str]) -> None:
         """Delete address files by their names."""
         for name in names:
-            Path(self._folder, name).unlink(missing_ok=True)
+            Path(self._directory, name).unlink(missing_ok=True)
 
     def is_free(self, address: Address) -> bool:
         """Return whether the address is free."""

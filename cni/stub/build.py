@@ -30,7 +30,7 @@ FLAGS = [
 
 
 def build(target: Path, sanitize: str = "", compiler: str = "gcc") -> None:
-    """Compile every C file of this folder into the program ``target``.
+    """Compile every C file of this directory into the program ``target``.
 
     Raises:
         subprocess.CalledProcessError: the compiler failed; its reason is on standard error.

@@ -127,9 +127,9 @@ static int is_launched(const struct call *call)
     static const char name[] = "launch.lock";
     char path[VALUE_MAX + sizeof name];
     const char *slash = strrchr(call->socket, '/');
-    const size_t folder_len = slash ? (size_t)(slash - call->socket) + 1 : 0;
-    memcpy(path, call->socket, folder_len);
-    memcpy(path + folder_len, name, sizeof name);
+    const size_t directory_len = slash ? (size_t)(slash - call->socket) + 1 : 0;
+    memcpy(path, call->socket, directory_len);
+    memcpy(path + directory_len, name, sizeof name);
     const int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0)
         return 0;
@@ -162,7 +162,7 @@ int has_served_lately(const struct call *call)
  * Connect to control. Return a socket, or -1 with errno set. An ADD waits for a node that is being
  * launched, since some runtimes start their containers once at boot and never try again.
  */
-static int connect_patiently(const struct call *call)
+static int connect_with_retries(const struct call *call)
 {
     const int64_t begin_ms = now_ms();
     for (;;) {
@@ -182,10 +182,10 @@ static int connect_patiently(const struct call *call)
 
 /* Send the request to control and receive the response. Return 0 or an errno. After 0 the response
 has
-   *answer_len bytes, at least a whole header. */
-int ask(const struct call *call, size_t *answer_len)
+   *response_len bytes, at least a whole header. */
+int call_control(const struct call *call, size_t *response_len)
 {
-    const int fd = connect_patiently(call);
+    const int fd = connect_with_retries(call);
     if (fd < 0)
         return errno;
     /* With O_PATH the open has no side effect, whatever the path leads to. Control checks it. */
@@ -197,8 +197,8 @@ int ask(const struct call *call, size_t *answer_len)
         reason = receive(call, fd, header, sizeof header);
     if (reason != 0)
         return reason;
-    *answer_len = get_length(header);
-    if (*answer_len < ANSWER_HEADER_LEN || *answer_len > sizeof answer)
+    *response_len = get_length(header);
+    if (*response_len < RESPONSE_HEADER_LEN || *response_len > sizeof response)
         return EPROTO;
-    return receive(call, fd, answer, *answer_len);
+    return receive(call, fd, response, *response_len);
 }

@@ -11,7 +11,7 @@
 #include "stub.h"
 
 /* Create the directory and its parents. An error shows when a file is created in it. */
-static void make_folders(const char *path)
+static void make_directories(const char *path)
 {
     char part[VALUE_MAX];
     const size_t len = strlen(path);
@@ -53,22 +53,22 @@ static uint64_t hash(const struct call *call)
 }
 
 /* Write the request to disk, with fsync. Return 0 or an errno. */
-int write_down(const struct call *call, const char *id, const char *ifname)
+int store_pending(const struct call *call, const char *id, const char *ifname)
 {
     char name[ID_MAX + IFNAME_MAX + 32], fresh[sizeof name + 32];
     snprintf(name, sizeof name, "%s@%s.%016llx", id, ifname, (unsigned long long)hash(call));
     snprintf(fresh, sizeof fresh, ".%s.%ld", name, (long)getpid());
-    make_folders(call->pending);
-    const int folder = open(call->pending, O_DIRECTORY | O_RDONLY | O_CLOEXEC);
-    if (folder < 0)
+    make_directories(call->pending);
+    const int directory = open(call->pending, O_DIRECTORY | O_RDONLY | O_CLOEXEC);
+    if (directory < 0)
         return errno;
-    const int file = openat(folder, fresh, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
+    const int file = openat(directory, fresh, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
     if (file < 0)
         return errno;
     if (write_all(file, request + HEADER_LEN - 1, call->len - HEADER_LEN + 1) != 0 ||
-        fsync(file) != 0 || renameat(folder, fresh, folder, name) != 0 || fsync(folder) != 0) {
+        fsync(file) != 0 || renameat(directory, fresh, directory, name) != 0 || fsync(directory) != 0) {
         const int reason = errno;
-        unlinkat(folder, fresh, 0);
+        unlinkat(directory, fresh, 0);
         return reason;
     }
     return 0;

@@ -14,11 +14,11 @@ enum {
     CODE_UNAVAILABLE = 50, /* only STATUS uses it */
     HEADER_LEN = 5,
     PROTOCOL_VERSION = 1,
-    ANSWER_HEADER_LEN = 5, /* exit status and length of standard error */
+    RESPONSE_HEADER_LEN = 5, /* exit status and length of standard error */
     NAME_MAX_LEN = 64,
     ENVIRONMENT_MAX = 256 * 1024,
     CONFIG_MAX = 1024 * 1024,
-    ANSWER_MAX = 4 * 1024 * 1024,
+    RESPONSE_MAX = 4 * 1024 * 1024,
     ID_MAX = 200,
     IFNAME_MAX = 15,
     VALUE_MAX = 256,
@@ -35,7 +35,7 @@ enum {
 /* The request is filled once, from the environment and standard input. Both buffers are too large
    for struct call, which is on the stack. */
 extern uint8_t request[HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX + CONFIG_MAX + 4];
-extern uint8_t answer[ANSWER_MAX];
+extern uint8_t response[RESPONSE_MAX];
 
 struct call {
     const char *name;   /* the plugin's name, by which the runtime called this program */
@@ -58,12 +58,12 @@ size_t append_string(char *out, size_t out_len, size_t at, const char *text);
 /* control.c */
 int64_t now_ms(void);
 size_t get_length(const uint8_t *from);
-int ask(const struct call *call, size_t *answer_len);
+int call_control(const struct call *call, size_t *response_len);
 int has_served_lately(const struct call *call);
 
 /* pending.c */
 int is_name(const char *text, size_t max, int ifname);
-int write_down(const struct call *call, const char *id, const char *ifname);
+int store_pending(const struct call *call, const char *id, const char *ifname);
 
 /* weft_cni.c */
 int write_all(int fd, const void *data, size_t len);

@@ -7,7 +7,7 @@
  * waits for it.
  *
  * It does two things without control. It handles VERSION itself. A DEL to which control does not respond is written to disk, one file per container and interface, and counts as done. Control
- * runs the DELs in that folder at its start and whenever a file appears.
+ * runs the DELs in that directory at its start and whenever a file appears.
  *
  * The request, with at most one descriptor attached to its first byte, and the response; numbers are
  * big endian:
@@ -20,7 +20,7 @@
  *   | 4 length after | exit status | 4 length | standard error | standard output |
  *   +----------------+-------------+----------+----------------+-----------------+
  *
- * A file in the folder of pending DELs holds a request from its second field on.
+ * A file in the directory of pending DELs holds a request from its second field on.
  * Source of truth: docs/protocol/cni.md#stub-and-node, #pending-releases, #errors.
  */
 #define _GNU_SOURCE
@@ -40,7 +40,7 @@ static const char supported[] =
     "[\"0.1.0\",\"0.2.0\",\"0.3.0\",\"0.3.1\",\"0.4.0\",\"1.0.0\",\"1.1.0\"]";
 
 uint8_t request[HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX + CONFIG_MAX + 4];
-uint8_t answer[ANSWER_MAX];
+uint8_t response[RESPONSE_MAX];
 
 /* ---- output --------------------------------------------------------------------------------- */
 
@@ -193,7 +193,7 @@ static int without_control(const struct call *call, int reason)
     if (!is_name(ifname, IFNAME_MAX, 1))
         return fail(call, CODE_BAD_ENVIRONMENT,
                     "environment variable CNI_IFNAME is missing or invalid", "needed for DEL");
-    const int failed = write_down(call, id, ifname);
+    const int failed = store_pending(call, id, ifname);
     if (failed != 0)
         return fail(call, CODE_TRY_AGAIN, message,
                     "%s: %s; and the release cannot be written to %s: %s; %s", call->socket,
@@ -229,14 +229,14 @@ int main(int argc, char **argv)
     for (int at = 0; at < 4; at++)
         request[at] = (uint8_t)(len >> (24 - 8 * at));
     request[4] = PROTOCOL_VERSION;
-    size_t answer_len = 0;
-    const int reason = ask(&call, &answer_len);
+    size_t response_len = 0;
+    const int reason = call_control(&call, &response_len);
     if (reason != 0)
         return without_control(&call, reason);
-    const size_t errors_len = get_length(answer + 1);
-    if (errors_len > answer_len - ANSWER_HEADER_LEN)
+    const size_t errors_len = get_length(response + 1);
+    if (errors_len > response_len - RESPONSE_HEADER_LEN)
         return without_control(&call, EPROTO);
-    write_all(STDERR_FILENO, answer + ANSWER_HEADER_LEN, errors_len);
-    const size_t at = ANSWER_HEADER_LEN + errors_len;
-    return write_all(STDOUT_FILENO, answer + at, answer_len - at) == 0 ? answer[0] : 1;
+    write_all(STDERR_FILENO, response + RESPONSE_HEADER_LEN, errors_len);
+    const size_t at = RESPONSE_HEADER_LEN + errors_len;
+    return write_all(STDOUT_FILENO, response + at, response_len - at) == 0 ? response[0] : 1;
 }

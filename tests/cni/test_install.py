@@ -59,7 +59,7 @@ def test_executable_and_names(plugins: Path) -> None:
         assert b"1.1.0" in done.stdout
 
 
-def test_again_changes_nothing(plugins: Path) -> None:
+def test_reinstalling_changes_nothing(plugins: Path) -> None:
     into = Installed()
     install_plugins(plugins, "1.0", into)
     assert into.done == []
@@ -89,7 +89,7 @@ def test_weaves_installation_is_taken_over(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} == {"weft-plugin-1.0", "loopback", *NAMES}
 
 
-def test_folders(tmp_path: Path) -> None:
+def test_directories(tmp_path: Path) -> None:
     assert plugin_folder(tmp_path) == tmp_path
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
@@ -139,14 +139,14 @@ def test_conflist_without_portmap_and_with_more() -> None:
     assert shape["cniVersions"][-1] == "1.1.0"
 
 
-def test_portmap_is_asked() -> None:
+def test_portmap_versions_are_queried() -> None:
     assert portmap_versions(Path("/usr/lib/cni")) == ["0.3.1", "0.4.0", "1.0.0"]
     assert portmap_versions(Path("/nowhere"), "/nowhere:/usr/lib/cni") is not None
     assert portmap_versions(Path("/nowhere")) is None
 
 
 @pytest.mark.parametrize("text", ["exit 1", "echo nonsense", "echo '{}'", "echo '[]'"])
-def test_portmap_that_is_odd(tmp_path: Path, text: str) -> None:
+def test_portmap_with_invalid_output(tmp_path: Path, text: str) -> None:
     (tmp_path / "portmap").write_text(f"#!/bin/sh\ncat >/dev/null\n{text}\n")
     (tmp_path / "portmap").chmod(0o755)
     assert portmap_versions(tmp_path) is None
@@ -166,7 +166,7 @@ def test_written_when_absent_changed_when_ours(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("hairpin", [True, False])
-def test_weaves_own_is_replaced(tmp_path: Path, hairpin: bool) -> None:
+def test_weave_nets_conflist_is_replaced(tmp_path: Path, hairpin: bool) -> None:
     weaves: dict[str, Any] = json.loads(json.dumps(WEAVES))
     weaves["plugins"][0]["hairpinMode"] = hairpin
     (tmp_path / CONFLIST).write_text(json.dumps(weaves))
@@ -186,7 +186,7 @@ def test_weaves_own_is_replaced(tmp_path: Path, hairpin: bool) -> None:
         json.dumps({**WEAVES, "plugins": WEAVES["plugins"][:1]}),
     ],
 )
-def test_a_users_own_stays(tmp_path: Path, users: str) -> None:
+def test_a_users_conflist_stays(tmp_path: Path, users: str) -> None:
     path = tmp_path / CONFLIST
     path.write_text(users)
     assert not is_managed(users.encode())
@@ -255,13 +255,13 @@ def setup(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 def test_node_that_is_not_ready(tmp_path: Path) -> None:
     done = setup(tmp_path)
     assert done.returncode == 1
-    assert "the node is not ready (the node service does not answer" in done.stderr
+    assert "the node is not ready (the node service does not respond" in done.stderr
     assert "--wait" in done.stderr
     assert (tmp_path / "bin" / "weave-net").exists()
     assert not (tmp_path / "net.d").exists()
 
 
-def test_now_and_away_again(tmp_path: Path) -> None:
+def test_install_and_uninstall(tmp_path: Path) -> None:
     extra = '[{"type": "bandwidth"}]'
     done = setup(tmp_path, "--now", "--no-hairpin", f"--extra-plugins={extra}")
     assert done.returncode == 0, done.stderr
@@ -274,7 +274,7 @@ def test_now_and_away_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("extra", ["{", "{}", "[1]", '[{"a": 1}]'])
-def test_extra_plugins_that_are_none(tmp_path: Path, extra: str) -> None:
+def test_invalid_extra_plugins(tmp_path: Path, extra: str) -> None:
     done = setup(tmp_path, "--now", f"--extra-plugins={extra}")
     assert done.returncode == 1
     assert "--extra-plugins" in done.stderr

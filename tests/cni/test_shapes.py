@@ -28,11 +28,11 @@ from weftnet.cni.fields import Network
 from weftnet.cni.hostlocal.config import read_resolver
 from weftnet.cni.hostlocal.ranges import parse_set
 from weftnet.cni.request import (
-    Answer,
     Request,
+    Response,
     decode_request,
-    encode_answer,
     encode_request,
+    encode_response,
     request_length,
 )
 from weftnet.cni.result import (
@@ -45,7 +45,7 @@ from weftnet.cni.result import (
     encode,
     merge,
     require,
-    version_answer,
+    version_result,
 )
 
 FULL = Result(
@@ -110,7 +110,7 @@ def test_old_result_has_one_address_of_a_family() -> None:
         {"dns": []},
     ],
 )
-def test_results_that_are_none(shape: dict[str, Any]) -> None:
+def test_invalid_results(shape: dict[str, Any]) -> None:
     with pytest.raises(CniError) as error:
         decode(shape, "1.0.0")
     assert code_of(error) in (1, 7)
@@ -152,7 +152,7 @@ def test_requested_addresses_in_order_and_once() -> None:
 
 
 @pytest.mark.parametrize("value", [0, -1, 3601, "5", True, [], float("nan")])
-def test_timeouts_that_are_none(value: Any) -> None:
+def test_invalid_timeouts(value: Any) -> None:
     with pytest.raises(CniError):
         timeout_of({"timeout": value})
 
@@ -194,7 +194,7 @@ def test_ranges_of_the_runtime_need_host_local() -> None:
         (None, None, "0200.5e10.0003", "02:00:5e:10:00:03"),
     ],
 )
-def test_who_is_asked_first_for_a_mac_address(
+def test_precedence_of_requested_mac_addresses(
     runtime: Any, cni: Any, variable: str, wanted: str
 ) -> None:
     given = config(runtimeConfig={"mac": runtime}, args={"cni": {"mac": cni}})
@@ -258,7 +258,7 @@ def test_a_resolvers_file_with_a_byte_order_mark(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("entry", [5, {}, {"containerID": "a"}, {"containerID": "", "ifname": "b"}])
-def test_valid_attachments_that_are_none(entry: Any) -> None:
+def test_malformed_valid_attachments(entry: Any) -> None:
     with pytest.raises(CniError) as error:
         valid_attachments(parse_base(config(**{"cni.dev/valid-attachments": [entry]})))
     assert code_of(error) == 7
@@ -273,7 +273,7 @@ def test_commands_and_versions() -> None:
                 assert code_of(error) == 1
             else:
                 require(command, version)
-    assert version_answer(5)["cniVersion"] == "1.1.0"
+    assert version_result(5)["cniVersion"] == "1.1.0"
 
 
 def test_error_object() -> None:
@@ -355,10 +355,10 @@ def test_any_length(header: bytes) -> None:
         pass
 
 
-def test_request_and_answer() -> None:
+def test_request_and_response() -> None:
     request = Request("weave-net", {"CNI_COMMAND": "ADD", "CNI_ARGS": "a=b"}, b"{}")
     assert decode_request(encode_request(request)) == request
-    assert encode_answer(Answer(1, b"out", b"e")) == b"\0\0\0\x09\x01\0\0\0\x01eout"
+    assert encode_response(Response(1, b"out", b"e")) == b"\0\0\0\x09\x01\0\0\0\x01eout"
 
 
 # --- host-local -----------------------------------------------------------------------------------

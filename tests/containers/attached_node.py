@@ -113,7 +113,7 @@ class Node:
         )
 
     def owned(self) -> dict[str, list[str]]:
-        """Return the addresses that the allocator has given out, by holder."""
+        """Return the addresses that the allocator has allocated, by owner."""
         assert self.ipam is not None
         return {ident: [str(each) for each in cidrs] for ident, cidrs in owned_by(self.ipam)}
 

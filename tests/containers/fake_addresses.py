@@ -1,4 +1,4 @@
-"""Address allocation of one lone peer, in memory; what others use is told beforehand."""
+"""Address allocation of one lone peer, in memory; what others use is set beforehand."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ SEED = 11
 
 
 def churn(node: Daemon, number: int, netns: Netns, rng: random.Random) -> None:
-    """Attach and detach one container until nobody answers any more."""
+    """Attach and detach one container until the node stops responding."""
     path = f"/proc/{threading.get_native_id()}/fd/{netns.fileno()}"
     specs = (
         "net:default",

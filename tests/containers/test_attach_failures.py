@@ -124,7 +124,7 @@ def test_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
         assert links_in(inner) == {"lo"}
 
 
-def test_a_full_bridge_is_called_so() -> None:
+def test_a_full_bridge_is_reported() -> None:
     answer = Answer(req.join(7, "vethwepl0000000", 2), errno.EXFULL)
     with pytest.raises(NetlinkError, match="vethwepl0000000: the bridge has as many ports as"):
         answer.check()

@@ -86,7 +86,7 @@ async def test_without_allocation(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_attached_again_is_the_same_and_adds(tmp_path: Path) -> None:
+async def test_attach_is_idempotent_and_adds_addresses(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         with new_netns() as one:
             first = await node.attach("c1", one)
@@ -100,7 +100,7 @@ async def test_attached_again_is_the_same_and_adds(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_adding_by_hand_leaves_what_the_runtime_said(tmp_path: Path) -> None:
+async def test_manual_attach_keeps_the_runtimes_settings(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         with new_netns() as one:
             route = Route(IPv4Network("10.9.0.0/16"), IPv4Address("10.32.1.254"))
@@ -250,7 +250,7 @@ async def test_nested_subnets_share_an_address(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_detach_takes_what_it_is_told(tmp_path: Path) -> None:
+async def test_detach_removes_only_the_named_addresses(tmp_path: Path) -> None:
     """Row 500 of docs/protocol/node.md#checked-behaviour."""
     async with running(tmp_path) as node:
         path = f"/proc/self/fd/{(one := new_netns()).fileno()}"
@@ -341,7 +341,7 @@ async def test_no_address_in_time_leaves_nothing(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_an_address_of_another(tmp_path: Path) -> None:
+async def test_an_address_in_use(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         with new_netns() as one, new_netns() as other:
             await node.attach("c1", one, "10.32.1.7/24")
@@ -353,7 +353,7 @@ async def test_an_address_of_another(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_many_at_once(tmp_path: Path) -> None:
+async def test_concurrent_attaches(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         namespaces = [new_netns() for _ in range(24)]
         async with anyio.create_task_group() as tasks:
@@ -376,7 +376,7 @@ async def test_many_at_once(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_whoever_watches_is_told(tmp_path: Path) -> None:
+async def test_watchers_are_notified(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         told: list[dict[str, Port]] = []
         node.attachments.registry.watch(lambda ports: told.append(dict(ports)))
@@ -388,7 +388,7 @@ async def test_whoever_watches_is_told(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_what_cannot_be(tmp_path: Path) -> None:
+async def test_invalid_requests(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         with new_netns() as one:
             for container in ("", "ä", "c" * 201, "../x"):
@@ -443,7 +443,7 @@ async def test_a_fault_anywhere_leaves_nothing(
 
 
 @on_a_host
-async def test_a_caller_that_leaves(tmp_path: Path) -> None:
+async def test_a_cancelled_attach(tmp_path: Path) -> None:
     """Check that an attachment whose caller leaves is completed or undone."""
     async with running(tmp_path) as node:
         for delay in (0.0, 0.001, 0.003, 0.006, 0.012):

@@ -20,7 +20,7 @@ from weftnet.base.errors import NetlinkError
 
 
 @in_new_netns
-def test_both_ends_go() -> None:
+def test_both_ends_are_deleted() -> None:
     with Wire.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
         assert wire.attacher.detach("c1", "ethwe", netns=inner)
@@ -62,7 +62,7 @@ def test_an_interface_that_weave_net_made() -> None:
 
 
 @in_new_netns
-def test_an_interface_of_others_stays() -> None:
+def test_an_unmanaged_interface_stays() -> None:
     with Wire.up() as wire, new_netns() as inner:
         run_in(inner, "ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth1")
         assert not wire.attacher.detach("c1", "eth0", netns=inner)

@@ -16,7 +16,7 @@ from weftnet.containers.ended import ENDED_S
 
 async def is_left_with(node: Node, *containers: str) -> None:
     def is_so() -> bool:
-        node.containers.look_at_bridges()  # as when the kernel tells of links
+        node.containers.look_at_bridges()  # as when the kernel reports link changes
         return {record.container for record in node.attachments.registry.records} == set(containers)
 
     await until(is_so)
@@ -46,25 +46,25 @@ async def test_every_address_of_a_container_is_released(
 
 
 @on_a_host
-async def test_who_is_only_restarted_keeps_its_address(tmp_path: Path) -> None:
+async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         ended = node.containers.ended
         now = anyio.current_time()
         with new_netns() as one:
             await node.attach("c1", one)
         await until(lambda: len(links_here()) == 2)
-        await ended.look(now)
-        await ended.look(now + ENDED_S - 1)
+        await ended.check(now)
+        await ended.check(now + ENDED_S - 1)
         assert node.owned() == {"c1": ["10.32.1.1/24"]}
         with new_netns() as one:
             await node.attach("c1", one)
-            await ended.look(now + ENDED_S + 1)
+            await ended.check(now + ENDED_S + 1)
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
             await node.clean()
         await until(lambda: len(links_here()) == 2)
-        await ended.look(now + ENDED_S + 2)  # it has ended anew
+        await ended.check(now + ENDED_S + 2)  # it has ended anew
         assert node.owned() == {"c1": ["10.32.1.1/24"]}
-        await ended.look(now + 2 * ENDED_S + 2)
+        await ended.check(now + 2 * ENDED_S + 2)
         assert node.owned() == {}
         await node.clean()
 
@@ -81,7 +81,7 @@ async def test_a_container_whose_port_was_renamed_has_not_ended(
             port = node.attachments.registry.records[0].host_ifname
             rename = ("ip", "link", "set", port, "down", "name", "renamed", "up")
             await anyio.run_process(rename)
-            await node.containers.ended.look(anyio.current_time())
+            await node.containers.ended.check(anyio.current_time())
             assert port in links_here()
             assert "renamed" not in links_here()
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
@@ -103,5 +103,5 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
             await anyio.run_process(("ip", "link", "set", port, "down", "name", "renamed", "up"))
             with monkeypatch.context() as broken:
                 broken.setattr(attachment_ended, "restore_names", refuse)
-                await node.containers.ended.look(anyio.current_time())
+                await node.containers.ended.check(anyio.current_time())
             assert node.owned() == {"c1": ["10.32.1.1/24"]}

@@ -47,7 +47,7 @@ def looked(node: Node) -> None:
 
 
 @on_a_host
-async def test_a_gateway_that_somebody_takes_away_comes_back(tmp_path: Path) -> None:
+async def test_a_removed_gateway_is_restored(tmp_path: Path) -> None:
     make_bridge("storage")
     with new_netns() as one:
         async with running(tmp_path) as node:
@@ -64,7 +64,7 @@ async def test_a_gateway_that_somebody_takes_away_comes_back(tmp_path: Path) -> 
             looked(node)
             await until(lambda: has("storage"))
         ip("addr", "flush", "dev", "storage")
-        async with running(tmp_path) as node:  # and so it does when the node was away
+        async with running(tmp_path) as node:  # and so it does when the node was down
             await until(lambda: has("storage"))
             await until(lambda: master_of(made.host_ifname) == "storage")
             # without containers it is the user's again
@@ -92,17 +92,17 @@ async def test_a_gateway_of_an_earlier_release(tmp_path: Path) -> None:
             assert has("storage", "10.32.9.1/24")
 
 
-@pytest.mark.parametrize("holder", ["weave:expose:wb7", "c1"])
+@pytest.mark.parametrize("owner", ["weave:expose:wb7", "c1"])
 @on_a_host
-async def test_the_nodes_own_bridge_of_another_name(tmp_path: Path, holder: str) -> None:
+async def test_the_nodes_own_bridge_of_another_name(tmp_path: Path, owner: str) -> None:
     """Release a gateway that was held as for another bridge; a container keeps its address."""
     make_bridge("wb7", "10.32.0.1/12")
     with StateStore.open(str(tmp_path / "weft-")) as state:
         with state.change() as connection:
             address = int(IPv4Interface("10.32.0.1/12").ip)
-            connection.execute("INSERT INTO ipam_owned VALUES (?, 12, ?, 0, 0)", (address, holder))
+            connection.execute("INSERT INTO ipam_owned VALUES (?, 12, ?, 0, 0)", (address, owner))
         with closing(Attacher()) as attacher:
             store = AttachmentStore(state)
-            found = prepare(store, attacher, "wb7", IpamStore(state).holder)
+            found = prepare(store, attacher, "wb7", IpamStore(state).owner)
         idents = [each.ident for each in found.holdings()]
-    assert idents == ([EXPOSE_IDENT] if holder != "c1" else [])
+    assert idents == ([EXPOSE_IDENT] if owner != "c1" else [])

@@ -251,7 +251,7 @@ def test_a_reused_address_answers_at_once() -> None:
 
 @in_new_netns
 def test_a_moved_address_answers_at_once() -> None:
-    """The old container keeps running, with its address and without its interface's cable."""
+    """The old container keeps running, with its address and with its host end unplugged."""
     with Wire.up() as wire:
         witness = wire.container("witness", "10.32.0.2/12")
         old = wire.container("old", "10.32.0.3/12")
@@ -283,13 +283,13 @@ def test_no_bridge() -> None:
 
 @in_new_netns
 @pytest.mark.parametrize("mtu", [0, 67, BRIDGE_MTU + 1, 70000])
-def test_an_mtu_that_the_bridge_has_not(mtu: int) -> None:
+def test_an_mtu_above_the_bridges(mtu: int) -> None:
     with Wire.up() as wire, pytest.raises(ConfigError, match=f"MTU of bridge weave, {BRIDGE_MTU}"):
         wire.attacher.attach(wire.netns(), Wanted("c1", mtu=mtu))
 
 
 @in_new_netns
-def test_an_interface_of_somebody_else() -> None:
+def test_an_unmanaged_interface_of_the_same_name() -> None:
     with Wire.up() as wire:
         inner = wire.netns()
         run_in(inner, "ip", "link", "add", "ethwe", "type", "veth", "peer", "name", "other")

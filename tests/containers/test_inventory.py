@@ -1,4 +1,4 @@
-"""Interfaces that are found without records, checked and mended."""
+"""Interfaces that are found without records, checked and repaired."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.containers.wires import Wire, answers, brport, interface, make_bridge
 from tests.native.namespace import in_new_netns
 from weftnet.containers.interfaces import Attacher, Wanted
 from weftnet.containers.inventory import container_end, host_ends, is_other_end_in
-from weftnet.containers.verify import host_problems, mend_host_end, problems
+from weftnet.containers.verify import host_problems, problems, repair_host_end
 from weftnet.linux.interface_names import Alias
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import Netns
@@ -82,7 +82,7 @@ def test_a_good_attachment_has_no_problems() -> None:
 
 
 @in_new_netns
-def test_every_problem_is_told() -> None:
+def test_every_problem_is_reported() -> None:
     with Wire.up("10.32.0.1/12") as wire:
         inner = wire.netns()
         made = wire.attacher.attach(inner, WANTED)
@@ -127,26 +127,26 @@ def test_ports_of_a_bridge_that_was_made_again() -> None:
         wire.attacher.attach(inner, WANTED)
         ip("link", "del", "weave")
         assert "bridge weave is missing" in host_problems(wire.attacher.host, WANTED)
-        assert mend_host_end(wire.attacher.host, WANTED) == []
+        assert repair_host_end(wire.attacher.host, WANTED) == []
         make_bridge("weave", "10.32.0.1/12")
         name = WANTED.host_ifname
         assert host_problems(wire.attacher.host, WANTED) == [f"{name} is not on bridge weave"]
-        assert mend_host_end(wire.attacher.host, WANTED) == [f"{name} joined to weave"]
+        assert repair_host_end(wire.attacher.host, WANTED) == [f"{name} joined to weave"]
         assert host_problems(wire.attacher.host, WANTED) == []
         assert brport(name, "hairpin") == "True"
         assert answers(inner, "10.32.0.1")
-        assert mend_host_end(wire.attacher.host, WANTED) == []
+        assert repair_host_end(wire.attacher.host, WANTED) == []
 
 
 @in_new_netns
-def test_who_was_put_on_another_bridge_stays_there() -> None:
+def test_a_port_moved_to_another_bridge_stays_there() -> None:
     with Wire.up() as wire:
         wire.attacher.attach(wire.netns(), WANTED)
         make_bridge("blue")
         ip("link", "set", WANTED.host_ifname, "master", "blue")
         problem = f"{WANTED.host_ifname} is not on bridge weave"
         assert host_problems(wire.attacher.host, WANTED) == [problem]
-        assert mend_host_end(wire.attacher.host, WANTED) == []
+        assert repair_host_end(wire.attacher.host, WANTED) == []
         assert host_problems(wire.attacher.host, WANTED) == [problem]
 
 
@@ -157,7 +157,7 @@ def test_a_host_end_that_is_down() -> None:
         wanted = Wanted("c1")
         ip("link", "set", wanted.host_ifname, "down")
         assert host_problems(wire.attacher.host, wanted) == [f"{wanted.host_ifname} is down"]
-        assert mend_host_end(wire.attacher.host, wanted) == [f"{wanted.host_ifname} set up"]
+        assert repair_host_end(wire.attacher.host, wanted) == [f"{wanted.host_ifname} set up"]
         assert host_problems(wire.attacher.host, wanted) == []
 
 

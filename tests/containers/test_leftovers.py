@@ -11,7 +11,7 @@ import pytest
 from tests.containers.attached_node import Node, on_a_host, running, until
 from tests.containers.wires import interface, new_netns
 from weftnet.cni import leftovers as attachment_leftovers
-from weftnet.cni.hostlocal.store import Store
+from weftnet.cni.hostlocal.store import HostLocalStore
 from weftnet.cni.records import AddressRecords, IpamRecord, LentRecord
 from weftnet.containers.attaching import AttachRequest
 from weftnet.ipam.addresses import EXPOSE_IDENT
@@ -28,18 +28,18 @@ def boot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], obj
     path = tmp_path / "boot_id"
     path.write_text("first")
     monkeypatch.setattr(boots, "BOOT_ID", path)
-    monkeypatch.setattr(attachment_leftovers, "DEFAULT_FOLDER", str(tmp_path / "networks"))
+    monkeypatch.setattr(attachment_leftovers, "DEFAULT_DIRECTORY", str(tmp_path / "networks"))
     return path.write_text
 
 
 def given(folder: Path) -> dict[str, str]:
     """Address → container, in host-local's folder."""
-    with Store.open(folder) as store:
+    with HostLocalStore.open(folder) as store:
         return {address: container for address, container, _ in store.records()}
 
 
 def give(folder: Path, container: str, address: str) -> None:
-    with Store.open(folder) as store:
+    with HostLocalStore.open(folder) as store:
         assert store.reserve(container, "eth0", ip_address(address), 0)
 
 
@@ -79,7 +79,7 @@ def attachment_gone(node: Node, link: str) -> bool:
 
 
 @on_a_host
-async def test_a_folder_that_refuses_is_tried_again(
+async def test_an_unusable_directory_is_retried(
     tmp_path: Path, boot: Callable[[str], object]
 ) -> None:
     folder = tmp_path / "networks" / "local"
@@ -141,7 +141,7 @@ async def test_a_reboot_frees_host_local_addresses_of_other_plugins(
         give(folder, name, f"10.99.5.{number}")
         records.put(
             LentRecord(
-                container=name, ifname="eth0", network="local", folder=str(folder), boot=in_boot
+                container=name, ifname="eth0", network="local", directory=str(folder), boot=in_boot
             )
         )
 
@@ -158,9 +158,7 @@ async def test_a_reboot_frees_host_local_addresses_of_other_plugins(
 
 
 @on_a_host
-async def test_a_folder_of_the_configurations_own(
-    tmp_path: Path, boot: Callable[[str], object]
-) -> None:
+async def test_a_configured_data_directory(tmp_path: Path, boot: Callable[[str], object]) -> None:
     folder = tmp_path / "elsewhere" / "local"
     give(folder, "c1", "10.99.5.2")
     memo = f'{{"ipam_type":"host-local","folder":"{folder}"}}'

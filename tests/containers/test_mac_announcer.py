@@ -13,7 +13,7 @@ from weftnet.containers.mac_announcer import MacAnnouncer, announcement
 MACS = [bytes((2, 0, 0, 0, 0, number)) for number in (1, 2)]
 
 
-def test_the_frame() -> None:
+def test_rarp_frame() -> None:
     frame = announcement(MACS[0])
     assert len(frame) == 60
     assert frame[:14] == b"\xff" * 6 + MACS[0] + b"\x80\x35"
@@ -21,7 +21,7 @@ def test_the_frame() -> None:
 
 
 @in_netns
-async def test_routers_that_join_and_time_that_passes() -> None:
+async def test_announced_on_join_and_periodically() -> None:
     no_ip6()
     sh("ip link add br0 type bridge; ip link add near type veth peer name far")
     sh("ip link set near master br0")
@@ -31,7 +31,7 @@ async def test_routers_that_join_and_time_that_passes() -> None:
     announcer = MacAnnouncer("br0", lambda: MACS)
     with monkeypatch.context(), KernelSide("far", vnet=False) as port:
 
-        async def heard() -> list[bytes]:
+        async def received() -> list[bytes]:
             found: list[bytes] = []
             while len(found) < len(MACS):
                 _, frame = await anyio.to_thread.run_sync(port.receive)
@@ -42,15 +42,15 @@ async def test_routers_that_join_and_time_that_passes() -> None:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(announcer.run)
             announcer.peers_changed(frozenset({b"one"}))
-            assert await heard() == MACS
+            assert await received() == MACS
             announcer.peers_changed(frozenset({b"one", b"two"}))
-            assert await heard() == MACS
+            assert await received() == MACS
             announcer.peers_changed(frozenset({b"two"}))  # nobody new
             with pytest.raises(TimeoutError):
-                await heard()
+                await received()
             monkeypatch.setattr(mac_announcer, "PERIOD_S", 0.01)
             announcer.peers_changed(frozenset({b"two", b"three"}))
             for _ in range(3):
-                assert await heard() == MACS
+                assert await received() == MACS
             tasks.cancel_scope.cancel()
     monkeypatch.undo()

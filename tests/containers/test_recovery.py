@@ -1,4 +1,4 @@
-"""The start: what is found again, released, taken over, mended; crashes between any two steps."""
+"""Recovery: what is found, released, adopted and repaired; crashes between any two steps."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_containers_that_went_meanwhile_are_released(tmp_path: Path) -> No
 
 
 @on_a_host
-async def test_a_port_that_was_renamed_meanwhile_is_no_end_of_its_container(tmp_path: Path) -> None:
+async def test_a_port_renamed_while_down_keeps_its_container(tmp_path: Path) -> None:
     with new_netns() as one:
         async with running(tmp_path) as node:
             await node.attach("c1", one)
@@ -122,7 +122,7 @@ async def test_allocation_off_for_a_while(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_a_bridge_made_anew(tmp_path: Path) -> None:
+async def test_a_recreated_bridge(tmp_path: Path) -> None:
     with new_netns() as one:
         async with running(tmp_path) as node:
             await node.attach("c1", one)
@@ -139,15 +139,15 @@ async def test_a_bridge_made_anew(tmp_path: Path) -> None:
         async with running(tmp_path) as node:
             node.containers.mend_soon()
 
-            async def mended() -> bool:
+            async def repaired() -> bool:
                 return not (await node.audit()).problems
 
-            await until(mended)
+            await until(repaired)
             assert answers(one, "10.32.1.254")
 
 
 @on_a_host
-async def test_what_others_made_is_left(tmp_path: Path) -> None:
+async def test_unmanaged_links_are_left_alone(tmp_path: Path) -> None:
     make_bridge("blue")
     ip("link", "add", "vethweplmine", "type", "veth", "peer", "name", "other1")
     ip("link", "set", "vethweplmine", "master", "weave")

@@ -1,4 +1,4 @@
-"""Ports of containers that somebody changes: compared when the kernel tells, and put right."""
+"""Ports of containers that another program changes: checked on notification, and repaired."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ WRONG = (
 
 @pytest.mark.parametrize("bridge", ["weave", "blue"])
 @on_a_host
-async def test_a_changed_port_is_put_right(tmp_path: Path, bridge: str) -> None:
+async def test_a_changed_port_is_repaired(tmp_path: Path, bridge: str) -> None:
     make_bridge("blue", "10.32.7.254/24")
     async with running(tmp_path) as node:
         with new_netns() as one:
@@ -75,10 +75,10 @@ async def test_a_port_on_another_bridge_is_left_there(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_what_changes_without_news_is_seen_later(
+async def test_a_change_without_notification_is_found_by_the_periodic_check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attachment_watch, "LOOK_S", 0.2)
+    monkeypatch.setattr(attachment_watch, "CHECK_INTERVAL_S", 0.2)
     async with running(tmp_path) as node:
         with new_netns() as one:
             made = await node.attach("c1", one)
@@ -94,7 +94,7 @@ def many(count: int) -> Iterator[list[Netns]]:
 
 
 @on_a_host
-async def test_nothing_else_is_looked_at_for_one_port(
+async def test_a_notification_checks_only_its_port(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path) as node:
@@ -111,7 +111,7 @@ async def test_nothing_else_is_looked_at_for_one_port(
 
 
 @on_a_host
-async def test_the_news_name_the_port_and_its_state(tmp_path: Path) -> None:
+async def test_notifications_name_the_port_and_its_state(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         with new_netns() as one, new_netns() as other:
             first = await node.attach("c1", one)
@@ -144,7 +144,7 @@ async def test_a_bridge_made_again_has_all_its_ports_back(tmp_path: Path) -> Non
 
 
 @on_a_host
-async def test_whoever_undoes_it_again_and_again_is_named(tmp_path: Path) -> None:
+async def test_repeatedly_undone_repairs_raise_a_warning(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         with new_netns() as one:
             port = (await node.attach("c1", one)).host_ifname
@@ -162,7 +162,7 @@ def warnings(node: Node) -> tuple[str, ...]:
     return tuple(map(str, node.containers.view().warnings))
 
 
-def test_a_quarrel_is_answered_less_often_and_forgotten() -> None:
+def test_repeated_repairs_are_rate_limited_and_expire() -> None:
     repairs = Repairs()
     for second in range(OFTEN):
         assert repairs.due_at("port1", second) == second

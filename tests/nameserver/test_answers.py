@@ -1,4 +1,4 @@
-"""Answers to queries: those of the real program, and the sizes that clients can take."""
+"""Responses to queries: those of the real program, and the sizes that clients can take."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tests.golden import load
 from tests.nameserver.world import NOW, ONE, US
 from weftnet.mesh.gossip.dns_wire import Name, State
-from weftnet.nameserver.answers import DATAGRAM_LEN_MAX, Answers, refusal
+from weftnet.nameserver.answers import DATAGRAM_LEN_MAX, Answers, error_response
 from weftnet.nameserver.table import NameTable
 
 DOMAIN = dns.name.from_text("weave.local.")
@@ -55,28 +55,28 @@ def ask(
     ours: Answers, name: str, kind: str = "A", *, tcp: bool = False, **options: Any
 ) -> dns.message.Message:
     query = dns.message.make_query(name, kind, **options)
-    reply = ours.answer(query.to_wire(), tcp=tcp)
-    assert reply, f"{name} is left to others"
-    found = dns.message.from_wire(reply)
+    response = ours.answer(query.to_wire(), tcp=tcp)
+    assert response, f"{name} is left to others"
+    found = dns.message.from_wire(response)
     assert query.is_response(found)
     return found
 
 
-def addresses(reply: dns.message.Message) -> list[str]:
-    return [each.address for rrset in reply.answer for each in rrset]
+def addresses(response: dns.message.Message) -> list[str]:
+    return [each.address for rrset in response.answer for each in rrset]
 
 
 @pytest.mark.parametrize("vector", VECTORS["queries"], ids=lambda vector: vector["name"])
 def test_queries_of_the_vectors(vector: dict[str, Any]) -> None:
     ours = answers()
     query, theirs = bytes.fromhex(vector["query"]), bytes.fromhex(vector["response"])
-    reply = ours.answer(query, tcp=vector["tcp"])
+    response = ours.answer(query, tcp=vector["tcp"])
     wanted = dns.message.from_wire(theirs)
     if wanted.rcode() == dns.rcode.SERVFAIL:
-        assert reply is None  # the upstream resolver did not answer Weave Net
+        assert response is None  # the upstream resolver did not answer Weave Net
         return
-    assert reply is not None
-    found = dns.message.from_wire(reply)
+    assert response is not None
+    found = dns.message.from_wire(response)
     assert found.id == wanted.id
     assert found.question == wanted.question
     assert found.rcode() == wanted.rcode()
@@ -94,23 +94,23 @@ def test_many_addresses_by_size() -> None:
     ours = answers({"many": [f"10.32.1.{number}" for number in range(100)]})
     for payload, least in ((0, 29), (512, 28), (700, 40), (1232, 73), (65535, 100)):
         options: dict[str, Any] = {"use_edns": 0, "payload": payload} if payload else {}
-        reply = ask(ours, "many.weave.local.", **options)
-        assert len(addresses(reply)) >= least
-        assert bool(reply.flags & dns.flags.TC) == (least < 100)
-        assert (reply.edns >= 0) == bool(payload)
+        response = ask(ours, "many.weave.local.", **options)
+        assert len(addresses(response)) >= least
+        assert bool(response.flags & dns.flags.TC) == (least < 100)
+        assert (response.edns >= 0) == bool(payload)
     assert len(addresses(ask(ours, "many.weave.local.", tcp=True))) == 100
 
 
 @given(st.integers(1, 400), st.integers(0, 5000))
-def test_no_reply_is_longer_than_its_client_takes(count: int, payload: int) -> None:
+def test_no_response_exceeds_the_clients_payload_size(count: int, payload: int) -> None:
     ours = answers({"many": [f"10.32.{at >> 8}.{at & 255}" for at in range(count)]})
     query = dns.message.make_query("many.weave.local.", "A", use_edns=0, payload=payload).to_wire()
     limit = min(max(payload, 512), DATAGRAM_LEN_MAX)
-    for reply in (ours.answer(query), ours.kept(query)):
-        assert reply is not None
-        assert len(reply) <= limit
-        whole = len(addresses(dns.message.from_wire(reply))) == count
-        assert whole or len(reply) + 16 > limit  # no further address fits
+    for response in (ours.answer(query), ours.kept(query)):
+        assert response is not None
+        assert len(response) <= limit
+        whole = len(addresses(dns.message.from_wire(response))) == count
+        assert whole or len(response) + 16 > limit  # no further address fits
 
 
 def test_every_address_comes_first_equally_often() -> None:
@@ -121,9 +121,9 @@ def test_every_address_comes_first_equally_often() -> None:
     assert first is not None
     seen = Counter[str]()
     for number in range(30):
-        reply = ours.kept(number.to_bytes(2, "big") + query[2:])
-        assert reply is not None
-        found = dns.message.from_wire(reply)
+        response = ours.kept(number.to_bytes(2, "big") + query[2:])
+        assert response is not None
+        found = dns.message.from_wire(response)
         assert found.id == number
         assert set(addresses(found)) == set(ADDRESSES["multi"])
         seen[addresses(found)[0]] += 1
@@ -139,16 +139,16 @@ def test_addresses_of_this_host_come_first_if_asked_for() -> None:
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
     orders = set()
     for _ in range(6):
-        reply = served.kept(query) or served.answer(query)
-        assert reply is not None
-        found = addresses(dns.message.from_wire(reply))
+        response = served.kept(query) or served.answer(query)
+        assert response is not None
+        found = addresses(dns.message.from_wire(response))
         assert set(found[:3]) == set(ours)
         assert set(found[3:]) == set(theirs)
         orders.add(tuple(found))
     assert len(orders) == 6
 
 
-def test_a_changed_table_is_answered_at_once() -> None:
+def test_a_table_change_flushes_the_cache() -> None:
     known = table({"web": ["10.32.0.1"]})
     served = Answers(known, DOMAIN, 1, random.Random(1))
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
@@ -159,10 +159,10 @@ def test_a_changed_table_is_answered_at_once() -> None:
     assert len(addresses(ask(served, "web.weave.local."))) == 2
 
 
-def test_a_bare_name_is_ours_and_keeps_its_form() -> None:
-    reply = ask(answers(), "WEB.")
-    assert addresses(reply) == ["10.32.0.1"]
-    assert reply.answer[0].name.to_text() == "WEB."
+def test_an_unqualified_name_is_resolved_in_the_domain() -> None:
+    response = ask(answers(), "WEB.")
+    assert addresses(response) == ["10.32.0.1"]
+    assert response.answer[0].name.to_text() == "WEB."
     assert ask(answers(), "intranet.").rcode() == dns.rcode.NXDOMAIN
 
 
@@ -182,37 +182,37 @@ def test_a_bare_name_is_ours_and_keeps_its_form() -> None:
         ("1.0.0.0.ip6.arpa.", "PTR"),
     ],
 )
-def test_what_others_answer(name: str, kind: str) -> None:
+def test_queries_that_are_forwarded(name: str, kind: str) -> None:
     assert answers().answer(dns.message.make_query(name, kind).to_wire()) is None
 
 
 def test_reverse_names() -> None:
     ours = answers({"web": ["10.32.0.1"], "also": ["10.32.0.1"]})
-    reply = ask(ours, "1.0.32.10.IN-ADDR.ARPA.", "PTR")
-    assert [str(each) for rrset in reply.answer for each in rrset] == ["also.weave.local."]
+    response = ask(ours, "1.0.32.10.IN-ADDR.ARPA.", "PTR")
+    assert [str(each) for rrset in response.answer for each in rrset] == ["also.weave.local."]
     other = ask(ours, "1.0.32.10.in-addr.arpa.", "SOA")
     assert (other.rcode(), other.answer) == (dns.rcode.NOERROR, [])
 
 
-def test_what_is_no_question() -> None:
+def test_malformed_queries() -> None:
     ours = answers()
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
     assert ours.answer(query[:11]) == b""
-    assert ours.answer(query[:2] + b"\x80" + query[3:]) == b""  # a reply
-    assert ours.answer(query[:-3]) == refusal(query, dns.rcode.FORMERR)
-    assert ours.answer(query[:5] + b"\0" + query[6:]) == refusal(query, dns.rcode.FORMERR)
+    assert ours.answer(query[:2] + b"\x80" + query[3:]) == b""  # a response
+    assert ours.answer(query[:-3]) == error_response(query, dns.rcode.FORMERR)
+    assert ours.answer(query[:5] + b"\0" + query[6:]) == error_response(query, dns.rcode.FORMERR)
     update = query[:2] + b"\x28" + query[3:]
-    assert ours.answer(update) == refusal(update, dns.rcode.NOTIMP)
+    assert ours.answer(update) == error_response(update, dns.rcode.NOTIMP)
     chaos = ask(ours, "web.weave.local.", "A", rdclass="CH")
     assert (chaos.rcode(), chaos.answer) == (dns.rcode.NOERROR, [])
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_get_a_reply_an_error_or_nothing(data: bytes) -> None:
+def test_any_bytes_get_a_response_an_error_or_nothing(data: bytes) -> None:
     ours = answers()
     ours.kept(data)
-    reply = ours.answer(data)
-    if reply:
-        assert reply[:2] == data[:2]
-        assert reply[2] & 0x80
-        dns.message.from_wire(reply, ignore_trailing=False)
+    response = ours.answer(data)
+    if response:
+        assert response[:2] == data[:2]
+        assert response[2] & 0x80
+        dns.message.from_wire(response, ignore_trailing=False)

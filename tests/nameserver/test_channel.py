@@ -12,7 +12,7 @@ from tests.nameserver.world import NOW, ONE, THREE, TWO, US, Clock, Router, entr
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import TOMBSTONE_LIFE_S, Name, State, decode, encode
 from weftnet.nameserver import channel
-from weftnet.nameserver.table import Merge
+from weftnet.nameserver.table import MergeResult
 
 VECTORS = load("dns_gossip")
 WEB = Name("web.weave.local.", int(ONE), "c0ffee", 0x0A200001)
@@ -23,9 +23,9 @@ NEW = State(0, 0)
 @pytest.mark.parametrize("vector", VECTORS["merge"], ids=lambda vector: vector["name"])
 def test_merges_of_the_vectors(vector: dict[str, Any]) -> None:
     ours = Router(PeerName.parse("ce:99::99"), US, ONE, TWO)
-    ours.hear(*entries(vector["ours"]))
-    news = ours.hear(*entries(vector["incoming"]))
-    assert sorted(news) == sorted(entries(vector["new_or_changed"]))
+    ours.receive(*entries(vector["ours"]))
+    updates = ours.receive(*entries(vector["incoming"]))
+    assert sorted(updates) == sorted(entries(vector["new_or_changed"]))
     assert ours.state() == dict(entries(vector["ours_after"]))
 
 
@@ -49,39 +49,39 @@ def test_received_messages_of_the_vectors(vector: dict[str, Any]) -> None:
         assert ours.state() == dict(entries(vector["ours_after"]))
         assert (ours.channel.skew is not None) == (vector["error"] is not None)
         told = [entry for each in vector["we_broadcast_back"] or () for entry in entries(each)]
-        assert ours.news() == told
+        assert ours.updates() == told
 
 
-def test_a_name_is_told_deleted_and_told_again() -> None:
+def test_a_name_is_announced_deleted_and_revived() -> None:
     ours = Router(US)
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
-    assert (ours.woken, ours.news(), ours.news()) == (1, [(OURS, NEW)], [])
+    assert (ours.woken, ours.updates(), ours.updates()) == (1, [(OURS, NEW)], [])
     ours.channel.remove([OURS])
-    assert ours.news() == [(OURS, State(1, NOW))]
+    assert ours.updates() == [(OURS, State(1, NOW))]
     assert ours.table.lookup("WEB.weave.local.") == []
     ours.channel.add("Web.Weave.local.", OURS.container, OURS.addr)  # keeps its first spelling
-    assert ours.news() == [(OURS, State(2, 0))]
+    assert ours.updates() == [(OURS, State(2, 0))]
     assert ours.table.lookup("WEB.weave.local.") == [OURS]
 
 
 def test_after_a_restart_old_names_die_and_living_ones_win() -> None:
     ours, gone = Router(US, ONE), OURS._replace(container="gone")
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
-    ours.news()
-    ours.hear((OURS, State(4, NOW - 9)), (gone, State(3, 0)))
-    assert ours.news() == [(OURS, State(5, 0)), (gone, State(4, NOW))]
+    ours.updates()
+    ours.receive((OURS, State(4, NOW - 9)), (gone, State(3, 0)))
+    assert ours.updates() == [(OURS, State(5, 0)), (gone, State(4, NOW))]
 
 
-def test_who_missed_a_deletion_is_told_again() -> None:
+def test_a_missed_deletion_is_announced_again() -> None:
     ours = Router(US, ONE)
     ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
-    assert ours.hear((OURS, NEW)) == []
+    assert ours.receive((OURS, NEW)) == []
     ours.channel.remove([OURS])
-    ours.news()
+    ours.updates()
     for _ in range(2):  # the same message each time
-        ours.hear((OURS, NEW))
-        assert ours.news() == [(OURS, State(1, NOW))]
+        ours.receive((OURS, NEW))
+        assert ours.updates() == [(OURS, State(1, NOW))]
 
 
 def test_spellings_of_one_name_never_share_a_message() -> None:
@@ -100,18 +100,18 @@ def test_spellings_of_one_name_never_share_a_message() -> None:
 def test_deleted_names_are_forgotten_in_time_and_do_not_come_back() -> None:
     ours = Router(US, ONE)
     dead = (WEB, State(1, NOW))
-    assert ours.hear(dead) == [dead]
+    assert ours.receive(dead) == [dead]
     ours.clock.now += TOMBSTONE_LIFE_S + 1
     assert ours.channel.complete() is None
-    assert ours.hear(dead) == []
+    assert ours.receive(dead) == []
     assert len(ours.table) == 0
 
 
 def test_names_go_with_their_router_and_come_back_with_it() -> None:
     ours = Router(US, ONE, TWO)
     other = WEB._replace(origin=int(TWO))
-    assert len(ours.hear((WEB, NEW), (other, NEW))) == 2
-    assert ours.hear((WEB, NEW), (other, NEW)) == []
+    assert len(ours.receive((WEB, NEW), (other, NEW))) == 2
+    assert ours.receive((WEB, NEW), (other, NEW)) == []
     ours.lose(ONE)
     assert len(ours.table.lookup(WEB.hostname)) == 2  # it may only be restarting
     settled = [ours.channel.is_settled]
@@ -120,12 +120,12 @@ def test_names_go_with_their_router_and_come_back_with_it() -> None:
     assert ours.table.lookup(WEB.hostname) == [other]
     assert [*settled, ours.channel.is_settled] == [False, True]
     ours.meet(ONE)
-    assert ours.hear((WEB, NEW), (other, NEW)) == [(WEB, NEW)]
+    assert ours.receive((WEB, NEW), (other, NEW)) == [(WEB, NEW)]
 
 
 def test_the_names_of_a_silent_router_go_at_once() -> None:
     ours = Router(US, ONE)
-    ours.hear((WEB, NEW))
+    ours.receive((WEB, NEW))
     ours.channel.fell_silent(ONE)  # but others still reach it
     ours.channel.topology_changed()
     assert len(ours.table) == 1
@@ -135,23 +135,23 @@ def test_the_names_of_a_silent_router_go_at_once() -> None:
     assert len(ours.table) == 0
 
 
-def test_names_that_are_faster_than_their_router() -> None:
+def test_names_that_arrive_before_the_topology() -> None:
     ours = Router(US, ONE)
     early = WEB._replace(origin=int(TWO))
-    assert ours.hear((early, NEW)) == []
+    assert ours.receive((early, NEW)) == []
     assert ours.table.lookup(early.hostname) == []
     ours.meet(TWO)
     assert ours.table.lookup(early.hostname) == [early]
-    assert said(ours.channel.take_news()[1]) == [(early, NEW)]  # neighbours hear of it
+    assert said(ours.channel.take_news()[1]) == [(early, NEW)]  # it is relayed to neighbours
     late = WEB._replace(origin=int(THREE))
-    ours.hear((late, NEW))
+    ours.receive((late, NEW))
     ours.clock.now += channel.EARLY_S + 1
-    ours.hear((WEB._replace(origin=99), NEW))  # whatever comes next clears up
+    ours.receive((WEB._replace(origin=99), NEW))  # whatever comes next clears up
     ours.meet(THREE)
     assert ours.table.lookup(late.hostname) == [early]
 
 
-def test_nobody_writes_for_others_by_broadcast() -> None:
+def test_a_broadcast_cannot_change_another_routers_entries() -> None:
     ours = Router(US, ONE, TWO)
     message = encode(NOW, [(WEB, NEW)])
     assert ours.channel.on_broadcast(TWO, message, 0.0) is None
@@ -176,16 +176,16 @@ def test_a_broadcast_keeps_its_time_and_gossip_gets_a_new_one() -> None:
     assert passed[0].merge(table) == table.merge(passed[0]) == table
 
 
-def test_news_that_waits_with_a_part_of_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queued_updates_merge_with_a_part_of_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "PART_ENTRIES", 1)
     ours = Router(US, ONE, TWO, THREE)
     others = [WEB._replace(origin=int(peer)) for peer in (TWO, THREE)]
-    news = ours.channel.on_gossip(encode(NOW, [(WEB, NEW)]), 0.0)
-    ours.hear(*((name, NEW) for name in others))
+    updates = ours.channel.on_gossip(encode(NOW, [(WEB, NEW)]), 0.0)
+    ours.receive(*((name, NEW) for name in others))
     part = ours.channel.next_part(random.Random(1))
-    assert news is not None
+    assert updates is not None
     assert part is not None
-    for both in (news.merge(part), part.merge(news)):
+    for both in (updates.merge(part), part.merge(updates)):
         sent = {name for payload in both.encode() for name, _ in decode(payload)[1]}
         assert WEB in sent
         assert sent == {WEB} | {name for name, _ in said(part)}
@@ -202,14 +202,14 @@ def test_damaged_messages_and_wrong_clocks_cost_no_connection() -> None:
     assert ours.channel.skew == channel.Skew(ONE, 1200, NOW)
 
 
-def test_a_large_table_travels_in_parts_and_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_table_is_sent_in_parts_and_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "PART_ENTRIES", 50)
     peers = [PeerName.from_int(100 + number) for number in range(20)]
     ours, theirs = Router(US, *peers), Router(ONE, US, *peers)
     found = [
         (WEB._replace(origin=int(peer), addr=number), NEW) for peer in peers for number in range(10)
     ]
-    ours.hear(*found)
+    ours.receive(*found)
     whole = ours.channel.complete()
     assert whole is not None
     payloads = whole.encode()
@@ -218,7 +218,7 @@ def test_a_large_table_travels_in_parts_and_is_read_once(monkeypatch: pytest.Mon
         assert theirs.channel.on_gossip(payload, 0.0) is not None
     assert theirs.state() == ours.state()
 
-    def never(*_: object) -> Merge:
+    def never(*_: object) -> MergeResult:
         raise AssertionError("merged again")
 
     with monkeypatch.context() as patch:

@@ -1,4 +1,4 @@
-"""Whom a forwarded query reaches, when, and what its client hears: in virtual time."""
+"""Which servers a forwarded query reaches, when, and what its client gets: in virtual time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def reply(rcode: int = dns.rcode.NOERROR, name: str = "WWW.example.org.") -> byt
 
 
 def asked(exchange: Exchange, until: float) -> list[tuple[float, str]]:
-    """List the servers that are asked while nobody answers."""
+    """List the servers that are queried while none responds."""
     found = []
     now = 0.0
     while exchange.reply is None and now <= until:
@@ -41,7 +41,7 @@ def rcode_of(exchange: Exchange) -> int:
     return exchange.reply[3] & 15
 
 
-def test_slow_servers_are_asked_in_turn_until_the_time_is_over() -> None:
+def test_slow_servers_are_queried_in_turn_until_the_timeout() -> None:
     exchange = Exchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
     second = NEXT_S + AGAIN_S
     wanted = [(0.0, "a"), (NEXT_S, "b"), (second, "a"), (second + AGAIN_S, "b")]
@@ -52,7 +52,7 @@ def test_slow_servers_are_asked_in_turn_until_the_time_is_over() -> None:
     assert exchange.silent == {"a", "b"}
 
 
-def test_the_first_answer_counts() -> None:
+def test_the_first_response_wins() -> None:
     exchange = Exchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
     asked(exchange, NEXT_S)
     exchange.answered("b", reply(dns.rcode.NXDOMAIN), 0.6)
@@ -62,7 +62,7 @@ def test_the_first_answer_counts() -> None:
     assert exchange.next_server(5.0) is None
 
 
-def test_a_refusal_counts_if_nobody_knows_better() -> None:
+def test_an_error_is_returned_if_no_server_succeeds() -> None:
     exchange = Exchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
     assert exchange.next_server(0.0) == "a"
     exchange.answered("a", reply(dns.rcode.REFUSED), 0.01)
@@ -71,7 +71,7 @@ def test_a_refusal_counts_if_nobody_knows_better() -> None:
     assert rcode_of(exchange) == dns.rcode.REFUSED
 
 
-def test_a_resolver_that_restarts_is_asked_again_and_one_that_is_away_fails_soon() -> None:
+def test_an_unreachable_resolver_is_retried_once() -> None:
     exchange = Exchange(WIRE, ["a"], 0.0, LIMIT_S)
     assert exchange.next_server(0.0) == "a"
     exchange.failed("a", 0.0)
@@ -81,7 +81,7 @@ def test_a_resolver_that_restarts_is_asked_again_and_one_that_is_away_fails_soon
     assert rcode_of(exchange) == dns.rcode.SERVFAIL
 
 
-def test_without_a_server_the_client_hears_so_at_once() -> None:
+def test_no_servers_means_servfail_at_once() -> None:
     assert rcode_of(Exchange(WIRE, [], 0.0, LIMIT_S)) == dns.rcode.SERVFAIL
 
 
@@ -90,13 +90,13 @@ def test_without_a_server_the_client_hears_so_at_once() -> None:
     [b"", WIRE, reply(name="other.example.org."), reply()[:2] + b"\x84\0\0\0" + bytes(6), b"?" * 9],
     ids=["nothing", "the question", "another name", "no question", "rubbish"],  # WIRE is random
 )
-def test_what_is_no_reply_to_this_question(data: bytes) -> None:
+def test_unrelated_datagrams_are_ignored(data: bytes) -> None:
     exchange = Exchange(WIRE, ["a"], 0.0, LIMIT_S)
     exchange.answered("a", data, 0.1)
     assert exchange.reply is None
 
 
-def test_an_error_may_leave_the_question_out() -> None:
+def test_an_error_may_omit_the_question_section() -> None:
     exchange = Exchange(WIRE, ["a"], 0.0, LIMIT_S)
     exchange.answered("a", reply()[:2] + b"\x81\x81\0\0" + bytes(6), 0.1)
     assert rcode_of(exchange) == dns.rcode.FORMERR
@@ -112,7 +112,7 @@ def test_an_error_may_leave_the_question_out() -> None:
         max_size=30,
     )
 )
-def test_every_exchange_ends_in_time_with_a_reply(
+def test_every_exchange_ends_in_time_with_a_response(
     events: list[tuple[float, str, bytes | None]],
 ) -> None:
     exchange = Exchange(WIRE, ["a", "b", "c"], 0.0, LIMIT_S)
@@ -131,5 +131,5 @@ def test_every_exchange_ends_in_time_with_a_reply(
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_have_a_question_or_none(data: bytes) -> None:
+def test_any_bytes_have_a_question_section_or_none(data: bytes) -> None:
     assert len(question_of(data)) <= len(data)

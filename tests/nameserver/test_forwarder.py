@@ -1,4 +1,4 @@
-"""Queries about foreign names, with real servers on loopback: away, slow, or asking us in turn."""
+"""Forwarded queries, with real servers on loopback: down, slow, or forwarding back to us."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def ask(
     ours: Forwarder, name: str = "www.example.org.", client: str = CLIENT, *, tcp: bool = False
 ) -> dns.message.Message:
     query = dns.message.make_query(name, "A")
-    found = dns.message.from_wire(await ours.ask(query.to_wire(), client, tcp=tcp))
+    found = dns.message.from_wire(await ours.forward(query.to_wire(), client, tcp=tcp))
     assert query.is_response(found)
     return found
 
@@ -64,7 +64,7 @@ async def test_a_query_goes_to_the_first_server(file: Path) -> None:
         assert one.queries[0][:2] != one.queries[1][:2]
 
 
-async def test_a_server_that_is_away_or_silent_costs_little_and_once(file: Path) -> None:
+async def test_an_unresponsive_server_delays_only_one_query(file: Path) -> None:
     async with (
         upstream(ONE, is_silent) as one,
         upstream(TWO) as two,
@@ -76,7 +76,7 @@ async def test_a_server_that_is_away_or_silent_costs_little_and_once(file: Path)
         assert (len(one.queries), len(two.queries)) == (1, 3)
 
 
-async def test_a_refusal_is_no_answer_while_another_server_has_one(file: Path) -> None:
+async def test_an_error_response_falls_through_to_the_next_server(file: Path) -> None:
     async def refuses(query: bytes) -> bytes | None:
         return refuse(query)
 
@@ -88,7 +88,7 @@ async def test_a_refusal_is_no_answer_while_another_server_has_one(file: Path) -
             assert (await ask(ours)).rcode() == dns.rcode.SERVFAIL
 
 
-async def test_without_an_answer_the_client_hears_so_in_time(file: Path) -> None:
+async def test_no_response_means_servfail_in_time(file: Path) -> None:
     async with upstream(ONE, is_silent):
         for servers, tcp in (((ONE,), False), ((ONE,), True), ((TWO,), False), ((OURS,), False)):
             async with forwarding(file, *servers, timeout_s=0.6) as ours:
@@ -97,7 +97,7 @@ async def test_without_an_answer_the_client_hears_so_in_time(file: Path) -> None
                 assert ours.unanswered == 1
 
 
-async def test_a_truncated_answer_is_passed_on_as_it_is(file: Path) -> None:
+async def test_a_truncated_response_is_relayed_unchanged(file: Path) -> None:
     async def long(query: bytes) -> bytes | None:
         made = dns.message.from_wire(answer(query))
         made.flags |= dns.flags.TC
@@ -107,7 +107,7 @@ async def test_a_truncated_answer_is_passed_on_as_it_is(file: Path) -> None:
         assert (await ask(ours)).flags & dns.flags.TC
 
 
-async def test_a_forged_reply_does_not_count(file: Path) -> None:
+async def test_a_spoofed_response_is_ignored(file: Path) -> None:
     async def forges(query: bytes) -> bytes | None:
         return bytes((query[0] ^ 1,)) + answer(query)[1:]
 
@@ -115,11 +115,11 @@ async def test_a_forged_reply_does_not_count(file: Path) -> None:
         assert (await ask(ours)).rcode() == dns.rcode.SERVFAIL
 
 
-async def test_a_resolver_that_asks_us_in_turn_is_found_out(file: Path) -> None:
+async def test_a_forwarding_loop_is_detected(file: Path) -> None:
     """The host's resolver has us as its server; with another one, everything still works."""
 
     async def asks_us(query: bytes) -> bytes | None:
-        return await ours.ask(query, OURS)
+        return await ours.forward(query, OURS)
 
     async with (
         forwarding(file, ONE, TWO) as ours,
@@ -139,7 +139,7 @@ async def test_a_resolver_that_asks_us_in_turn_is_found_out(file: Path) -> None:
             assert (await ask(alone)).rcode() == dns.rcode.SERVFAIL
 
 
-async def test_two_programs_of_the_host_with_one_question_are_no_loop(file: Path) -> None:
+async def test_equal_queries_of_two_programs_are_not_a_loop(file: Path) -> None:
     async def slow(query: bytes) -> bytes | None:
         await anyio.sleep(0.1)
         return answer(query)
@@ -157,8 +157,10 @@ async def test_two_programs_of_the_host_with_one_question_are_no_loop(file: Path
         assert ours.loops.looping() == []
 
 
-async def test_a_changed_file_is_followed(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolvers, "LOOK_S", 0.0)
+async def test_a_changed_resolver_file_is_reloaded(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resolvers, "CHECK_INTERVAL_S", 0.0)
     ours = forwarder(file, ONE)
     for content, servers in (
         (f"nameserver {ONE}\n".encode(), [ONE]),

@@ -18,7 +18,7 @@ from tests.nameserver.upstream import PORT, upstream
 from weftnet.nameserver import server as module
 from weftnet.nameserver.forwarder import Forwarder
 from weftnet.nameserver.resolvers import HostResolvers
-from weftnet.nameserver.server import Served
+from weftnet.nameserver.server import DnsServer
 from weftnet.nameserver.tcp import MessageStream
 
 pytestmark = pytest.mark.anyio
@@ -27,11 +27,11 @@ HERE, UPSTREAM = "127.0.9.1", "127.0.9.2"
 
 
 @asynccontextmanager
-async def serving(tmp_path: Path) -> AsyncIterator[Served]:
+async def serving(tmp_path: Path) -> AsyncIterator[DnsServer]:
     file = tmp_path / "resolv.conf"
     _write(file)
     forwarder = Forwarder(HostResolvers(lambda: str(file)), HERE.__eq__, 1.0, PORT)
-    with Served((HERE, PORT), answers(), forwarder) as served:
+    with DnsServer((HERE, PORT), answers(), forwarder) as served:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(forwarder.run)
             tasks.start_soon(served.run)
@@ -43,7 +43,7 @@ def _write(file: Path) -> None:
     file.write_text(f"nameserver {UPSTREAM}\n")
 
 
-async def by_udp(served: Served, *queries: dns.message.Message) -> list[dns.message.Message]:
+async def by_udp(served: DnsServer, *queries: dns.message.Message) -> list[dns.message.Message]:
     """Send all queries at once; the replies in the order of the queries."""
     found: dict[int, dns.message.Message] = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
@@ -54,8 +54,8 @@ async def by_udp(served: Served, *queries: dns.message.Message) -> list[dns.mess
         with anyio.fail_after(5):
             while len(found) < len(queries):
                 await anyio.wait_readable(client)
-                reply = dns.message.from_wire(client.recv(4096))
-                found[reply.id] = reply
+                response = dns.message.from_wire(client.recv(4096))
+                found[response.id] = response
     return [found[query.id] for query in queries]
 
 
@@ -64,29 +64,31 @@ async def test_a_burst_of_queries_is_answered(tmp_path: Path) -> None:
         names = ["web.weave.local.", "www.example.org.", "nope.weave.local.", "multi"] * 50
         queries = [dns.message.make_query(name, "A", id=at) for at, name in enumerate(names)]
         replies = await by_udp(served, *queries)
-        assert [addresses(reply) for reply in replies[:3]] == [["10.32.0.1"], ["192.0.2.7"], []]
-        assert {len(addresses(reply)) for reply in replies[3::4]} == {3}
+        assert [addresses(response) for response in replies[:3]] == [
+            ["10.32.0.1"],
+            ["192.0.2.7"],
+            [],
+        ]
+        assert {len(addresses(response)) for response in replies[3::4]} == {3}
         assert (served.queries, served.forwarded) == (200, 50)
 
 
-async def test_a_truncated_answer_is_whole_by_tcp(tmp_path: Path) -> None:
+async def test_a_truncated_response_is_complete_over_tcp(tmp_path: Path) -> None:
     async with upstream(UPSTREAM), serving(tmp_path) as served:
         query = dns.message.make_query("many.weave.local.", "A")
         (short,) = await by_udp(served, query)
         assert short.flags & dns.flags.TC
         async with await anyio.connect_tcp(*served.address) as stream:
             messages = MessageStream(stream)
-            foreign = dns.message.make_query("www.example.org.", "A")
-            for each in (query, foreign):  # both at once
+            external = dns.message.make_query("www.example.org.", "A")
+            for each in (query, external):  # both at once
                 await messages.send(each.to_wire())
             whole = dns.message.from_wire(await messages.receive())
             assert sorted(addresses(whole)) == sorted(ADDRESSES["many"])
             assert addresses(dns.message.from_wire(await messages.receive())) == ["192.0.2.7"]
 
 
-async def test_connections_end_that_ask_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_connections_are_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "IDLE_S", 0.2)
     monkeypatch.setattr(module, "CONNECTIONS_MAX", 1)
     async with serving(tmp_path) as served:
@@ -103,7 +105,7 @@ async def test_connections_end_that_ask_nothing(
                 await third.receive()
 
 
-async def test_a_client_that_is_gone_stops_nobody(tmp_path: Path) -> None:
+async def test_a_vanished_client_blocks_no_other(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
         query = dns.message.make_query("web.weave.local.", "A")
         for _ in range(20):
@@ -116,4 +118,4 @@ async def test_a_client_that_is_gone_stops_nobody(tmp_path: Path) -> None:
 async def test_a_port_in_use_is_an_error(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
         with pytest.raises(OSError, match="in use"):
-            Served(served.address, served._answers, served._forwarder)
+            DnsServer(served.address, served._answers, served._forwarder)

@@ -138,9 +138,9 @@ WEB = Name("web.weave.local.", int(ONE), "c0ffee", 1)
         (WEB._replace(addr=1 << 32), State(0, 0)),
     ],
 )
-def test_what_is_not_kept(name: Name, state: State) -> None:
+def test_entries_that_are_rejected(name: Name, state: State) -> None:
     ours = Router(US, ONE)
-    assert ours.hear((name, state)) == []
+    assert ours.receive((name, state)) == []
     assert len(ours.table) == 0
 
 
@@ -150,20 +150,20 @@ def test_the_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     ours = Router(US, ONE, TWO)
     for origin in (ONE, TWO):
         many = [(WEB._replace(origin=int(origin), addr=at), State(0, 0)) for at in range(5)]
-        ours.hear(*many)
+        ours.receive(*many)
     assert ours.table.origins() == {int(ONE): 3, int(TWO): 2}
     known = (WEB._replace(addr=0), State(1, NOW))
-    assert ours.hear(known) == [known]  # what is known still changes
+    assert ours.receive(known) == [known]  # what is known still changes
     with pytest.raises(ConfigError, match="no more fit"):
         ours.channel.add("web.weave.local.", "c", 1)
     with pytest.raises(ConfigError, match="a name has letters"):
         NameTable(1).add("a b.weave.local.", "c", 1, NOW)
 
 
-def test_a_table_is_told_in_messages_that_say_all_of_it() -> None:
+def test_the_messages_of_a_table_cover_all_entries() -> None:
     ours = Router(US, ONE)
     many = [(WEB._replace(addr=at), State(at % 3, 0)) for at in range(2500)]
-    ours.hear(*many)
+    ours.receive(*many)
     assert said(ours.channel.complete()) == sorted(many)
 
 
@@ -171,4 +171,4 @@ def test_the_first_name_that_only_weave_net_takes_is_reported() -> None:
     table = NameTable(1)
     names = [Name(f"{each}.weave.local.", 2, "c", 5) for each in ("web", "*.wild", "a+b")]
     merge = table.merge([(name, State(0, 0)) for name in names], 1000)
-    assert (merge.news, merge.refused, merge.invalid) == ([names[0]], 2, names[1])
+    assert (merge.updated, merge.refused, merge.invalid) == ([names[0]], 2, names[1])

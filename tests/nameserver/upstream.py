@@ -25,7 +25,7 @@ def answer(query: bytes, address: str = "192.0.2.7") -> bytes:
 
 
 def refuse(query: bytes, rcode: dns.rcode.Rcode = dns.rcode.SERVFAIL) -> bytes:
-    """Return the reply of a server that has trouble."""
+    """Return the reply of a server that fails."""
     made = dns.message.make_response(dns.message.from_wire(query))
     made.set_rcode(rcode)
     return made.to_wire()
@@ -33,7 +33,7 @@ def refuse(query: bytes, rcode: dns.rcode.Rcode = dns.rcode.SERVFAIL) -> bytes:
 
 @dataclass
 class Upstream:
-    """A server at ``address``; ``reply`` gives its answers, None for silence."""
+    """A server at ``address``; ``reply`` builds its responses, None for silence."""
 
     address: str
     reply: Callable[[bytes], Awaitable[bytes | None]]

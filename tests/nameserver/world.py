@@ -50,7 +50,7 @@ class Router:
         self.channel.topology_changed()
 
     def lose(self, name: PeerName) -> None:
-        """Hear that a router has left."""
+        """Process the departure of a router."""
         self.peers.release(self.held.pop(name))
         self.peers.collect()
         self.channel.topology_changed()
@@ -59,12 +59,12 @@ class Router:
         """Return the whole table."""
         return dict(self.table.entries())
 
-    def hear(self, *entries: Entry, at: int | None = None) -> list[Entry]:
+    def receive(self, *entries: Entry, at: int | None = None) -> list[Entry]:
         """Take a neighbour's gossip; what goes on from here."""
         time = int(self.clock()) if at is None else at
         return said(self.channel.on_gossip(encode(time, sorted(entries)), 0.0))
 
-    def news(self) -> list[Entry]:
+    def updates(self) -> list[Entry]:
         """Return what this router broadcasts now."""
         changed, _ = self.channel.take_news()
         return said(changed)

@@ -36,13 +36,13 @@ class OtherIpams(Protocol):
     def release(self, gone: Iterable[Attachment]) -> set[Key]:
         """Release the addresses of these attachments; return the keys of those that failed."""
 
-    def release_lent(self) -> None:
+    def release_standalone(self) -> None:
         """Release other plugins' ``weft-host-local`` addresses of earlier boots."""
 
     def rebooted(self) -> bool:
-        """Return whether the host was rebooted since the last call of :meth:`remember_boot`."""
+        """Return whether the host was rebooted since the last call of :meth:`store_boot`."""
 
-    def remember_boot(self) -> None:
+    def store_boot(self) -> None:
         """Store the current boot's identifier, once all addresses of earlier boots are released."""
 
     async def release_recorded(self, addresses: Addresses) -> None:
@@ -72,9 +72,9 @@ class Allocations:
         """Release the addresses of an attachment, also those that an unfinished change left."""
         addresses = record.addresses
         if record.under_way is not None:
-            unrelated = {each.ip for each in record.under_way}
+            other_ips = {each.ip for each in record.under_way}
             held = await self.held(record.ident)
-            addresses = (*addresses, *(each for each in held if each.ip not in unrelated))
+            addresses = (*addresses, *(each for each in held if each.ip not in other_ips))
         for address in dict.fromkeys(addresses):
             await self.release(record.ident, address)
 

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from weftnet.base.errors import ConfigError, NoAddressError, RequestCancelledError, WeftError
 from weftnet.containers.allocations import NO_IPAM, Allocations
 from weftnet.containers.host_access import HostAccess
-from weftnet.containers.interfaces import Attached, Wanted, logged
+from weftnet.containers.interfaces import VethPair, Wanted, logged
 from weftnet.containers.inventory import is_other_end_in
-from weftnet.containers.records import Attachment, besides
+from weftnet.containers.records import Attachment, unrelated
 from weftnet.containers.registry import LockedContainer
 from weftnet.host.address_spec import AddressSpec, FixedAddress, check_length
 from weftnet.linux.interface_names import (
@@ -96,9 +96,9 @@ class Attaching:
         #: The earlier attachment, if it is in the requested namespace. A container that was
         #: restarted has a new namespace without its old interfaces.
         self._known: Attachment | None = None
-        self._had: tuple[Interface, ...] = ()
+        self._held_before: tuple[Interface, ...] = ()
         self._obtained: list[Interface] = []
-        self._made: Attached | None = None
+        self._pair: VethPair | None = None
 
     def cancel_wait(self) -> None:
         """Fail the attach if it is waiting for an address."""
@@ -118,14 +118,14 @@ class Attaching:
             await self._obtain()
             kept = begun.addresses
             addresses = (*kept, *(each for each in self._obtained if each not in kept))
-            wanted = replace(self._wanted(addresses), label=begun.label)
-            self._made = await self._host.run(self._attach, wanted)
+            desired = replace(self._desired(addresses), label=begun.label)
+            self._pair = await self._host.run(self._attach, desired)
             record = replace(
                 begun,
                 addresses=addresses,
-                mac=self._made.mac,
-                mtu=self._made.mtu,
-                host_ifname=self._made.host_ifname,
+                mac=self._pair.mac,
+                mtu=self._pair.mtu,
+                host_ifname=self._pair.host_ifname,
             )
             surplus = self._surplus(record)
             if not surplus:
@@ -137,7 +137,7 @@ class Attaching:
             raise
         if surplus:
             with anyio.CancelScope(shield=True):
-                record = await self._give_back(record, surplus)
+                record = await self._release_surplus(record, surplus)
         self._locked.publish(record)
         return record
 
@@ -150,13 +150,13 @@ class Attaching:
         link = find_link(self._host.netlink, before.host_ifname)
         return link is not None and is_other_end_in(self._host.netlink, link, netns)
 
-    def _attach(self, wanted: Wanted) -> Attached:
+    def _attach(self, desired: Wanted) -> VethPair:
         attacher, before = self._host.attacher, self._before
-        if before is not None and self._known is None and before.host_ifname != wanted.host_ifname:
+        if before is not None and self._known is None and before.host_ifname != desired.host_ifname:
             # attach() replaces an old pair of the same name; under another name the old pair would
             # stay, and both would have the addresses
             attacher.detach(before.container, before.ifname, host_name=before.host_ifname)
-        return attacher.attach(self._request.netns, wanted)
+        return attacher.attach(self._request.netns, desired)
 
     async def _draft(self) -> Attachment:
         """Build the record of the unfinished attachment.
@@ -166,13 +166,13 @@ class Attaching:
         """
         request, known = self._request, self._known
         kept = _NOTHING if known is None else known
-        self._had = await self._allocations.held(self.ident)
+        self._held_before = await self._allocations.held(self.ident)
         return Attachment(
             container=request.container,
             ifname=request.ifname,
             ident=self.ident,
             bridge=request.bridge,
-            host_ifname=kept.host_ifname or self._wanted(()).host_ifname,
+            host_ifname=kept.host_ifname or self._desired(()).host_ifname,
             network=request.network or kept.network,
             mac=kept.mac,
             hairpin=request.hairpin,
@@ -184,7 +184,7 @@ class Attaching:
             label=request.label or kept.label,
             memo=request.memo or kept.memo,
             made_at_s=time.time() if known is None else known.made_at_s,
-            under_way=besides(self._had, self._before),
+            under_way=unrelated(self._held_before, self._before),
         )
 
     async def _obtain(self) -> None:
@@ -217,7 +217,7 @@ class Attaching:
         if found not in self._obtained:
             self._obtained.append(found)
 
-    def _wanted(self, addresses: tuple[Interface, ...]) -> Wanted:
+    def _desired(self, addresses: tuple[Interface, ...]) -> Wanted:
         request = self._request
         return Wanted(
             container=request.container,
@@ -236,9 +236,9 @@ class Attaching:
     def _surplus(self, record: Attachment) -> list[Interface]:
         """List the addresses of the earlier attachment that the new one does not have."""
         kept = {each.ip for each in (*record.addresses, *(record.under_way or ()))}
-        return [each for each in self._had if each.ip not in kept]
+        return [each for each in self._held_before if each.ip not in kept]
 
-    async def _give_back(self, record: Attachment, surplus: list[Interface]) -> Attachment:
+    async def _release_surplus(self, record: Attachment, surplus: list[Interface]) -> Attachment:
         """Release the surplus addresses and return the record.
 
         If that fails, the record stays unfinished. The next attach or detach of this interface
@@ -253,19 +253,19 @@ class Attaching:
         return record.finished() if done else record
 
     async def _undo(self, begun: Attachment) -> None:
-        attacher, request, made = self._host.attacher, self._request, self._made
-        if made is not None:
+        attacher, request, pair = self._host.attacher, self._request, self._pair
+        if pair is not None:
             with logged("cannot undo the failed attach"):
-                if made.created:
+                if pair.created:
                     await self._host.run(attacher.detach, request.container, request.ifname)
                 else:
                     await self._host.run(
-                        attacher.remove_addresses, request.netns, request.ifname, made.added
+                        attacher.remove_addresses, request.netns, request.ifname, pair.added
                     )
         if self._before is not None and self._known is None:
             with logged("cannot restore the container's previous interface"):
-                await self._host.run(self._put_back, self._before)
-        held_before = {each.ip for each in self._had}
+                await self._host.run(self._restore_previous, self._before)
+        held_before = {each.ip for each in self._held_before}
         for each in self._obtained:
             if each.ip not in held_before:
                 with logged("cannot release address"):
@@ -273,7 +273,7 @@ class Attaching:
         with logged("record of the attachment stays marked as unfinished"):
             await self._locked.roll_back(begun)
 
-    def _put_back(self, before: Attachment) -> None:
+    def _restore_previous(self, before: Attachment) -> None:
         """Restore the interface of the earlier attachment, if its namespace still exists."""
         if find_link(self._host.netlink, before.host_ifname) is not None:
             return
@@ -284,8 +284,8 @@ class Attaching:
                 return  # its container is gone; the record keeps the addresses for the next attach
             if netns.ident == before.netns_id:
                 legacy = before.host_ifname == host_ifname(before.container, "", legacy=True)
-                wanted = replace(before.wanted(), mac=before.mac or None, legacy_name=legacy)
-                self._host.attacher.attach(netns, wanted)
+                desired = replace(before.desired(), mac=before.mac or None, legacy_name=legacy)
+                self._host.attacher.attach(netns, desired)
 
 
 @contextlib.contextmanager

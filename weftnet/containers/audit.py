@@ -65,12 +65,12 @@ async def audit(
     """
     registry, host = attachments.registry, attachments.host
     stored = await registry.stored()
-    result, ends = await host.run(_look_at_kernel, host.netlink, registry.records)
+    result, ends = await host.run(_compare_with_kernel, host.netlink, registry.records)
     records = {record.key: record for record in registry.records}
     known = {record.host_ifname for record in records.values()}
     for end in ends:
         if end.link.name in known:
-            continue  # _look_at_kernel has compared it with its record
+            continue  # _compare_with_kernel has compared it with its record
         if end.alias is None or end.bridge not in ("", bridge):
             if end.bridge == bridge:
                 result.notes.append(
@@ -92,7 +92,9 @@ async def audit(
     return result
 
 
-def _look_at_kernel(host: RouteSocket, records: list[Attachment]) -> tuple[Audit, list[HostEnd]]:
+def _compare_with_kernel(
+    host: RouteSocket, records: list[Attachment]
+) -> tuple[Audit, list[HostEnd]]:
     result = Audit()
     ends = host_ends(host)
     by_name = {end.link.name: end for end in ends}
@@ -101,7 +103,7 @@ def _look_at_kernel(host: RouteSocket, records: list[Attachment]) -> tuple[Audit
         if end is None:
             result.leaks.append(f"record of {_name(record)} has no interface")
             continue
-        found = host_problems(host, record.wanted(), host_name=record.host_ifname)
+        found = host_problems(host, record.desired(), host_name=record.host_ifname)
         seen = container_end(host, end.link)
         if seen is None:
             found.append("its veth peer is not visible")

@@ -11,7 +11,7 @@ from weftnet.base.errors import NetlinkError, NotHeldError, WeftError
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import logged
-from weftnet.containers.records import Attachment, besides
+from weftnet.containers.records import Attachment, unrelated
 from weftnet.containers.registry import LockedContainer
 from weftnet.host.address_spec import AddressSpec, FromSubnet
 from weftnet.linux.link_requests import Interface
@@ -91,7 +91,7 @@ class Detaching:
     async def _reduce(self, record: Attachment, gone: list[Interface]) -> None:
         kept = tuple(each for each in record.addresses if each not in gone)
         held = await self._allocations.held(record.ident)
-        await self._locked.stage(replace(record, under_way=besides(held, record)))
+        await self._locked.stage(replace(record, under_way=unrelated(held, record)))
         try:
             await self._host.run(self._remove_addresses, record, gone)
             used = {each.ip for each in kept}  # an interface may have one address in nested subnets

@@ -24,7 +24,7 @@ from weftnet.containers.host_access import HostAccess
 from weftnet.containers.inventory import restore_names
 from weftnet.containers.records import Attachment
 from weftnet.containers.registry import AttachmentRegistry
-from weftnet.containers.watch import LOOK_S
+from weftnet.containers.watch import CHECK_INTERVAL_S
 from weftnet.linux.devices import index_of
 
 log = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 #: Time for which an ended container keeps its addresses.
 ENDED_S: Final = 30.0
 #: Delay before a retry if the container was locked or an address could not be released.
-_AGAIN_S: Final = 5.0
+_RETRY_S: Final = 5.0
 
 
 class EndedContainers:
@@ -48,7 +48,7 @@ class EndedContainers:
         self._due: dict[Attachment, float] = {}
         self._trigger = Trigger()
 
-    def look_soon(self) -> None:
+    def request_check(self) -> None:
         """Request a check, because links of the host have changed."""
         self._trigger.set()
 
@@ -58,11 +58,11 @@ class EndedContainers:
         Checks run after link changes, when a release is due, and once a minute.
         """
         while True:
-            await self.look(anyio.current_time())
+            await self.check(anyio.current_time())
             now = anyio.current_time()
-            await self._trigger.wait(min((now + LOOK_S, *self._due.values())) - now)
+            await self._trigger.wait(min((now + CHECK_INTERVAL_S, *self._due.values())) - now)
 
-    async def look(self, now: float) -> None:
+    async def check(self, now: float) -> None:
         """Find containers that have ended, and release the addresses that are due."""
         records = self._registry.records
         gone = await self._host.run(lambda: [one for one in records if not _has_link(one)])
@@ -72,7 +72,7 @@ class EndedContainers:
         self._due = {one: self._due.get(one, now + ENDED_S) for one in gone}
         for record, due_at in list(self._due.items()):
             if due_at <= now and not await self._release(record):
-                self._due[record] = now + _AGAIN_S
+                self._due[record] = now + _RETRY_S
 
     def _restore_names(self, records: list[Attachment]) -> list[str]:
         """Restore the names of renamed host ends, since their containers still run.

@@ -70,21 +70,21 @@ class GatewayKeeper:
         self._stored: set[Gateway] = set()
         self._trigger = Trigger()
 
-    def look_soon(self) -> None:
+    def request_check(self) -> None:
         """Request a check, because links or addresses of the host have changed."""
         self._trigger.set()
 
     async def run(self) -> None:
         """Check the gateways at the start and after each change, until cancelled."""
-        await self._remember()
+        await self._load()
         while True:
             try:
-                await self.look()
+                await self.check()
             except (NetlinkError, ConfigError) as err:
                 log.warning("cannot check the gateway addresses of bridges", extra=kv(err=err))
             await self._trigger.wait()
 
-    async def _remember(self) -> None:
+    async def _load(self) -> None:
         """Load the gateways that earlier runs of the node knew."""
         stored = await self._host.run(self._state.setting, _SETTING)
         for word in (stored or "").split():
@@ -96,7 +96,7 @@ class GatewayKeeper:
                 held = await self._allocator.lookup(expose_ident(bridge), _EVERYWHERE)
                 self._known |= {(bridge, address) for address in held}
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Restore the missing gateways of every existing bridge that has containers.
 
         Raises:
@@ -149,7 +149,8 @@ async def is_gateway(attachments: Attachments, bridge: str, address: IPv4Address
     near = [
         record
         for record in attachments.registry.records
-        if record.bridge == bridge and any(_holds(each, address) for each in record.addresses)
+        if record.bridge == bridge
+        and any(_is_in_subnet(each, address) for each in record.addresses)
     ]
     if any(route.gateway == address for record in near for route in record.routes):
         return True
@@ -158,7 +159,7 @@ async def is_gateway(attachments: Attachments, bridge: str, address: IPv4Address
     )
 
 
-def _holds(each: object, address: IPv4Address) -> bool:
+def _is_in_subnet(each: object, address: IPv4Address) -> bool:
     return isinstance(each, IPv4Interface) and address in each.network
 
 

@@ -88,7 +88,7 @@ class Wanted(msgspec.Struct, frozen=True):
         return host_ifname(self.container, self.ifname, legacy=self.legacy_name)
 
 
-class Attached(msgspec.Struct, frozen=True):
+class VethPair(msgspec.Struct, frozen=True):
     """The actual state of a container's veth pair after an attach.
 
     ``created`` is false if the pair existed before; ``added`` lists the addresses that are new.
@@ -108,7 +108,7 @@ class Attached(msgspec.Struct, frozen=True):
 class _Job(msgspec.Struct):
     """The progress of one attach."""
 
-    wanted: Wanted
+    desired: Wanted
     netns: Netns
     inside: RouteSocket
     bridge: Link
@@ -136,7 +136,7 @@ class Attacher:
 
     # --- attach ----------------------------------------------------------------------------------
 
-    def attach(self, netns: Netns, wanted: Wanted) -> Attached:
+    def attach(self, netns: Netns, desired: Wanted) -> VethPair:
         """Attach a container, or add to its attachment what is missing.
 
         Raises:
@@ -148,39 +148,39 @@ class Attacher:
             NetlinkError: the kernel refused.
         """
         netns.refuse_own()
-        bridge = self._bridge(wanted)
+        bridge = self._bridge(desired)
         with netns.run(RouteSocket) as inside:
-            container = find_link(inside, wanted.ifname)
+            container = find_link(inside, desired.ifname)
             if container is not None:
-                host = self._joined(self._own_host_end(wanted, container), wanted, bridge)
-                job = _Job(wanted, netns, inside, bridge, host, container, created=False)
+                host = self._joined(self._own_host_end(desired, container), desired, bridge)
+                job = _Job(desired, netns, inside, bridge, host, container, created=False)
             else:
-                host, container = self._make_pair(netns, wanted, bridge, inside)
-                job = _Job(wanted, netns, inside, bridge, host, container, created=True)
+                host, container = self._make_pair(netns, desired, bridge, inside)
+                job = _Job(desired, netns, inside, bridge, host, container, created=True)
             try:
                 return self._complete(job)
             except BaseException:
                 self._undo(job)
                 raise
 
-    def _bridge(self, wanted: Wanted) -> Link:
-        bridge = find_link(self.host, wanted.bridge)
+    def _bridge(self, desired: Wanted) -> Link:
+        bridge = find_link(self.host, desired.bridge)
         if bridge is None or bridge.kind != "bridge":
             reason = (
                 "no such bridge; weft launch creates the node's own, create any other with: "
-                f"ip link add {wanted.bridge} type bridge"
+                f"ip link add {desired.bridge} type bridge"
             )
             if bridge is not None:
                 reason = f"it is a {bridge.kind or 'plain link'}, not a bridge"
-            raise BridgeMissingError("use", wanted.bridge, reason, errno.ENODEV)
-        if wanted.mtu is not None and not 68 <= wanted.mtu <= bridge.mtu:
+            raise BridgeMissingError("use", desired.bridge, reason, errno.ENODEV)
+        if desired.mtu is not None and not 68 <= desired.mtu <= bridge.mtu:
             raise ConfigError(
-                f"mtu: {wanted.mtu} is not between 68 and the MTU of bridge {wanted.bridge}, "
+                f"mtu: {desired.mtu} is not between 68 and the MTU of bridge {desired.bridge}, "
                 f"{bridge.mtu}"
             )
         return bridge
 
-    def _own_host_end(self, wanted: Wanted, container: Link) -> Link:
+    def _own_host_end(self, desired: Wanted, container: Link) -> Link:
         """Find the host end of a container's interface by its index and alias.
 
         Its name does not count, since adopted host ends keep the name that Weave Net gave them.
@@ -191,7 +191,7 @@ class Attacher:
         if (
             host is None
             or host.peer_index != container.index
-            or not is_host_end(host, wanted.alias)
+            or not is_host_end(host, desired.alias)
         ):
             reason = "it exists and was not created for this container"
             known = None if host is None else Alias.parse(host.alias)
@@ -200,10 +200,10 @@ class Attacher:
                     f", but for {known.label or known.container}, which shares its network "
                     "namespace and is attached already; nothing more is needed"
                 )
-            raise InterfaceExistsError("create", wanted.ifname, reason, errno.EEXIST)
+            raise InterfaceExistsError("create", desired.ifname, reason, errno.EEXIST)
         return host
 
-    def _joined(self, host: Link, wanted: Wanted, bridge: Link) -> Link:
+    def _joined(self, host: Link, desired: Wanted, bridge: Link) -> Link:
         """Return an existing host end on ``bridge``; add it there if it is on no bridge."""
         if host.bridge == bridge.index:
             return host
@@ -211,7 +211,7 @@ class Attacher:
         if other is not None:
             raise InterfaceExistsError(
                 "attach",
-                wanted.ifname,
+                desired.ifname,
                 f"it is on bridge {other.name}, not {bridge.name}; detach it first, or give "
                 "another interface",
                 errno.EEXIST,
@@ -220,28 +220,30 @@ class Attacher:
         return host
 
     def _make_pair(
-        self, netns: Netns, wanted: Wanted, bridge: Link, inside: RouteSocket
+        self, netns: Netns, desired: Wanted, bridge: Link, inside: RouteSocket
     ) -> tuple[Link, Link]:
-        name = wanted.host_ifname
+        name = desired.host_ifname
         pair = req.Pair(
             name,
-            wanted.ifname,
+            desired.ifname,
             bridge.index,
             netns.fileno(),
-            bridge.mtu if wanted.mtu is None else wanted.mtu,
-            wanted.mac,
+            bridge.mtu if desired.mtu is None else desired.mtu,
+            desired.mac,
         )
-        made, look = self._request_pair(pair)
-        if made.errno == errno.EEXIST and look.found:
-            self._remove_stale(read_link(look.found[0]), wanted)
-            made, look = self._request_pair(pair)
+        made, lookup = self._request_pair(pair)
+        if made.errno == errno.EEXIST and lookup.found:
+            self._remove_stale(read_link(lookup.found[0]), desired)
+            made, lookup = self._request_pair(pair)
         made.check()
         try:
-            look.check()
-            host = read_link(look.found[0])
-            container = find_link(inside, wanted.ifname)
+            lookup.check()
+            host = read_link(lookup.found[0])
+            container = find_link(inside, desired.ifname)
             if container is None:
-                raise NetlinkError("find", wanted.ifname, "it disappeared right after its creation")
+                raise NetlinkError(
+                    "find", desired.ifname, "it disappeared right after its creation"
+                )
         except BaseException:
             self._delete_named(name)
             raise
@@ -256,46 +258,46 @@ class Attacher:
             self._delete_named(pair.host_ifname, unmarked=True)
             raise
 
-    def _remove_stale(self, host: Link, wanted: Wanted) -> None:
+    def _remove_stale(self, host: Link, desired: Wanted) -> None:
         """Delete this container's old pair, whose other end is in an earlier namespace."""
-        if host.kind != "veth" or not is_host_end(host, wanted.alias):
+        if host.kind != "veth" or not is_host_end(host, desired.alias):
             raise InterfaceExistsError(
-                "create", wanted.host_ifname, "it exists and does not belong to this container", 17
+                "create", desired.host_ifname, "it exists and does not belong to this container", 17
             )
         log.warning(
             "container has a new namespace, its old interface is removed",
-            extra=kv(container=wanted.container, ifname=wanted.ifname),
+            extra=kv(container=desired.container, ifname=desired.ifname),
         )
         self.host.one(req.delete_link(host.index, host.name), errno.ENODEV)
 
-    def _complete(self, job: _Job) -> Attached:
-        wanted, host, container = job.wanted, job.host, job.container
+    def _complete(self, job: _Job) -> VethPair:
+        desired, host, container = job.desired, job.host, job.container
         # both ends are still down, so no router advertisement can arrive before this setting
         guard_host_end(host.name)
         if job.created:
-            job.netns.run(lambda: guard_container_end(wanted.ifname))
+            job.netns.run(lambda: guard_container_end(desired.ifname))
         self.host.one(
-            req.finish_host_end(host.index, host.name, str(wanted.alias), hairpin=wanted.hairpin)
+            req.finish_host_end(host.index, host.name, str(desired.alias), hairpin=desired.hairpin)
         )
-        steps = [req.add_address(container.index, each) for each in wanted.addresses]
-        steps.append(req.set_up(container.index, wanted.ifname))
-        networks = [address.network for address in wanted.addresses]
-        steps += req.add_routes(container.index, wanted.routes, networks)
-        answers = job.inside.batch(steps)
+        steps = [req.add_address(container.index, each) for each in desired.addresses]
+        steps.append(req.set_up(container.index, desired.ifname))
+        networks = [address.network for address in desired.addresses]
+        steps += req.add_routes(container.index, desired.routes, networks)
+        responses = job.inside.batch(steps)
         job.added = [
             address
-            for address, answer in zip(wanted.addresses, answers, strict=False)
-            if answer.errno == 0
+            for address, response in zip(desired.addresses, responses, strict=False)
+            if response.errno == 0
         ]
-        for answer in answers:
-            answer.check(errno.EEXIST)  # an address or route that existed before stays as it is
+        for response in responses:
+            response.check(errno.EEXIST)  # an address or route that existed before stays as it is
         self._await_forwarding(host)
         self._announce(job)
-        if wanted.multicast_route:
+        if desired.multicast_route:
             route = req.add_route(container.index, Route(req.MULTICAST))
             job.inside.one(route, errno.EEXIST)
-        return Attached(
-            ifname=wanted.ifname,
+        return VethPair(
+            ifname=desired.ifname,
             mac=container.mac,
             mtu=container.mtu,
             host_ifname=host.name,
@@ -324,7 +326,7 @@ class Attacher:
         mac = Mac.parse(job.container.mac)
         frames = [gratuitous_arp(mac, each.ip) for each in job.added if each.version == 4]
         if frames:
-            ifname = job.wanted.ifname
+            ifname = job.desired.ifname
             sock = job.netns.run(lambda: announcing_socket(ifname))
             self._announcer.announce(job.host.name, sock, frames)
 
@@ -374,8 +376,8 @@ class Attacher:
             seen = container_end(self.host, link)
             if seen is not None and (seen.ifname, seen.mac) == (ifname, mac):
                 return self._delete(link)
-        if netns is not None and (foreign := self._unmarked_host_end(netns, ifname)) is not None:
-            return self._delete(foreign)
+        if netns is not None and (unmarked := self._unmarked_host_end(netns, ifname)) is not None:
+            return self._delete(unmarked)
         return False
 
     def detach_inside(self, netns: Netns, ifname: str, mac: str) -> bool:
@@ -421,11 +423,11 @@ class Attacher:
             link = find_link(inside, ifname)
             if link is None:
                 raise NetlinkError("find", ifname, "no such interface", errno.ENODEV)
-            answers = inside.batch([req.delete_address(link.index, each) for each in addresses])
-        for answer in answers:
-            answer.check(errno.EADDRNOTAVAIL)
+            responses = inside.batch([req.delete_address(link.index, each) for each in addresses])
+        for response in responses:
+            response.check(errno.EADDRNOTAVAIL)
         return tuple(
-            each for each, answer in zip(addresses, answers, strict=True) if answer.errno == 0
+            each for each, response in zip(addresses, responses, strict=True) if response.errno == 0
         )
 
 

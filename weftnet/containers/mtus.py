@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 _SETTING: Final = "container_mtu"
 _POLL_S: Final = 5.0
 #: Where runtimes keep namespaces, and where processes show theirs.
-_PLACES: Final = (
+_NETNS_DIRECTORIES: Final = (
     ("/var/run/netns", "*"),
     ("/var/run/docker/netns", "*"),
     ("/proc", "[0-9]*/ns/net"),
@@ -69,7 +69,7 @@ class Namespaces:
 
 
 def _namespace_paths(files: HostFiles) -> Iterator[str]:
-    for directory, pattern in _PLACES:
+    for directory, pattern in _NETNS_DIRECTORIES:
         # a pod without the host's processes sees them below the host's root
         for place in dict.fromkeys((files.path(directory), f"{files.root}{directory}")):
             yield from map(str, Path(place).glob(pattern))
@@ -103,7 +103,7 @@ class MtuKeeper:
         self._mtu = 0
         self._trigger = Trigger()
 
-    def check_soon(self) -> None:
+    def request_check(self) -> None:
         """Request a check, since the router's MTU may have changed."""
         self._trigger.set()
 
@@ -112,19 +112,20 @@ class MtuKeeper:
         while True:
             if (mtu := usual()) not in (0, self._mtu):
                 try:
-                    await self._follow(mtu)
+                    await self._apply(mtu)
                 except WeftError as err:
                     log.warning("cannot change the MTU of containers", extra=kv(err=str(err)))
             await self._trigger.wait(_POLL_S)
 
     def warnings(self) -> tuple[NodeWarning, ...]:
         """Return a warning if containers have a smaller MTU than the others send with."""
-        narrow = [each for each in self._ours() if 0 < each.mtu < self._mtu]
-        if not narrow:
+        smaller = [each for each in self._ours() if 0 < each.mtu < self._mtu]
+        if not smaller:
             return ()
-        more = f" and {len(narrow) - 1} more" if len(narrow) > 1 else ""
+        first = smaller[0]
+        more = f" and {len(smaller) - 1} more" if len(smaller) > 1 else ""
         text = (
-            f"container {narrow[0].label or narrow[0].container}{more}: its MTU is {narrow[0].mtu} "
+            f"container {first.label or first.container}{more}: its MTU is {first.mtu} "
             f"and that of others {self._mtu}, so longer packets to it are lost, except TCP"
         )
         remedy = "attach it again without an MTU of its own"
@@ -133,7 +134,7 @@ class MtuKeeper:
     def _ours(self) -> list[Attachment]:
         return [each for each in self._registry.records if each.bridge == self._bridge]
 
-    async def _follow(self, mtu: int) -> None:
+    async def _apply(self, mtu: int) -> None:
         before = await self._host.run(self._state.setting, _SETTING)
         with RouteSocket() as netlink:
             namespaces = Namespaces(netlink, self._host.files)
@@ -146,7 +147,7 @@ class MtuKeeper:
                     if record.mtu != mtu:
                         await self._change(locked, netlink, namespaces, replace(record, mtu=mtu))
         if before != str(mtu):
-            await self._host.run(self._remember, mtu)
+            await self._host.run(self._store, mtu)
         self._mtu = mtu
 
     async def _change(
@@ -170,6 +171,6 @@ class MtuKeeper:
         await locked.put(record)
         log.info("MTU of a container changed", extra=fields())
 
-    def _remember(self, mtu: int) -> None:
+    def _store(self, mtu: int) -> None:
         with self._state.change() as connection:
             connection.execute(SET_SETTING, (_SETTING, str(mtu)))

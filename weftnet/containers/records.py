@@ -69,7 +69,7 @@ class Attachment(msgspec.Struct, frozen=True):
         """The container id and interface name, which no two attachments share."""
         return self.container, self.ifname
 
-    def wanted(self) -> Wanted:
+    def desired(self) -> Wanted:
         """Return the desired state of the attachment's interface."""
         return Wanted(
             container=self.container,
@@ -172,7 +172,7 @@ def _route(text: str) -> Route:
     return Route(ipaddress.ip_network(destination), ipaddress.ip_address(gateway) if at else None)
 
 
-def besides(held: tuple[Interface, ...], record: Attachment | None) -> tuple[Interface, ...]:
+def unrelated(held: tuple[Interface, ...], record: Attachment | None) -> tuple[Interface, ...]:
     """Return those addresses of an ident that do not belong to its attachment.
 
     ``record`` may be that of an unfinished attachment.

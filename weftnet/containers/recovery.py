@@ -7,12 +7,12 @@ to open a path. Recovery has two steps:
 1. :func:`prepare` runs before addresses are allocated. It finds the existing attachments and the
    addresses in use. The names of renamed host ends are restored. A veth pair
    that was never finished, because the node stopped meanwhile, is deleted.
-2. :func:`settle` runs once addresses can be allocated. It releases the addresses of containers that
-   are gone, claims those that are in use, and writes the records.
+2. :func:`reconcile` runs once addresses can be allocated. It releases the addresses of containers
+   that are gone, claims those that are in use, and writes the records.
 
 An attachment without a record, as after the loss of the state file, is adopted with the addresses
 that its interface has, because they are in use. The same holds for attachments of Weave Net on a
-node that replaced it in place (:mod:`weftnet.containers.weave_net`).
+node that replaced it in place (:mod:`weftnet.containers.adoption`).
 
 Source of truth: docs/protocol/node.md#records-and-recovery, #checked-behaviour (rows 310, 320,
 370).
@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import AllocationError
 from weftnet.base.log import kv
+from weftnet.containers.adoption import OwnerLookup, recognise
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.host_access import HostAccess
@@ -43,7 +44,6 @@ from weftnet.containers.inventory import (
     restore_names,
 )
 from weftnet.containers.records import Attachment, AttachmentStore, Key
-from weftnet.containers.weave_net import Holder, recognise
 from weftnet.ipam.addresses import expose_ident
 from weftnet.ipam.store import Holding
 from weftnet.linux import link_requests as req
@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 
 
 class Found(msgspec.Struct):
-    """The attachments that :func:`prepare` has found, for :func:`settle`.
+    """The attachments that :func:`prepare` has found, for :func:`reconcile`.
 
     ``alive`` has records of the existing attachments, ``gone`` records of those that no longer
     exist. ``adopted`` has the keys of existing attachments that had no record, ``kept`` the keys of
@@ -89,12 +89,12 @@ def prepare(
     store: AttachmentStore,
     attacher: Attacher,
     bridge: str,
-    holder: Holder = lambda _: None,
+    owner_of: OwnerLookup = lambda _: None,
 ) -> Found:
     """Find the existing attachments by comparing the records with the kernel's interfaces.
 
     This blocks, and deletes only veth pairs that were never finished. Attachments without a
-    record belong to this node if they are on ``bridge`` or on no bridge. ``holder`` returns the
+    record belong to this node if they are on ``bridge`` or on no bridge. ``owner_of`` returns the
     ident for which an address was stored.
 
     Raises:
@@ -104,7 +104,7 @@ def prepare(
     records = {record.key: record for record in store.load()}
     by_link = {record.host_ifname: record for record in records.values()}
     _restore_names(attacher.host, records.values())
-    found = Found(store, gateways=_own_gateways(attacher.host, bridge, holder))
+    found = Found(store, gateways=_own_gateways(attacher.host, bridge, owner_of))
     ends: dict[Key, HostEnd] = {}
     others: list[HostEnd] = []
     for end in host_ends(attacher.host):
@@ -119,11 +119,11 @@ def prepare(
         ):
             others.append(end)
     for end in others:
-        whose = recognise(attacher.host, end, by_link, holder)
-        if whose is not None:
-            whose = whose if whose.key not in ends else whose.by_link()
-            whose.mark(attacher.host)
-            ends[whose.key] = end
+        adoption = recognise(attacher.host, end, by_link, owner_of)
+        if adoption is not None:
+            adoption = adoption if adoption.key not in ends else adoption.by_link()
+            adoption.mark(attacher.host)
+            ends[adoption.key] = end
     for record in records.values():
         end_of = ends.pop(record.key, None)
         if end_of is None:
@@ -150,7 +150,7 @@ def prepare(
     return found
 
 
-def _own_gateways(host: RouteSocket, bridge: str, holder: Holder) -> list[IPv4Interface]:
+def _own_gateways(host: RouteSocket, bridge: str, owner_of: OwnerLookup) -> list[IPv4Interface]:
     """Find addresses of the node's own bridge that are allocated to the ident of another bridge.
 
     Earlier releases did that if the node's bridge was not called ``weave``.
@@ -160,7 +160,7 @@ def _own_gateways(host: RouteSocket, bridge: str, holder: Holder) -> list[IPv4In
     return [
         each
         for each in read_addresses(host.one(req.list_addresses(link.index)).found, link.index)
-        if isinstance(each, IPv4Interface) and holder(int(each.ip)) == expose_ident(bridge)
+        if isinstance(each, IPv4Interface) and owner_of(int(each.ip)) == expose_ident(bridge)
     ]
 
 
@@ -174,19 +174,19 @@ def _restore_names(host: RouteSocket, records: Iterable[Attachment]) -> None:
 async def release_leftovers(found: Found, host: HostAccess, allocations: Allocations) -> None:
     """Release the addresses that other IPAMs and plugins gave to containers that are gone.
 
-    This comes before :func:`settle`, which deletes the records of these containers.
+    This comes before :func:`reconcile`, which deletes the records of these containers.
     """
     others = allocations.other_ipams
     found.kept = await host.run(others.release, found.gone)
-    await host.run(others.release_lent)
+    await host.run(others.release_standalone)
     if await host.run(others.rebooted):
         if allocations.allocator is None:
             return  # left to the next run in which this node allocates addresses
         await others.release_recorded(allocations.allocator)
-    await host.run(others.remember_boot)
+    await host.run(others.store_boot)
 
 
-async def settle(found: Found, attachments: Attachments) -> None:
+async def reconcile(found: Found, attachments: Attachments) -> None:
     """Release and claim addresses, write the records, and open the registry.
 
     An address that the allocator refuses to release or claim is logged; the next start tries again.

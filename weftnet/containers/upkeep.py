@@ -13,7 +13,7 @@ from weftnet.containers.attachments import Attachments, AttachmentsView
 from weftnet.containers.ended import EndedContainers
 from weftnet.containers.gateways import GatewayKeeper
 from weftnet.containers.mtus import MtuKeeper
-from weftnet.containers.recovery import Found, release_leftovers, settle
+from weftnet.containers.recovery import Found, reconcile, release_leftovers
 from weftnet.containers.watch import PortWatch
 from weftnet.linux.devices import index_of
 from weftnet.state.store import StateStore
@@ -58,7 +58,7 @@ class Upkeep:
             ConfigError: the records of existing attachments cannot be written.
         """
         await release_leftovers(self._found, self.attachments.host, self.attachments.allocations)
-        await settle(self._found, self.attachments)
+        await reconcile(self._found, self.attachments)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._ports.run)
             tasks.start_soon(self.ended.run)
@@ -67,8 +67,8 @@ class Upkeep:
 
     def mend_soon(self) -> None:
         """Request a check of all ports, because the bridge may have been recreated without them."""
-        self._ports.look_soon()
-        self.mtus.check_soon()
+        self._ports.request_check()
+        self.mtus.request_check()
 
     def view(self) -> AttachmentsView:
         """Return the numbers of attachments and operations, with all warnings about them."""
@@ -84,7 +84,7 @@ class Upkeep:
         names = {record.bridge for record in self.attachments.registry.records}
         found = {name: index_of(name) for name in names}
         if any(index not in (0, self._bridges.get(name)) for name, index in found.items()):
-            self._ports.look_soon()
+            self._ports.request_check()
         self._bridges = found
-        self._gateways.look_soon()
-        self.ended.look_soon()
+        self._gateways.request_check()
+        self.ended.request_check()

@@ -22,79 +22,79 @@ from weftnet.linux.settings.interfaces import guard_host_end, guard_problems
 
 
 def problems(
-    host: RouteSocket, netns: Netns, wanted: Wanted, *, host_name: str = "", mac: str = ""
+    host: RouteSocket, netns: Netns, desired: Wanted, *, host_name: str = "", mac: str = ""
 ) -> list[str]:
     """List the faults of an attachment as sentences; the list is empty if there are none.
 
     Additional addresses and routes are not faults. ``mac`` is not compared if it is "", nor the MTU
-    if ``wanted.mtu`` is None. ``host_name`` "" stands for the usual name of the host end.
+    if ``desired.mtu`` is None. ``host_name`` "" stands for the usual name of the host end.
 
     Raises:
         NetlinkError: the kernel refused to show a link, an address or a route.
     """
     found: list[str] = []
-    outer = find_link(host, host_name or wanted.host_ifname)
+    outer = find_link(host, host_name or desired.host_ifname)
     with netns.run(RouteSocket) as inside:
-        inner = find_link(inside, wanted.ifname)
+        inner = find_link(inside, desired.ifname)
         if inner is None:
-            return [f"{wanted.ifname} is missing"]
+            return [f"{desired.ifname} is missing"]
         if mac and inner.mac != mac:
-            found.append(f"{wanted.ifname} has MAC {inner.mac}, not {mac}")
-        if wanted.mtu is not None and inner.mtu != wanted.mtu:
-            found.append(f"{wanted.ifname} has MTU {inner.mtu}, not {wanted.mtu}")
+            found.append(f"{desired.ifname} has MAC {inner.mac}, not {mac}")
+        if desired.mtu is not None and inner.mtu != desired.mtu:
+            found.append(f"{desired.ifname} has MTU {inner.mtu}, not {desired.mtu}")
         if not inner.up:
-            found.append(f"{wanted.ifname} is down")
+            found.append(f"{desired.ifname} is down")
         here = read_addresses(inside.one(req.list_addresses(inner.index)).found, inner.index)
-        found += [f"address {each} is missing" for each in wanted.addresses if each not in here]
-        found += _missing_routes(inside, inner.index, wanted)
-    found += netns.run(lambda: guard_problems(wanted.ifname))
-    found += _host_problems(host, netns, wanted, outer, inner)
+        found += [f"address {each} is missing" for each in desired.addresses if each not in here]
+        found += _missing_routes(inside, inner.index, desired)
+    found += netns.run(lambda: guard_problems(desired.ifname))
+    found += _host_problems(host, netns, desired, outer, inner)
     return found
 
 
-def host_problems(host: RouteSocket, wanted: Wanted, *, host_name: str = "") -> list[str]:
+def host_problems(host: RouteSocket, desired: Wanted, *, host_name: str = "") -> list[str]:
     """List only those faults of an attachment that show without the container's namespace.
 
     Raises:
         NetlinkError: the kernel refused to show a link.
     """
-    return _host_problems(host, None, wanted, find_link(host, host_name or wanted.host_ifname))
+    return _host_problems(host, None, desired, find_link(host, host_name or desired.host_ifname))
 
 
 def _host_problems(
     host: RouteSocket,
     netns: Netns | None,
-    wanted: Wanted,
+    desired: Wanted,
     outer: Link | None,
     inner: Link | None = None,
 ) -> list[str]:
     if outer is None:
-        return [f"the host's end of {wanted.ifname} is missing"]
+        return [f"the host's end of {desired.ifname} is missing"]
     found = []
-    if not is_host_end(outer, wanted.alias):
+    if not is_host_end(outer, desired.alias):
         found.append(f"{outer.name} does not belong to this container")
     elif (
         inner is not None
         and netns is not None
         and (outer.peer_index != inner.index or not is_other_end_in(host, outer, netns))
     ):
-        found.append(f"{wanted.ifname} is not the other end of {outer.name}")
-    bridge = find_link(host, wanted.bridge)
+        found.append(f"{desired.ifname} is not the other end of {outer.name}")
+    bridge = find_link(host, desired.bridge)
     if bridge is None:
-        found.append(f"bridge {wanted.bridge} is missing")
+        found.append(f"bridge {desired.bridge} is missing")
     elif outer.bridge != bridge.index:
-        found.append(f"{outer.name} is not on bridge {wanted.bridge}")
-    elif outer.hairpin != wanted.hairpin:
+        found.append(f"{outer.name} is not on bridge {desired.bridge}")
+    elif outer.hairpin != desired.hairpin:
         found.append(f"hairpin of {outer.name} is {'on' if outer.hairpin else 'off'}")
     if not outer.up:
         found.append(f"{outer.name} is down")
-    if wanted.mtu is not None and outer.mtu < wanted.mtu:
-        found.append(f"{outer.name} has MTU {outer.mtu}, not {wanted.mtu}")
+    if desired.mtu is not None and outer.mtu < desired.mtu:
+        found.append(f"{outer.name} has MTU {outer.mtu}, not {desired.mtu}")
     return found
 
 
-def is_in_order(port: Link, wanted: Wanted, bridge: int) -> bool:
-    """Return whether a port needs no repair by :func:`mend_host_end`.
+def is_as_desired(port: Link, desired: Wanted, bridge: int) -> bool:
+    """Return whether a port needs no repair by :func:`repair_host_end`.
 
     ``bridge`` is the index of the bridge that the port belongs on. A port that was moved to another
     bridge stays there.
@@ -104,12 +104,12 @@ def is_in_order(port: Link, wanted: Wanted, bridge: int) -> bool:
     return (
         port.bridge == bridge
         and port.up
-        and port.hairpin == wanted.hairpin
-        and (wanted.mtu is None or port.mtu >= wanted.mtu)
+        and port.hairpin == desired.hairpin
+        and (desired.mtu is None or port.mtu >= desired.mtu)
     )
 
 
-def mend_host_end(host: RouteSocket, wanted: Wanted, *, host_name: str = "") -> list[str]:
+def repair_host_end(host: RouteSocket, desired: Wanted, *, host_name: str = "") -> list[str]:
     """Repair a host end: its bridge, state, MTU and hairpin mode. Return the changes as phrases.
 
     A bridge that was recreated has lost all of its ports. A host end that was moved to another
@@ -118,25 +118,25 @@ def mend_host_end(host: RouteSocket, wanted: Wanted, *, host_name: str = "") -> 
     Raises:
         NetlinkError: the kernel refused.
     """
-    outer = find_link(host, host_name or wanted.host_ifname)
-    bridge = find_link(host, wanted.bridge)
-    if outer is None or bridge is None or not is_host_end(outer, wanted.alias):
+    outer = find_link(host, host_name or desired.host_ifname)
+    bridge = find_link(host, desired.bridge)
+    if outer is None or bridge is None or not is_host_end(outer, desired.alias):
         return []
     if outer.bridge not in (0, bridge.index):
         return []
     changed = []
     if not outer.bridge:
         host.one(req.join(outer.index, outer.name, bridge.index))
-        changed.append(f"joined to {wanted.bridge}")
+        changed.append(f"joined to {desired.bridge}")
     if not outer.up:
         changed.append("set up")
-    if wanted.mtu is not None and outer.mtu < wanted.mtu:
-        host.one(set_mtu(outer.index, outer.name, wanted.mtu))
-        changed.append(f"MTU set to {wanted.mtu}")
-    if outer.bridge and outer.hairpin != wanted.hairpin:
-        changed.append(f"hairpin set {'on' if wanted.hairpin else 'off'}")
+    if desired.mtu is not None and outer.mtu < desired.mtu:
+        host.one(set_mtu(outer.index, outer.name, desired.mtu))
+        changed.append(f"MTU set to {desired.mtu}")
+    if outer.bridge and outer.hairpin != desired.hairpin:
+        changed.append(f"hairpin set {'on' if desired.hairpin else 'off'}")
     if changed:
-        host.one(req.finish_host_end(outer.index, outer.name, outer.alias, hairpin=wanted.hairpin))
+        host.one(req.finish_host_end(outer.index, outer.name, outer.alias, hairpin=desired.hairpin))
     return [f"{outer.name} {each}" for each in changed]
 
 
@@ -158,9 +158,9 @@ def guard_port(name: str) -> list[str]:
     return [f"{name} set to ignore router advertisements"]
 
 
-def _missing_routes(inside: RouteSocket, index: int, wanted: Wanted) -> list[str]:
-    routes: list[Route] = list(wanted.routes)
-    if wanted.multicast_route:
+def _missing_routes(inside: RouteSocket, index: int, desired: Wanted) -> list[str]:
+    routes: list[Route] = list(desired.routes)
+    if desired.multicast_route:
         routes.append(Route(req.MULTICAST))
     if not routes:
         return []

@@ -23,16 +23,16 @@ from weftnet.containers.ports import PortEvents, list_ports
 from weftnet.containers.records import Attachment
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.repairs import Repairs
-from weftnet.containers.verify import guard_port, is_in_order, mend_host_end
+from weftnet.containers.verify import guard_port, is_as_desired, repair_host_end
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import Link
 
 log = logging.getLogger(__name__)
 
 #: Time between two checks of all ports.
-LOOK_S: Final = 60.0
+CHECK_INTERVAL_S: Final = 60.0
 #: Pause after each check, because notifications come in bursts.
-_SETTLE_S: Final = 0.05
+_DEBOUNCE_S: Final = 0.05
 #: Pause before another check of a container that is being attached or detached.
 _BUSY_S: Final = 0.5
 
@@ -49,7 +49,7 @@ class PortWatch:
         #: Port → time of its next check.
         self._due: dict[str, float] = {}
 
-    def look_soon(self) -> None:
+    def request_check(self) -> None:
         """Request a check of all ports, because a bridge may have been recreated."""
         self._all_due = True
         self._waiting.cancel()
@@ -57,27 +57,31 @@ class PortWatch:
     async def run(self) -> None:
         """Check and repair ports after notifications of the kernel, until cancelled."""
         with PortEvents() as events:
-            looked_s = time.monotonic()
+            checked_s = time.monotonic()
             while True:
-                news: Mapping[str, Link] | None = {}
+                changed_links: Mapping[str, Link] | None = {}
                 now = time.monotonic()
-                patience_s = min((looked_s + LOOK_S, *self._due.values())) - now
+                timeout_s = min((checked_s + CHECK_INTERVAL_S, *self._due.values())) - now
                 if not self._all_due:
-                    with anyio.move_on_after(max(0.0, patience_s)) as self._waiting:
-                        news = await events.wait()
+                    with anyio.move_on_after(max(0.0, timeout_s)) as self._waiting:
+                        changed_links = await events.wait()
                 now = time.monotonic()
                 try:
-                    if self._all_due or news is None or now >= looked_s + LOOK_S:
+                    if (
+                        self._all_due
+                        or changed_links is None
+                        or now >= checked_s + CHECK_INTERVAL_S
+                    ):
                         self._all_due = False
-                        looked_s = now
-                        await self.look_at_all()
+                        checked_s = now
+                        await self.check_all()
                     else:
-                        await self._look_at(news, now)
+                        await self._check_changed(changed_links, now)
                 except NetlinkError as err:
                     log.warning("cannot check containers' ports", extra=kv(err=err))
-                await anyio.sleep(_SETTLE_S)
+                await anyio.sleep(_DEBOUNCE_S)
 
-    async def look_at_all(self) -> list[str]:
+    async def check_all(self) -> list[str]:
         """Check all ports and repair them; return the changes as phrases.
 
         Raises:
@@ -87,16 +91,16 @@ class PortWatch:
         ports = {port.name: port for port in await self._host.run(list_ports)}
         records = {record.host_ifname: record for record in self._registry.records}
         changed = await self._host.run(_guard, ports.keys() & records.keys())
-        return changed + await self._repair(_wrong(ports, records))
+        return changed + await self._repair(_drifted(ports, records))
 
-    async def _look_at(self, news: Mapping[str, Link], now: float) -> None:
+    async def _check_changed(self, changed_links: Mapping[str, Link], now: float) -> None:
         due = [port for port, when in self._due.items() if when <= now]
         for port in due:
             del self._due[port]
-        if news or due:
+        if changed_links or due:
             records = {record.host_ifname: record for record in self._registry.records}
-            again = [records[port] for port in due if port in records and port not in news]
-            await self._repair([*_wrong(news, records), *again])
+            again = [records[port] for port in due if port in records and port not in changed_links]
+            await self._repair([*_drifted(changed_links, records), *again])
 
     async def _repair(self, records: Iterable[Attachment]) -> list[str]:
         changed: list[str] = []
@@ -110,7 +114,7 @@ class PortWatch:
                 continue
             try:
                 found = await self._host.run(
-                    mend_host_end, self._host.netlink, record.wanted(), host_name=port
+                    repair_host_end, self._host.netlink, record.desired(), host_name=port
                 )
             except NetlinkError as err:
                 fields = kv(container=record.container, ifname=port, err=err)
@@ -125,17 +129,17 @@ class PortWatch:
         return changed
 
 
-def _wrong(ports: Mapping[str, Link], records: Mapping[str, Attachment]) -> list[Attachment]:
+def _drifted(ports: Mapping[str, Link], records: Mapping[str, Attachment]) -> list[Attachment]:
     """List the attachments whose port differs from its desired state."""
     bridges: dict[str, int] = {}
-    wrong = []
+    drifted = []
     for name in ports.keys() & records.keys():
         record = records[name]
         if record.bridge not in bridges:
             bridges[record.bridge] = index_of(record.bridge)
-        if not is_in_order(ports[name], record.wanted(), bridges[record.bridge]):
-            wrong.append(record)
-    return wrong
+        if not is_as_desired(ports[name], record.desired(), bridges[record.bridge]):
+            drifted.append(record)
+    return drifted
 
 
 def _guard(ports: Iterable[str]) -> list[str]:

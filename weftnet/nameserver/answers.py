@@ -4,7 +4,7 @@ Most queries repeat: the same program sends the same query again. So responses a
 all bytes of a query but its id. The cache is flushed when the table changes. Other queries are
 parsed by dnspython.
 
-A name has an A record for each of its addresses, in round-robin order. A reply
+A name has an A record for each of its addresses, in round-robin order. A response
 that is too long for a datagram holds as many addresses as fit, and has the TC bit set.
 
 Source of truth: docs/protocol/dns.md#responses, vectors ``dns_queries.json``.
@@ -38,35 +38,35 @@ PLAIN_LEN: Final = 512
 DATAGRAM_LEN_MAX: Final = 4096
 TCP_LEN_MAX: Final = 65535
 _LABEL_LEN_MAX: Final = 63
-_KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
-#: An OPT record without options, which ends the reply to a client that has sent one.
+_CACHE_BYTES_MAX: Final = 8 * 1024 * 1024
+#: An OPT record without options, which ends the response to a client that has sent one.
 _OPT_LEN: Final = 11
 _TRUNCATED: Final = 0x02
 #: A record of the answer section: pointer to the query name, type, class, TTL and RDLENGTH.
 _RECORD: Final = struct.Struct("!HHHIH")
-_QUESTION_NAME: Final = 0xC00C
+_QNAME_POINTER: Final = 0xC00C
 _REVERSE: Final = dns.reversename.ipv4_reverse_domain
 #: Types that resolvers query for top-level domains; they never name a container.
-_OF_ZONES: Final = tuple(map(dns.rdatatype.RdataType.make, ("DS", "DNSKEY", "NS", "SOA")))
+_ZONE_TYPES: Final = tuple(map(dns.rdatatype.RdataType.make, ("DS", "DNSKEY", "NS", "SOA")))
 
 
-class Reply:
-    """A reply without its id, whose records rotate.
+class RotatingResponse:
+    """A response without its id, whose records rotate.
 
     Each of the ``groups`` of records rotates separately. ``head`` holds the header and the question
     section, ``tail`` what follows the answer section.
     """
 
-    __slots__ = ("_groups", "_head", "_room", "_tail", "_turn")
+    __slots__ = ("_count", "_groups", "_head", "_tail", "_turn")
 
     def __init__(self, head: bytes, groups: Sequence[list[bytes]], tail: bytes, limit: int) -> None:
         self._groups = groups
         self._tail = tail
         count = sum(map(len, groups))
         length = len(groups[0][0]) if count else 1
-        self._room = min(count, (limit - 2 - len(head) - len(tail)) // length)
-        flags = head[0] | (_TRUNCATED if self._room < count else 0)
-        self._head = bytes((flags, head[1])) + head[2:4] + struct.pack("!H", self._room) + head[6:]
+        self._count = min(count, (limit - 2 - len(head) - len(tail)) // length)
+        flags = head[0] | (_TRUNCATED if self._count < count else 0)
+        self._head = bytes((flags, head[1])) + head[2:4] + struct.pack("!H", self._count) + head[6:]
         self._turn = 0
 
     def __len__(self) -> int:
@@ -74,11 +74,11 @@ class Reply:
 
     @property
     def is_fixed(self) -> bool:
-        """True if all replies are equal."""
+        """True if all responses are equal."""
         return all(len(group) == 1 for group in self._groups)
 
     def next(self) -> bytes:
-        """Return the next reply."""
+        """Return the next response."""
         turn = self._turn
         self._turn = turn + 1
         records: list[bytes] = []
@@ -86,10 +86,10 @@ class Reply:
             at = turn % len(group)
             records += group[at:]
             records += group[:at]
-        return self._head + b"".join(records[: self._room]) + self._tail
+        return self._head + b"".join(records[: self._count]) + self._tail
 
 
-class Found(msgspec.Struct, frozen=True):
+class _Lookup(msgspec.Struct, frozen=True):
     """The result of a lookup: a response code, and the records in groups of equal rank."""
 
     rcode: dns.rcode.Rcode
@@ -117,54 +117,54 @@ class Answers:
         self._rng = rng
         self._prefer_local = prefer_local
         self._suffixes = (_wire(domain).lower(), _wire(_REVERSE))
-        self._kept: dict[bytes, bytes | Reply] = {}
-        self._kept_bytes = 0
+        self._cache: dict[bytes, bytes | RotatingResponse] = {}
+        self._cache_bytes = 0
         self._generation = table.generation
 
     def kept(self, query: bytes) -> bytes | None:
         """Return the cached response to a UDP query, or None."""
         if self._generation != self._table.generation:
             self._generation = self._table.generation
-            self._forget()
-        reply = self._kept.get(query[2:])
-        if reply is None:
+            self._flush()
+        response = self._cache.get(query[2:])
+        if response is None:
             return None
-        return query[:2] + (reply if isinstance(reply, bytes) else reply.next())
+        return query[:2] + (response if isinstance(response, bytes) else response.next())
 
     def answer(self, query: bytes, *, tcp: bool = False) -> bytes | None:
-        """Return the reply to a query; None if it has to be forwarded.
+        """Return the response to a query; None if it has to be forwarded.
 
-        An empty reply means that nothing is to be sent.
+        An empty response means that nothing is to be sent.
         """
         if len(query) < HEADER_LEN or query[2] & 0x80:
             return b""
-        if self._is_foreign(query):
+        if self._is_external(query):
             return None
         if query[2] >> 3 & 15 != dns.opcode.QUERY:
-            return refusal(query, dns.rcode.NOTIMP)
+            return error_response(query, dns.rcode.NOTIMP)
         try:
-            asked = dns.message.from_wire(query, ignore_trailing=True)
-            (question,) = asked.question
+            message = dns.message.from_wire(query, ignore_trailing=True)
+            (question,) = message.question
         except (dns.exception.DNSException, ValueError):
-            return refusal(query, dns.rcode.FORMERR)
+            return error_response(query, dns.rcode.FORMERR)
         if (found := self._find(question)) is None:
             return None
         empty = dns.message.make_response(
-            asked, recursion_available=True, our_payload=DATAGRAM_LEN_MAX
+            message, recursion_available=True, our_payload=DATAGRAM_LEN_MAX
         )
-        empty.flags |= asked.flags & dns.flags.CD
+        empty.flags |= message.flags & dns.flags.CD
         empty.set_rcode(found.rcode)
         if found.rcode == dns.rcode.NOERROR:
             empty.flags |= dns.flags.AA
         wire = empty.to_wire()[2:]
-        end = len(wire) - (_OPT_LEN if asked.edns >= 0 else 0)
-        limit = TCP_LEN_MAX if tcp else min(max(asked.payload, PLAIN_LEN), DATAGRAM_LEN_MAX)
-        reply = Reply(wire[:end], found.groups, wire[end:], limit)
+        end = len(wire) - (_OPT_LEN if message.edns >= 0 else 0)
+        limit = TCP_LEN_MAX if tcp else min(max(message.payload, PLAIN_LEN), DATAGRAM_LEN_MAX)
+        response = RotatingResponse(wire[:end], found.groups, wire[end:], limit)
         if found.groups and not tcp:
-            self._keep(query, reply)
-        return query[:2] + reply.next()
+            self._add_to_cache(query, response)
+        return query[:2] + response.next()
 
-    def _is_foreign(self, query: bytes) -> bool:
+    def _is_external(self, query: bytes) -> bool:
         """Return True for a standard query whose name is certainly outside the network's zones.
 
         For any other query the name has to be parsed.
@@ -177,38 +177,38 @@ class Answers:
         name = query[HEADER_LEN:].lower()
         return not any(suffix in name for suffix in self._suffixes)
 
-    def _keep(self, query: bytes, reply: Reply) -> None:
-        size = len(query) + len(reply)
-        if self._kept_bytes + size > _KEPT_BYTES_MAX:
-            self._forget()
-        self._kept_bytes += size
-        self._kept[query[2:]] = reply.next() if reply.is_fixed else reply
+    def _add_to_cache(self, query: bytes, response: RotatingResponse) -> None:
+        size = len(query) + len(response)
+        if self._cache_bytes + size > _CACHE_BYTES_MAX:
+            self._flush()
+        self._cache_bytes += size
+        self._cache[query[2:]] = response.next() if response.is_fixed else response
 
-    def _forget(self) -> None:
-        self._kept.clear()
-        self._kept_bytes = 0
+    def _flush(self) -> None:
+        self._cache.clear()
+        self._cache_bytes = 0
 
     # --- names and addresses ---------------------------------------------------------------------
 
-    def _find(self, asked: dns.rrset.RRset) -> Found | None:
+    def _find(self, question: dns.rrset.RRset) -> _Lookup | None:
         """Look up the entry of a question section; None if it has to be forwarded."""
-        name = asked.name
-        if len(name) == 1 or asked.rdtype == dns.rdatatype.DS:
+        name = question.name
+        if len(name) == 1 or question.rdtype == dns.rdatatype.DS:
             return None  # the root, and records of the parent zone
         if name.is_subdomain(_REVERSE):
-            return self._find_reverse(asked)
+            return self._find_reverse(question)
         if len(name) == 2:  # an unqualified name never leaves the host
-            if asked.rdtype in _OF_ZONES:
+            if question.rdtype in _ZONE_TYPES:
                 return None
             name = dns.name.Name((name[0], *self.domain.labels))
         elif not name.is_subdomain(self.domain):
             return None
         found = self._table.lookup(name.to_text())
         if not found:
-            return Found(dns.rcode.NXDOMAIN)
-        if asked.rdtype != dns.rdatatype.A or asked.rdclass != dns.rdataclass.IN:
-            return Found(dns.rcode.NOERROR)
-        return Found(dns.rcode.NOERROR, self._addresses(found))
+            return _Lookup(dns.rcode.NXDOMAIN)
+        if question.rdtype != dns.rdatatype.A or question.rdclass != dns.rdataclass.IN:
+            return _Lookup(dns.rcode.NOERROR)
+        return _Lookup(dns.rcode.NOERROR, self._addresses(found))
 
     def _addresses(self, found: Iterable[Name]) -> list[list[bytes]]:
         ours = {name.addr for name in found if name.origin == self._table.ourself}
@@ -222,22 +222,22 @@ class Answers:
             if group
         ]
 
-    def _find_reverse(self, asked: dns.rrset.RRset) -> Found | None:
+    def _find_reverse(self, question: dns.rrset.RRset) -> _Lookup | None:
         """Return the name of an address, None if the address is not one of the network's."""
         try:
-            octets = bytes(int(label) for label in reversed(asked.name.labels[:-3]))
+            octets = bytes(int(label) for label in reversed(question.name.labels[:-3]))
         except ValueError:
             return None
         found = self._table.reverse(int.from_bytes(octets, "big")) if len(octets) == 4 else ()
         if not found:
             return None
-        if asked.rdtype != dns.rdatatype.PTR:
-            return Found(dns.rcode.NOERROR)
+        if question.rdtype != dns.rdatatype.PTR:
+            return _Lookup(dns.rcode.NOERROR)
         name = dns.name.from_text(found[0].hostname)
-        return Found(dns.rcode.NOERROR, [[self._record(dns.rdatatype.PTR, _wire(name))]])
+        return _Lookup(dns.rcode.NOERROR, [[self._record(dns.rdatatype.PTR, _wire(name))]])
 
     def _record(self, kind: int, data: bytes) -> bytes:
-        fields = (_QUESTION_NAME, kind, dns.rdataclass.IN, self._ttl, len(data))
+        fields = (_QNAME_POINTER, kind, dns.rdataclass.IN, self._ttl, len(data))
         return _RECORD.pack(*fields) + data
 
 
@@ -246,7 +246,7 @@ def _wire(name: dns.name.Name) -> bytes:
     return b"".join(bytes((len(label),)) + label for label in name.labels)
 
 
-def refusal(query: bytes, rcode: int) -> bytes:
+def error_response(query: bytes, rcode: int) -> bytes:
     """Return the error response to a query: only a header with the response code."""
     flags = 0x80 | query[2] & 0x79  # opcode and "recursion desired" are those of the query
     return query[:2] + bytes((flags, 0x80 | rcode)) + bytes(8)

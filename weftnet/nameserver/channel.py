@@ -40,7 +40,7 @@ from weftnet.mesh.gossip.dns_wire import (
 )
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.topology.peers import Peers
-from weftnet.nameserver.table import Merge, NameTable
+from weftnet.nameserver.table import MergeResult, NameTable
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class Skew(msgspec.Struct, frozen=True):
     at: float
 
 
-class _Told(msgspec.Struct, frozen=True):
+class _Update(msgspec.Struct, frozen=True):
     """Gossip about some entries, whose states are read at the moment of sending.
 
     ``timestamp`` is that of a broadcast that is relayed, None for the current time.
@@ -80,11 +80,11 @@ class _Told(msgspec.Struct, frozen=True):
         return self.channel.encode(self.names, self.timestamp)
 
     def merge(self, other: GossipData) -> GossipData:
-        if not isinstance(other, _Told):
+        if not isinstance(other, _Update):
             return other.merge(self)
         times = [each.timestamp for each in (self, other) if each.timestamp is not None]
         timestamp = max(times) if len(times) == 2 else None
-        return _Told(self.channel, self.names | other.names, timestamp)
+        return _Update(self.channel, self.names | other.names, timestamp)
 
 
 class _Table(msgspec.Struct, frozen=True):
@@ -98,7 +98,7 @@ class _Table(msgspec.Struct, frozen=True):
 
     def merge(self, other: GossipData) -> GossipData:
         more = other.origins if isinstance(other, _Table) else None
-        if isinstance(other, _Told):
+        if isinstance(other, _Update):
             more = frozenset(name.origin for name in other.names)
         if self.origins is None or more is None:
             return _Table(self.channel)
@@ -122,7 +122,7 @@ class NameChannel:
         self._clock = clock
         self._wake = wake
         self._changed: set[Name] = set()
-        self._heard: set[Name] = set()
+        self._to_relay: set[Name] = set()
         #: Routers that have left, with the time at which their names expire.
         self._leaving: dict[int, float] = {}
         #: Neighbours that have timed out; the others may learn of it a little later.
@@ -143,21 +143,24 @@ class NameChannel:
         """Add a name of this router, and announce it. Raises as :meth:`NameTable.add`."""
         name = self.table.add(hostname, container, address, self.now())
         if name is not None:
-            self._tell([name])
+            self._announce([name])
 
     def remove(self, names: Iterable[Name]) -> None:
         """Delete names of this router, and announce the deletions."""
-        self._tell([name for name in names if self.table.remove(name, self.now())])
+        self._announce([name for name in names if self.table.remove(name, self.now())])
         self._merged.clear()  # a router that misses this has to be corrected
 
     def take_news(self) -> tuple[GossipData | None, GossipData | None]:
         """Return the updates to broadcast, and those to gossip to neighbours."""
-        changed, heard = frozenset(self._changed), frozenset(self._heard)
+        changed, to_relay = frozenset(self._changed), frozenset(self._to_relay)
         self._changed.clear()
-        self._heard.clear()
-        return (_Told(self, changed) if changed else None, _Told(self, heard) if heard else None)
+        self._to_relay.clear()
+        return (
+            _Update(self, changed) if changed else None,
+            _Update(self, to_relay) if to_relay else None,
+        )
 
-    def _tell(self, names: list[Name]) -> None:
+    def _announce(self, names: list[Name]) -> None:
         self._forget_encoded(names)
         if names:
             self._changed.update(names)
@@ -178,17 +181,17 @@ class NameChannel:
         """Drop the names of routers that have left, and merge those of new ones."""
         now = self._clock()
         self._silent = {origin: until for origin, until in self._silent.items() if until > now}
-        away = {origin for origin in self.table.origins() if not self._is_peer(origin)}
-        leaving = {origin: self._leaving.get(origin, now + LEAVE_S) for origin in away}
-        gone = {origin for origin in away if leaving[origin] <= now or origin in self._silent}
-        self._leaving = {origin: leaving[origin] for origin in away - gone}
+        departed = {origin for origin in self.table.origins() if not self._is_peer(origin)}
+        leaving = {origin: self._leaving.get(origin, now + LEAVE_S) for origin in departed}
+        gone = {origin for origin in departed if leaving[origin] <= now or origin in self._silent}
+        self._leaving = {origin: leaving[origin] for origin in departed - gone}
         if gone:
             self.table.forget(gone)
             self._merged.clear()
             self._encoded.clear()
         for origin in [each for each in self._early if self._is_peer(each)]:
             _, entries = self._early.pop(origin)
-            self._heard.update(self._merge(entries.items()).all)
+            self._to_relay.update(self._merge(entries.items()).all)
             self._wake()
 
     def _is_peer(self, origin: int) -> bool:
@@ -205,10 +208,10 @@ class NameChannel:
             return None
         timestamp, entries = message
         writers = (int(source), self.table.ourself)
-        rightful = [entry for entry in entries if entry[0].origin in writers]
-        self._merge(self._of_peers(rightful))
-        names = frozenset(name for name, _ in rightful if name in self.table)
-        return _Told(self, names, timestamp) if names else None
+        allowed = [entry for entry in entries if entry[0].origin in writers]
+        self._merge(self._of_peers(allowed))
+        names = frozenset(name for name, _ in allowed if name in self.table)
+        return _Update(self, names, timestamp) if names else None
 
     def on_gossip(self, data: bytes, _now: float) -> GossipData | None:
         """Merge a neighbour's table; return the updates in it."""
@@ -216,11 +219,11 @@ class NameChannel:
             return None
         known = self._of_peers(message[1])
         merge = self._merge(known)
-        if merge.is_settled and len(known) == len(message[1]):
+        if merge.is_final and len(known) == len(message[1]):
             self._merged[digest(data)] = None
             if len(self._merged) > _DIGESTS_MAX:
                 del self._merged[next(iter(self._merged))]
-        return _Told(self, frozenset(merge.all)) if merge.all else None
+        return _Update(self, frozenset(merge.all)) if merge.all else None
 
     def complete(self) -> GossipData | None:
         """Return the whole table; None if it is empty."""
@@ -269,7 +272,7 @@ class NameChannel:
             return None
         return timestamp, entries
 
-    def _merge(self, entries: Iterable[tuple[Name, State]]) -> Merge:
+    def _merge(self, entries: Iterable[tuple[Name, State]]) -> MergeResult:
         merge = self.table.merge(entries, self.now())
         if merge.invalid is not None and not self._invalid_logged:
             self._invalid_logged = True
@@ -278,8 +281,8 @@ class NameChannel:
                 'digits, "-", "_" and "."',
                 extra=kv(hostname=merge.invalid.hostname[:255]),
             )
-        self._forget_encoded(merge.news)
-        self._tell(merge.corrected)
+        self._forget_encoded(merge.updated)
+        self._announce(merge.corrected)
         return merge
 
     def _of_peers(self, entries: Iterable[tuple[Name, State]]) -> list[tuple[Name, State]]:
@@ -313,7 +316,7 @@ class NameChannel:
         """Encode the current states of these entries."""
         time = self.now() if timestamp is None else timestamp
         found = [(name, state) for name in names if (state := self.table.state(name)) is not None]
-        first, second = _apart(found)
+        first, second = _split_by_case(found)
         return [encode_message(time, encode_entries(each)) for each in (first, second) if each]
 
     def encode_table(self, origins: frozenset[int] | None) -> list[bytes]:
@@ -327,7 +330,7 @@ class NameChannel:
             for entry in self.table.entries_of(new):
                 new[entry[0].origin].append(entry)
         for origin, found in new.items():
-            self._encoded[origin] = encode_entries(_apart(found)[0])
+            self._encoded[origin] = encode_entries(_split_by_case(found)[0])
         return [encode_message(self.now(), self._encoded[origin]) for origin in wanted]
 
     def _forget_encoded(self, names: Iterable[Name]) -> None:
@@ -335,7 +338,7 @@ class NameChannel:
             self._encoded.pop(origin, None)
 
 
-def _apart(
+def _split_by_case(
     entries: Iterable[tuple[Name, State]],
 ) -> tuple[list[tuple[Name, State]], list[tuple[Name, State]]]:
     """Sort entries for a message, and take out those that differ from another in case only.

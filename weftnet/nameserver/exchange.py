@@ -13,14 +13,14 @@ from typing import Final
 
 import dns.rcode
 
-from weftnet.nameserver.answers import HEADER_LEN, refusal
+from weftnet.nameserver.answers import HEADER_LEN, error_response
 
 #: Time after which a further server is queried, and between the rounds after the first.
 NEXT_S: Final = 0.5
 AGAIN_S: Final = 1.0
 #: Pause before a second attempt if no server can be reached, as while a resolver restarts.
 PAUSE_S: Final = 0.25
-_REFUSALS: Final = (dns.rcode.SERVFAIL, dns.rcode.NOTIMP, dns.rcode.REFUSED)
+_ERROR_CODES: Final = (dns.rcode.SERVFAIL, dns.rcode.NOTIMP, dns.rcode.REFUSED)
 
 
 class Exchange:
@@ -30,7 +30,7 @@ class Exchange:
     """
 
     def __init__(self, query: bytes, servers: Sequence[str], now: float, timeout_s: float) -> None:
-        #: The reply for the client, with the query's id; None while the exchange is in progress.
+        #: The response for the client, with the query's id; None while the exchange is in progress.
         self.reply: bytes | None = None
         #: The servers that were queried and have not responded.
         self.silent: set[str] = set()
@@ -42,7 +42,7 @@ class Exchange:
         self._due = now
         self._turn = 0
         self._failed: set[str] = set()
-        self._refused: bytes | None = None
+        self._first_error: bytes | None = None
         self._retried = False
         if not servers:
             self._give_up()
@@ -64,14 +64,14 @@ class Exchange:
         self.silent.add(server)
         return server
 
-    def answered(self, server: str, reply: bytes, now: float) -> None:
+    def answered(self, server: str, response: bytes, now: float) -> None:
         """Process a datagram from a server; it may hold any bytes."""
-        if self.reply is not None or not self._fits(reply):
+        if self.reply is not None or not self._matches(response):
             return
         self.silent.discard(server)
-        whole = self._query[:2] + reply[2:]
-        if reply[3] & 15 in _REFUSALS:
-            self._refused = self._refused or whole
+        whole = self._query[:2] + response[2:]
+        if response[3] & 15 in _ERROR_CODES:
+            self._first_error = self._first_error or whole
             self.failed(server, now)
         else:
             self.reply = whole
@@ -81,7 +81,7 @@ class Exchange:
         self._failed.add(server)
         if len(self._failed) < len(self._servers):
             self._due = now
-        elif self._refused is not None or self._retried:
+        elif self._first_error is not None or self._retried:
             self._give_up()
         else:
             self._retried = True
@@ -89,14 +89,16 @@ class Exchange:
             self._due = now + PAUSE_S
 
     def _give_up(self) -> None:
-        self.reply = self._refused or refusal(self._query, dns.rcode.SERVFAIL)
+        self.reply = self._first_error or error_response(self._query, dns.rcode.SERVFAIL)
 
-    def _fits(self, reply: bytes) -> bool:
+    def _matches(self, response: bytes) -> bool:
         """Return whether a datagram is a response to this query, and not to an earlier one."""
-        if len(reply) < HEADER_LEN or not reply[2] & 0x80:
+        if len(response) < HEADER_LEN or not response[2] & 0x80:
             return False
         # a server that cannot parse the query may omit the question section
-        return question_of(reply) == self._question or (reply[4:6] == b"\0\0" and reply[3] & 15 > 0)
+        return question_of(response) == self._question or (
+            response[4:6] == b"\0\0" and response[3] & 15 > 0
+        )
 
 
 def question_of(message: bytes) -> bytes:

@@ -16,10 +16,10 @@ import anyio
 import dns.rcode
 
 from weftnet.base.readiness import wait_readable
-from weftnet.nameserver.answers import refusal
+from weftnet.nameserver.answers import error_response
 from weftnet.nameserver.exchange import Exchange, question_of
 from weftnet.nameserver.loops import LoopGuard
-from weftnet.nameserver.questions import Question, Questions, connect
+from weftnet.nameserver.queries import UpstreamQueries, UpstreamQuery, connect
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.tcp import MessageStream
 
@@ -45,7 +45,7 @@ class Forwarder:
         timeout_s: float,
         port: int = PORT,
     ) -> None:
-        self.loops = LoopGuard(self._prove)
+        self.loops = LoopGuard(self._probe)
         #: Number of queries that ended with SERVFAIL.
         self.unanswered = 0
         self._resolvers = resolvers
@@ -54,7 +54,7 @@ class Forwarder:
         self._port = port
         self._pending: Counter[bytes] = Counter()
         self._silent_until: dict[str, float] = {}
-        self._questions = Questions(port)
+        self._queries = UpstreamQueries(port)
 
     def servers(self) -> list[str]:
         """Return the servers to query, the best first."""
@@ -69,38 +69,38 @@ class Forwarder:
 
     async def run(self) -> None:
         """Receive UDP responses until cancelled; no query can begin after that."""
-        await self._questions.run()
+        await self._queries.run()
 
-    def begin(self, query: bytes, on_reply: Callable[[bytes], None]) -> bool:
-        """Forward a query by UDP, and call ``on_reply`` with a reply within the timeout.
+    def begin(self, query: bytes, on_response: Callable[[bytes], None]) -> bool:
+        """Forward a query by UDP, and call ``on_response`` with a response within the timeout.
 
-        Return False if the query may have come back in a forwarding loop: :meth:`ask` has to deal
-        with it.
+        Return False if the query may have come back in a forwarding loop: :meth:`forward` has to
+        deal with it.
         """
         question = question_of(query)
         if question in self._pending or self.loops.awaits(question):
             return False
         if len(self._pending) >= PENDING_MAX:
-            on_reply(refusal(query, dns.rcode.SERVFAIL))
+            on_response(error_response(query, dns.rcode.SERVFAIL))
         else:
-            self._begin(query, question, self.servers(), on_reply)
+            self._begin(query, question, self.servers(), on_response)
         return True
 
-    async def ask(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
-        """Forward the query of ``client``; return a reply within the timeout."""
+    async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
+        """Forward the query of ``client``; return a response within the timeout."""
         question = question_of(query)
-        if self.loops.is_proof(question) or len(self._pending) >= PENDING_MAX:
-            return refusal(query, dns.rcode.SERVFAIL)
+        if self.loops.is_probe(question) or len(self._pending) >= PENDING_MAX:
+            return error_response(query, dns.rcode.SERVFAIL)
         servers = self.servers()
         is_back = question in self._pending and (client in servers or self._is_ours(client))
         if is_back and await self.loops.test(question, servers):
-            return refusal(query, dns.rcode.SERVFAIL)
+            return error_response(query, dns.rcode.SERVFAIL)
         if tcp:
             return await self._by_tcp(query, question, servers)
         ended, found = anyio.Event(), [b""]
 
-        def keep(reply: bytes) -> None:
-            found[0] = reply
+        def keep(response: bytes) -> None:
+            found[0] = response
             ended.set()
 
         self._begin(query, question, servers, keep)
@@ -108,14 +108,18 @@ class Forwarder:
         return found[0]
 
     def _begin(
-        self, query: bytes, question: bytes, servers: list[str], on_reply: Callable[[bytes], None]
+        self,
+        query: bytes,
+        question: bytes,
+        servers: list[str],
+        on_response: Callable[[bytes], None],
     ) -> None:
         def ended(exchange: Exchange) -> None:
-            on_reply(self._end(question, exchange))
+            on_response(self._end(question, exchange))
 
         exchange = Exchange(query, servers, time.monotonic(), self._timeout_s)
         self._pending[question] += 1
-        self._questions.begin(Question(query, exchange, ended))
+        self._queries.begin(UpstreamQuery(query, exchange, ended))
 
     async def _by_tcp(self, query: bytes, question: bytes, servers: list[str]) -> bytes:
         exchange = Exchange(query, servers, time.monotonic(), self._timeout_s)
@@ -126,19 +130,19 @@ class Forwarder:
                 if (server := exchange.next_server(now)) is None:
                     await anyio.sleep(exchange.due - now)
                     continue
-                reply: bytes | None = None
+                response: bytes | None = None
                 with anyio.move_on_after(min(TCP_S, exchange.end - now)):
-                    reply = await _ask_by_tcp(server, self._port, query)
-                if reply is None:
+                    response = await _query_by_tcp(server, self._port, query)
+                if response is None:
                     exchange.failed(server, time.monotonic())
                 else:
-                    exchange.answered(server, reply, time.monotonic())
+                    exchange.answered(server, response, time.monotonic())
         finally:
             found = self._end(question, exchange)
         return found
 
     def _end(self, question: bytes, exchange: Exchange) -> bytes:
-        """Count a query that has ended; return the reply, b"" if it was cancelled."""
+        """Count a query that has ended; return the response, b"" if it was cancelled."""
         self._pending[question] -= 1
         if not self._pending[question]:
             del self._pending[question]
@@ -149,20 +153,20 @@ class Forwarder:
         self.unanswered += exchange.reply[3] & 15 == dns.rcode.SERVFAIL
         return exchange.reply
 
-    async def _prove(self, server: str, query: bytes) -> None:
+    async def _probe(self, server: str, query: bytes) -> None:
         with suppress(OSError), connect(server, self._port) as sock:
             sock.send(query)
             await wait_readable(sock.fileno())
 
 
-async def _ask_by_tcp(server: str, port: int, query: bytes) -> bytes | None:
-    """Send a query by TCP and return the reply; None if the server does not respond."""
+async def _query_by_tcp(server: str, port: int, query: bytes) -> bytes | None:
+    """Send a query by TCP and return the response; None if the server does not respond."""
     ident = secrets.token_bytes(2)
     try:
         async with await anyio.connect_tcp(server, port) as stream:
             messages = MessageStream(stream)
             await messages.send(ident + query[2:])
-            reply = await messages.receive()
+            response = await messages.receive()
     except (OSError, anyio.EndOfStream, anyio.BrokenResourceError):
         return None
-    return reply if reply[:2] == ident else None
+    return response if response[:2] == ident else None

@@ -14,7 +14,7 @@ from anyio.abc import TaskGroup
 from weftnet.base.log import kv
 from weftnet.nameserver.answers import Answers
 from weftnet.nameserver.forwarder import Forwarder
-from weftnet.nameserver.server import Address, Served
+from weftnet.nameserver.server import Address, DnsServer
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ def explain(address: Address, error: OSError) -> str:
 
 
 class _Running(msgspec.Struct):
-    server: Served
+    server: DnsServer
     scope: anyio.CancelScope
 
 
@@ -83,7 +83,7 @@ class Listeners:
             if address in self._running:
                 continue
             try:
-                server = Served(address, self._answers, self._forwarder)
+                server = DnsServer(address, self._answers, self._forwarder)
             except OSError as err:
                 self.problems[address] = explain(address, err)
                 if before.get(address) != self.problems[address]:

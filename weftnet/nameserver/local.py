@@ -19,7 +19,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain
-from weftnet.nameserver.registry import Registry, Row
+from weftnet.nameserver.registry import NameRegistry, Row
 from weftnet.nameserver.store import NameStore
 
 log = logging.getLogger(__name__)
@@ -60,7 +60,7 @@ class LocalNames:
         self._domain = domain
         self._store = store
         self._host = host
-        self._registry = Registry(store.load())
+        self._registry = NameRegistry(store.load())
         self._saving = anyio.Lock()
         self._exposed: Collection[int] = ()
         self._undecided: set[str] = set()
@@ -69,7 +69,7 @@ class LocalNames:
         """Update the names from the attached containers and the host's exposed addresses."""
         self._exposed = exposed
         attached = {ident: one.addresses for ident, one in self._host.attached().items()}
-        for ident in self._registry.follow(attached):
+        for ident in self._registry.sync(attached):
             if ident not in self._undecided:
                 self._undecided.add(ident)
                 tasks.start_soon(self._decide, ident)
@@ -154,16 +154,16 @@ class LocalNames:
             try:
                 await anyio.to_thread.run_sync(self._store.save, changes)
             except ConfigError:
-                self._registry.put_back(changes)
+                self._registry.mark_unsaved(changes)
                 raise
 
     def _apply(self) -> None:
         """Bring this host's part of the table up to date."""
         attached = self._host.attached().items()
         ended = {ident for ident, one in attached if not any(map(_is_there, one.links))}
-        living = self._registry.living(ended, self._exposed)
+        active = self._registry.active(ended, self._exposed)
         own = {(name.hostname.lower(), *name[2:]): name for name in self._channel.table.own()}
-        wanted = {(full.lower(), ident, address): full for full, ident, address in living}
+        wanted = {(full.lower(), ident, address): full for full, ident, address in active}
         self._channel.remove([name for key, name in own.items() if key not in wanted])
         for key in wanted.keys() - own.keys():
             try:

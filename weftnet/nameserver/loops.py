@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 #: Time for which a resolver that forms a loop is not queried.
 LOOP_S: Final = 60.0
 #: Longest wait for a probe, and the shortest time between two tests.
-PROOF_S: Final = 0.5
+PROBE_S: Final = 0.5
 TEST_S: Final = 5.0
 _HEADER: Final = b"\1\0\0\1\0\0\0\0\0\0"
 _RANDOM_LEN: Final = 8
@@ -32,12 +32,12 @@ Send = Callable[[str, bytes], Awaitable[object]]
 
 
 class LoopGuard:
-    """The resolvers that form a loop. ``send`` sends a query to one of them and awaits a reply."""
+    """The resolvers that form a loop. ``send`` queries one of them and awaits the response."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
         self._until: dict[str, float] = {}
-        self._proofs: dict[bytes, str] = {}
+        self._probes: dict[bytes, str] = {}
         self._test_at = float("-inf")
 
     def looping(self) -> list[str]:
@@ -48,11 +48,11 @@ class LoopGuard:
 
     def awaits(self, question: bytes) -> bool:
         """Return whether ``question`` belongs to a probe in flight."""
-        return question in self._proofs
+        return question in self._probes
 
-    def is_proof(self, question: bytes) -> bool:
+    def is_probe(self, question: bytes) -> bool:
         """Return whether ``question`` belongs to a probe, and record the loop if it does."""
-        if (server := self._proofs.pop(question, None)) is None:
+        if (server := self._probes.pop(question, None)) is None:
             return False
         log.warning(
             "forwarding loop: a resolver of this host queries this node", extra=kv(addr=server)
@@ -65,18 +65,18 @@ class LoopGuard:
         now = time.monotonic()
         if now >= self._test_at:
             self._test_at = now + TEST_S
-            with anyio.move_on_after(PROOF_S):
+            with anyio.move_on_after(PROBE_S):
                 async with anyio.create_task_group() as tasks:
                     for server in servers:
-                        tasks.start_soon(self._prove, server, question)
+                        tasks.start_soon(self._probe, server, question)
         return bool(self.looping())
 
-    async def _prove(self, server: str, question: bytes) -> None:
+    async def _probe(self, server: str, question: bytes) -> None:
         # a resolver may forward by domain, so only the first label is replaced
         label = secrets.token_hex(_RANDOM_LEN).encode()
-        proof = bytes((len(label),)) + label + question[1 + question[0] :]
-        self._proofs[proof] = server
+        probe = bytes((len(label),)) + label + question[1 + question[0] :]
+        self._probes[probe] = server
         try:
-            await self._send(server, secrets.token_bytes(2) + _HEADER + proof)
+            await self._send(server, secrets.token_bytes(2) + _HEADER + probe)
         finally:
-            self._proofs.pop(proof, None)
+            self._probes.pop(probe, None)

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-#: The holder of names for the host's own addresses, and of names for addresses elsewhere.
+#: The owner of names for the host's own addresses, and of names for addresses elsewhere.
 EXPOSE: Final = "weave:expose"
 EXTERN: Final = "weave:extern"
 
@@ -25,8 +25,8 @@ class Row(NamedTuple):
     address: int
 
 
-class Held(msgspec.Struct):
-    """The names of one holder.
+class OwnedNames(msgspec.Struct):
+    """The names of one owner.
 
     ``is_attached`` is true for a container that this node has attached: its names end with it.
     """
@@ -35,106 +35,106 @@ class Held(msgspec.Struct):
     is_attached: bool = False
 
 
-class Registry:
-    """The names of all holders, beginning with the ``stored`` ones."""
+class NameRegistry:
+    """The names of all owners, beginning with the ``stored`` ones."""
 
-    def __init__(self, stored: Mapping[str, Held]) -> None:
-        self._held = dict(stored)
+    def __init__(self, stored: Mapping[str, OwnedNames]) -> None:
+        self._owned = dict(stored)
         self._addresses: dict[str, frozenset[int]] = {}
         self._changed: set[str] = set()
 
-    def take_changes(self) -> dict[str, Held | None]:
-        """Return the holders that have changed since the last call; those that are gone as None."""
+    def take_changes(self) -> dict[str, OwnedNames | None]:
+        """Return the owners that have changed since the last call; those that are gone as None."""
         changed, self._changed = self._changed, set()
-        return {ident: self._held.get(ident) for ident in changed}
+        return {ident: self._owned.get(ident) for ident in changed}
 
-    def put_back(self, changes: Iterable[str]) -> None:
-        """Let :meth:`take_changes` return these holders again, since they were not stored."""
+    def mark_unsaved(self, changes: Iterable[str]) -> None:
+        """Let :meth:`take_changes` return these owners again, since they were not stored."""
         self._changed.update(changes)
 
     def __contains__(self, ident: str) -> bool:
-        return ident in self._held
+        return ident in self._owned
 
     def has(self, ident: str, row: Row) -> bool:
         """Return True if an owner has this name."""
-        return ident in self._held and row in self._held[ident].rows
+        return ident in self._owned and row in self._owned[ident].rows
 
     # --- names -----------------------------------------------------------------------------------
 
     def name(self, ident: str, hostnames: Iterable[str], addresses: Collection[int]) -> None:
         """Give an attached container these names at all these addresses; there may be none."""
-        held = self._held.setdefault(ident, Held())
-        held.is_attached = True
-        held.rows |= {Row(hostname, address) for hostname in hostnames for address in addresses}
+        owned = self._owned.setdefault(ident, OwnedNames())
+        owned.is_attached = True
+        owned.rows |= {Row(hostname, address) for hostname in hostnames for address in addresses}
         self._changed.add(ident)
 
     def add(self, ident: str, row: Row) -> None:
         """Add a single name."""
-        self._held.setdefault(ident, Held()).rows.add(row)
+        self._owned.setdefault(ident, OwnedNames()).rows.add(row)
         self._changed.add(ident)
 
     def remove(self, ident: str | None, hostname: str | None, address: int | None) -> None:
         """Remove the names that match everything that is given; letter case does not count."""
         wanted = None if hostname is None else hostname.lower()
-        for holder, held in self._held.items():
+        for owner, owned in self._owned.items():
             gone = {
                 row
-                for row in held.rows
-                if ident in (None, holder)
+                for row in owned.rows
+                if ident in (None, owner)
                 and wanted in (None, row.hostname.lower())
                 and address in (None, row.address)
             }
             if gone:
-                held.rows -= gone
-                self._changed.add(holder)
+                owned.rows -= gone
+                self._changed.add(owner)
 
     def forget(self, ident: str) -> None:
         """Remove an owner."""
-        if self._held.pop(ident, None) is not None:
+        if self._owned.pop(ident, None) is not None:
             self._changed.add(ident)
 
     # --- the host --------------------------------------------------------------------------------
 
-    def follow(self, addresses: Mapping[str, frozenset[int]]) -> list[str]:
+    def sync(self, addresses: Mapping[str, frozenset[int]]) -> list[str]:
         """Update from the attached containers and their addresses; return those not yet named.
 
         A container that is not attached any more loses its names. One that gets another address has
         its names there, too, and none at an address that it has lost.
         """
-        for ident, held in list(self._held.items()):
+        for ident, owned in list(self._owned.items()):
             if ident not in addresses:
-                if held.is_attached:
+                if owned.is_attached:
                     self.forget(ident)
                 continue
-            if not held.is_attached:
-                held.is_attached = True
+            if not owned.is_attached:
+                owned.is_attached = True
                 self._changed.add(ident)
             now = addresses[ident]
             before = self._addresses.get(ident, now)
             if now != before:
-                names = {row.hostname for row in held.rows if row.address in before}
-                held.rows = {row for row in held.rows if row.address not in before - now}
+                names = {row.hostname for row in owned.rows if row.address in before}
+                owned.rows = {row for row in owned.rows if row.address not in before - now}
                 self.name(ident, names, now - before)
         self._addresses = dict(addresses)
-        return [ident for ident in addresses if ident not in self._held]
+        return [ident for ident in addresses if ident not in self._owned]
 
     def others(self) -> list[str]:
         """Return the containers that another program has attached."""
         return [
             ident
-            for ident, held in self._held.items()
-            if held.rows and not held.is_attached and ident not in (EXPOSE, EXTERN)
+            for ident, owned in self._owned.items()
+            if owned.rows and not owned.is_attached and ident not in (EXPOSE, EXTERN)
         ]
 
-    def living(self, ended: Collection[str], exposed: Collection[int]) -> set[tuple[str, str, int]]:
-        """Return name, holder and address of every active name.
+    def active(self, ended: Collection[str], exposed: Collection[int]) -> set[tuple[str, str, int]]:
+        """Return name, owner and address of every active name.
 
         ``ended`` are attached containers that have ended, ``exposed`` the host's own addresses.
         """
         return {
             (row.hostname, ident, row.address)
-            for ident, held in self._held.items()
+            for ident, owned in self._owned.items()
             if ident not in ended
-            for row in held.rows
+            for row in owned.rows
             if ident != EXPOSE or row.address in exposed
         }

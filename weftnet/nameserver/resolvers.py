@@ -19,7 +19,7 @@ from weftnet.base.text import without_mark
 log = logging.getLogger(__name__)
 
 #: Shortest time between two checks of the file.
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 _LEN_MAX: Final = 65536
 #: The server of a file that names none, as in resolver(5).
 _LOCAL: Final = "127.0.0.1"
@@ -41,17 +41,17 @@ class HostResolvers:
     def __init__(self, path: Callable[[], str]) -> None:
         self._path = path
         self._identity: tuple[int, ...] = ()
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self._found = Resolvers()
 
     def read(self, now: float) -> Resolvers:
         """Return the current content; ``now`` is monotonic, in seconds."""
-        if now >= self._looked_at + LOOK_S:
-            self._looked_at = now
-            self._look()
+        if now >= self._checked_at + CHECK_INTERVAL_S:
+            self._checked_at = now
+            self._reload()
         return self._found
 
-    def _look(self) -> None:
+    def _reload(self) -> None:
         try:
             path = self._path()
             seen = os.stat(path)  # noqa: PTH116  called for many queries

@@ -33,7 +33,7 @@ QUERIES_MAX: Final = 128
 Address = tuple[str, int]
 
 
-class Served:
+class DnsServer:
     """The server of one address; close it or use it as a context manager.
 
     Raises:
@@ -89,26 +89,26 @@ class Served:
             try:
                 query, client = receive(QUERY_LEN_MAX)
                 self.queries += 1
-                reply = kept(query)
-                if reply is None:
-                    reply = self._answers.answer(query)
-                if reply is None:
+                response = kept(query)
+                if response is None:
+                    response = self._answers.answer(query)
+                if response is None:
                     self.forwarded += 1
-                    if not self._forwarder.begin(query, partial(self._reply, client)):
+                    if not self._forwarder.begin(query, partial(self._respond, client)):
                         tasks.start_soon(self._forward, query, client)
-                elif reply:
-                    send(reply, client)
+                elif response:
+                    send(response, client)
             except BlockingIOError:
                 return
             except OSError:
                 continue  # a client that is gone, or unreachable
 
     async def _forward(self, query: bytes, client: Address) -> None:
-        self._reply(client, await self._forwarder.ask(query, client[0]))
+        self._respond(client, await self._forwarder.forward(query, client[0]))
 
-    def _reply(self, client: Address, reply: bytes) -> None:
+    def _respond(self, client: Address, response: bytes) -> None:
         with suppress(OSError):  # the client is gone, or this address
-            self._udp.sendto(reply, client)
+            self._udp.sendto(response, client)
 
     # --- TCP -------------------------------------------------------------------------------------
 
@@ -137,10 +137,10 @@ class Served:
                     with anyio.fail_after(IDLE_S):
                         query = await messages.receive()
                     self.queries += 1
-                    reply = self._answers.answer(query, tcp=True)
-                    if reply is None:
+                    response = self._answers.answer(query, tcp=True)
+                    if response is None:
                         self.forwarded += 1
-                        reply = await self._forwarder.ask(query, address[0], tcp=True)
-                    if not reply:
+                        response = await self._forwarder.forward(query, address[0], tcp=True)
+                    if not response:
                         return
-                    await messages.send(reply)
+                    await messages.send(response)

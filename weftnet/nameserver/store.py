@@ -1,6 +1,6 @@
-"""The names of this host's containers in the state file, one setting for each holder.
+"""The names of this host's containers in the state file, one setting for each owner.
 
-The value of ``names:HOLDER`` is the word ``attached`` or ``other``, and a line with a full name and
+The value of ``names:OWNER`` is the word ``attached`` or ``other``, and a line with a full name and
 its address for each name.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address
 from typing import Final
 
-from weftnet.nameserver.registry import Held, Row
+from weftnet.nameserver.registry import OwnedNames, Row
 from weftnet.state.store import SET_SETTING, StateStore
 
 _PREFIX: Final = "names:"
@@ -24,8 +24,8 @@ class NameStore:
     def __init__(self, state: StateStore) -> None:
         self._state = state
 
-    def load(self) -> dict[str, Held]:
-        """Return the names of all holders; a line that is not valid is left out.
+    def load(self) -> dict[str, OwnedNames]:
+        """Return the names of all owners; a line that is not valid is left out.
 
         Raises:
             ConfigError: the file cannot be read.
@@ -33,31 +33,31 @@ class NameStore:
         rows = self._state.rows("SELECT key, value FROM setting WHERE key GLOB 'names:*'")
         return {str(key).removeprefix(_PREFIX): _decode(str(value)) for key, value in rows}
 
-    def save(self, changes: Mapping[str, Held | None]) -> None:
-        """Write changed holders, and delete those that are None.
+    def save(self, changes: Mapping[str, OwnedNames | None]) -> None:
+        """Write changed owners, and delete those that are None.
 
         Raises:
             StateWriteError: the disk write failed; nothing was changed.
         """
         if changes:
             with self._state.change() as connection:
-                for ident, held in changes.items():
-                    _write(connection, _PREFIX + ident, held)
+                for ident, owned in changes.items():
+                    _write(connection, _PREFIX + ident, owned)
 
 
-def _write(connection: sqlite3.Connection, key: str, held: Held | None) -> None:
-    if held is None:
+def _write(connection: sqlite3.Connection, key: str, owned: OwnedNames | None) -> None:
+    if owned is None:
         connection.execute("DELETE FROM setting WHERE key = ?", (key,))
     else:
-        connection.execute(SET_SETTING, (key, _encode(held)))
+        connection.execute(SET_SETTING, (key, _encode(owned)))
 
 
-def _encode(held: Held) -> str:
-    lines = [f"{row.hostname} {IPv4Address(row.address)}" for row in sorted(held.rows)]
-    return "\n".join((_ATTACHED if held.is_attached else "other", *lines))
+def _encode(owned: OwnedNames) -> str:
+    lines = [f"{row.hostname} {IPv4Address(row.address)}" for row in sorted(owned.rows)]
+    return "\n".join((_ATTACHED if owned.is_attached else "other", *lines))
 
 
-def _decode(text: str) -> Held:
+def _decode(text: str) -> OwnedNames:
     kind, *lines = text.split("\n")
     rows = set()
     for line in lines:
@@ -66,4 +66,4 @@ def _decode(text: str) -> Held:
             rows.add(Row(hostname, int(IPv4Address(address))))
         except ValueError:
             continue
-    return Held(rows, kind == _ATTACHED)
+    return OwnedNames(rows, kind == _ATTACHED)

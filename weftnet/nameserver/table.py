@@ -32,15 +32,16 @@ ORIGIN_MAX: Final = 10_000
 ENTRIES_MAX: Final = 200_000
 
 
-class Merge(msgspec.Struct):
+class MergeResult(msgspec.Struct):
     """The result of merging entries of other routers.
 
-    ``news`` are the entries that were new or have changed. ``corrected`` are entries of this router
-    that others had in a wrong state; some of them it never had, or not since its start. ``refused``
-    is the number of entries that were not kept, ``invalid`` the first whose content was the reason.
+    ``updated`` are the entries that were new or have changed. ``corrected`` are entries of this
+    router that others had in a wrong state; some of them it never had, or not since its start.
+    ``refused`` is the number of entries that were not kept, ``invalid`` the first whose content was
+    the reason.
     """
 
-    news: list[Name] = msgspec.field(default_factory=list)
+    updated: list[Name] = msgspec.field(default_factory=list)
     corrected: list[Name] = msgspec.field(default_factory=list)
     refused: int = 0
     invalid: Name | None = None
@@ -48,10 +49,10 @@ class Merge(msgspec.Struct):
     @property
     def all(self) -> list[Name]:
         """All entries that others should receive."""
-        return self.news + self.corrected
+        return self.updated + self.corrected
 
     @property
-    def is_settled(self) -> bool:
+    def is_final(self) -> bool:
         """True if the same entries would change nothing if they came again."""
         return not (self.corrected or self.refused)
 
@@ -144,9 +145,9 @@ class NameTable:
 
     # --- other routers ---------------------------------------------------------------------------
 
-    def merge(self, entries: Iterable[tuple[Name, State]], now: int) -> Merge:
+    def merge(self, entries: Iterable[tuple[Name, State]], now: int) -> MergeResult:
         """Merge entries that another router has sent."""
-        merge = Merge()
+        merge = MergeResult()
         states = self._states
         for name, state in entries:
             known = states.get(name)
@@ -161,15 +162,15 @@ class NameTable:
                 merge.refused += 1
             elif known is None or known < state:
                 self._put(name, state)
-                merge.news.append(name)
+                merge.updated.append(name)
         return merge
 
-    def _merge_own(self, name: Name, theirs: State, merge: Merge, now: int) -> None:
-        """Merge a state of an own entry from before a restart; the current state has to win."""
+    def _merge_own(self, name: Name, theirs: State, merge: MergeResult, now: int) -> None:
+        """Merge a state of an own entry from before a restart; the current state must win."""
         ours = self._states.get(name)
         if ours is None and theirs.tombstone:
             self._put(name, theirs)
-            merge.news.append(name)
+            merge.updated.append(name)
             return
         if ours is None:
             self._put(name, State(theirs.version + 1, now))  # its container has gone meanwhile

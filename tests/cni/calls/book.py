@@ -26,7 +26,7 @@ class Book:
     """Every method as in the protocol."""
 
     def __init__(self, folder: Path, universe: str, default: str) -> None:
-        self._folder = folder
+        self._directory = folder
         self.universe = IPv4Network(universe)
         self.default_subnet = IPv4Network(default)
         self._given: dict[str, list[IPv4Interface]] = {}
@@ -48,7 +48,7 @@ class Book:
         for one in self._given.get(ident, []):
             if one.network == network:
                 return one
-        while (self._folder / "wait").exists():  # noqa: ASYNC110 - another process has the file
+        while (self._directory / "wait").exists():  # noqa: ASYNC110 - another process has the file
             await anyio.sleep(0.02)
         taken = {one.ip for ips in self._given.values() for one in ips}
         for address in network.hosts():
@@ -72,7 +72,7 @@ class Book:
         self._put(ident, cidr)
 
     async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:
-        return [] if (self._folder / "forget").exists() else list(self._given.get(ident, []))
+        return [] if (self._directory / "forget").exists() else list(self._given.get(ident, []))
 
     def refused(self, ident: str) -> list[IPv4Interface]:
         return []
@@ -90,7 +90,7 @@ class Book:
         self._release(ident, [])
 
     def _release(self, ident: str, kept: list[IPv4Interface]) -> None:
-        if (self._folder / "refuse").exists():
+        if (self._directory / "refuse").exists():
             raise NotStoredError("the disk is full")
         self._commit({**self._given, ident: kept})
 
@@ -101,10 +101,10 @@ class Book:
     def _commit(self, given: dict[str, list[IPv4Interface]]) -> None:
         given = {ident: ips for ident, ips in given.items() if ips}
         text = json.dumps({ident: [str(one) for one in ips] for ident, ips in given.items()})
-        fresh = self._folder / "book.new"
+        fresh = self._directory / "book.new"
         try:
             fresh.write_text(text)
         except OSError as err:
             raise NotStoredError(str(err)) from err
-        fresh.replace(self._folder / "book.json")
+        fresh.replace(self._directory / "book.json")
         self._given = given

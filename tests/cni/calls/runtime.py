@@ -1,4 +1,4 @@
-"""A container runtime as small as can be: calls the executable, and looks at what it made."""
+"""A container runtime as small as can be: calls the executable, and inspects what it created."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ class Node:
             host("ip", "addr", "add", address, "dev", name)
 
     def start(self) -> None:
-        """Start the service and wait until it answers."""
+        """Start the service and wait until it serves."""
         argv = [sys.executable, "-m", "tests.cni.calls.serve", str(self.folder), *self._ranges]
         self.process = subprocess.Popen(
             ["nsenter", f"--net={self.host.netns}", *argv],
@@ -260,7 +260,7 @@ class Node:
         assert not self.pending.exists() or list(self.pending.iterdir()) == []
 
     def reset(self) -> None:
-        """After a test that left something: away with all of it."""
+        """Remove everything that a test has left."""
         self.stop()
         for link in self.host_links():
             self.host.run("ip", "link", "del", link, check=False)

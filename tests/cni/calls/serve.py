@@ -1,7 +1,7 @@
 """A node's CNI service as a process in its own network namespace: ``FOLDER [UNIVERSE [DEFAULT]]``.
 
-Prints a line when it answers. ``not-ready`` in the folder is what STATUS is told. While there is a
-file ``hang`` the disk does not answer.
+Prints a line when it serves. ``not-ready`` in the folder is the problem for STATUS. While there is
+a file ``hang`` the disk hangs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import Attachment, AttachmentStore
-from weftnet.containers.recovery import prepare, settle
+from weftnet.containers.recovery import prepare, reconcile
 from weftnet.host.files import HostFiles
 from weftnet.state.store import StateStore
 
@@ -58,7 +58,7 @@ async def main(folder: Path, universe: str, default: str) -> None:
         records = AddressRecords(settings.state)
         others = Leftovers(records, state, HostFiles())
         attachments = Attachments(store, attacher, book, others)
-        await settle(found, attachments)
+        await reconcile(found, attachments)
         service = CniService(settings, attachments, records, readiness=readiness)
         held.callback(service.close)
         async with anyio.create_task_group() as tasks:

@@ -34,7 +34,7 @@ def bridge_address(node: Node, bridge: str = "weave") -> str:
 
 
 @pytest.mark.parametrize("version", SUPPORTED)
-def test_every_version_has_its_shape(node: Node, pod: Pod, version: str) -> None:
+def test_result_format_of_every_version(node: Node, pod: Pod, version: str) -> None:
     config = node.config(cniVersion=version)
     result = node.call("ADD", config, pod).result
     check_result(result, version)
@@ -43,7 +43,7 @@ def test_every_version_has_its_shape(node: Node, pod: Pod, version: str) -> None
     node.call("DEL", config, pod).nothing()
 
 
-def test_without_version_it_is_the_oldest(node: Node, pod: Pod) -> None:
+def test_missing_version_means_the_oldest(node: Node, pod: Pod) -> None:
     check_result(node.call("ADD", node.config(cniVersion=None), pod).result, "0.1.0")
     node.call("DEL", node.config(cniVersion=None), pod).nothing()
 
@@ -114,7 +114,7 @@ def test_masquerading_is_refused_by_key_and_value(node: Node, pod: Pod) -> None:
     assert "ipMasq: true" in error["msg"]
 
 
-def test_bandwidth_is_another_plugins(node: Node, pod: Pod) -> None:
+def test_bandwidth_is_left_to_its_plugin(node: Node, pod: Pod) -> None:
     config = node.config(runtimeConfig={"bandwidth": {"ingressRate": 1000}})
     assert node.call("ADD", config, pod).code == 2
 
@@ -165,7 +165,7 @@ def test_static_address(node: Node, pod: Pod, ask: str) -> None:
     node.call("DEL", None, pod).nothing()
 
 
-def test_static_address_that_another_has(node: Node, pod: Pod) -> None:
+def test_static_address_in_use(node: Node, pod: Pod) -> None:
     other = node.pod("static-other")
     config = node.config(runtimeConfig={"ips": ["10.32.200.8/16"]})
     node.call("ADD", config, other).result  # noqa: B018
@@ -190,7 +190,7 @@ def test_pod_is_recorded(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.parametrize("ipam", [None, {}, {"type": ""}, {"type": "weave-ipam"}])
-def test_weave_ipam_said_or_not(node: Node, pod: Pod, ipam: dict[str, Any] | None) -> None:
+def test_weave_ipam_is_the_default(node: Node, pod: Pod, ipam: dict[str, Any] | None) -> None:
     node.call("ADD", node.config(ipam=ipam), pod).result  # noqa: B018
     assert node.book()[pod.container] == pod.addresses()
     node.call("DEL", node.config(ipam=ipam), pod).nothing()
@@ -280,14 +280,14 @@ def test_bad_record_keys(node: Node, pod: Pod, ipam: dict[str, Any]) -> None:
 # --- twice, and several ---------------------------------------------------------------------------
 
 
-def test_add_twice_is_the_same_answer(node: Node, pod: Pod) -> None:
+def test_repeated_add_returns_the_same_result(node: Node, pod: Pod) -> None:
     first = node.call("ADD", None, pod).result
     assert node.call("ADD", None, pod).result == first
     assert len(node.host_links()) == 1
     node.call("DEL", None, pod).nothing()
 
 
-def test_an_interface_of_somebody_elses(node: Node, pod: Pod) -> None:
+def test_an_unmanaged_interface_is_a_conflict(node: Node, pod: Pod) -> None:
     pod.run("ip", "link", "add", "eth0", "type", "bridge")
     assert node.call("ADD", None, pod).code == 101
     assert pod.links() == {"lo", "eth0"}
@@ -372,7 +372,7 @@ def test_netns_that_is_gone(node: Node, pod: Pod) -> None:
     assert node.book().get(pod.container) is None
 
 
-def test_netns_that_is_none(node: Node, pod: Pod, tmp_path: Path) -> None:
+def test_path_that_is_not_a_netns(node: Node, pod: Pod, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for path in (str(tmp_path / "file"), "/dev/null", f"/proc/{os.getpid()}/ns/mnt"):
         assert node.call("ADD", None, pod, CNI_NETNS=path).code == 8
@@ -410,7 +410,7 @@ def test_dhcp_needs_the_interface_first(node: Node, pod: Pod) -> None:
     assert (error["code"], error["msg"]) == (2, 'unsupported field ipam.type: "dhcp"')
 
 
-def test_nothing_free(node: Node, pod: Pod) -> None:
+def test_pool_exhausted(node: Node, pod: Pod) -> None:
     config = node.config(ipam={"subnet": "10.32.80.0/30", "routes": []})
     fillers = [node.pod(f"filler{number}") for number in range(2)]
     for one in fillers:
@@ -421,8 +421,8 @@ def test_nothing_free(node: Node, pod: Pod) -> None:
 
 
 @pytest.mark.parametrize("obstacle", ["wait", "hang"])
-def test_who_waits_until_the_timeout_hears_for_what(node: Node, pod: Pod, obstacle: str) -> None:
-    """For an address, or for a disk that does not answer, which nothing interrupts."""
+def test_a_timeout_names_its_cause(node: Node, pod: Pod, obstacle: str) -> None:
+    """For an address, or for a disk that hangs, which nothing interrupts."""
     (node.folder / obstacle).touch()
     (node.folder / "not-ready").write_text("as the node says")
     try:
@@ -437,7 +437,7 @@ def test_who_waits_until_the_timeout_hears_for_what(node: Node, pod: Pod, obstac
     assert "eth0" not in pod.links()
 
 
-def test_waiting_for_an_address_stops_nobody_else(node: Node, pod: Pod) -> None:
+def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> None:
     others = [node.pod(f"waiter{number}") for number in range(12)]
     node.call("ADD", None, pod).result  # noqa: B018
     (node.folder / "wait").touch()
@@ -469,19 +469,19 @@ def test_waiting_for_an_address_stops_nobody_else(node: Node, pod: Pod) -> None:
 @pytest.mark.parametrize(
     ("version", "plugin"), [("0.3.2", "weave-net"), ("2.0.0", "weave-ipam"), ("1", "weave-net")]
 )
-def test_version_that_nobody_knows(node: Node, pod: Pod, version: str, plugin: str) -> None:
+def test_unsupported_version(node: Node, pod: Pod, version: str, plugin: str) -> None:
     assert node.call("ADD", node.config(cniVersion=version), pod, plugin=plugin).code == 1
 
 
 @pytest.mark.parametrize("stdin", [b"", b"{", b"[]", b"null", b"\xff", b"[" * 100_000])
-def test_configuration_that_is_no_json(node: Node, pod: Pod, stdin: bytes) -> None:
+def test_configuration_that_is_not_json(node: Node, pod: Pod, stdin: bytes) -> None:
     # nothing of it can say where the service listens; CHECK does not wait for one
     result = node.call("CHECK", stdin, pod)
     assert result.code in (6, 11)
 
 
 @pytest.mark.parametrize("stdin", [b'"name":"x"', b'"name": {}', b'"mtu": "x", "name": "a"', b'"x'])
-def test_configuration_that_is_wrong(node: Node, pod: Pod, stdin: bytes) -> None:
+def test_invalid_configuration(node: Node, pod: Pod, stdin: bytes) -> None:
     sock = json.dumps(str(node.folder / "cni.sock")).encode()
     given = b'{"cniVersion":"1.0.0","routerSocket":' + sock + b"," + stdin + b',"bridge": 5}'
     assert node.call("ADD", given, pod).code in (6, 7)

@@ -19,18 +19,18 @@ CONFIG = parse_weave_net(
 THERE = Bridge("02:00:00:00:00:01")
 
 
-def _bridges(*looks: Bridge) -> Bridges:
-    """Answer as the kernel does, another way each time."""
-    answers = list(looks)
+def _bridges(*lookups: Bridge) -> Bridges:
+    """Return one of these lookup results at each request."""
+    remaining = list(lookups)
 
     async def work(_: Callable[[], Any]) -> Any:
-        return answers.pop(0)
+        return remaining.pop(0)
 
     return Bridges(cast("RouteSocket", None), work)
 
 
 @pytest.mark.anyio
-async def test_a_bridge_that_came_since_the_last_look_is_seen() -> None:
+async def test_a_bridge_created_since_the_last_lookup_is_found() -> None:
     await await_bridge(_bridges(Bridge(), THERE), CONFIG, "weave", lambda: None)
 
 

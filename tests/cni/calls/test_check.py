@@ -16,7 +16,7 @@ pytestmark = pytest.mark.netns
 
 @pytest.fixture
 def result(node: Node, pod: Pod) -> dict[str, Any]:
-    """Return the answer to ADD for the container, which the test removes."""
+    """Return the result of ADD for the container, which the test removes."""
     return node.call("ADD", None, pod).result
 
 
@@ -164,7 +164,7 @@ def test_status_not_ready(node: Node) -> None:
         (node.folder / "not-ready").unlink()
 
 
-def test_status_forgives_a_node_that_has_served(node: Node) -> None:
+def test_status_succeeds_within_the_grace_period(node: Node) -> None:
     config = node.config(cniVersion="1.1.0")
     node.call("STATUS", config).nothing()
     (node.folder / "not-ready").write_text("the router is not ready")
@@ -249,7 +249,7 @@ def test_gc_without_its_key_does_nothing(node: Node, pod: Pod) -> None:
     node.call("DEL", None, pod).nothing()
 
 
-def test_gc_goes_on_after_errors(node: Node, pod: Pod) -> None:
+def test_gc_continues_after_errors(node: Node, pod: Pod) -> None:
     other = node.pod("gc-second")
     for one in (pod, other):
         node.call("ADD", None, one).result  # noqa: B018

@@ -15,14 +15,14 @@ from weftnet.cni.request import Request
 pytestmark = pytest.mark.netns
 
 
-def test_everything_goes(node: Node, pod: Pod) -> None:
+def test_del_removes_interface_address_and_record(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     node.call("DEL", None, pod).nothing()
     assert pod.links() == {"lo"}
     node.audit()
 
 
-def test_twice(node: Node, pod: Pod) -> None:
+def test_repeated_del(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     node.call("DEL", None, pod).nothing()
     node.call("DEL", None, pod).nothing()
@@ -80,7 +80,7 @@ def test_records_of_a_lost_disk(node: Node, pod: Pod) -> None:
     node.call("DEL", None, pod).nothing()
 
 
-def test_ipam_that_refuses_is_asked_again_later(node: Node, pod: Pod) -> None:
+def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     (node.folder / "refuse").touch()
     try:
@@ -136,7 +136,7 @@ def test_file_that_appears_while_the_service_runs(node: Node, pod: Pod) -> None:
     until(lambda: not list(node.pending.iterdir()), "taken up")
 
 
-def test_add_after_a_release_that_waits_is_a_new_one(node: Node, pod: Pod) -> None:
+def test_add_runs_the_pending_release_first(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     node.stop()
     node.call("DEL", None, pod).nothing()
@@ -151,7 +151,7 @@ def test_add_after_a_release_that_waits_is_a_new_one(node: Node, pod: Pod) -> No
     node.call("DEL", None, pod).nothing()
 
 
-def test_down_and_the_disk_is_no_help(node: Node, pod: Pod) -> None:
+def test_del_fails_if_the_node_is_down_and_the_disk_unwritable(node: Node, pod: Pod) -> None:
     config = node.config(
         routerSocket=str(node.folder / "nobody.sock"), pendingDir="/proc/nowhere/pending"
     )
@@ -160,7 +160,7 @@ def test_down_and_the_disk_is_no_help(node: Node, pod: Pod) -> None:
     assert "/proc/nowhere/pending" in error["details"]
 
 
-def test_files_that_are_no_releases_stay(node: Node, pod: Pod) -> None:
+def test_unrelated_files_in_the_pending_directory_stay(node: Node, pod: Pod) -> None:
     node.stop()
     node.pending.mkdir(parents=True, exist_ok=True)
     (node.pending / "readme").write_text("hello")

@@ -17,7 +17,7 @@ from tests.cni.calls.shapes import check_result
 
 pytestmark = pytest.mark.netns
 
-#: Writes down how it was called, and answers with what lies in its folder.
+#: Records how it was called, and prints the response from its directory.
 RECORDER = """#!/bin/sh
 folder=$(dirname "$0")
 echo "$CNI_COMMAND $CNI_CONTAINERID $CNI_IFNAME ${CNI_ARGS-none} ${SECRET-none}" >> "$folder/calls"
@@ -30,7 +30,7 @@ ADDRESS = {"cniVersion": "1.0.0", "ips": [{"address": "10.50.0.5/24", "gateway":
 
 
 class Recorder:
-    """An IPAM plugin called ``recorder`` whose answers the test chooses."""
+    """An IPAM plugin called ``recorder`` whose responses the test chooses."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -99,7 +99,7 @@ def test_its_error_is_passed_up(
     assert pod.links() == {"lo"}
 
 
-def test_it_fails_without_a_word_on_stdout(
+def test_a_plugin_fails_without_output(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
     recorder.answer("ADD", "", 3)
@@ -136,7 +136,7 @@ def test_no_path(node: Node, pod: Pod, config: dict[str, Any]) -> None:
     assert node.call("ADD", config, pod, CNI_PATH=None).code == 4
 
 
-def test_result_with_interfaces_is_no_ipams(
+def test_an_ipam_result_with_interfaces_is_refused(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
     recorder.answer("ADD", {**ADDRESS, "interfaces": [{"name": "eth0"}]})

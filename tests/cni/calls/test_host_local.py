@@ -143,7 +143,7 @@ def test_requested_address(node: Node, pod: Pod, config: Config, plugin: str, as
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
 @pytest.mark.parametrize("address", ["10.60.0.1", "10.99.0.1", "10.60.0.2"])
-def test_requested_address_that_cannot_be(
+def test_invalid_requested_address(
     node: Node, pod: Pod, config: Config, plugin: str, address: str, folder: Path
 ) -> None:
     other = node.pod("holder")
@@ -175,7 +175,7 @@ def test_requested_address_that_cannot_be(
         {"routes": []},
     ],
 )
-def test_ranges_that_cannot_be(node: Node, pod: Pod, config: Config, ipam: dict[str, Any]) -> None:
+def test_invalid_ranges(node: Node, pod: Pod, config: Config, ipam: dict[str, Any]) -> None:
     assert node.call("ADD", config(**ipam), pod, plugin=OURS).code == 7
     node.call("ADD", config(**ipam), pod, plugin=THEIRS).error  # noqa: B018
 
@@ -210,7 +210,7 @@ def test_files(node: Node, pod: Pod, config: Config, plugin: str, folder: Path) 
 
 
 @pytest.mark.parametrize(("first", "second"), [(OURS, THEIRS), (THEIRS, OURS)])
-def test_either_goes_on_where_the_other_was(
+def test_files_are_compatible_with_the_reference_plugin(
     node: Node, config: Config, folder: Path, first: str, second: str
 ) -> None:
     given = config(
@@ -240,7 +240,9 @@ def test_either_goes_on_where_the_other_was(
     assert left == {"lock", "last_reserved_ip.0", "last_reserved_ip.1", "last_reserved_ip.2"}
 
 
-def test_both_choose_alike(node: Node, config: Config, tmp_path: Path) -> None:
+def test_allocation_order_matches_the_reference_plugin(
+    node: Node, config: Config, tmp_path: Path
+) -> None:
     ranges = [
         [
             {"subnet": "10.60.0.0/29", "rangeStart": "10.60.0.4", "gateway": "10.60.0.5"},
@@ -314,9 +316,7 @@ def test_check(node: Node, pod: Pod, config: Config, plugin: str) -> None:
     node.call("CHECK", given, pod, plugin=plugin).nothing()
 
 
-def test_many_at_once_beside_one_who_holds_the_lock(
-    node: Node, config: Config, folder: Path
-) -> None:
+def test_concurrent_calls_while_the_lock_is_held(node: Node, config: Config, folder: Path) -> None:
     first = node.pod("lock-first")
     node.call("ADD", config(), first, plugin=OURS).result  # noqa: B018
     pods = [node.pod(f"lock{number}") for number in range(70)]
@@ -332,7 +332,7 @@ def test_many_at_once_beside_one_who_holds_the_lock(
     assert len(given) == len(pods)
 
 
-def test_a_failing_set_gives_back_what_others_gave(
+def test_a_failing_set_releases_the_addresses_of_the_others(
     node: Node, pod: Pod, config: Config, folder: Path
 ) -> None:
     small = {"subnet": "10.61.0.0/30", "rangeEnd": "10.61.0.1"}
@@ -371,7 +371,7 @@ def test_status_of_a_full_range(node: Node, pod: Pod, config: Config) -> None:
     assert node.call("STATUS", given, plugin=OURS).code == 50
 
 
-def test_folder_that_cannot_be(node: Node, pod: Pod, config: Config, tmp_path: Path) -> None:
+def test_unusable_directory(node: Node, pod: Pod, config: Config, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     given = config(subnet=SUBNET, dataDir=str(tmp_path / "file"))
     assert node.call("ADD", given, pod, plugin=OURS).code == 5
@@ -419,7 +419,7 @@ def test_first_container_gives_the_bridge_its_gateway(
 # --- inside the node's own range ------------------------------------------------------------------
 
 
-def test_an_address_of_the_nodes_range_is_nobody_elses(
+def test_an_address_in_the_nodes_range_is_claimed(
     node: Node, pod: Pod, config: Config, folder: Path
 ) -> None:
     given = config(subnet="10.32.250.0/24", routes=[])

@@ -10,7 +10,7 @@ import pytest
 
 from weftnet.base.errors import CniError
 from weftnet.cni.config import parse_base
-from weftnet.cni.delegate import Foreign
+from weftnet.cni.delegate import DelegatedIpam
 from weftnet.cni.environment import parse_environment
 from weftnet.cni.hostlocal.plugin import HostLocal
 from weftnet.cni.plugin import Call
@@ -52,7 +52,7 @@ async def test_host_local_keeps_its_files_on_the_host(tmp_path: Path, data_dir: 
     assert not (folder / "10.60.0.2").exists()
 
 
-async def test_what_is_no_path_is_refused_as_ever(tmp_path: Path) -> None:
+async def test_an_invalid_path_is_refused(tmp_path: Path) -> None:
     local = HostLocal(HostFiles(str(tmp_path)))
     for wrong in ("relative", 5):
         with pytest.raises(CniError, match="dataDir"):
@@ -65,7 +65,7 @@ async def test_other_plugins_run_in_the_hosts_root(tmp_path: Path) -> None:
     plugin.write_text(f"#!/bin/sh\nls -d /proc/self/root >&2\necho '{json.dumps(answer)}'\n")
     plugin.chmod(0o755)
     # another way to say "/": chroot has to be called, and what it runs has to be found
-    foreign = Foreign("plugin", HostFiles("/proc/self/root"))
+    foreign = DelegatedIpam("plugin", HostFiles("/proc/self/root"))
     call = _call("ADD", {"type": "plugin"}, f"/none:{tmp_path}")
     result = await foreign.add(call)
     assert [str(ip.address) for ip in result.ips] == ["10.50.0.5/24"]

@@ -11,7 +11,7 @@ import pytest
 from tests.cni.calls.runtime import Node, Pod
 from tests.containers.runtimes.cri.served import FakeRuntime, hosted
 from tests.control.processes import until
-from weftnet.cni.orphans import PodCalls, ask_runtimes
+from weftnet.cni.orphans import SandboxWatch, query_sandboxes
 from weftnet.cni.releases import GRACE_S, PendingReleases
 from weftnet.cni.request import Request
 from weftnet.containers.runtimes.names import CRI_VARIABLE
@@ -30,26 +30,26 @@ def call(container: str, arguments: str = POD) -> Request:
 
 
 class Followed:
-    """A node's pods, and the sandboxes that its runtimes tell."""
+    """A node's pods, and the sandboxes that its runtimes report."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
+        self._directory = folder
         self.told: set[str] | None = set()
         (folder / "pending").mkdir(exist_ok=True)
-        self.calls = PodCalls(folder / "pods", folder / "pending", self._tell)
+        self.calls = SandboxWatch(folder / "pods", folder / "pending", self._tell)
 
     async def _tell(self) -> set[str] | None:
         return self.told
 
     def look(self, now: float) -> list[str]:
-        """Look, and return whose releases wait."""
-        anyio.run(self.calls.look, now)
-        entries = anyio.run(PendingReleases(self._folder / "pending").entries)
+        """Poll, and return the containers with pending releases."""
+        anyio.run(self.calls.poll, now)
+        entries = anyio.run(PendingReleases(self._directory / "pending").entries)
         assert {entry.request.variables["CNI_COMMAND"] for entry in entries} <= {"DEL"}
         return sorted(entry.request.variables["CNI_CONTAINERID"] for entry in entries)
 
 
-def test_two_answers_without_a_sandbox(tmp_path: Path) -> None:
+def test_a_sandbox_missing_in_two_polls_is_released(tmp_path: Path) -> None:
     one = Followed(tmp_path)
     for name in ("lives", "gone", "ended", "back"):
         one.calls.begin(call(name), None)
@@ -67,7 +67,7 @@ def test_two_answers_without_a_sandbox(tmp_path: Path) -> None:
     assert again.look(GRACE_S) == ["back", "gone"]
 
 
-def test_no_answer_releases_nothing(tmp_path: Path) -> None:
+def test_a_failed_poll_releases_nothing(tmp_path: Path) -> None:
     one = Followed(tmp_path)
     one.calls.begin(call("gone"), None)
     assert one.look(0) == []
@@ -75,20 +75,20 @@ def test_no_answer_releases_nothing(tmp_path: Path) -> None:
     assert one.look(10 * GRACE_S) == []
 
 
-def test_runtimes_are_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     socket = tmp_path / "cri.sock"
     monkeypatch.setenv(CRI_VARIABLE, f"unix://{socket}")
-    assert anyio.run(ask_runtimes, str) is None, "nobody serves there"
+    assert anyio.run(query_sandboxes, str) is None, "nobody serves there"
     with FakeRuntime(socket, **hosted(web="a1", db="b2")):
-        assert anyio.run(ask_runtimes, str) == {"a1", "b2"}
-        assert anyio.run(ask_runtimes, lambda path: f"/nowhere{path}") is None
+        assert anyio.run(query_sandboxes, str) == {"a1", "b2"}
+        assert anyio.run(query_sandboxes, lambda path: f"/nowhere{path}") is None
     with FakeRuntime(tmp_path / "docker.sock"):
         monkeypatch.setenv(CRI_VARIABLE, f"unix://{tmp_path}/docker.sock")
-        assert anyio.run(ask_runtimes, str) is None, "none speaks the CRI"
+        assert anyio.run(query_sandboxes, str) is None, "none speaks the CRI"
 
 
 @pytest.mark.netns
-def test_a_pod_is_followed_from_add_to_del(node: Node, pod: Pod) -> None:
+def test_a_pod_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
     folder = node.folder / "state" / "cni-pods"
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0
     (file,) = folder.iterdir()

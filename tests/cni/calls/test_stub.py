@@ -1,4 +1,4 @@
-"""The executable by itself: what it does when control is silent, odd or away; and any bytes."""
+"""The stub alone: what it does when control hangs, misbehaves or is down; and any bytes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def call(
 
 @contextlib.contextmanager
 def control(folder: Path, serve: Callable[[socket.socket], None]) -> Iterator[Path]:
-    """Something that answers one call."""
+    """Serve one call, in place of control."""
     path = folder / "cni.sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(path))
@@ -89,7 +89,7 @@ def test_it_is_static_and_knows_our_versions() -> None:
     assert shown == {"cniVersion": NEWEST, "supportedVersions": list(SUPPORTED)}
 
 
-def test_what_is_handed_over(tmp_path: Path) -> None:
+def test_request_contents(tmp_path: Path) -> None:
     seen: list[tuple[Request, list[int]]] = []
 
     def serve(sock: socket.socket) -> None:
@@ -110,7 +110,7 @@ def test_what_is_handed_over(tmp_path: Path) -> None:
     os.close(fd)
 
 
-def test_large_answer_and_configuration(tmp_path: Path) -> None:
+def test_large_response_and_configuration(tmp_path: Path) -> None:
     def serve(sock: socket.socket) -> None:
         request, _ = receive(sock)
         sock.sendall(answer(0, request.config * 2))
@@ -131,7 +131,7 @@ def test_large_answer_and_configuration(tmp_path: Path) -> None:
         struct.pack(">IBI", 5, 0, 1),
     ],
 )
-def test_answers_that_are_none(tmp_path: Path, said: bytes) -> None:
+def test_malformed_responses(tmp_path: Path, said: bytes) -> None:
     def serve(sock: socket.socket) -> None:
         receive(sock)
         sock.sendall(said)
@@ -140,7 +140,7 @@ def test_answers_that_are_none(tmp_path: Path, said: bytes) -> None:
         assert call(config(path)).code == 11
 
 
-def test_silence_ends_with_the_timeout(tmp_path: Path) -> None:
+def test_no_response_times_out(tmp_path: Path) -> None:
     def serve(sock: socket.socket) -> None:
         receive(sock)
         sock.recv(1)  # until the stub has gone
@@ -160,7 +160,7 @@ def test_add_waits_for_a_node_that_is_being_launched(tmp_path: Path) -> None:
     with ThreadPoolExecutor() as pool, RunLock(tmp_path / "router.sock"):
         given = config(tmp_path / "cni.sock", timeout=24, pendingDir=str(tmp_path))
         adding = pool.submit(call, given)
-        # nobody else waits: a DEL is written down, and STATUS has its answer
+        # no other command waits: a DEL is stored as pending, and STATUS returns at once
         begin_s = time.monotonic()
         call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0").nothing()
         assert call(given, CNI_COMMAND="STATUS").code == 50
@@ -180,7 +180,7 @@ def test_add_gives_up_soon_where_nothing_is_launched(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["/nowhere/cni.sock", "/etc/passwd", "/" + "x" * 200])
-def test_nobody_is_there(path: str) -> None:
+def test_control_is_down(path: str) -> None:
     error = call(config(Path(path), timeout=0.1)).error
     assert error["code"] == 11
     assert path in error["details"]
@@ -198,13 +198,13 @@ def test_no_command() -> None:
     assert (error["code"], "CNI_COMMAND" in error["msg"]) == (4, True)
 
 
-def test_too_much() -> None:
+def test_oversized_input() -> None:
     assert call(b" " * (1 << 20) + b"{}").code == 6
     long: dict[str, Any] = {f"CNI_{number}": "x" * 100_000 for number in range(3)}
     assert call(b"{}", **long).code == 4
 
 
-def test_del_writes_the_whole_request_down(tmp_path: Path) -> None:
+def test_del_stores_the_whole_request(tmp_path: Path) -> None:
     folder = tmp_path / "a" / "b"
     given = config(tmp_path / "none", pendingDir=str(folder))
     outcome = call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0")

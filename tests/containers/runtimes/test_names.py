@@ -23,11 +23,11 @@ from weftnet.containers.runtimes import names as containers
 from weftnet.containers.runtimes.docker import User
 from weftnet.containers.runtimes.names import Container, UnknownContainerError, find, look_up
 
-#: Answers as Docker and podman do, on a Unix socket; as Docker 29 it refuses old versions.
+#: Responds as Docker and podman do, on a Unix socket; as Docker 29 it refuses old versions.
 _SCRIPT = """
 import json, re, socketserver, sys
 from http.server import BaseHTTPRequestHandler
-path, known, trouble = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3]
+path, known, error = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3]
 class Handler(BaseHTTPRequestHandler):
     def address_string(self): return ""
     def log_message(self, *_): pass
@@ -36,8 +36,8 @@ class Handler(BaseHTTPRequestHandler):
         found = known.get(self.path.split("/")[-2])
         if version and int(version[1]) < 44:
             status, found = 400, {"message": "client version is too old"}
-        elif trouble:
-            status, found = 500, {"message": trouble}
+        elif error:
+            status, found = 500, {"message": error}
         else:
             status = 200 if found else 404
         body = json.dumps(found or {"message": "No such container"}).encode()
@@ -52,9 +52,9 @@ server.serve_forever()
 
 
 @contextmanager
-def docker_at(path: Path, containers: dict[str, Any], trouble: str = "") -> Iterator[None]:
-    """Run a Docker API that knows these containers, or that reports ``trouble``."""
-    argv = [sys.executable, "-c", _SCRIPT, str(path), json.dumps(containers), trouble]
+def docker_at(path: Path, containers: dict[str, Any], error: str = "") -> Iterator[None]:
+    """Run a Docker API that knows these containers, or that reports ``error``."""
+    argv = [sys.executable, "-c", _SCRIPT, str(path), json.dumps(containers), error]
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as server:
         assert server.stdout is not None
         assert server.stdout.readline() == b"ready\n"
@@ -65,14 +65,14 @@ def docker_at(path: Path, containers: dict[str, Any], trouble: str = "") -> Iter
             path.unlink()
 
 
-def podman_at(folder: Path, known: str, trouble: str = "") -> Path:
-    """Write a command podman that knows one container, or that fails with ``trouble``."""
+def podman_at(folder: Path, known: str, error: str = "") -> Path:
+    """Write a command podman that knows one container, or that fails with ``error``."""
     tool = folder / "podman"
     found = '[{"Id": "89", "State": {"Pid": 7}}]'
     tool.write_text(
         "#!/bin/sh\n"
         '[ "$1" != ps ] || exit 0\n'
-        f'[ -z "{trouble}" ] || {{ echo "Error: {trouble}" >&2; exit 125; }}\n'
+        f'[ -z "{error}" ] || {{ echo "Error: {error}" >&2; exit 125; }}\n'
         f"case \"$*\" in *' {known}') echo '{found}' ;; 'container exists '*) exit 1 ;;\n"
         "*) echo 'Error: no such container' >&2; exit 125 ;; esac\n"
     )
@@ -125,29 +125,27 @@ def test_named_namespaces_and_docker(host: Path) -> None:
 
 def test_a_refusal_is_not_an_unknown_container(host: Path) -> None:
     podman, docker = host / "podman_socket", host / "docker_socket"
-    trouble = "multiple IDs found with provided prefix: 01"
+    error = "multiple IDs found with provided prefix: 01"
     known = {"web1": {"Id": "01", "State": {"Pid": 7}}}
-    with docker_at(docker, {}, trouble):
+    with docker_at(docker, {}, error):
         with pytest.raises(ConfigError) as caught:
             look_up("01")
         assert not isinstance(caught.value, UnknownContainerError)
-        assert f'container "01" cannot be looked up: {docker} says "{trouble}"; ' in str(
-            caught.value
-        )
+        assert f'container "01" cannot be looked up: {docker} says "{error}"; ' in str(caught.value)
         with docker_at(podman, known):
             assert find("web1").ident == "01"
-    with docker_at(podman, {}, trouble), docker_at(docker, known):
+    with docker_at(podman, {}, error), docker_at(docker, known):
         assert find("web1").ident == "01"
-    trouble = "cni support is not enabled in this build, only netavark"
-    tool = podman_at(host, "none", trouble)
-    with pytest.raises(ConfigError, match=f'{tool} says "Error: {trouble}"'):
+    error = "cni support is not enabled in this build, only netavark"
+    tool = podman_at(host, "none", error)
+    with pytest.raises(ConfigError, match=f'{tool} says "Error: {error}"'):
         look_up("web1")
 
 
 @pytest.mark.usefixtures("_collected")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # the HTTP library's
-def test_sockets_that_nobody_serves(host: Path) -> None:
+def test_sockets_without_a_server(host: Path) -> None:
     dead = host / "docker_socket"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(dead))
@@ -167,7 +165,7 @@ def test_sockets_of_the_environment(host: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("place", ["podman/podman.sock", "docker.sock"])
-def test_rootless_containers_of_whoever_runs_sudo(
+def test_rootless_containers_of_the_sudo_user(
     host: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
     nobody = pwd.getpwnam("nobody")
@@ -205,7 +203,7 @@ def test_podman_by_its_command(host: Path) -> None:
     assert asked("none") == f"ip netns, {tool}"
 
 
-def test_what_is_no_name(host: Path) -> None:
+def test_invalid_names(host: Path) -> None:
     for name in ("", "/", "a/", "/a", "a/b/c", "ä", "a b", "a\n", "../x", "-x", "x" * 201):
         with pytest.raises(ConfigError, match="container id"):
             look_up(name)
@@ -229,7 +227,7 @@ def test_pods_come_last(host: Path) -> None:
         assert asked("default/none") == f"{first}, {second}"
 
 
-def test_one_that_fails_is_passed_over_and_told(host: Path) -> None:
+def test_a_failing_runtime_is_skipped_and_reported(host: Path) -> None:
     with (
         FakeRuntime(host / "cri1", ListPodSandbox=b"\xff"),
         FakeRuntime(host / "cri2", **hosted(db="b3")),
@@ -239,7 +237,7 @@ def test_one_that_fails_is_passed_over_and_told(host: Path) -> None:
         assert asked("none") == told
 
 
-def test_the_users_own_place(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cri_socket_of_the_environment(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own = host / "a place %41#1?"
     with FakeRuntime(host / "cri1", **hosted(db="b3")), FakeRuntime(own, **hosted(db="c3")):
         for endpoint in (f"unix://{own}", str(own)):
@@ -260,21 +258,21 @@ def test_a_pod_that_does_not_run(host: Path) -> None:
 
 
 def test_a_pod_on_the_hosts_network(host: Path) -> None:
-    answers = hosted(db="b3") | {"PodSandboxStatus": status(network=2)}
-    with FakeRuntime(host / "cri1", **answers), pytest.raises(ConfigError, match="host's own"):
+    responses = hosted(db="b3") | {"PodSandboxStatus": status(network=2)}
+    with FakeRuntime(host / "cri1", **responses), pytest.raises(ConfigError, match="host's own"):
         look_up("db")
 
 
-def test_dockers_adapter_does_not_tell_the_namespace(host: Path) -> None:
-    answers = hosted(db="b3") | {"PodSandboxStatus": status()}
-    with FakeRuntime(host / "cri1", **answers):
+def test_cri_dockerd_does_not_report_the_namespace(host: Path) -> None:
+    responses = hosted(db="b3") | {"PodSandboxStatus": status()}
+    with FakeRuntime(host / "cri1", **responses):
         with pytest.raises(ConfigError, match="does not report its network namespace"):
             look_up("db")
         with docker_at(host / "docker_socket", {"b3": {"Id": "b3", "State": {"Pid": 7}}}):
             assert find("db") == Container("b3", "/proc/7/ns/net", "default/db")
 
 
-def test_a_runtime_may_say_anything(host: Path) -> None:
+def test_runtime_output_is_validated(host: Path) -> None:
     with (
         FakeRuntime(host / "cri1", **hosted(db="../b3")),
         pytest.raises(ConfigError, match="container id"),

@@ -28,18 +28,18 @@ _TIMEOUT_S: Final = 10.0
 #: podman's exit codes: 125 for a command that failed, and 1 if ``container exists`` finds none.
 _FAILED: Final = 125
 _UNKNOWN: Final = 1
-_SAID_LEN_MAX: Final = 300
+_MESSAGE_LEN_MAX: Final = 300
 
 
-class NoAnswerError(WeftError):
+class NoResponseError(WeftError):
     """A runtime that does not respond; the message is a phrase for a longer one."""
 
 
-class SocketDeniedError(NoAnswerError):
+class SocketDeniedError(NoResponseError):
     """A runtime's socket that this user may not open."""
 
 
-class RefusalError(WeftError):
+class InspectError(WeftError):
     """A runtime's error on inspecting a container; the message is the runtime's own."""
 
 
@@ -64,43 +64,43 @@ class User(msgspec.Struct, frozen=True):
         return cls(entry.pw_name, entry.pw_uid, entry.pw_gid, Path(entry.pw_dir))
 
     def runtime_folder(self, users: Path) -> Path:
-        """Return the folder of this user's sockets; ``users`` is the folder /run/user."""
+        """Return the directory of this user's sockets; ``users`` is the directory /run/user."""
         return users / str(self.uid)
 
 
-def ask_socket(socket: Path, name: str) -> dict[str, Any] | None:
+def inspect_by_socket(socket: Path, name: str) -> dict[str, Any] | None:
     """Inspect a container; return None if the runtime at ``socket`` does not know the container.
 
     Raises:
-        NoAnswerError: the connection fails, or the response is not HTTP.
-        RefusalError: the response is neither a container nor "there is no such container".
+        NoResponseError: the connection fails, or the response is not HTTP.
+        InspectError: the response is neither a container nor "there is no such container".
     """
     # imported late: hosts without a runtime save its memory
     from weftnet.base.http_request import NO_ANSWER, is_denied, request
 
     try:
-        answer = request(socket, "GET", f"/containers/{quote(name)}/json", timeout_s=_TIMEOUT_S)
+        response = request(socket, "GET", f"/containers/{quote(name)}/json", timeout_s=_TIMEOUT_S)
     except NO_ANSWER as err:
         if is_denied(err):
             raise SocketDeniedError("permission denied") from err
-        raise NoAnswerError("not responding") from err
-    if answer.status == HTTPStatus.NOT_FOUND:
+        raise NoResponseError("not responding") from err
+    if response.status == HTTPStatus.NOT_FOUND:
         return None
-    found = _object(answer.text)
-    if answer.status == HTTPStatus.OK and found is not None:
+    found = _object(response.text)
+    if response.status == HTTPStatus.OK and found is not None:
         return found
-    said = answer.text if found is None else str(found.get("message", answer.text))
-    raise RefusalError(_one_line(said) or f"HTTP status {answer.status}")
+    message = response.text if found is None else str(found.get("message", response.text))
+    raise InspectError(_one_line(message) or f"HTTP status {response.status}")
 
 
-def ask_podman(podman: str, name: str, user: User | None = None) -> dict[str, Any] | None:
+def inspect_by_podman(podman: str, name: str, user: User | None = None) -> dict[str, Any] | None:
     """Inspect a container with the command ``podman``; return None if podman does not know it.
 
     ``user``: search the containers of this user, not those of the calling user.
 
     Raises:
-        NoAnswerError: the command cannot be run, takes too long, or fails for every request.
-        RefusalError: podman has failed for this container.
+        NoResponseError: the command cannot be run, takes too long, or fails for every request.
+        InspectError: podman has failed for this container.
     """
     done = _run(user, podman, "inspect", "--type", "container", "--format", "json", name)
     if done.returncode == 0 and (found := _object(done.stdout)) is not None:
@@ -111,11 +111,11 @@ def ask_podman(podman: str, name: str, user: User | None = None) -> dict[str, An
     ):
         return None
     lines = done.stderr.strip().splitlines()
-    said = _one_line(lines[-1] if lines else f"exit status {done.returncode}")
+    message = _one_line(lines[-1] if lines else f"exit status {done.returncode}")
     if _run(user, podman, "ps", "--quiet").returncode != 0:
         # podman lacks a part that all of its commands need, so it can have no containers
-        raise NoAnswerError(said)
-    raise RefusalError(said)
+        raise NoResponseError(message)
+    raise InspectError(message)
 
 
 def _run(user: User | None, *argv: str) -> subprocess.CompletedProcess[str]:
@@ -141,9 +141,9 @@ def _run(user: User | None, *argv: str) -> subprocess.CompletedProcess[str]:
             **as_user,
         )
     except subprocess.TimeoutExpired as err:
-        raise NoAnswerError(f"no response in {_TIMEOUT_S:g} s") from err
+        raise NoResponseError(f"no response in {_TIMEOUT_S:g} s") from err
     except OSError as err:
-        raise NoAnswerError(err.strerror or str(err)) from err
+        raise NoResponseError(err.strerror or str(err)) from err
 
 
 def _object(text: str) -> dict[str, Any] | None:
@@ -157,4 +157,4 @@ def _object(text: str) -> dict[str, Any] | None:
 
 
 def _one_line(text: str) -> str:
-    return " ".join(text.split())[:_SAID_LEN_MAX]
+    return " ".join(text.split())[:_MESSAGE_LEN_MAX]

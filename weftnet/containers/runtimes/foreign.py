@@ -23,14 +23,14 @@ import anyio.to_thread
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
-from weftnet.containers.runtimes.docker import NoAnswerError, RefusalError, ask_socket
+from weftnet.containers.runtimes.docker import InspectError, NoResponseError, inspect_by_socket
 from weftnet.containers.runtimes.names import DOCKER_SOCKET, PODMAN_SOCKET
 from weftnet.host.files import HostFiles
 
 log = logging.getLogger(__name__)
 
 #: Time between two polls.
-LOOK_S: Final = 30.0
+POLL_S: Final = 30.0
 #: The form of these runtimes' container ids. Any other ident was chosen by a user.
 _ID: Final = re.compile("[0-9a-f]{64}")
 
@@ -66,15 +66,15 @@ class RuntimeContainers:
         self._ended: set[str] = set()
 
     async def run(self) -> None:
-        """Poll the runtimes every :data:`LOOK_S` seconds until cancelled."""
+        """Poll the runtimes every :data:`POLL_S` seconds until cancelled."""
         while True:
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)
             try:
-                await self.look()
+                await self.poll()
             except ConfigError as err:
                 log.warning("cannot poll the runtimes for ended containers", extra=kv(err=err))
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Inspect every container, and notify the allocator of those that ended or restarted.
 
         Raises:
@@ -100,14 +100,14 @@ def sockets_of(files: HostFiles) -> list[Path]:
 
 def runs(sockets: Iterable[Path], ident: str) -> bool | None:
     """Return whether a container is running; None if the runtimes' responses leave that open."""
-    answered = False
+    responded = False
     for socket in filter(Path.exists, sockets):
         try:
-            found = ask_socket(socket, ident)
-        except (NoAnswerError, RefusalError):
+            found = inspect_by_socket(socket, ident)
+        except (NoResponseError, InspectError):
             return None  # the container may belong to this runtime
-        answered = True
+        responded = True
         if found is not None:
             state = found.get("State")
             return isinstance(state, dict) and bool(state.get("Pid"))
-    return False if answered else None
+    return False if responded else None

@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from weftnet.containers.runtimes.docker import NoAnswerError, RefusalError, ask_socket
+from weftnet.containers.runtimes.docker import InspectError, NoResponseError, inspect_by_socket
 
 LABEL: Final = "weftnet.names"
 #: Host names and aliases that a runtime generates are a prefix of the container's id.
-_MADE_LEN: Final = 12
+_SHORT_ID_LEN: Final = 12
 
 
 def hostnames(found: Mapping[str, Any]) -> tuple[str, ...]:
@@ -29,7 +29,7 @@ def hostnames(found: Mapping[str, Any]) -> tuple[str, ...]:
         aliases = _table(network).get("Aliases")
         names += map(str, aliases if isinstance(aliases, list) else ())
     names += str(_table(config.get("Labels")).get(LABEL) or "").split(",")
-    made = ident[:_MADE_LEN]
+    made = ident[:_SHORT_ID_LEN]
     return tuple(dict.fromkeys(name for each in names if (name := each.strip()) and name != made))
 
 
@@ -37,8 +37,8 @@ def ask_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:
     """Return the names of a container of the runtimes at ``sockets``; empty if it is unknown."""
     for socket in filter(Path.exists, sockets):
         try:
-            found = ask_socket(socket, ident)
-        except (NoAnswerError, RefusalError):
+            found = inspect_by_socket(socket, ident)
+        except (NoResponseError, InspectError):
             continue
         if found is not None:
             return hostnames(found)

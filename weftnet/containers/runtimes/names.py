@@ -20,12 +20,12 @@ import msgspec
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.containers.runtimes.docker import (
-    NoAnswerError,
-    RefusalError,
+    InspectError,
+    NoResponseError,
     SocketDeniedError,
     User,
-    ask_podman,
-    ask_socket,
+    inspect_by_podman,
+    inspect_by_socket,
 )
 from weftnet.containers.runtimes.hostnames import hostnames
 from weftnet.linux.interface_names import check_container_id
@@ -33,11 +33,11 @@ from weftnet.linux.interface_names import check_container_id
 NAMED: Final = Path("/var/run/netns")
 PODMAN_SOCKET: Final = Path("/run/podman/podman.sock")
 DOCKER_SOCKET: Final = Path("/var/run/docker.sock")
-#: Folder of the sockets of users who are not root.
+#: Directory of the sockets of users who are not root.
 USERS: Final = Path("/run/user")
-#: Sockets of a user's podman and Docker, in the folder of the user's sockets.
+#: Sockets of a user's podman and Docker, in the directory of the user's sockets.
 _USER_SOCKETS: Final = ("podman/podman.sock", "docker.sock")
-#: Folder in which a user's podman keeps its containers, in the user's home.
+#: Directory in which a user's podman keeps its containers, in the user's home.
 _USER_STORAGE: Final = ".local/share/containers/storage"
 #: Variables in which the commands ``podman`` and ``docker`` themselves look for a socket.
 _SOCKET_VARIABLES: Final = ("CONTAINER_HOST", "DOCKER_HOST")
@@ -76,21 +76,21 @@ class _Search(msgspec.Struct):
 
     name: str
     asked: list[str] = msgspec.field(default_factory=list)
-    refusals: list[str] = msgspec.field(default_factory=list)
+    errors: list[str] = msgspec.field(default_factory=list)
     #: A socket that this user may not open; "" if there was none.
     denied: str = ""
 
-    def ask(self, who: str, inspect: Callable[[], dict[str, Any] | None]) -> Container | None:
+    def query(self, who: str, inspect: Callable[[], dict[str, Any] | None]) -> Container | None:
         """Query one Docker or podman, ``who`` in messages; return None if it finds nothing."""
         try:
             found = inspect()
-        except NoAnswerError as err:
+        except NoResponseError as err:
             self.asked.append(f"{who} ({err})")
             if isinstance(err, SocketDeniedError):
                 self.denied = who
             return None
-        except RefusalError as err:
-            self.refusals.append(f'{who} says "{err}"')
+        except InspectError as err:
+            self.errors.append(f'{who} says "{err}"')
             return None
         self.asked.append(who)
         return None if found is None else _container(found)
@@ -123,15 +123,15 @@ def look_up(name: str) -> Container:
     """
     check_name(name)
     search = _Search(name)
-    found = None if "/" in name else _look_beside_pods(search)
-    found = found or _look_among_pods(search)
+    found = None if "/" in name else _search_containers(search)
+    found = found or _search_pods(search)
     if found is not None:
         return found
     if search.denied:
         raise AccessDeniedError(f"permission denied for {search.denied}; run as root")
-    if search.refusals:
+    if search.errors:
         raise ConfigError(
-            f'container "{name}" cannot be looked up: {"; ".join(search.refusals)}; {_REMEDY}'
+            f'container "{name}" cannot be looked up: {"; ".join(search.errors)}; {_REMEDY}'
         )
     raise UnknownContainerError(
         f'container "{name}" is not known here; asked: '
@@ -149,7 +149,7 @@ def check_name(name: str) -> None:
         check_container_id(part)
 
 
-def _look_beside_pods(search: _Search) -> Container | None:
+def _search_containers(search: _Search) -> Container | None:
     """Search the names of ``ip netns`` and the containers of podman and Docker."""
     name = search.name
     search.asked.append("ip netns")
@@ -158,18 +158,18 @@ def _look_beside_pods(search: _Search) -> Container | None:
     user = User.of(os.environ)
     for socket in dict.fromkeys(_docker_sockets(user)):
         if _exists(socket):
-            found = search.ask(str(socket), partial(ask_socket, socket, name))
+            found = search.query(str(socket), partial(inspect_by_socket, socket, name))
             if found is not None:
                 return found
     podman = shutil.which("podman")
     if podman is None:
         return None
-    found = search.ask(podman, partial(ask_podman, podman, name))
+    found = search.query(podman, partial(inspect_by_podman, podman, name))
     if found is not None or user is None or os.geteuid() != 0:
         return found
     if not _exists(user.home / _USER_STORAGE):
         return None  # this user has no containers, and the command would create the storage
-    return search.ask(f"{podman} of {user.name}", partial(ask_podman, podman, name, user))
+    return search.query(f"{podman} of {user.name}", partial(inspect_by_podman, podman, name, user))
 
 
 def _docker_sockets(user: User | None) -> Iterator[Path]:
@@ -188,7 +188,7 @@ def _docker_sockets(user: User | None) -> Iterator[Path]:
             yield user.runtime_folder(USERS) / name
 
 
-def _look_among_pods(search: _Search) -> Container | None:
+def _search_pods(search: _Search) -> Container | None:
     """Search the pods of the runtimes that speak the CRI."""
     name = search.name
     sockets = cri_sockets()
@@ -238,8 +238,8 @@ def cri_sockets(seen: Callable[[str], str] = str) -> list[Path]:
 
 def _docker_netns(ident: str) -> str:
     try:
-        found = ask_socket(DOCKER_SOCKET, ident) if _exists(DOCKER_SOCKET) else None
-    except (NoAnswerError, RefusalError):
+        found = inspect_by_socket(DOCKER_SOCKET, ident) if _exists(DOCKER_SOCKET) else None
+    except (NoResponseError, InspectError):
         return ""
     return "" if found is None else _container(found).netns
 
@@ -247,7 +247,7 @@ def _docker_netns(ident: str) -> str:
 def _exists(path: Path) -> bool:
     try:
         return path.exists()
-    except OSError:  # the user may not read the folder
+    except OSError:  # the user may not read the directory
         return False
 
 

@@ -80,12 +80,12 @@ def routes(host: ContainerHost | None) -> list[Route]:
     """Return the routes; without a ``host`` there are none, so that the paths are unknown."""
     if host is None:
         return []
-    pages = _Pages(host)
+    endpoints = _Endpoints(host)
     return [
-        _route("/attach/{id}", pages.attach, "POST"),
-        _route("/attach/{id}", pages.detach, "DELETE"),
-        _route("/attach", pages.listed, "GET"),
-        _route("/audit", pages.audit, "GET"),
+        _route("/attach/{id}", endpoints.attach, "POST"),
+        _route("/attach/{id}", endpoints.detach, "DELETE"),
+        _route("/attach", endpoints.listed, "GET"),
+        _route("/audit", endpoints.audit, "GET"),
     ]
 
 
@@ -105,7 +105,7 @@ def record(attachment: Attachment) -> dict[str, Any]:
     }
 
 
-class _Pages:
+class _Endpoints:
     """The handlers of the routes, one method each."""
 
     def __init__(self, host: ContainerHost) -> None:
@@ -193,11 +193,11 @@ def _decoded(body: bytes) -> AttachBody:
         raise ConfigError(f"the request's body: {err}") from err
 
 
-def _route(path: str, page: Endpoint, method: str) -> Route:
+def _route(path: str, endpoint: Endpoint, method: str) -> Route:
     async def guarded(request: Request) -> Response:
         if not caller_of(request).is_unix:
             raise RefusedError(403, f"{path.split('/')[1]} is served on the Unix socket only")
-        return await page(request)
+        return await endpoint(request)
 
     return route(path, guarded, method)
 

@@ -1,4 +1,4 @@
-"""A runtime that answers whatever a test wants, on a Unix socket, and answers put together."""
+"""A fake CRI runtime on a Unix socket, and builders of its responses."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from weftnet.containers.runtimes.cri.messages import MESSAGES, declare
 
 CLASSES = declare(MESSAGES)
 NETNS = "/run/netns/x"
-#: An answer that never comes.
+#: A response that never comes.
 SILENCE = None
 
 
 class FakeRuntime(grpc.GenericRpcHandler):  # type: ignore[misc]
     """Serves each method that is given, with these bytes; a context."""
 
-    def __init__(self, socket: Path, **answers: bytes | None) -> None:
-        self._answers = answers
+    def __init__(self, socket: Path, **responses: bytes | None) -> None:
+        self._answers = responses
         self._closing = threading.Event()
         self._threads = ThreadPoolExecutor(4)
         # what it may send is the caller's own limit
@@ -37,14 +37,14 @@ class FakeRuntime(grpc.GenericRpcHandler):  # type: ignore[misc]
         method = handler_call_details.method.removeprefix(SERVICE)
         if method not in self._answers:
             return None
-        return grpc.unary_unary_rpc_method_handler(self._answer(self._answers[method]))
+        return grpc.unary_unary_rpc_method_handler(self._handler(self._answers[method]))
 
-    def _answer(self, answer: bytes | None) -> Callable[[bytes, Any], bytes]:
+    def _handler(self, response: bytes | None) -> Callable[[bytes, Any], bytes]:
         def handle(_: bytes, context: Any) -> bytes:
-            if answer is SILENCE:
+            if response is SILENCE:
                 self._closing.wait()
                 return b""
-            return answer
+            return response
 
         return handle
 
@@ -75,7 +75,7 @@ def status(info: object = None, network: int = 0) -> bytes:
 
 
 def hosted(*, ready: bool = True, namespace: str = "default", **pods: str) -> dict[str, bytes]:
-    """Answers of a runtime with these pods, name → id, all of them in one namespace."""
+    """Build the responses of a runtime with these pods, name → id, all of them in one namespace."""
     items = [
         {"id": ident, "metadata": {"name": name, "namespace": namespace}, "state": int(not ready)}
         for name, ident in pods.items()

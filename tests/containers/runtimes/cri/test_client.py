@@ -1,4 +1,4 @@
-"""Runtimes that are away, silent, strange or too talkative: a few words and no more, in time."""
+"""Runtimes that are down, hang or send bad responses: a short error, within the timeout."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.containers.runtimes.cri.served import NETNS, SILENCE, FakeRuntime, encode, hosted
-from weftnet.containers.runtimes.cri.client import ANSWER_LEN_MAX, CriClient, CriError
+from weftnet.containers.runtimes.cri.client import RESPONSE_LEN_MAX, CriClient, CriError
 from weftnet.containers.runtimes.cri.lookup import FoundPod, find_pod
 from weftnet.containers.runtimes.cri.pods import Pod
 
@@ -31,15 +31,15 @@ def test_found_and_not_found(tmp_path: Path) -> None:
         assert find_pod(path, "none", timeout_s=PATIENT_S) is None
 
 
-def test_a_pod_that_does_not_run_is_not_asked_about(tmp_path: Path) -> None:
+def test_status_of_a_stopped_pod_is_not_requested(tmp_path: Path) -> None:
     path = tmp_path / "cri"
-    answers = hosted(ready=False, web="a1") | {"PodSandboxStatus": b"\xff"}
-    with FakeRuntime(path, **answers):
+    responses = hosted(ready=False, web="a1") | {"PodSandboxStatus": b"\xff"}
+    with FakeRuntime(path, **responses):
         pod = Pod("a1", "default", "web", ready=False)
         assert find_pod(path, "web", timeout_s=PATIENT_S) == FoundPod(pod, "")
 
 
-def test_nobody_there(tmp_path: Path) -> None:
+def test_no_server(tmp_path: Path) -> None:
     path = tmp_path / "cri"
     assert complaint(path) == "not responding"
     with socket.socket(socket.AF_UNIX) as left_behind:
@@ -51,7 +51,7 @@ def test_a_path_that_no_socket_can_have(tmp_path: Path) -> None:
     assert complaint(tmp_path / ("x" * 200)) == "error UNKNOWN"
 
 
-def test_silence(tmp_path: Path) -> None:
+def test_timeout(tmp_path: Path) -> None:
     path = tmp_path / "cri"
     with socket.socket(socket.AF_UNIX) as mute:  # takes the connection and says nothing
         mute.bind(str(path))
@@ -69,7 +69,7 @@ def test_something_else_listens(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("method", ["ListPodSandbox", "ListContainers", "PodSandboxStatus"])
-def test_no_message(tmp_path: Path, method: str) -> None:
+def test_malformed_response(tmp_path: Path, method: str) -> None:
     whole = hosted(web="a1")
     field = b"\x12" if method == "PodSandboxStatus" else b"\x0a"
     no_utf8 = field + b"\x04\x0a\x02\xff\xfe"
@@ -83,15 +83,15 @@ def test_no_message(tmp_path: Path, method: str) -> None:
             assert complaint(tmp_path / "cri") == "invalid response"
 
 
-def test_an_answer_that_is_too_long(tmp_path: Path) -> None:
+def test_oversized_response(tmp_path: Path) -> None:
     path = tmp_path / "cri"
     many = encode("ListPodSandboxResponse", items=[{"id": "x" * 1000}] * 5000)
-    answers = hosted(web="a1")
-    answers["ListPodSandbox"] += many  # more than the 4 MiB that gRPC takes by itself
-    with FakeRuntime(path, **answers):
+    responses = hosted(web="a1")
+    responses["ListPodSandbox"] += many  # more than the 4 MiB that gRPC takes by itself
+    with FakeRuntime(path, **responses):
         assert find_pod(path, "web", timeout_s=PATIENT_S) is not None
-    answers["ListPodSandbox"] = bytes(ANSWER_LEN_MAX + 1)
-    with FakeRuntime(path, **answers):
+    responses["ListPodSandbox"] = bytes(RESPONSE_LEN_MAX + 1)
+    with FakeRuntime(path, **responses):
         assert complaint(path) == "response too long"
 
 
@@ -103,7 +103,7 @@ def test_nothing_is_written_to_standard_error(
     assert capfd.readouterr() == ("", "")
 
 
-def test_a_proxy_of_the_environment_is_not_asked(
+def test_a_proxy_of_the_environment_is_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):

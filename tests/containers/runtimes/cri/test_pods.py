@@ -77,12 +77,12 @@ def test_a_name_goes_before_the_beginning_of_an_id() -> None:
     assert choose("beef", [Pod("beef01", "x", "y", ready=True), beef], []) == beef
 
 
-def test_several_old_ones_are_several() -> None:
+def test_several_stopped_sandboxes_are_ambiguous() -> None:
     with pytest.raises(ConfigError, match="2 pods"):
         choose("web", [OLD_WEB, Pod("b8", "test", "web", ready=False)], [])
 
 
-def answer(info: object) -> object:
+def response(info: object) -> object:
     return CLASSES["PodSandboxStatusResponse"].FromString(status(info))
 
 
@@ -117,11 +117,11 @@ NETWORK = {"type": "network", "path": "/run/netns/x"}
     ],
 )
 def test_where_the_namespace_is(info: object, path: str) -> None:
-    assert netns_path(answer(info)) == path
+    assert netns_path(response(info)) == path
 
 
 @pytest.mark.parametrize("text", ["", "{", "[" * 100_000, '{"x":' * 100_000, '"\\ud800"', "\0"])
-def test_what_is_no_json(text: str) -> None:
+def test_invalid_json(text: str) -> None:
     response = CLASSES["PodSandboxStatusResponse"]
     assert netns_path(response(info=[{"key": "info", "value": text}])) == ""
     assert netns_path(response(info=[{"key": "other", "value": '{"pid": 7}'}])) == ""

@@ -25,7 +25,7 @@ from weftnet.containers.runtimes.cri.messages import MESSAGES, Fields, declare
 SERVICE: Final = "/runtime.v1.RuntimeService/"
 TIMEOUT_S: Final = 5.0
 #: Longest response; a kubelet has the same limit, which is enough for thousands of containers.
-ANSWER_LEN_MAX: Final = 16 << 20
+RESPONSE_LEN_MAX: Final = 16 << 20
 
 _OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
@@ -33,7 +33,7 @@ _OPTIONS: Final = (
     ("grpc.use_local_subchannel_pool", 1),
     # the default is the socket's path, which Go's servers refuse because it is not a host name
     ("grpc.default_authority", "localhost"),
-    ("grpc.max_receive_message_length", ANSWER_LEN_MAX),
+    ("grpc.max_receive_message_length", RESPONSE_LEN_MAX),
 )
 
 
@@ -72,8 +72,8 @@ class CriClient:
         request = self._messages[f"{method}Request"](**values)
         unary = self._channel.unary_unary(SERVICE + method)
         try:
-            answer = unary(request.SerializeToString(), timeout=self._timeout_s)
-            return self._messages[f"{method}Response"].FromString(answer)
+            response = unary(request.SerializeToString(), timeout=self._timeout_s)
+            return self._messages[f"{method}Response"].FromString(response)
         except grpc.RpcError as err:
             absent = err.code() is grpc.StatusCode.UNIMPLEMENTED
             raise (NoCriError if absent else CriError)(self._reason(err.code())) from err

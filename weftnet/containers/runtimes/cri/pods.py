@@ -65,20 +65,20 @@ class _Info(msgspec.Struct, rename="camel"):
     runtime_spec: _Spec | None = None
 
 
-def read_pods(answer: Any) -> list[Pod]:
+def read_pods(response: Any) -> list[Pod]:
     """Read the pods in a ``ListPodSandboxResponse``; skip those without an id."""
     return [
         Pod(one.id, one.metadata.namespace, one.metadata.name, one.state == SANDBOX_READY)
-        for one in answer.items
+        for one in response.items
         if one.id
     ]
 
 
-def read_containers(answer: Any) -> list[PodContainer]:
+def read_containers(response: Any) -> list[PodContainer]:
     """Read the containers in a ``ListContainersResponse``; skip those without an id."""
     return [
         PodContainer(one.id, one.pod_sandbox_id, one.metadata.name)
-        for one in answer.containers
+        for one in response.containers
         if one.id
     ]
 
@@ -112,18 +112,18 @@ def choose(name: str, pods: Sequence[Pod], containers: Iterable[PodContainer]) -
     return None
 
 
-def on_host_network(answer: Any) -> bool:
+def on_host_network(response: Any) -> bool:
     """Return whether a ``PodSandboxStatusResponse`` is about a pod on the host's own network."""
-    mode: int = answer.status.linux.namespaces.options.network
+    mode: int = response.status.linux.namespaces.options.network
     return mode == NAMESPACE_NODE
 
 
-def netns_path(answer: Any) -> str:
+def netns_path(response: Any) -> str:
     """Read the path to a pod's network namespace; return "" if the runtime does not give it.
 
-    ``answer`` is a verbose ``PodSandboxStatusResponse``.
+    ``response`` is a verbose ``PodSandboxStatusResponse``.
     """
-    for entry in answer.info:
+    for entry in response.info:
         if entry.key != _INFO:
             continue
         try:

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from tests.cni.calls.runtime import Node, Pod
-from weftnet.cni.orphans import EndedContainers
+from weftnet.cni.orphans import NetnsWatch
 from weftnet.cni.releases import PendingReleases
 from weftnet.cni.request import Request
 from weftnet.containers.ended import ENDED_S
@@ -26,8 +26,8 @@ def call(netns: Path, container: str = "c1", plugin: str = "weave-ipam") -> Requ
     return Request(plugin, variables, b'{"name": "net"}')
 
 
-def following(folder: Path) -> EndedContainers:
-    return EndedContainers(folder / "calls", folder / "pending", HostFiles())
+def watching(folder: Path) -> NetnsWatch:
+    return NetnsWatch(folder / "calls", folder / "pending", HostFiles())
 
 
 def released(folder: Path) -> list[tuple[str, str]]:
@@ -37,39 +37,39 @@ def released(folder: Path) -> list[tuple[str, str]]:
     return sorted((each["CNI_COMMAND"], each["CNI_CONTAINERID"]) for each in found)
 
 
-def test_what_a_container_had_is_released_when_it_has_been_gone(tmp_path: Path) -> None:
+def test_addresses_are_released_after_the_netns_is_gone(tmp_path: Path) -> None:
     (tmp_path / "pending").mkdir()
     netns = [tmp_path / name for name in ("one", "two", "three")]
     for path in netns:
         path.touch()
-    ended = following(tmp_path)
+    ended = watching(tmp_path)
     for number, path in enumerate(netns):
         ended.begin(call(path, f"c{number}"), None)
     ended.begin(call(netns[0], "ours", "weave-net"), None)
     ended.end(call(netns[2], "c2"))
     netns[0].unlink()
     netns[2].unlink()
-    anyio.run(ended.look, 100.0)
-    anyio.run(ended.look, 99.0 + ENDED_S)
+    anyio.run(ended.poll, 100.0)
+    anyio.run(ended.poll, 99.0 + ENDED_S)
     assert released(tmp_path) == []
-    anyio.run(ended.look, 100.0 + ENDED_S)
+    anyio.run(ended.poll, 100.0 + ENDED_S)
     assert released(tmp_path) == [("DEL", "c0")]
     # also after a restart, and where another namespace has the path
-    again = following(tmp_path)
+    again = watching(tmp_path)
     (tmp_path / "other").touch()
     (tmp_path / "other").replace(netns[1])
-    anyio.run(again.look, 0.0)
-    anyio.run(again.look, ENDED_S)
+    anyio.run(again.poll, 0.0)
+    anyio.run(again.poll, ENDED_S)
     assert released(tmp_path) == [("DEL", "c0"), ("DEL", "c1")]
     assert not list((tmp_path / "calls").iterdir())
 
 
-def test_what_cannot_be_seen_from_here_is_not_followed(tmp_path: Path) -> None:
+def test_an_invisible_netns_is_not_watched(tmp_path: Path) -> None:
     (tmp_path / "pending").mkdir()
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "one").touch()
     (tmp_path / "other").touch()
-    ended = following(tmp_path)
+    ended = watching(tmp_path)
     fd = os.open(tmp_path / "other", os.O_RDONLY)
     try:
         ended.begin(call(tmp_path / "run" / "one"), fd)
@@ -80,13 +80,13 @@ def test_what_cannot_be_seen_from_here_is_not_followed(tmp_path: Path) -> None:
     # a node that is started in another container may lack the whole folder
     ended.begin(call(tmp_path / "run" / "one"), None)
     (tmp_path / "run").rename(tmp_path / "elsewhere")
-    anyio.run(ended.look, 0.0)
-    anyio.run(ended.look, ENDED_S)
+    anyio.run(ended.poll, 0.0)
+    anyio.run(ended.poll, ENDED_S)
     assert released(tmp_path) == []
 
 
 @pytest.mark.netns
-def test_a_call_is_followed_from_add_to_del(node: Node, pod: Pod) -> None:
+def test_a_netns_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
     folder = node.folder / "state" / "cni-calls"
     config = node.config(type="weave-net", ipam={"type": "weave-ipam"})
     assert node.call("ADD", config, pod, plugin="weave-ipam").status == 0

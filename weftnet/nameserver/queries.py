@@ -1,8 +1,8 @@
 """Queries in flight to the host's resolvers by UDP.
 
 One task serves all queries. Each has sockets of its own, so that an attacker who wants to spoof a
-reply has to guess its port and its id. The first datagram leaves in the call that begins a query,
-and what can wait is done after the client has its response.
+response has to guess its port and its id. The first datagram leaves in the call that begins a
+query, and what can wait is done after the client has its response.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from weftnet.nameserver.exchange import Exchange
 FRESH_S: Final = 1.0
 
 
-class Question(msgspec.Struct, eq=False):
+class UpstreamQuery(msgspec.Struct, eq=False):
     """A query in flight; ``on_end`` is called when its exchange has ended."""
 
     query: bytes
@@ -38,123 +38,123 @@ class Question(msgspec.Struct, eq=False):
     sockets: dict[str, socket.socket] = msgspec.field(default_factory=dict)
 
 
-class _Asked(msgspec.Struct, eq=False):
+class _Attempt(msgspec.Struct, eq=False):
     """A server that was queried, and the id of that query."""
 
-    question: Question
+    upstream: UpstreamQuery
     server: str
     ident: bytes
 
 
-class Questions:
+class UpstreamQueries:
     """All queries in flight. ``port`` is that of the servers."""
 
     def __init__(self, port: int) -> None:
         self._port = port
         self._epoll = select.epoll()
-        self._asked: dict[int, _Asked] = {}
-        self._due: list[tuple[float, int, Question]] = []
+        self._attempts: dict[int, _Attempt] = {}
+        self._due: list[tuple[float, int, UpstreamQuery]] = []
         self._numbers = itertools.count()
         self._rearm = Trigger()
         self._wakes_at = math.inf
         #: A socket for the next query: its server, the time when it was opened, and the socket.
-        self._spare: tuple[str, float, socket.socket] | None = None
+        self._next_socket: tuple[str, float, socket.socket] | None = None
 
     async def run(self) -> None:
         """Receive responses, and query further servers in time, until cancelled."""
         try:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._watch_time)
+                tasks.start_soon(self._run_timers)
                 while True:
                     await anyio.wait_readable(self._epoll.fileno())
                     self._receive()
         finally:
-            for asked in list(self._asked.values()):
-                self._close(asked.question)
-            if self._spare is not None:
-                self._spare[2].close()
+            for attempt in list(self._attempts.values()):
+                self._close(attempt.upstream)
+            if self._next_socket is not None:
+                self._next_socket[2].close()
             self._epoll.close()
 
-    def begin(self, question: Question) -> None:
+    def begin(self, upstream: UpstreamQuery) -> None:
         """Send the query to the first server."""
-        self._go_on(question, time.monotonic())
+        self._advance(upstream, time.monotonic())
 
     # --- inside ----------------------------------------------------------------------------------
 
-    async def _watch_time(self) -> None:
+    async def _run_timers(self) -> None:
         while True:
             self._rearm.clear()
             self._wakes_at = self._due[0][0] if self._due else math.inf
             await self._rearm.wait(self._wakes_at - time.monotonic())
             now = time.monotonic()
             while self._due and self._due[0][0] <= now:
-                _, _, question = heapq.heappop(self._due)
-                if question.exchange.reply is None:
-                    self._go_on(question, now)
+                _, _, upstream = heapq.heappop(self._due)
+                if upstream.exchange.reply is None:
+                    self._advance(upstream, now)
 
-    def _go_on(self, question: Question, now: float) -> None:
+    def _advance(self, upstream: UpstreamQuery, now: float) -> None:
         """Query the servers that are due, until the exchange has to wait or has ended."""
-        exchange = question.exchange
+        exchange = upstream.exchange
         while (server := exchange.next_server(now)) is not None:
-            if not self._send(question, server):
+            if not self._send(upstream, server):
                 exchange.failed(server, now)
         if exchange.reply is not None:
-            question.on_end(exchange)
-            self._close(question)
+            upstream.on_end(exchange)
+            self._close(upstream)
             return
-        heapq.heappush(self._due, (exchange.due, next(self._numbers), question))
+        heapq.heappush(self._due, (exchange.due, next(self._numbers), upstream))
         if exchange.due < self._wakes_at:
             self._rearm.set()
 
     def _receive(self) -> None:
         now = time.monotonic()
         for number, _ in self._epoll.poll(0):
-            if (asked := self._asked.get(number)) is None:
+            if (attempt := self._attempts.get(number)) is None:
                 continue  # its query has ended meanwhile
-            question, server = asked.question, asked.server
+            upstream, server = attempt.upstream, attempt.server
             try:
-                reply = question.sockets[server].recv(TCP_LEN_MAX)
+                response = upstream.sockets[server].recv(TCP_LEN_MAX)
             except BlockingIOError:
                 continue
             except OSError:
-                question.exchange.failed(server, now)
+                upstream.exchange.failed(server, now)
             else:
-                if reply[:2] != asked.ident:
+                if response[:2] != attempt.ident:
                     continue
-                question.exchange.answered(server, reply, now)
-            self._go_on(question, now)
+                upstream.exchange.answered(server, response, now)
+            self._advance(upstream, now)
 
-    def _send(self, question: Question, server: str) -> bool:
+    def _send(self, upstream: UpstreamQuery, server: str) -> bool:
         """Send the query under an id of its own; return False if the server is unreachable."""
         try:
-            if (sock := question.sockets.get(server)) is None:
-                sock = question.sockets[server] = self._take(server)
+            if (sock := upstream.sockets.get(server)) is None:
+                sock = upstream.sockets[server] = self._take(server)
                 self._epoll.register(sock.fileno(), select.EPOLLIN)
             ident = secrets.token_bytes(2)
-            self._asked[sock.fileno()] = _Asked(question, server, ident)
-            sock.send(ident + question.query[2:])
+            self._attempts[sock.fileno()] = _Attempt(upstream, server, ident)
+            sock.send(ident + upstream.query[2:])
         except OSError:
             return False
         return True
 
     def _take(self, server: str) -> socket.socket:
         """Return a socket that is connected to a server."""
-        spare, self._spare = self._spare, None
-        if spare is not None:
-            if spare[0] == server and time.monotonic() < spare[1] + FRESH_S:
-                return spare[2]
-            spare[2].close()
+        ready, self._next_socket = self._next_socket, None
+        if ready is not None:
+            if ready[0] == server and time.monotonic() < ready[1] + FRESH_S:
+                return ready[2]
+            ready[2].close()
         return connect(server, self._port)
 
-    def _close(self, question: Question) -> None:
+    def _close(self, upstream: UpstreamQuery) -> None:
         """Close the sockets of a query that has ended, and open one for the next."""
-        for sock in question.sockets.values():
-            self._asked.pop(sock.fileno(), None)
+        for sock in upstream.sockets.values():
+            self._attempts.pop(sock.fileno(), None)
             sock.close()
-        if self._spare is None and question.sockets:
-            server = next(reversed(question.sockets))
+        if self._next_socket is None and upstream.sockets:
+            server = next(reversed(upstream.sockets))
             with suppress(OSError):
-                self._spare = server, time.monotonic(), connect(server, self._port)
+                self._next_socket = server, time.monotonic(), connect(server, self._port)
 
 
 def connect(server: str, port: int) -> socket.socket:

@@ -30,7 +30,7 @@ from weftnet.linux.links import set_alias
 from weftnet.linux.rtnetlink import RouteSocket
 
 #: A function that returns the ident for which an address was stored.
-Holder = Callable[[int], str | None]
+OwnerLookup = Callable[[int], str | None]
 _SHORT_ID_LEN: Final = 4
 
 
@@ -65,7 +65,7 @@ class Adopted(msgspec.Struct, frozen=True):
 
 
 def recognise(
-    host: RouteSocket, end: HostEnd, records: Mapping[str, Attachment], holder: Holder
+    host: RouteSocket, end: HostEnd, records: Mapping[str, Attachment], owner_of: OwnerLookup
 ) -> Adopted | None:
     """Find the container behind a host end; return None if the link is not a container's.
 
@@ -89,14 +89,14 @@ def recognise(
         if found is None or found.ifname != seen.ifname:
             return None  # a user's own link, whose name only looks like a container's
         return Adopted(found, end, marked=True)
-    return Adopted(Alias(_container(name, seen, holder), seen.ifname), end, marked=False)
+    return Adopted(Alias(_container(name, seen, owner_of), seen.ifname), end, marked=False)
 
 
-def _container(name: str, seen: ContainerEnd, holder: Holder) -> str:
+def _container(name: str, seen: ContainerEnd, owner_of: OwnerLookup) -> str:
     """Find the container's id by its addresses; return the link's name if the id is not known."""
     suffix = name.removeprefix(HOST_PREFIX)
     for address in seen.addresses:
-        ident = holder(int(address.ip)) if isinstance(address, IPv4Interface) else None
+        ident = owner_of(int(address.ip)) if isinstance(address, IPv4Interface) else None
         if ident is None or ident == str(address.ip) or not _is_id(ident):
             continue
         if ident.startswith(suffix) or suffix.isdecimal() or len(ident) <= _SHORT_ID_LEN:
