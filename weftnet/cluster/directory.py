@@ -5,29 +5,11 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping
 
-import anyio
-
+from weftnet.base.trigger import Trigger
 from weftnet.cluster.api import Api
 from weftnet.cluster.nodes import PATH, ClusterNode, read_node
 from weftnet.cluster.reflector import Reflector
 from weftnet.cluster.watching import reflect
-
-
-class News:
-    """A signal that nodes have changed, for one reader."""
-
-    def __init__(self) -> None:
-        self._event = anyio.Event()
-
-    def set(self) -> None:
-        """Signal a change of nodes."""
-        self._event.set()
-
-    async def wait(self, most_s: float | None = None) -> None:
-        """Wait for the next change, ``most_s`` seconds at most."""
-        with anyio.move_on_after(most_s):
-            await self._event.wait()
-        self._event = anyio.Event()
 
 
 class Directory:
@@ -37,13 +19,13 @@ class Directory:
         self._api = api
         self.name = name
         self._copy: Reflector[ClusterNode] = Reflector(read_node, rng)
-        self._readers: list[News] = []
+        self._triggers: list[Trigger] = []
 
-    def reader(self) -> News:
+    def subscribe(self) -> Trigger:
         """Return a new signal by which another part of the program can wait for changes."""
-        news = News()
-        self._readers.append(news)
-        return news
+        trigger = Trigger()
+        self._triggers.append(trigger)
+        return trigger
 
     @property
     def nodes(self) -> Mapping[str, ClusterNode]:
@@ -73,5 +55,5 @@ class Directory:
         await reflect(self._api, PATH, self._copy, self._changed)
 
     def _changed(self) -> None:
-        for news in self._readers:
-            news.set()
+        for trigger in self._triggers:
+            trigger.set()

@@ -6,6 +6,9 @@ from typing import Final
 
 from weftnet.base.errors import WeftError
 
+#: The first and the longest back-off after a failed request.
+BACKOFF_S: Final = (0.5, 30.0)
+_RETRY_AFTER_MAX_S: Final = 120.0
 _REMEDIES: Final = {
     401: "it does not accept this pod's token",
     403: "apply the manifest's ClusterRole and Role weave-net again",
@@ -23,4 +26,4 @@ class ApiError(WeftError):
         remedy = _REMEDIES.get(status)
         super().__init__(f"{reason}; {remedy}" if remedy else reason)
         self.status = status
-        self.retry_after_s = retry_after_s
+        self.retry_after_s = min(retry_after_s, _RETRY_AFTER_MAX_S)

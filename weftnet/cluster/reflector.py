@@ -25,7 +25,8 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from weftnet.cluster.backoff import Backoff
+from weftnet.base.backoff import Backoff
+from weftnet.cluster.errors import BACKOFF_S
 
 T = TypeVar("T")
 
@@ -97,7 +98,7 @@ class Reflector(Generic[T]):
         self._read = read
         self._rng = rng
         self._optional = optional
-        self._backoff = Backoff(rng)
+        self._backoff = Backoff(*BACKOFF_S, rng)
         self.items: dict[str, T] = {}
         #: True once a complete list was read.
         self.synced = False
@@ -187,7 +188,7 @@ class Reflector(Generic[T]):
             self._list_again()
             return False
         self._lines += 1
-        self._backoff.succeeded()
+        self._backoff.reset()
         self._relisted = False
         self._version = meta.resource_version or self._version
         if event.type == "BOOKMARK":
@@ -206,7 +207,7 @@ class Reflector(Generic[T]):
             return
         self._list_again()
         if began is None or now - began < _GOOD_S:
-            self._not_before = now + self._backoff.failed()
+            self._not_before = now + self._backoff.next_delay()
 
     def failed(self, reason: str, status: int, now: float, retry_after_s: float = 0.0) -> bool:
         """Note a failed request or an interrupted watch; return whether ``items`` have changed.
@@ -225,9 +226,9 @@ class Reflector(Generic[T]):
         elif self._version and status in _OF_VERSION:
             self._list_again()  # the server may not have reached the version yet
         if began is not None and now - began >= _GOOD_S:
-            self._backoff.succeeded()
+            self._backoff.reset()
         self.problem = reason
-        self._not_before = now + self._backoff.failed(retry_after_s)
+        self._not_before = now + max(self._backoff.next_delay(), retry_after_s)
         return False
 
     def is_missing(self, now: float) -> bool:

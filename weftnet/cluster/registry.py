@@ -10,13 +10,13 @@ from typing import Final
 import anyio
 import msgspec
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.errors import TakeOverRefusedError, WeftError
 from weftnet.base.log import kv
 from weftnet.cluster.api import Api
-from weftnet.cluster.backoff import Backoff
 from weftnet.cluster.book import NAME, Book, Entry, created
 from weftnet.cluster.directory import Directory
-from weftnet.cluster.errors import ApiError
+from weftnet.cluster.errors import BACKOFF_S, ApiError
 from weftnet.cluster.events import NodeEvents
 from weftnet.cluster.local import LocalNode
 from weftnet.cluster.upkeep import Divide, TakeOver, Upkeep, Write
@@ -54,7 +54,7 @@ class Registry:
         self._api = api
         self._maps = f"/api/v1/namespaces/{namespace}/configmaps"
         self._directory = directory
-        self._news = directory.reader()
+        self._nodes_changed = directory.subscribe()
         self._local = local
         self._events = events
         self._rng = rng
@@ -66,7 +66,7 @@ class Registry:
 
     async def run(self) -> None:
         """Keep the ConfigMap up to date until cancelled."""
-        backoff = Backoff(self._rng)
+        backoff = Backoff(*BACKOFF_S, self._rng)
         while True:
             seen = self._directory.identities
             try:
@@ -75,10 +75,10 @@ class Registry:
                 if str(err) != self.problem:
                     self.problem = str(err)
                     log.warning("ConfigMap not updated", extra=kv(name=NAME, reason=err))
-                await anyio.sleep(backoff.failed(getattr(err, "retry_after_s", 0.0)))
+                await anyio.sleep(max(backoff.next_delay(), getattr(err, "retry_after_s", 0.0)))
                 continue
             self.problem = ""
-            backoff.succeeded()
+            backoff.reset()
             await self._wait_for_change(seen)
 
     @property
@@ -94,7 +94,7 @@ class Registry:
         while self._directory.identities == seen:
             if (left_s := until - anyio.current_time()) <= 0:
                 return
-            await self._news.wait(left_s)
+            await self._nodes_changed.wait(left_s)
         # all nodes notice the change at once, and one of them is enough to act
         await anyio.sleep(self._rng.uniform(0.0, self._size))
 

@@ -18,14 +18,14 @@ from typing import Final
 
 import anyio
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
-from weftnet.cluster.backoff import Backoff
 from weftnet.cluster.book import Entry
 from weftnet.cluster.directory import Directory
-from weftnet.cluster.errors import ApiError
+from weftnet.cluster.errors import BACKOFF_S, ApiError
 from weftnet.cluster.events import NodeEvents, timestamp
 from weftnet.cluster.local import LocalNode
 from weftnet.cluster.nodes import PATH, UNAVAILABLE, peers_of
@@ -94,7 +94,7 @@ class ClusterService:
 
     async def _follow_peers(self, connected: anyio.Event) -> None:
         """Connect to the other nodes when they change; set ``connected`` after the first time."""
-        news = self._directory.reader()
+        nodes_changed = self._directory.subscribe()
         current: list[str] | None = None
         while True:
             retry_s = None
@@ -106,7 +106,7 @@ class ClusterService:
                         connected.set()
                     else:
                         retry_s = _TELL_S
-            await news.wait(retry_s)
+            await nodes_changed.wait(retry_s)
 
     async def _connect(self, peers: list[str]) -> bool:
         if self._follows:
@@ -120,20 +120,20 @@ class ClusterService:
 
     async def _keep_condition(self, serving: anyio.Event) -> None:
         """Set the Node's condition to "network available", also after somebody has changed it."""
-        news = self._directory.reader()
-        backoff = Backoff(self._rng)
+        nodes_changed = self._directory.subscribe()
+        backoff = Backoff(*BACKOFF_S, self._rng)
         await serving.wait()
         while True:
             own = self._directory.own
             if own is None or own.has_network:
-                backoff.succeeded()
-                await news.wait()
+                backoff.reset()
+                await nodes_changed.wait()
                 continue
             try:
                 await self._set_condition()
             except ApiError as err:
                 log.warning("condition not set", extra=kv(node=own.name, reason=err))
-            await anyio.sleep(_ECHO_S + backoff.failed())
+            await anyio.sleep(_ECHO_S + backoff.next_delay())
 
     async def _set_condition(self) -> None:
         name, now = self._directory.name, timestamp()

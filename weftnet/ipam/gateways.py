@@ -17,6 +17,7 @@ import anyio
 
 from weftnet.base.errors import AllocationError, NotHeldError
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.ipam.address import Cidr, Range, format_address
 from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
 
@@ -51,7 +52,7 @@ class KeptGateways:
     ) -> None:
         self._holdings = holdings
         self._is_used = is_used or _unused
-        self._changed = anyio.Event()
+        self._changed = Trigger()
 
     async def keep(self, ident: str, addr: int) -> bool:
         """Keep an address that the bridge gives back, if containers need it; return whether so.
@@ -88,7 +89,6 @@ class KeptGateways:
         """Release addresses that no container needs any more, until cancelled."""
         while True:
             await self._changed.wait()
-            self._changed = anyio.Event()
             try:
                 await self.look()
             except AllocationError as err:

@@ -14,6 +14,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.events import timestamp
@@ -40,17 +41,16 @@ class Conditions:
     def __init__(self, api: Api, policies: Callable[[], Iterable[Policy]]) -> None:
         self._api = api
         self._policies = policies
-        self._news = anyio.Event()
+        self._changed = Trigger()
 
     def look(self) -> None:
         """Look at the policies soon, since some may have changed."""
-        self._news.set()
+        self._changed.set()
 
     async def run(self) -> None:
         """Write missing and outdated conditions until cancelled."""
         while True:
-            await self._news.wait()
-            self._news = anyio.Event()
+            await self._changed.wait()
             if self._outdated():
                 await anyio.sleep(random.uniform(0, _DELAY_S))
             for policy in self._outdated():

@@ -16,6 +16,7 @@ import anyio
 import msgspec
 
 from weftnet.base.log import kv
+from weftnet.base.trigger import Notification
 from weftnet.linux.packet_filter.packet_log import LoggedPacket, PacketLog
 from weftnet.policy.kernel.chains import LOG_GROUP
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
@@ -68,7 +69,7 @@ class Denials:
         self._number = 0
         #: Connection → time at which it was last reported.
         self._seen: dict[tuple[str, str, str, int, int], float] = {}
-        self._news = anyio.Event()
+        self._added = Notification()
 
     async def run(self) -> None:
         """Read the kernel's log until cancelled; if another program reads it, try again."""
@@ -107,8 +108,7 @@ class Denials:
                     reason=denial.reason,
                 ),
             )
-        self._news.set()
-        self._news = anyio.Event()
+        self._added.notify_all()
 
     async def after(self, number: int, wait_s: float) -> list[Denial]:
         """Return the denials after a number; wait for one if there are none yet.
@@ -118,7 +118,7 @@ class Denials:
         number = number if number <= self._number else 0
         with anyio.move_on_after(wait_s):
             while self._number <= number:
-                await self._news.wait()
+                await self._added.wait()
         return [each for each in self._kept if each.number > number]
 
     def _describe(self, packet: LoggedPacket, now: float) -> Denial:

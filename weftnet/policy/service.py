@@ -26,6 +26,7 @@ from anyio.abc import TaskStatus
 
 from weftnet.base.errors import NetlinkError, NftError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.trigger import Notification, Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.host import bridge as bridges
@@ -109,9 +110,9 @@ class PolicyService:
         self._settings = settings
         self._own_addresses = own_addresses
         self._file = settings.state / memory.FILE
-        self._changed = anyio.Event()
+        self._changed = Trigger()
         #: Set when a pod's start waits for the next round.
-        self._urgent = anyio.Event()
+        self._urgent = Trigger()
         self._copies = Copies(settings.api, memory.load(self._file), self._look)
         self._channel = channel(self._look)
         self._conditions = Conditions(settings.api, lambda: self._copies.cluster_policies)
@@ -130,7 +131,7 @@ class PolicyService:
         #: Numbers of the last round that was asked for, and of the last that is in force.
         self._asked = 0
         self._done = 0
-        self._finished = anyio.Event()
+        self._finished = Notification()
         #: Set once the policies that the API tells are in force.
         self.established = anyio.Event()
         #: Other policy controllers on this host.
@@ -257,7 +258,7 @@ class PolicyService:
     async def _follow(self) -> None:
         while True:
             await self._changed.wait()
-            self._changed, self._urgent = anyio.Event(), anyio.Event()
+            self._urgent.clear()
             if self._attached is None or not self._copies.is_known:
                 continue
             number, synced, news = self._asked, self._copies.synced, self._channel.news
@@ -277,10 +278,8 @@ class PolicyService:
             self._channel.set_in_force(news)
             if synced:
                 self.established.set()
-            self._finished.set()
-            self._finished = anyio.Event()
-            with anyio.move_on_after(_PAUSE_S):
-                await self._urgent.wait()
+            self._finished.notify_all()
+            await self._urgent.wait(_PAUSE_S)
 
     def _compute(
         self,
