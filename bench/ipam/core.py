@@ -28,7 +28,7 @@ from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.events import Answered
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Entry, MemoryStore, Stored
+from weftnet.ipam.store import Entry, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
 UNIVERSE: Final = Cidr.parse("10.32.0.0/12")
@@ -129,7 +129,6 @@ class Merging(msgspec.Struct, frozen=True):
 def merging(peers: int = 1000, rounds: int = 15) -> Merging:
     """Measure the gossip of a large ring."""
     ring = big_ring(peers)
-    store = MemoryStore()
     core = allocator()
     nicks = {int(NAME) + index: f"host{index}" for index in range(peers)}
 
@@ -142,7 +141,7 @@ def merging(peers: int = 1000, rounds: int = 15) -> Merging:
     core = Allocator(
         AllocatorOptions(NAME, "host1", 7, UNIVERSE, mode=Mode.OBSERVER), 0.0, random.Random(1)
     )
-    core.restore(store.load(), (), 0.0)
+    core.restore(Stored(), (), 0.0)
     core.on_gossip(message(entries), 0.0)
     _commit(core)
     news: list[float] = []

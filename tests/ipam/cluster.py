@@ -7,6 +7,7 @@ import random
 from collections import deque
 from typing import Any
 
+from tests.ipam.memory_store import MemoryStore
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
@@ -14,7 +15,7 @@ from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lifecycle import LEAVING_S
 from weftnet.ipam.events import Answered, Broadcast, Event, Notice, SendUnicast, TellOutside
 from weftnet.ipam.options import AllocatorOptions, KnownPeer
-from weftnet.ipam.store import Change, Entry, Holding, MemoryStore
+from weftnet.ipam.store import Change, Entry, Holding
 from weftnet.ipam.wire import GossipState, RingState
 
 CANCELLED = "RequestCancelledError"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import Faults, Node, name_of
 from weftnet.base.errors import ClaimConflictError
@@ -13,7 +14,6 @@ from weftnet.ipam.events import Notice
 from weftnet.ipam.options import Mode
 from weftnet.ipam.ring.refusals import REFUSAL_S
 from weftnet.ipam.ring.ring import TAKEOVER_STEP
-from weftnet.ipam.store import MemoryStore
 
 US, HEIR, THIRD = (int(name_of(number)) for number in (1, 2, 3))
 WHOLE = Range(0x0A000000, 0x0A000100)

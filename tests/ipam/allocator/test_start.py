@@ -7,13 +7,14 @@ import random
 import pytest
 
 from tests.ipam.cluster import Cluster, said
+from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import name_of
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.options import AllocatorOptions
-from weftnet.ipam.store import Holding, MemoryStore, Stored
+from weftnet.ipam.store import Holding, Stored
 
 FOUND = Holding(0x0A200005, 24, "c", True)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.ipam.cluster import CANCELLED, Cluster, alone, name_of, said
+from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import Faults
 from tests.sim.ipam.node import name_of as node_name
@@ -17,7 +18,7 @@ from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import KnownPeer, Mode
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.status import State
-from weftnet.ipam.store import Entry, MemoryStore
+from weftnet.ipam.store import Entry
 from weftnet.ipam.wire import GossipState
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
+from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import Faults, Node, name_of
 from tests.sim.ipam.weave_peer import WeaveNode
@@ -13,7 +14,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.options import Mode
 from weftnet.ipam.ring.ring import TAKEOVER_STEP
-from weftnet.ipam.store import Entry, MemoryStore
+from weftnet.ipam.store import Entry
 from weftnet.ipam.wire import GossipState, RingState
 
 #: A peer that nobody has ever seen; its name is lower than all, so it wins what is undecided.

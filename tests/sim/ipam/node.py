@@ -13,13 +13,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tests.ipam.memory_store import MemoryStore
 from weftnet.base.errors import NotStoredError, RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.events import Answered, Broadcast, SendUnicast, TellOutside
 from weftnet.ipam.options import AllocatorOptions
-from weftnet.ipam.store import Change, Entry, Holding, MemoryStore, Stored
+from weftnet.ipam.store import Change, Entry, Holding, Stored
 
 if TYPE_CHECKING:
     from tests.sim.ipam.net import Net

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import Faults, Node, name_of
 from weftnet.ipam.options import Mode
-from weftnet.ipam.store import MemoryStore
 
 #: What operators do: methods of those who work on a cluster.
 ACTIONS = ("remove", "seize", "leave", "restore", "wipe", "reinstall", "found")

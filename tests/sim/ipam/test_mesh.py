@@ -8,6 +8,7 @@ from typing import cast
 
 import pytest
 
+from tests.ipam.memory_store import MemoryStore
 from tests.sim.mesh.net import Host, Net, name_of
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
@@ -17,7 +18,6 @@ from weftnet.ipam.allocator.outside import KEEP_S, OUTSIDE_CHANNEL
 from weftnet.ipam.channel import MeshChannel
 from weftnet.ipam.events import Answered, Broadcast, SendUnicast, TellOutside
 from weftnet.ipam.options import CHANNEL, AllocatorOptions, Mode
-from weftnet.ipam.store import MemoryStore
 from weftnet.mesh.gossip.gossip import GossipData, Gossiper
 from weftnet.mesh.node import MeshNode
 

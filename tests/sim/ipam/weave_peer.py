@@ -14,6 +14,7 @@ from __future__ import annotations
 import random
 from typing import Any, cast
 
+from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.node import Node
 from tests.sim.ipam.weave_merge import weave_merge
 from weftnet.base.errors import RequestCancelledError
@@ -26,7 +27,7 @@ from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.events import Answered, Broadcast, Event, SendUnicast
 from weftnet.ipam.options import KnownPeer
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Change, Entry, Holding, Identity, MemoryStore, Stored
+from weftnet.ipam.store import Change, Entry, Holding, Identity, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
 TICK_S = 5.0

@@ -1,0 +1,46 @@
+"""A test double for the IPAM store."""
+
+from __future__ import annotations
+
+from weftnet.base.names import PeerName
+from weftnet.ipam.store import Change, Entry, Holding, Identity, Stored
+
+
+class MemoryStore:
+    """An in-memory :class:`weftnet.ipam.store.Store`."""
+
+    def __init__(self) -> None:
+        self._identity: Identity | None = None
+        self._seeds: tuple[PeerName, ...] = ()
+        self._entries: dict[int, Entry] = {}
+        self._holdings: dict[int, Holding] = {}
+        self._drained = False
+
+    def load(self) -> Stored:
+        """Return a copy of the stored state."""
+        return Stored(
+            self._identity,
+            self._seeds,
+            tuple(self._entries[token] for token in sorted(self._entries)),
+            tuple(self._holdings.values()),
+            self._drained,
+        )
+
+    def commit(self, change: Change) -> None:
+        """Apply ``change``; never fail."""
+        if change.reset:
+            self._identity, self._seeds, self._drained = None, (), False
+            self._entries.clear()
+            self._holdings.clear()
+        if change.identity is not None:
+            self._identity = change.identity
+        if change.seeds is not None:
+            self._seeds = change.seeds
+        for token in change.tokens_gone:
+            self._entries.pop(token, None)
+        self._entries.update((entry.token, entry) for entry in change.entries)
+        for addr in change.addrs_gone:
+            self._holdings.pop(addr, None)
+        self._holdings.update((holding.addr, holding) for holding in change.holdings)
+        if change.drained is not None:
+            self._drained = change.drained
