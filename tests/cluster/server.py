@@ -62,10 +62,10 @@ class _Server(uvicorn.Server):
 
 
 class ApiServer:
-    """``folder`` gets the files of a service account. Use it as a context."""
+    """``directory`` gets the files of a service account. Use it as a context."""
 
-    def __init__(self, folder: Path, listener: socket.socket) -> None:
-        self.account = folder
+    def __init__(self, directory: Path, listener: socket.socket) -> None:
+        self.account = directory
         self.host, self.port = listener.getsockname()[:2]
         self._listener = listener
         self._lock = threading.RLock()
@@ -103,8 +103,8 @@ class ApiServer:
         )
         config = uvicorn.Config(
             app,
-            ssl_certfile=folder / "ca.crt",
-            ssl_keyfile=folder / "key",
+            ssl_certfile=directory / "ca.crt",
+            ssl_keyfile=directory / "key",
             log_level="critical",
             lifespan="off",
             loop="asyncio",  # uvloop leaves transports open at its end
@@ -322,8 +322,10 @@ class ApiServer:
             meta = self.map["metadata"]
             if body["metadata"]["resourceVersion"] != meta["resourceVersion"]:
                 return _status(409, "the object has been modified")
-            notes = meta.get("annotations", {}) | body["metadata"]["annotations"]
-            meta["annotations"] = {key: value for key, value in notes.items() if value is not None}
+            changes = meta.get("annotations", {}) | body["metadata"]["annotations"]
+            meta["annotations"] = {
+                key: value for key, value in changes.items() if value is not None
+            }
             self.revision += 1
             meta["resourceVersion"] = str(self.revision)
             return JSONResponse(self.map)

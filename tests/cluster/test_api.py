@@ -12,8 +12,8 @@ import pytest
 from tests.cluster.server import ApiServer, listen
 from weftnet.base.errors import ConfigError
 from weftnet.cluster.api import Api, Server
-from weftnet.cluster.directory import Directory
 from weftnet.cluster.errors import ApiError
+from weftnet.cluster.node_cache import NodeCache
 
 pytestmark = pytest.mark.anyio
 
@@ -33,8 +33,8 @@ async def until(condition: Callable[[], bool], what: str) -> None:
     pytest.fail(f"waited in vain: {what}")
 
 
-def directory(server: ApiServer) -> Directory:
-    return Directory(Api(Server.of(server.environ)), "n1", random.Random(1))
+def node_cache(server: ApiServer) -> NodeCache:
+    return NodeCache(Api(Server.of(server.environ)), "n1", random.Random(1))
 
 
 async def test_refusals_say_why(server: ApiServer) -> None:
@@ -84,7 +84,7 @@ def test_not_in_a_pod(environ: dict[str, str], message: str) -> None:
 async def test_the_copy_follows_and_outlives_the_server(server: ApiServer) -> None:
     for number in range(1, 251):
         server.add_node(f"n{number}", f"192.0.2.{number}")
-    copy = directory(server)
+    copy = node_cache(server)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(copy.run)
         await until(lambda: len(copy.nodes) == 250, "all pages")
@@ -110,7 +110,7 @@ async def test_the_copy_follows_and_outlives_the_server(server: ApiServer) -> No
 
 async def test_a_token_that_expired(server: ApiServer) -> None:
     server.add_node("n1")
-    copy = directory(server)
+    copy = node_cache(server)
     server.renew_token("second")
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(copy.run)
@@ -125,7 +125,7 @@ async def test_a_server_restored_from_a_backup(server: ApiServer) -> None:
     backup, revision = dict(server.nodes), server.revision
     for number in range(2, 9):
         server.add_node(f"n{number}")
-    copy = directory(server)
+    copy = node_cache(server)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(copy.run)
         await until(lambda: len(copy.nodes) == 8, "all nodes")
@@ -136,7 +136,7 @@ async def test_a_server_restored_from_a_backup(server: ApiServer) -> None:
 
 async def test_the_wrong_name_is_named(server: ApiServer) -> None:
     server.add_node("n2")
-    copy = directory(server)
+    copy = node_cache(server)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(copy.run)
         await until(lambda: "the cluster has no node n1; NODE_NAME" in copy.problem(), "advice")

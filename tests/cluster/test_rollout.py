@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from weftnet.cluster.rollout import obstacle
+from weftnet.cluster.rollout import wait_reason
 
 NOW = datetime(2026, 1, 10, tzinfo=UTC)
 FAILS = {"ready": False, "restartCount": 2}
@@ -26,7 +26,7 @@ def pod(node: str, revision: int, ends: int = 0, **container: Any) -> dict[str, 
 
 
 def reason(*pods: dict[str, Any]) -> str:
-    return obstacle(json.dumps({"items": pods}).encode(), "here", NOW).partition(";")[0]
+    return wait_reason(json.dumps({"items": pods}).encode(), "here", NOW).partition(";")[0]
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from tests.cluster.server import ApiServer, listen
 from tests.cluster.test_api import until
 from weftnet.base.errors import TakeOverRefusedError
 from weftnet.base.warnings import NodeWarning, WarningCode
-from weftnet.cluster import registry, service, upkeep
+from weftnet.cluster import planner, reconciler, service
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.service import ClusterService
 
@@ -57,9 +57,9 @@ class FakeNode:
 @pytest.fixture
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ApiServer]:
     """Start an API server with three nodes, and shorten all waits."""
-    monkeypatch.setattr(upkeep, "GONE_S", 0.2)
-    monkeypatch.setattr(registry, "_LOOK_S", 0.5)
-    monkeypatch.setattr(service, "_TELL_S", 0.1)
+    monkeypatch.setattr(planner, "GONE_S", 0.2)
+    monkeypatch.setattr(reconciler, "_RESYNC_S", 0.5)
+    monkeypatch.setattr(service, "_POLL_S", 0.1)
     monkeypatch.setattr(service, "_ECHO_S", 0.1)
     with ApiServer(tmp_path, listen()) as running:
         for number in (1, 2, 3):

@@ -13,7 +13,7 @@ from tests.policy.wire import Place, Probe, Wire, packet
 from tests.policy.world import policy
 from weftnet.policy.files.manifests import read_manifests
 from weftnet.policy.kernel.compiler import Compiler, Tables
-from weftnet.policy.kernel.population import Population
+from weftnet.policy.kernel.pod_index import PodIndex
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Pod
 
@@ -25,16 +25,16 @@ ALL = b"\xff" * 6
 
 def tables(spec: str, *, filtered: bool = True) -> Tables:
     """Return the rules for pods p0, p1 and p2 of the namespace x, each with its name as a label."""
-    population = Population()
+    pod_index = PodIndex()
     pods = {
         f"x/p{at}": Pod("x", f"p{at}", {"pod": f"p{at}"}, addresses=(f"10.32.0.{at + 1}",))
         for at in range(3)
     }
-    population.change(dict(pods))
-    population.set_namespaces({"x": {}})
+    pod_index.change(dict(pods))
+    pod_index.set_namespaces({"x": {}})
     policies = read_manifests({"p.yaml": policy(spec).encode()}).policies if spec else []
-    rules = Rules.of(policies, population.namespaces)
-    return Compiler(population).compile(rules, local_pods(pods), filtered=filtered)
+    rules = Rules.of(policies, pod_index.namespaces)
+    return Compiler(pod_index).compile(rules, local_pods(pods), filtered=filtered)
 
 
 def group_frame(source: int, port: int = 5353, target: str = GROUP) -> tuple[str, bytes]:

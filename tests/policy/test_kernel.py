@@ -19,7 +19,7 @@ from tests.policy.wire import HOST, WORLD, Place, Probe, Wire
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.policy.kernel.compiler import BRIDGED, NAME, ROUTED, Compiler, LocalPod, Tables
-from weftnet.policy.kernel.population import Population
+from weftnet.policy.kernel.pod_index import PodIndex
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
 from weftnet.policy.rules.model import PROTOCOLS, Pod
 
@@ -127,14 +127,14 @@ def test_random_policies_do_what_the_evaluator_says() -> None:
             chance = Chance(rng)
             chance.start(PODS)
             wire.know(map(place, chance.pods.values()))
-            population = Population()
-            compiler, before = Compiler(population), Tables()
+            pod_index = PodIndex()
+            compiler, before = Compiler(pod_index), Tables()
             for step in range(min(STEPS, SEED + ROUNDS - first)):
                 if step:
                     chance.step()
-                population.set_namespaces(chance.namespaces)
-                known = dict(population.pods)
-                population.change(
+                pod_index.set_namespaces(chance.namespaces)
+                known = dict(pod_index.pods)
+                pod_index.change(
                     {key: pod for key, pod in chance.pods.items() if known.get(key) != pod}
                 )
                 probes = Round(chance, rng)

@@ -19,8 +19,8 @@ from weftnet.policy.knowledge.announcements import (
     decode,
     encode,
 )
-from weftnet.policy.knowledge.memory import Remembered
-from weftnet.policy.knowledge.roster import Attached, Holder, Occupancy, Roster
+from weftnet.policy.knowledge.memory import ClusterSnapshot
+from weftnet.policy.knowledge.roster import Assignment, Attached, PodAddresses, PodRef
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.rules.objects import KnownPod, read_pod
 
@@ -29,44 +29,44 @@ def known(name: str, *addresses: str, uid: str = "1", made_at: str = "", **more:
     return KnownPod(Pod("x", name, addresses=addresses), uid, made_at=made_at, **more)  # type: ignore[arg-type]
 
 
-def settle(
+def assign(
     *pods: KnownPod,
-    told: dict[str, Holder] | None = None,
+    announced: dict[str, PodRef] | None = None,
     attached: tuple[Attached, ...] = (),
-    roster: Roster | None = None,
-) -> Occupancy:
+    pod_addresses: PodAddresses | None = None,
+) -> Assignment:
     by_key = {each.pod.key: each for each in pods}
-    return (roster or Roster()).settle(by_key, told or {}, attached)
+    return (pod_addresses or PodAddresses()).assign(by_key, announced or {}, attached)
 
 
-def addresses(found: Occupancy) -> dict[str, tuple[str, ...]]:
+def addresses(found: Assignment) -> dict[str, tuple[str, ...]]:
     return {key: pod.addresses for key, pod in found.pods.items()}
 
 
 def test_the_address_of_a_pod_that_has_ended_is_free() -> None:
     over = known("old", has_network=False)
-    assert addresses(settle(over, known("new", "10.32.0.1"))) == {"x/new": ("10.32.0.1",)}
+    assert addresses(assign(over, known("new", "10.32.0.1"))) == {"x/new": ("10.32.0.1",)}
 
 
 def test_of_two_living_pods_the_newer_one_has_the_address() -> None:
     old = known("old", "10.32.0.1", made_at="2026-01-01T00:00:00Z")
     new = known("new", "10.32.0.1", made_at="2026-01-02T00:00:00Z")
     for pods in ((old, new), (new, old)):
-        assert addresses(settle(*pods)) == {"x/old": (), "x/new": ("10.32.0.1",)}
+        assert addresses(assign(*pods)) == {"x/old": (), "x/new": ("10.32.0.1",)}
 
 
 def test_what_a_node_tells_counts_more_than_the_api() -> None:
-    told = {"10.32.0.1": Holder("x/new", "2")}
-    found = settle(known("old", "10.32.0.1"), known("new", uid="2"), told=told)
+    announced = {"10.32.0.1": PodRef("x/new", "2")}
+    found = assign(known("old", "10.32.0.1"), known("new", uid="2"), announced=announced)
     assert addresses(found) == {"x/old": (), "x/new": ("10.32.0.1",)}
 
 
 def test_own_records_count_most() -> None:
     attached = (Attached("v1", ("10.32.0.1",), "x/mine", "3"),)
-    told = {"10.32.0.1": Holder("x/theirs", "2")}
-    found = settle(
+    announced = {"10.32.0.1": PodRef("x/theirs", "2")}
+    found = assign(
         *(known("api", "10.32.0.1"), known("theirs", uid="2"), known("mine", uid="3")),
-        told=told,
+        announced=announced,
         attached=attached,
     )
     assert addresses(found) == {"x/api": (), "x/theirs": (), "x/mine": ("10.32.0.1",)}
@@ -76,7 +76,7 @@ def test_own_records_count_most() -> None:
 def test_the_successor_of_a_pod_with_its_name_has_no_labels_yet() -> None:
     """A pod of a StatefulSet: the API may still show the one before."""
     attached = (Attached("v1", ("10.32.0.2",), "x/db-0", "2"),)
-    found = settle(known("db-0", "10.32.0.1", uid="1"), attached=attached)
+    found = assign(known("db-0", "10.32.0.1", uid="1"), attached=attached)
     assert addresses(found) == {"x/db-0": ("10.32.0.1",)}
     (local,) = found.local
     assert local.key not in found.pods
@@ -85,7 +85,7 @@ def test_the_successor_of_a_pod_with_its_name_has_no_labels_yet() -> None:
 
 def test_containers_without_a_name_are_found_by_their_address() -> None:
     attached = (Attached("v1", ("10.32.0.1",)), Attached("v2", ("10.32.0.9",)))
-    found = settle(known("adopted", "10.32.0.1"), attached=attached)
+    found = assign(known("adopted", "10.32.0.1"), attached=attached)
     assert found.local == (LocalPod("x/adopted", ("10.32.0.1",), ("v1",)),)
 
 
@@ -94,16 +94,16 @@ def test_all_interfaces_of_a_pod_are_its_own() -> None:
         Attached("v1", ("10.32.0.1",), "x/a", "1"),
         Attached("v2", ("10.32.0.2", "10.32.0.3"), "x/a", "1"),
     )
-    found = settle(known("a", "10.32.0.1"), attached=attached)
+    found = assign(known("a", "10.32.0.1"), attached=attached)
     assert found.local == (LocalPod("x/a", ("10.32.0.1", "10.32.0.2", "10.32.0.3"), ("v1", "v2")),)
     assert addresses(found)["x/a"] == ("10.32.0.1", "10.32.0.2", "10.32.0.3")
 
 
 def test_an_unchanged_pod_keeps_its_record() -> None:
-    roster, told = Roster(), {"10.32.0.1": Holder("x/a", "1")}
+    pod_addresses, announced = PodAddresses(), {"10.32.0.1": PodRef("x/a", "1")}
     pod = known("a")
-    first = settle(pod, told=told, roster=roster).pods["x/a"]
-    assert settle(pod, told=dict(told), roster=roster).pods["x/a"] is first
+    first = assign(pod, announced=announced, pod_addresses=pod_addresses).pods["x/a"]
+    assert assign(pod, announced=dict(announced), pod_addresses=pod_addresses).pods["x/a"] is first
 
 
 def test_the_kubelets_uid_of_a_static_pod() -> None:
@@ -135,7 +135,7 @@ def test_announcements_count_for_a_while() -> None:
     (message,) = arrived(encode([POD], "192.0.2.1", ["10.32.0.9"]))
     assert heard.hear(message, 0.0)
     assert not heard.hear(message, 1.0)
-    assert heard.pods == {"10.32.0.1": Holder("x/a", "uid")}
+    assert heard.pods == {"10.32.0.1": PodRef("x/a", "uid")}
     assert heard.hosts == {"10.32.0.9": "192.0.2.1"}
     assert not heard.forget_old(KEEP_S)
     assert heard.forget_old(KEEP_S + 2 * REPEAT_S)
@@ -212,7 +212,7 @@ def test_any_bytes() -> None:
 def test_the_last_state_is_remembered(tmp_path: Path) -> None:
     file = tmp_path / memory.FILE
     assert memory.load(file) is None
-    state = Remembered({"x/a": known("a", "10.32.0.1")}, {"x": {"team": "a"}}, {}, {})
+    state = ClusterSnapshot({"x/a": known("a", "10.32.0.1")}, {"x": {"team": "a"}}, {}, {})
     memory.save(file, state)
     assert memory.load(file) == state
     assert file.stat().st_mode & 0o777 == 0o600

@@ -207,8 +207,8 @@ def test_a_policy_reaches_no_further_than_its_namespace() -> None:
 
 def test_the_decision_names_its_rule() -> None:
     rules = "podSelector: {}\ningress: [{ports: [{port: 1}]}, {from: [{namespaceSelector: {}}]}]"
-    consent = World(policy(rules)).decide("y/a", "x/a").ingress
-    assert consent.reason is Reason.RULE
-    assert str(consent.policy) == "NetworkPolicy x/p"
-    assert consent.rule is not None
-    assert consent.rule.number == 2
+    verdict = World(policy(rules)).decide("y/a", "x/a").ingress
+    assert verdict.reason is Reason.RULE
+    assert str(verdict.policy) == "NetworkPolicy x/p"
+    assert verdict.rule is not None
+    assert verdict.rule.number == 2

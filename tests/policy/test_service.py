@@ -81,8 +81,8 @@ async def running(api: ApiServer) -> AsyncIterator[Node]:
 def serving() -> Iterator[ApiServer]:
     """Run an API server with the namespace x, in a folder of its own."""
     with (
-        tempfile.TemporaryDirectory() as folder,
-        ApiServer(Path(folder) / "account", listen()) as api,
+        tempfile.TemporaryDirectory() as directory,
+        ApiServer(Path(directory) / "account", listen()) as api,
     ):
         api.collections[NAMESPACES].put({"metadata": {"name": "x"}})
         yield api
@@ -149,9 +149,9 @@ async def test_no_pod_starts_before_the_policies_are_known() -> None:
     with serving() as api:
         api.refuses = 403
         async with running(api) as node:
-            await until(lambda: bool(node.service._copies.problem()), "the API refuses")
+            await until(lambda: bool(node.service._cache.problem()), "the API refuses")
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(module, "PATIENCE_S", 0.3)
+                patch.setattr(module, "ENFORCE_TIMEOUT_S", 0.3)
                 with pytest.raises(NotInForceError, match=r"not known yet: .*apply the manifest's"):
                     await node.service.in_force()
             (warning,) = (await node.service.view()).warnings
@@ -173,7 +173,7 @@ async def test_the_last_known_policies_after_a_restart() -> None:
         async with running(api) as node:
             await node.service.in_force()
             assert "10.32.0.1 : jump" in ruleset()
-            await until(lambda: bool(node.service._copies.problem()), "the API refuses")
+            await until(lambda: bool(node.service._cache.problem()), "the API refuses")
             assert "changes of network policy do not arrive" in "".join(
                 map(str, (await node.service.view()).warnings)
             )
@@ -209,7 +209,7 @@ async def test_nodes_are_followed_and_remembered_once_a_policy_names_them() -> N
         async with running(api) as node:
             node.pod("a")
             await node.service.in_force()
-            assert not node.service._copies.take().nodes
+            assert not node.service._cache.take().nodes
             api.collections[CLUSTER_POLICIES].put({"metadata": {"name": "c"}, "spec": spec})
             await until(lambda: "hook input" in ruleset(), "the own node is closed")
             assert allows("192.0.2.9")
@@ -228,7 +228,7 @@ async def test_bridged_packets_that_nobody_judges() -> None:
     sh("ip link add weave type bridge nf_call_iptables 1; ip link set weave up")
     sh("sysctl -qw net.bridge.bridge-nf-call-iptables=0")
     with serving() as api, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "_LOOK_S", 0.1)
+        patch.setattr(module, "_POLL_S", 0.1)
         async with running(api) as node:
             node.pod("a")
             node.policy("p", podSelector={}, policyTypes=["Ingress"], ingress=[{}])
@@ -246,7 +246,7 @@ async def test_another_controller_is_named() -> None:
     sh("nft add chain inet kube-network-policies postrouting")
     with serving() as api:
         async with running(api) as node:
-            await until(lambda: bool(node.service._rivals), "it was found")
+            await until(lambda: bool(node.service._other_controllers), "it was found")
             assert "kube-network-policies enforces network policy here, too" in "".join(
                 map(str, (await node.service.view()).warnings)
             )

@@ -13,13 +13,13 @@ from weftnet.containers.records import AttachmentStore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.state.store import SCHEMA_VERSION, StateStore
-from weftnet.state.strict_tables import knows_strict
+from weftnet.state.strict_tables import supports_strict
 
 US, THEM = PeerName.parse("ce:01:00:00:00:01"), PeerName.parse("ce:02:00:00:00:02")
 STORED = Path(__file__).parent / "stored"
 
 
-@pytest.mark.skipif(not knows_strict(), reason="needs SQLite 3.37, to make such a file")
+@pytest.mark.skipif(not supports_strict(), reason="needs SQLite 3.37, to make such a file")
 def test_format_3(tmp_path: Path) -> None:
     path = tmp_path / "weft-data.db"
     with closing(sqlite3.connect(path)) as file:

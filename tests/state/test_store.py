@@ -19,13 +19,13 @@ from weftnet.state import disk_watch
 from weftnet.state import store as state
 from weftnet.state.file import make_private
 from weftnet.state.store import APPLICATION_ID, SCHEMA_VERSION, StateStore, StateWriteError
-from weftnet.state.strict_tables import knows_strict
+from weftnet.state.strict_tables import supports_strict
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
 
 
-def _prefix(folder: Path) -> str:
-    return f"{folder}/sub/weft-"
+def _prefix(directory: Path) -> str:
+    return f"{directory}/sub/weft-"
 
 
 def test_a_new_file_is_for_its_owner_alone_and_remembers(tmp_path: Path) -> None:
@@ -61,7 +61,7 @@ def test_two_processes_never_share_a_file(tmp_path: Path) -> None:
 def test_whoever_needs_a_disk_that_hangs_is_told_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(disk_watch, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(disk_watch, "STALL_S", 0.2)
     caplog.set_level("WARNING")
     answers, begun = threading.Event(), threading.Event()
 
@@ -90,7 +90,7 @@ def test_whoever_needs_a_disk_that_hangs_is_told_so(
 def test_a_start_that_waits_for_the_disk_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(disk_watch, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(disk_watch, "STALL_S", 0.05)
 
     def slow(path: Path) -> None:
         deadline = time.monotonic() + 30
@@ -148,8 +148,8 @@ def test_what_was_promised_survives_a_kill(tmp_path: Path) -> None:
         assert int(promised) <= int(kept.removeprefix("host")) <= int(promised) + 1
 
 
-def _file(folder: Path) -> Path:
-    path = Path(f"{_prefix(folder)}data.db")
+def _file(directory: Path) -> Path:
+    path = Path(f"{_prefix(directory)}data.db")
     path.parent.mkdir()
     return path
 
@@ -260,7 +260,7 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
 
 def test_a_file_of_the_first_format_is_brought_up_to_date(tmp_path: Path) -> None:
     path = _file(tmp_path)
-    strict = "STRICT" if knows_strict() else ""
+    strict = "STRICT" if supports_strict() else ""
     with sqlite3.connect(path) as old:
         old.executescript(
             f"CREATE TABLE setting (key TEXT PRIMARY KEY, value TEXT NOT NULL) {strict};"

@@ -15,7 +15,7 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.store import Change, Entry, Holding, Identity
 from weftnet.state.store import StateStore
-from weftnet.state.strict_tables import knows_strict
+from weftnet.state.strict_tables import supports_strict
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
 IDENTITY = Identity(NAME, Cidr.parse("10.32.0.0/12").range)
@@ -43,7 +43,7 @@ def _content(store: StateStore) -> tuple[object, ...]:
     )
 
 
-@pytest.mark.skipif(not knows_strict(), reason="this SQLite is an older one")
+@pytest.mark.skipif(not supports_strict(), reason="this SQLite is an older one")
 def test_an_older_version_reads_and_writes_what_a_newer_one_wrote(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,1 +1,1 @@
-"""A node's part in a Kubernetes cluster: peers, pods' network state and removed nodes."""
+"""Kubernetes integration: peer discovery, the Node's network condition, and removed nodes."""

@@ -30,10 +30,10 @@ ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _NAMESPACE: Final = "kube-system"
 TIMEOUT_S: Final = 15.0
 _CONNECT_S: Final = 5.0
-#: Longest answer that is read. A page of nodes with many images has 3 MB.
+#: Largest response body. One page of a Node list with many images is about 3 MB.
 _BODY_LEN_MAX: Final = 64 << 20
 _REASON_LEN_MAX: Final = 300
-#: Keep-alive settings that notice a vanished server after half a minute, even on an idle watch.
+#: Keep-alive settings that detect a dead server within 30 s, even on an idle watch.
 _SOCKET_OPTIONS: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10),
@@ -45,12 +45,12 @@ _FAILURES: Final = (
     httpcore.NetworkError,
     httpcore.ProtocolError,
     httpcore.TimeoutException,
-    OSError,  # errors of the account's files and of TLS, too
+    OSError,  # includes TLS errors and unreadable service account files
 )
 
 
 class Server(msgspec.Struct, frozen=True):
-    """The address of the API server; ``account`` is the folder of the pod's service account."""
+    """The API server's address; ``account`` is the directory of the pod's service account."""
 
     host: str
     port: int
@@ -79,8 +79,8 @@ class Server(msgspec.Struct, frozen=True):
         port = environ.get("KUBERNETES_SERVICE_PORT", "").strip() or "443"
         if not host:
             raise ConfigError(
-                "KUBERNETES_SERVICE_HOST: it is not set, so this is not a pod of Kubernetes; use "
-                "weft launch, or name the API server's address"
+                "KUBERNETES_SERVICE_HOST: not set, so this is not a Kubernetes pod; use "
+                "weft launch, or set it to the API server's address"
             )
         if not port.isdecimal() or not 0 < int(port) < 65536:
             raise ConfigError(f"KUBERNETES_SERVICE_PORT: {port!r} is not a port")
@@ -103,26 +103,26 @@ class Api:
         content_type: str = "application/json",
         timeout_s: float = TIMEOUT_S,
     ) -> bytes:
-        """Send a request and return the answer's body.
+        """Send a request and return the response body.
 
         Raises:
-            ApiError: the server does not answer, or its answer is not a success.
+            ApiError: there is no response, or its status is not 2xx.
         """
         content = b"" if body is None else json.dumps(body).encode()
         try:
             with anyio.fail_after(timeout_s):
-                async with self._send(method, path, query, content, content_type) as answer:
-                    return await _read(answer)
+                async with self._send(method, path, query, content, content_type) as response:
+                    return await _read(response)
         except TimeoutError:
-            raise self._error(f"no answer in {timeout_s:g} s") from None
+            raise self._error(f"no response in {timeout_s:g} s") from None
 
     @asynccontextmanager
     async def watch(
         self, path: str, query: Mapping[str, str]
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Open a watch and yield its lines as the server sends them. Raises as :meth:`request`."""
-        async with self._send("GET", path, query, b"", "") as answer:
-            yield _lines(answer)
+        async with self._send("GET", path, query, b"", "") as response:
+            yield _lines(response)
 
     @asynccontextmanager
     async def _send(
@@ -133,7 +133,7 @@ class Api:
         content: bytes,
         content_type: str,
     ) -> AsyncIterator[httpcore.Response]:
-        """Send a request and yield the answer if it is a success."""
+        """Send a request and yield the response if its status is 2xx."""
         target = f"{path}?{urlencode(query)}" if query else path
         try:
             token = (self.server.account / "token").read_text(encoding="ascii").strip()
@@ -149,11 +149,11 @@ class Api:
                         **({"Content-Type": content_type} if content else {}),
                     },
                     content=content,
-                ) as answer,
+                ) as response,
             ):
-                if not 200 <= answer.status < 300:
-                    raise self._refusal(answer, await _read(answer))
-                yield answer
+                if not 200 <= response.status < 300:
+                    raise self._status_error(response, await _read(response))
+                yield response
         except _FAILURES as err:
             raise self._error(str(err) or type(err).__name__) from err
 
@@ -169,9 +169,9 @@ class Api:
             server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
         )
         try:
-            sealed = await plain.start_tls(trusted, server.host, timeout=_CONNECT_S)
+            tls = await plain.start_tls(trusted, server.host, timeout=_CONNECT_S)
             origin = httpcore.Origin(b"https", server.host.encode("ascii"), server.port)
-            yield httpcore.AsyncHTTP11Connection(origin, sealed)
+            yield httpcore.AsyncHTTP11Connection(origin, tls)
         finally:
             with anyio.CancelScope(shield=True):
                 await plain.aclose()
@@ -179,45 +179,45 @@ class Api:
     def _error(self, reason: str) -> ApiError:
         return ApiError(f"API server {self.server.authority}: {reason}")
 
-    def _refusal(self, answer: httpcore.Response, body: bytes) -> ApiError:
+    def _status_error(self, response: httpcore.Response, body: bytes) -> ApiError:
         try:
             reason = msgspec.json.decode(body, type=_Status).message
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
             reason = ""
-        after = dict(answer.headers).get(b"Retry-After", b"")
+        after = dict(response.headers).get(b"Retry-After", b"")
         return ApiError(
             f"API server {self.server.authority}: {reason[:_REASON_LEN_MAX] or 'no reason given'} "
-            f"({answer.status})",
-            answer.status,
+            f"({response.status})",
+            response.status,
             float(after) if after.isdigit() else 0.0,
         )
 
 
 class _Status(msgspec.Struct):
-    """The answer to a request that was refused."""
+    """The body of an error response."""
 
     message: str = ""
 
 
-async def _read(answer: httpcore.Response) -> bytes:
+async def _read(response: httpcore.Response) -> bytes:
     """Read a body to its end.
 
     Raises:
         ApiError: the body is longer than 64 MiB.
     """
     parts, length = [], 0
-    async for part in answer.aiter_stream():
+    async for part in response.aiter_stream():
         parts.append(part)
         length += len(part)
         if length > _BODY_LEN_MAX:
-            raise ApiError(f"an answer of the API server has more than {_BODY_LEN_MAX} bytes")
+            raise ApiError(f"a response from the API server exceeds {_BODY_LEN_MAX} bytes")
     return b"".join(parts)
 
 
-async def _lines(answer: httpcore.Response) -> AsyncIterator[bytes]:
+async def _lines(response: httpcore.Response) -> AsyncIterator[bytes]:
     """Split a stream into lines; drop an unfinished last line."""
     rest = b""
-    async for part in answer.aiter_stream():
+    async for part in response.aiter_stream():
         *lines, last = part.split(b"\n")
         if lines:
             lines[0] = rest + lines[0]
@@ -228,4 +228,4 @@ async def _lines(answer: httpcore.Response) -> AsyncIterator[bytes]:
             if line.strip():
                 yield line
         if len(rest) > _BODY_LEN_MAX:
-            raise ApiError(f"a change from the API server has more than {_BODY_LEN_MAX} bytes")
+            raise ApiError(f"a watch event from the API server exceeds {_BODY_LEN_MAX} bytes")

@@ -1,4 +1,4 @@
-"""Errors of a cluster's API."""
+"""Errors of the Kubernetes API, and the back-off after them."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _REMEDIES: Final = {
 
 
 class ApiError(WeftError):
-    """A request that the API server did not answer, or refused.
+    """A request to the API server that failed or was rejected.
 
-    ``status`` is the HTTP status, 0 without an answer. ``retry_after_s`` is the delay that the
-    server asks for.
+    ``status`` is the HTTP status, 0 without a response. ``retry_after_s`` is the server's
+    Retry-After, capped at two minutes.
     """
 
     def __init__(self, reason: str, status: int = 0, retry_after_s: float = 0.0) -> None:

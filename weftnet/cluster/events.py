@@ -1,7 +1,7 @@
 """Kubernetes events about a node, which ``kubectl describe node`` and ``kubectl get events`` show.
 
-Operators read them, so the same text is sent once an hour at most, and their number is limited. An
-event that cannot be sent is dropped: the log and ``weft status`` show the same facts.
+Events are rate-limited, and the same text is sent at most once an hour. An event that cannot be
+sent is dropped: the log and ``weft status`` have the same information.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from weftnet.cluster.errors import ApiError
 
 log = logging.getLogger(__name__)
 
-AGAIN_S: Final = 3600.0
-#: Most events within ``AGAIN_S``.
+REPEAT_S: Final = 3600.0
+#: Maximum number of events within ``REPEAT_S``.
 _EVENTS_MAX: Final = 32
 _MESSAGE_LEN_MAX: Final = 1000
 #: Events about objects without a namespace, such as Nodes, belong here.
@@ -33,7 +33,7 @@ class NodeEvents:
         self._api = api
         self._node = node
         #: Message → time at which it was sent.
-        self._told: dict[str, float] = {}
+        self._sent: dict[str, float] = {}
 
     async def tell(self, reason: str, message: str, uid: str, *, warning: bool = False) -> None:
         """Send an event, unless the same message was sent within the last hour.
@@ -41,16 +41,16 @@ class NodeEvents:
         ``reason`` is a single word, ``uid`` that of the Node.
         """
         now = anyio.current_time()
-        self._told = {text: at for text, at in self._told.items() if now - at < AGAIN_S}
-        if message in self._told or len(self._told) >= _EVENTS_MAX:
+        self._sent = {text: at for text, at in self._sent.items() if now - at < REPEAT_S}
+        if message in self._sent or len(self._sent) >= _EVENTS_MAX:
             return
-        self._told[message] = now
+        self._sent[message] = now
         try:
             await self._api.request("POST", _PATH, body=self._event(reason, message, uid, warning))
         except ApiError as err:
             log.debug("event not sent", extra=kv(reason=reason, err=err))
-            if not err.status:  # the server is away, so the event may be sent again later
-                del self._told[message]
+            if not err.status:  # the server is unreachable: allow a retry
+                del self._sent[message]
 
     def _event(self, reason: str, message: str, uid: str, warning: bool) -> dict[str, Any]:
         now = timestamp()
@@ -70,5 +70,5 @@ class NodeEvents:
 
 
 def timestamp() -> str:
-    """Return the present time in the API's format."""
+    """Return the current time in the API's format."""
     return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

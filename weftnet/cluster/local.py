@@ -1,4 +1,4 @@
-"""The interface between the cluster's code and the node's own state, which control provides."""
+"""The interface to the local node, which the control process implements."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ class LocalNode(Protocol):
 
     @property
     def mtu(self) -> int:
-        """The largest packet that this host's network takes; 0 while that is not known."""
+        """The MTU of this host's bridge; 0 while it is unknown."""
 
     def knows_division(self) -> bool:
-        """Return whether this peer knows how the address range is divided."""
+        """Return whether this peer has an IPAM ring."""
 
     def divide(self) -> None:
-        """Divide the address range by giving all of it to this peer."""
+        """Initialise the ring with this peer as the owner of the whole range."""
 
     async def connect(self, peers: list[str]) -> None:
-        """Connect to these peers instead of the present ones.
+        """Replace the targets with these peers.
 
-        Returns once each peer was tried, or is slow.
+        Waits, with a timeout, for the first connection attempt to each peer.
 
         Raises:
             WeftError: the peers cannot be changed now.
@@ -37,7 +37,7 @@ class LocalNode(Protocol):
         """Take over the addresses of a removed peer; return their number.
 
         Raises:
-            TakeOverRefusedError: the peer can be reached.
+            TakeOverRefusedError: the peer is reachable.
             AllocationError: the addresses cannot be taken over now.
         """
 

@@ -1,4 +1,4 @@
-"""The facts about the cluster's Nodes that a peer needs, and the choice of peers. Without I/O."""
+"""The fields of a Node that a peer needs, and the choice of targets. Without I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 
 PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
-#: Most peers that a node dials by itself; it finds the others by discovery.
+#: Maximum number of peers that a node dials by itself; it finds the others by discovery.
 PEERS_MAX: Final = 64
 #: Types of addresses, the preferred one first.
 _TYPES: Final = ("InternalIP", "ExternalIP")
@@ -64,12 +64,12 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
         msgspec.DecodeError: ``raw`` is not a Node.
     """
     found = _decoder.decode(raw)
-    says = {one.type: one.status for one in found.status.conditions or ()}.get(UNAVAILABLE)
+    status = {one.type: one.status for one in found.status.conditions or ()}.get(UNAVAILABLE)
     return ClusterNode(
         found.metadata.name,
         found.metadata.uid,
         _address(found.status.addresses or ()),
-        None if says is None else says == "False",
+        None if status is None else status == "False",
     )
 
 
@@ -82,7 +82,7 @@ def _address(given: Iterable[_Address]) -> str:
 
 
 def is_ipv4(text: str) -> bool:
-    """Return whether a Node's address is one of IPv4, and not 0.0.0.0."""
+    """Return whether a Node's address is IPv4, and not 0.0.0.0."""
     try:
         return not IPv4Address(text).is_unspecified
     except ValueError:
@@ -93,8 +93,8 @@ def peers_of(nodes: Collection[ClusterNode], own_name: str) -> list[str]:
     """Return addresses of other nodes that this node connects to, in order of the nodes' names.
 
     With up to 64 other nodes these are all of them. In a larger cluster they are the nodes that
-    follow this one in the order of names, and some further away, at distances that double. Any two
-    nodes are then joined by a few steps, even if many are down, and discovery finds the others.
+    come after this one by name, and some more at exponentially growing distances. Any two nodes are
+    then a few hops apart, even if many are down, and discovery finds the others.
     """
     own = {one.address for one in nodes if one.name == own_name}
     ordered = sorted(nodes, key=lambda one: one.name)
@@ -103,6 +103,6 @@ def peers_of(nodes: Collection[ClusterNode], own_name: str) -> list[str]:
     after = [one for one in ordered[at:] + ordered[:at] if one.address and one.address not in own]
     if len(after) > PEERS_MAX:
         far = (1 << exponent for exponent in range(len(after).bit_length()))
-        places = {*range(PEERS_MAX // 2), *(distance - 1 for distance in far)}
-        after = [after[place] for place in places if place < len(after)]
+        indexes = {*range(PEERS_MAX // 2), *(distance - 1 for distance in far)}
+        after = [after[index] for index in indexes if index < len(after)]
     return [one.address for one in sorted(after, key=lambda one: one.name)]

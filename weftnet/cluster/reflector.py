@@ -1,18 +1,18 @@
-"""A copy of one collection of objects, kept up to date by list and watch. Sans-IO.
+"""A cache of one collection of API objects, kept up to date by list and watch. Sans-IO.
 
-A list comes in pages and has a version; a watch from that version brings changes, each with a
-version of its own. The shell calls :meth:`Reflector.next_request`, sends the request, and passes
-the answer back:
+A list is paginated and has a resourceVersion; a watch from that version delivers events, each with
+its own version. The shell calls :meth:`Reflector.next_request`, sends the request, and passes the
+response back:
 
     list ──page──▶ list ──last page──▶ watch ──line──▶ watch … ends: watch again from there
       ▲                                  │
-      └── 410 (version too old), versions that go back, a watch that brought nothing ◀┘
+      └── 410 (version too old), versions that go back, a watch without any events ──◀┘
 
-- Only a complete list replaces the copy, so the copy stays usable while the server is away.
-- A server that was restored from a backup continues from an earlier version. The reflector notices
+- Only a complete list replaces the cache, which thus stays usable while the server is down.
+- A server that was restored from a backup continues from an earlier version. The reflector detects
   this by a version lower than the last one, or by a watch without a single line, since a server
   sends a bookmark each minute. In both cases the next request is a list.
-- The token for the next page expires. The list then begins again, without pages.
+- If the continue token expires, the list restarts without pagination.
 
 Source of truth: Kubernetes API concepts, "Efficient detection of changes"; KEP-956 (bookmarks).
 """
@@ -31,21 +31,21 @@ from weftnet.cluster.errors import BACKOFF_S
 T = TypeVar("T")
 
 PAGE_ITEMS: Final = 100
-#: Limits of a watch's random duration, so that not all nodes ask again at once.
+#: Limits of a watch's random duration, so that not all nodes reconnect at once.
 WATCH_MIN_S: Final = 300
 WATCH_MAX_S: Final = 600
 #: A watch that lasted this long counts as a success, even without changes.
 _GOOD_S: Final = 10.0
 _GONE: Final = 410
 _MISSING: Final = 404
-#: Longest time until a collection that was missing is looked for again.
+#: Longest delay before a missing collection is requested again.
 MISSING_S: Final = 30.0
-#: Errors of a watch that its version may have caused; the server causes the others.
+#: Statuses that the watch's resourceVersion may have caused; all others are the server's fault.
 _OF_VERSION: Final = (400, _GONE, 422, 504)
 
 
-class Request(msgspec.Struct, frozen=True):
-    """A request to send; the whole answer may take ``timeout_s`` seconds."""
+class ApiRequest(msgspec.Struct, frozen=True):
+    """A request to send; the whole response may take ``timeout_s`` seconds."""
 
     watch: bool
     query: Mapping[str, str]
@@ -84,7 +84,7 @@ class _Status(msgspec.Struct):
 
 
 class Reflector(Generic[T]):
-    """A copy of one collection of objects.
+    """A cache of one collection of API objects.
 
     An ``optional`` collection is one that the cluster may lack; it is empty then. ``read`` makes a
     record from an object's JSON; an object counts as changed if its record
@@ -102,7 +102,7 @@ class Reflector(Generic[T]):
         self.items: dict[str, T] = {}
         #: True once a complete list was read.
         self.synced = False
-        #: The last failure; "" while the copy is kept up to date.
+        #: The last failure; "" while the cache is kept up to date.
         self.problem = ""
         #: Version to watch from; "": list first.
         self._version = ""
@@ -114,19 +114,19 @@ class Reflector(Generic[T]):
         self._watch_began: float | None = None
         self._lines = 0
 
-    # --- what to do ------------------------------------------------------------------------------
+    # --- requests --------------------------------------------------------------------------------
 
     def wait_s(self, now: float) -> float:
         """Return the seconds to wait before the next request."""
         return max(0.0, self._not_before - now)
 
-    def next_request(self) -> Request:
+    def next_request(self) -> ApiRequest:
         """Return the request to send now."""
         if not self._version:
             query = {"limit": str(PAGE_ITEMS)} if self._paged else {}
             if self._token:
                 query["continue"] = self._token
-            return Request(watch=False, query=query, timeout_s=60.0)
+            return ApiRequest(watch=False, query=query, timeout_s=60.0)
         timeout_s = self._rng.randint(WATCH_MIN_S, WATCH_MAX_S)
         query = {
             "watch": "true",
@@ -134,19 +134,19 @@ class Reflector(Generic[T]):
             "resourceVersion": self._version,
             "timeoutSeconds": str(timeout_s),
         }
-        return Request(watch=True, query=query, timeout_s=timeout_s + 30.0)
+        return ApiRequest(watch=True, query=query, timeout_s=timeout_s + 30.0)
 
-    # --- what came -------------------------------------------------------------------------------
+    # --- responses -------------------------------------------------------------------------------
 
     def page(self, body: bytes, now: float) -> bool:
-        """Take a page of the list; return whether ``items`` have changed."""
+        """Process one page of the list; return whether ``items`` has changed."""
         try:
             found = msgspec.json.decode(body, type=_List)
             for raw in found.items or ():
                 meta = msgspec.json.decode(raw, type=_Object).metadata
                 self._pages[_key(meta)] = self._read(raw)
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
-            self.failed(f"the API server's list cannot be read: {err}", 0, now)
+            self.failed(f"the API server's list cannot be parsed: {err}", 0, now)
             return False
         if not found.metadata.resource_version:
             self.failed("the API server's list has no version", 0, now)
@@ -162,12 +162,12 @@ class Reflector(Generic[T]):
         return changed
 
     def watching(self, now: float) -> None:
-        """Note that the server has accepted the watch."""
+        """Record that the server has accepted the watch."""
         self._watch_began, self._lines = now, 0
         self.problem = ""
 
     def line(self, line: bytes, now: float) -> bool:
-        """Take one line of the watch; return whether ``items`` have changed.
+        """Process one watch event; return whether ``items`` has changed.
 
         :attr:`is_watching` is false afterwards if this line has ended the watch.
         """
@@ -180,12 +180,12 @@ class Reflector(Generic[T]):
             meta = msgspec.json.decode(event.object, type=_Object).metadata
             record = None if event.type in ("BOOKMARK", "DELETED") else self._read(event.object)
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
-            self.failed(f"a change from the API server cannot be read: {err}", 0, now)
-            self._list_again()
+            self.failed(f"a watch event from the API server cannot be parsed: {err}", 0, now)
+            self._relist()
             return False
         if _is_before(meta.resource_version, self._version):
             self.failed("the API server went back to an earlier state", 0, now)
-            self._list_again()
+            self._relist()
             return False
         self._lines += 1
         self._backoff.reset()
@@ -201,30 +201,30 @@ class Reflector(Generic[T]):
         return changed
 
     def ended(self, now: float) -> None:
-        """Note that the watch has ended without an error."""
+        """Record that the watch has ended without an error."""
         began, self._watch_began = self._watch_began, None
         if self._lines:
             return
-        self._list_again()
+        self._relist()
         if began is None or now - began < _GOOD_S:
             self._not_before = now + self._backoff.next_delay()
 
     def failed(self, reason: str, status: int, now: float, retry_after_s: float = 0.0) -> bool:
-        """Note a failed request or an interrupted watch; return whether ``items`` have changed.
+        """Record a failed request or an interrupted watch; return whether ``items`` has changed.
 
-        ``status`` is the HTTP status, 0 without an answer.
+        ``status`` is the HTTP status, 0 without a response.
         """
         if status == _MISSING and self._optional:
             return self._note_missing(now)
         began, self._watch_began = self._watch_began, None
         if status == _GONE:
             self._paged = self._paged and not self._token
-            self._list_again()
+            self._relist()
             if not self._relisted:  # normal after a long interruption, so no failure at first
                 self._relisted = True
                 return False
         elif self._version and status in _OF_VERSION:
-            self._list_again()  # the server may not have reached the version yet
+            self._relist()  # the server may not have reached the version yet
         if began is not None and now - began >= _GOOD_S:
             self._backoff.reset()
         self.problem = reason
@@ -235,24 +235,24 @@ class Reflector(Generic[T]):
         """Return whether the next request waits because the cluster lacks the collection."""
         return self._optional and not self._version and not self.problem and now < self._not_before
 
-    def look_again(self) -> None:
-        """End that wait, since the collection may have been defined."""
+    def retry_now(self) -> None:
+        """Cancel that delay, since the collection may have been defined."""
         self._not_before = 0.0
 
     def _note_missing(self, now: float) -> bool:
-        """Note that the cluster lacks the collection; look again later."""
+        """Record that the cluster lacks the collection, and schedule a retry."""
         changed = bool(self.items) or not self.synced
         self.items, self.synced, self.problem = {}, True, ""
-        self._list_again()
+        self._relist()
         self._not_before = now + MISSING_S * self._rng.uniform(0.5, 1.0)
         return changed
 
     @property
     def is_watching(self) -> bool:
-        """True while the watch is of use; close the watch when this is false."""
+        """True while the watch is valid; the caller closes it when this becomes false."""
         return self._watch_began is not None
 
-    def _list_again(self) -> None:
+    def _relist(self) -> None:
         self._version = self._token = ""
         self._pages = {}
 

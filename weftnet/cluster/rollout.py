@@ -1,8 +1,8 @@
-"""The brake of an update: a new pod stands by only after those before it have taken over.
+"""The gate of a rolling update: a new pod stands by only after earlier ones have taken over.
 
-With a surge, the DaemonSet's controller goes on to the next node as soon as a new pod is ready, and
-does not look back. But a pod is ready while it stands by, and may still fail when it takes over.
-Without this brake one wrong setting would reach every node.
+With maxSurge, the DaemonSet controller moves on to the next node as soon as a new pod is ready, and
+does not check that pod again. But a pod is ready while it stands by, and may still fail when it
+takes over. Without this gate one wrong setting would reach every node.
 
 Source of truth: Kubernetes, pkg/controller/daemon/update.go.
 """
@@ -65,17 +65,17 @@ class _Pods(msgspec.Struct):
 
 
 async def find_obstacle(api: Api, node: str) -> str:
-    """Return why the new pod of ``node`` has to wait; "" if it need not, or nobody can tell."""
+    """Return why the new pod of ``node`` has to wait; "" if it need not, or the API fails."""
     path = f"/api/v1/namespaces/{api.server.namespace()}/pods"
     try:
         listed = await api.request("GET", path, query=_QUERY, timeout_s=_TIMEOUT_S)
-        return obstacle(listed, node, datetime.now(UTC))
+        return wait_reason(listed, node, datetime.now(UTC))
     except (ApiError, msgspec.DecodeError):
         return ""
 
 
-def obstacle(listed: bytes, node: str, now: datetime) -> str:
-    """Return the same from the API's list of the DaemonSet's pods.
+def wait_reason(listed: bytes, node: str, now: datetime) -> str:
+    """Return why the new pod of ``node`` has to wait, given the list of the DaemonSet's pods.
 
     Raises:
         msgspec.DecodeError: ``listed`` is not such a list.
@@ -93,7 +93,7 @@ def obstacle(listed: bytes, node: str, now: datetime) -> str:
         if ends_at is None and pod.revision == ours.revision and pod.fails:
             return (
                 f"the updated pod {pod.metadata.name} on {there} fails; read its log, and correct"
-                " the change or take it back by 'kubectl rollout undo'"
+                " the change or revert it with 'kubectl rollout undo'"
             )
         if ends_at is not None and now < ends_at and counts[there] > 1:
             return f"the new pod on {there} is taking over"

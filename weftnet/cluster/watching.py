@@ -1,4 +1,4 @@
-"""The I/O around a reflector: sends its requests and reports changes of the copy."""
+"""The I/O shell of a reflector: sends its requests and reports changes of the cache."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import anyio
 from weftnet.base.log import kv
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import ApiError
-from weftnet.cluster.reflector import Reflector, Request
+from weftnet.cluster.reflector import ApiRequest, Reflector
 
 log = logging.getLogger(__name__)
 
@@ -26,27 +26,27 @@ _SERVED_S: Final = 0.3
 async def reflect(
     api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
 ) -> None:
-    """Keep a copy of the collection at ``path`` until cancelled; call ``on_change`` on changes."""
-    told, definition = "", b""
+    """Cache the collection at ``path`` until cancelled; call ``on_change`` after each change."""
+    logged, definition = "", b""
     while True:
         if reflector.is_missing(now := anyio.current_time()):
             with anyio.move_on_after(reflector.wait_s(now)), suppress(ApiError):
                 definition = await _new_definition(api, path, definition)
                 await anyio.sleep(_SERVED_S)
-                reflector.look_again()
+                reflector.retry_now()
         await anyio.sleep(reflector.wait_s(anyio.current_time()))
         try:
-            await _ask(api, path, reflector, on_change)
+            await _request(api, path, reflector, on_change)
         except ApiError as err:
             now = anyio.current_time()
             if reflector.failed(str(err), err.status, now, err.retry_after_s):
                 on_change()
-        if reflector.problem != told:
-            told = reflector.problem
-            if told:
-                log.warning("changes in the cluster not followed", extra=kv(path=path, reason=told))
+        if reflector.problem != logged:
+            logged = reflector.problem
+            if logged:
+                log.warning("API watch failed", extra=kv(path=path, reason=logged))
             else:
-                log.info("changes in the cluster followed again", extra=kv(path=path))
+                log.info("API watch restored", extra=kv(path=path))
 
 
 async def _new_definition(api: Api, path: str, known: bytes) -> bytes:
@@ -60,8 +60,10 @@ async def _new_definition(api: Api, path: str, known: bytes) -> bytes:
     raise ApiError("the API server ended the watch")
 
 
-async def _ask(api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]) -> None:
-    """Send the reflector's next request and pass the answer to it."""
+async def _request(
+    api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
+) -> None:
+    """Send the reflector's next request and pass the response to it."""
     request = reflector.next_request()
     if not request.watch:
         body = await api.request("GET", path, query=request.query, timeout_s=request.timeout_s)
@@ -76,7 +78,7 @@ async def _ask(api: Api, path: str, reflector: Reflector[T], on_change: Callable
 
 
 async def _watch(
-    api: Api, path: str, request: Request, reflector: Reflector[T], on_change: Callable[[], None]
+    api: Api, path: str, request: ApiRequest, reflector: Reflector[T], on_change: Callable[[], None]
 ) -> None:
     async with api.watch(path, request.query) as lines:
         reflector.watching(anyio.current_time())

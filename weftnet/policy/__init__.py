@@ -1,1 +1,1 @@
-"""Network policy: which pods may talk to which, and the kernel's rules that enforce it."""
+"""Network policy: which pods may connect to which, and the kernel rules that enforce it."""

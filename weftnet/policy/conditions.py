@@ -1,7 +1,7 @@
 """The status of ClusterNetworkPolicies: whether nodes understand and enforce them.
 
-The condition depends on the policy alone, so all nodes want the same. The first one writes it, and
-the others see that and leave it. Conditions of other programs stay as they are.
+The condition depends on the policy alone, so all nodes compute the same one. The first node writes
+it, and the others then have nothing to do. Other programs' conditions are left untouched.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ def message_for(policy: Policy) -> str:
 
 
 class Conditions:
-    """The writer of conditions. ``policies`` returns the present ClusterNetworkPolicies."""
+    """The writer of conditions. ``policies`` returns the current ClusterNetworkPolicies."""
 
     def __init__(self, api: Api, policies: Callable[[], Iterable[Policy]]) -> None:
         self._api = api
         self._policies = policies
         self._changed = Trigger()
 
-    def look(self) -> None:
-        """Look at the policies soon, since some may have changed."""
+    def request_check(self) -> None:
+        """Request a check of the conditions, since policies may have changed."""
         self._changed.set()
 
     async def run(self) -> None:
@@ -57,7 +57,9 @@ class Conditions:
                 try:
                     await self._write(policy)
                 except ApiError as err:  # the next change of any policy tries again
-                    log.warning("condition not set", extra=kv(policy=policy, reason=err))
+                    log.warning(
+                        "cannot set the policy's condition", extra=kv(policy=policy, reason=err)
+                    )
 
     def _outdated(self) -> list[Policy]:
         return [each for each in self._policies() if each.condition != message_for(each)]

@@ -1,7 +1,7 @@
-"""The connections that policies have denied lately, with their reasons.
+"""Recently denied connections, with their reasons.
 
-The kernel logs some of the packets that it drops, ten a second for each reason. A client tries
-again and again, so packets of one connection count once a minute.
+The kernel logs a sample of the packets that it drops, ten a second for each reason. Clients
+retransmit, so a connection is reported at most once a minute.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Notification
 from weftnet.linux.packet_filter.packet_log import LoggedPacket, PacketLog
 from weftnet.policy.kernel.chains import LOG_GROUP
+from weftnet.policy.rules.describe import describe_verdict
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
 from weftnet.policy.rules.model import Direction, Pod
-from weftnet.policy.rules.words import describe_consent
 
 log = logging.getLogger(__name__)
 
 KEPT: Final = 1000
-_AGAIN_S: Final = 60.0
+_REPEAT_S: Final = 60.0
 _RETRY_S: Final = 30.0
 _SEEN_MAX: Final = 10_000
 
-#: Returns the present policies, and the pods by their addresses.
-Situation = Callable[[], tuple[Rules, dict[str, Pod]]]
+#: Returns the current policies, and the pods by their addresses.
+PolicyLookup = Callable[[], tuple[Rules, dict[str, Pod]]]
 
 
 class Denial(msgspec.Struct, rename="pascal", frozen=True):
@@ -49,7 +49,7 @@ class Denial(msgspec.Struct, rename="pascal", frozen=True):
     reason: str
 
     def text(self) -> str:
-        """Return one line for people."""
+        """Return a human-readable line."""
         at = time.strftime("%H:%M:%S", time.localtime(self.time_s))
         port = f" {self.port}" if self.port else ""
         source = _place(self.source, self.source_address)
@@ -63,8 +63,8 @@ class Denial(msgspec.Struct, rename="pascal", frozen=True):
 class Denials:
     """The last denied connections."""
 
-    def __init__(self, situation: Situation) -> None:
-        self._situation = situation
+    def __init__(self, lookup: PolicyLookup) -> None:
+        self._lookup = lookup
         self._kept: deque[Denial] = deque(maxlen=KEPT)
         self._number = 0
         #: Connection → time at which it was last reported.
@@ -72,14 +72,14 @@ class Denials:
         self._added = Notification()
 
     async def run(self) -> None:
-        """Read the kernel's log until cancelled; if another program reads it, try again."""
+        """Read the kernel's log until cancelled; retry if another program is bound to it."""
         while True:
             try:
                 with PacketLog(LOG_GROUP) as packets:
                     while True:
                         self.add(await packets.wait())
             except OSError as err:
-                log.warning("denied connections not reported", extra=kv(reason=err.strerror))
+                log.warning("cannot read the log of denied packets", extra=kv(reason=err.strerror))
             await anyio.sleep(_RETRY_S)
 
     def add(self, packets: list[LoggedPacket]) -> None:
@@ -90,7 +90,7 @@ class Denials:
                 *(packet.source, packet.destination, packet.protocol),
                 *(packet.source_port, packet.port),
             )
-            if now - self._seen.get(key, 0.0) < _AGAIN_S:
+            if now - self._seen.get(key, 0.0) < _REPEAT_S:
                 continue
             if len(self._seen) >= _SEEN_MAX:
                 self._seen.clear()
@@ -113,7 +113,8 @@ class Denials:
     async def after(self, number: int, wait_s: float) -> list[Denial]:
         """Return the denials after a number; wait for one if there are none yet.
 
-        A number that this process has not reached yet is of an earlier one, so all are returned.
+        A number that this process has not reached yet comes from an earlier process, so all are
+        returned.
         """
         number = number if number <= self._number else 0
         with anyio.move_on_after(wait_s):
@@ -122,14 +123,14 @@ class Denials:
         return [each for each in self._kept if each.number > number]
 
     def _describe(self, packet: LoggedPacket, now: float) -> Denial:
-        rules, pods = self._situation()
+        rules, pods = self._lookup()
         source, destination = pods.get(packet.source), pods.get(packet.destination)
         ends = End(packet.source, source), End(packet.destination, destination)
         decision = decide(rules, Connection(*ends, packet.protocol, packet.port))
         direction, _, policies = packet.prefix.partition(" ")
-        consent = decision.egress if direction == Direction.EGRESS else decision.ingress
-        # a rule may have come since
-        reason = policies if consent.allowed else describe_consent(consent)
+        verdict = decision.egress if direction == Direction.EGRESS else decision.ingress
+        # the policies may have changed since the packet was dropped
+        reason = policies if verdict.allowed else describe_verdict(verdict)
         return Denial(
             self._number,
             now,

@@ -1,4 +1,4 @@
-"""Questions of operators: may this pod talk to that one, on which ports, and why? Without I/O.
+"""Policy queries: may this pod connect to that one, on which ports, and why? Without I/O.
 
 An end of a connection is a pod (``shop/web``, or ``web`` in the namespace ``default``), an IPv4
 address, or any pod with certain labels (``shop/app=web,tier=front``). A port is ``5432``,
@@ -15,7 +15,13 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError
-from weftnet.policy.rules.evaluator import Connection, Consent, End, Rules, decide
+from weftnet.policy.rules.describe import (
+    describe_pods,
+    describe_range,
+    describe_rule,
+    describe_verdict,
+)
+from weftnet.policy.rules.evaluator import Connection, End, Rules, Verdict, decide
 from weftnet.policy.rules.fields import is_port, merged
 from weftnet.policy.rules.model import (
     PORT_MAX,
@@ -27,12 +33,6 @@ from weftnet.policy.rules.model import (
     PortRange,
     Tier,
 )
-from weftnet.policy.rules.words import (
-    describe_consent,
-    describe_pods,
-    describe_range,
-    describe_rule,
-)
 
 _ICMP: Final = "ICMP"
 _EVERYTHING: Final = "everything"
@@ -42,8 +42,8 @@ _PLAIN: Final = (_EVERYTHING, _NOTHING)
 _DEFAULT: Final = "default"
 
 
-class Considered(msgspec.Struct, rename="pascal", frozen=True):
-    """A policy about one end, with its rules in words."""
+class SelectingPolicy(msgspec.Struct, rename="pascal", frozen=True):
+    """A policy that selects one end, with its rules as text."""
 
     policy: str
     pods: str
@@ -60,11 +60,11 @@ class Side(msgspec.Struct, rename="pascal", frozen=True):
     direction: str
     allowed: bool
     reason: str
-    policies: list[Considered]
+    policies: list[SelectingPolicy]
 
 
 class Answer(msgspec.Struct, rename="pascal", frozen=True):
-    """The answer to a question; ``subject`` repeats what it was about."""
+    """The result of a query; ``subject`` repeats the query."""
 
     subject: str
     allowed: bool
@@ -72,7 +72,7 @@ class Answer(msgspec.Struct, rename="pascal", frozen=True):
     sides: list[Side]
 
     def text(self) -> str:
-        """Return the answer for people."""
+        """Return the result as human-readable text."""
         lines = [f"{self.subject}: {self.result}"]
         for side in self.sides:
             verdict = "allowed" if side.allowed else "denied"
@@ -84,14 +84,14 @@ class Answer(msgspec.Struct, rename="pascal", frozen=True):
 
 
 class Cluster(msgspec.Struct, frozen=True):
-    """The state of a cluster to which questions refer; ``origin`` says where it comes from."""
+    """The state of a cluster that queries refer to; ``origin`` says where it comes from."""
 
     rules: Rules
     pods: Mapping[str, Pod]
     origin: str
 
     def ask(self, source: str, destination: str = "", port: str = "") -> Answer:
-        """Answer whether ``source`` reaches ``destination``, or which policies are about it.
+        """Explain whether ``source`` reaches ``destination``, or which policies select it.
 
         Raises:
             ConfigError: an end or the port is not known.
@@ -110,7 +110,7 @@ class Cluster(msgspec.Struct, frozen=True):
             f"{subject}, {connection.protocol} {connection.port or ''}".rstrip(),
             decision.allowed,
             "allowed" if decision.allowed else "denied",
-            [_side(who, consent, describe_consent(consent)) for who, consent in ends],
+            [_side(who, verdict, describe_verdict(verdict)) for who, verdict in ends],
         )
 
     def _find(self, text: str) -> tuple[str, End]:
@@ -138,45 +138,45 @@ class Cluster(msgspec.Struct, frozen=True):
 
     def _describe(self, name: str, end: End) -> Answer:
         if end.pod is None:
-            raise ConfigError(f"{name}: no pod has this address, so no policy is about it")
+            raise ConfigError(f"{name}: no pod has this address, so no policy selects it")
         sides = []
         for direction in Direction:
-            policies = self.rules.about(end.pod, direction)
+            policies = self.rules.selecting(end.pod, direction)
             isolated = any(policy.tier is Tier.NETWORK for policy in policies)
             reason = "except what a rule allows" if isolated else "except what a rule denies"
             if not policies:
-                reason = "no policy is about it"
-            considered = [_considered(policy, direction) for policy in policies]
+                reason = "no policy selects it"
+            considered = [_describe_policy(policy, direction) for policy in policies]
             sides.append(Side(name, direction, not isolated, reason, considered))
         count = len({each.policy for side in sides for each in side.policies})
-        result = f"{count} {'policy is' if count == 1 else 'policies are'} about it"
+        result = f"{count} {'policy selects' if count == 1 else 'policies select'} it"
         return Answer(name, allowed=True, result=result, sides=sides)
 
-    def _open_ports(self, subject: str, names: tuple[str, str], asked: Connection) -> Answer:
-        """Answer on which ports a connection is allowed."""
+    def _open_ports(self, subject: str, names: tuple[str, str], query: Connection) -> Answer:
+        """Explain on which ports a connection is allowed."""
         found = [
-            (ports, decide(self.rules, replace(asked, protocol=ports.protocol, port=ports.first)))
-            for ports in self._ranges(asked)
+            (ports, decide(self.rules, replace(query, protocol=ports.protocol, port=ports.first)))
+            for ports in self._ranges(query)
         ]
         passing = _open([(ports, decision.allowed) for ports, decision in found])
         sides = []
         for name, end in zip(names, ("egress", "ingress"), strict=True):
-            consents = [(ports, getattr(decision, end)) for ports, decision in found]
-            text = _open([(ports, consent.allowed) for ports, consent in consents])
-            allowed = any(consent.allowed for _, consent in consents)
-            reason = describe_consent(consents[0][1]) if text in _PLAIN else f"only {text}"
-            sides.append(_side(name, consents[0][1], reason, allowed=allowed))
+            verdicts = [(ports, getattr(decision, end)) for ports, decision in found]
+            text = _open([(ports, verdict.allowed) for ports, verdict in verdicts])
+            allowed = any(verdict.allowed for _, verdict in verdicts)
+            reason = describe_verdict(verdicts[0][1]) if text in _PLAIN else f"only {text}"
+            sides.append(_side(name, verdicts[0][1], reason, allowed=allowed))
         result = "denied" if passing == _NOTHING else f"allowed: {passing}"
         return Answer(subject, passing != _NOTHING, result, sides)
 
-    def _ranges(self, asked: Connection) -> Iterator[PortRange]:
-        """Yield all ports, cut where a policy may begin to decide in another way."""
-        ends = ((asked.source, Direction.EGRESS), (asked.destination, Direction.INGRESS))
+    def _ranges(self, query: Connection) -> Iterator[PortRange]:
+        """Yield all ports as ranges, split wherever a policy's decision may change."""
+        ends = ((query.source, Direction.EGRESS), (query.destination, Direction.INGRESS))
         policies = {
             id(policy): policy
             for end, direction in ends
             if end.pod is not None
-            for policy in self.rules.about(end.pod, direction)
+            for policy in self.rules.selecting(end.pod, direction)
         }
         given = [
             port
@@ -186,19 +186,19 @@ class Cluster(msgspec.Struct, frozen=True):
             for port in rule.ports or ()
             if isinstance(port, PortRange)
         ]
-        named = () if asked.destination.pod is None else asked.destination.pod.ports
+        named = () if query.destination.pod is None else query.destination.pod.ports
         given += [PortRange(each.protocol, each.number, each.number) for each in named]
         for protocol in PROTOCOLS:
             ours = [each for each in given if each.protocol == protocol]
-            cuts = {1, *(each.first for each in ours), *(each.last + 1 for each in ours)}
-            starts = sorted(cut for cut in cuts if is_port(cut))
+            bounds = {1, *(each.first for each in ours), *(each.last + 1 for each in ours)}
+            starts = sorted(bound for bound in bounds if is_port(bound))
             for first, following in zip(starts, [*starts[1:], PORT_MAX + 1], strict=True):
                 yield PortRange(protocol, first, following - 1)
         yield PortRange(_ICMP)
 
 
 def _open(found: list[tuple[PortRange, bool]]) -> str:
-    """Return the open ports in words."""
+    """Return the open ports as text."""
     if all(is_open for _, is_open in found):
         return _EVERYTHING
     texts = []
@@ -213,16 +213,16 @@ def _open(found: list[tuple[PortRange, bool]]) -> str:
     return " and ".join(texts) or _NOTHING
 
 
-def _side(name: str, consent: Consent, reason: str, *, allowed: bool | None = None) -> Side:
-    policies = consent.policies if allowed is not None or not consent.allowed else ()
-    considered = [_considered(policy, consent.direction) for policy in policies]
-    is_allowed = consent.allowed if allowed is None else allowed
-    return Side(name, consent.direction, is_allowed, reason, considered)
+def _side(name: str, verdict: Verdict, reason: str, *, allowed: bool | None = None) -> Side:
+    policies = verdict.policies if allowed is not None or not verdict.allowed else ()
+    considered = [_describe_policy(policy, verdict.direction) for policy in policies]
+    is_allowed = verdict.allowed if allowed is None else allowed
+    return Side(name, verdict.direction, is_allowed, reason, considered)
 
 
-def _considered(policy: Policy, direction: Direction) -> Considered:
+def _describe_policy(policy: Policy, direction: Direction) -> SelectingPolicy:
     rules = [f"{rule.number}. {describe_rule(rule, direction)}" for rule in policy.rules[direction]]
-    return Considered(str(policy), describe_pods(policy.subject), rules)
+    return SelectingPolicy(str(policy), describe_pods(policy.subject), rules)
 
 
 def _connection(source: End, destination: End, text: str) -> Connection:

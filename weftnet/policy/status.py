@@ -19,7 +19,7 @@ class PolicyCount(msgspec.Struct, frozen=True):
 class PolicyView(msgspec.Struct, frozen=True):
     """The state of the enforcement at one moment.
 
-    ``pods`` is the number of this host's pods that policies are about. ``repairs`` counts how often
+    ``pods`` is the number of this host's pods that policies select. ``repairs`` counts how often
     another program had changed the rules.
     """
 

@@ -1,1 +1,1 @@
-"""The file in which a node keeps its state."""
+"""The node's persistent state."""

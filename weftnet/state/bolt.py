@@ -124,7 +124,7 @@ class _Reader:
             raise BoltError(f"page {number} is beyond the end")
         _, _, _, overflow = _PAGE.unpack_from(self._file, start)
         if start + (1 + overflow) * size > len(self._file):
-            raise BoltError(f"page {number} goes on beyond the end")
+            raise BoltError(f"page {number} extends beyond the end")
         numbers = range(number, number + 1 + overflow)
         if not self._visited.isdisjoint(numbers):
             raise BoltError(f"page {number} is reached twice")
@@ -150,8 +150,8 @@ class _Reader:
                 if left < 0:
                     raise BoltError("elements overlap")
                 start = at + position
-                key = _cut(page.data, start, key_len)
-                yield flags, key, _cut(page.data, start + key_len, value_len)
+                key = _slice(page.data, start, key_len)
+                yield flags, key, _slice(page.data, start + key_len, value_len)
         elif page.flags & _BRANCH_PAGE:
             for at in _elements(page, _BRANCH):
                 _, _, number = _BRANCH.unpack_from(page.data, at)
@@ -174,7 +174,7 @@ def _elements(page: _Page, element: struct.Struct) -> range:
     return range(_PAGE.size, end, element.size)
 
 
-def _cut(data: memoryview, start: int, length: int) -> memoryview:
+def _slice(data: memoryview, start: int, length: int) -> memoryview:
     if start + length > len(data):
         raise BoltError("an element ends beyond its page")
     return data[start : start + length]

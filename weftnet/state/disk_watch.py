@@ -1,9 +1,8 @@
-"""Detection of a disk that does not answer.
+"""Detection of a stalled disk.
 
-A broken disk, or a storage network that cannot be reached, often reports no error: the call never
-returns, and nothing can interrupt it. Meanwhile it holds the lock of the file. So one caller waits
-until the disk answers again. All others get an error after some seconds, which says what they would
-wait for.
+A broken disk or an unreachable storage network often reports no error: the system call never
+returns, cannot be interrupted, and its caller keeps the file's lock. That caller waits until the
+disk responds again. All others get an error after a few seconds, which names the cause.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ from weftnet.base.log import kv
 
 log = logging.getLogger(__name__)
 
-#: The time after which a disk counts as not answering; a busy disk answers sooner.
-PATIENCE_S: Final = 5.0
+#: The time after which a disk counts as stalled; a disk that is only busy responds sooner.
+STALL_S: Final = 5.0
 _STEP_S: Final = 0.5
 
 
-class DiskHangsError(Exception):
-    """A disk that does not answer; the text says for how long."""
+class DiskStalledError(Exception):
+    """A disk that does not respond; the text says for how long."""
 
 
 class DiskWatch:
-    """The lock of a file, with a measure of its disk. Methods may be called from any thread."""
+    """The lock of a file, with a timer for its disk. Methods may be called from any thread."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -39,15 +38,15 @@ class DiskWatch:
         self._logged = False
 
     @contextmanager
-    def alone(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         """Hold the lock of the file.
 
         Raises:
-            DiskHangsError: another caller waits for the disk.
+            DiskStalledError: another caller is blocked on the disk.
         """
         while not self._lock.acquire(timeout=_STEP_S):
-            if (trouble := self.trouble()) is not None:
-                raise DiskHangsError(trouble)
+            if (reason := self.stall_reason()) is not None:
+                raise DiskStalledError(reason)
         try:
             with self.timed():
                 yield
@@ -65,24 +64,24 @@ class DiskWatch:
             if self._logged:
                 self._logged = False
                 took_s = round(time.monotonic() - begun_s, 1)
-                log.warning("disk answers again", extra=kv(file=str(self._path), took_s=took_s))
+                log.warning("disk responds again", extra=kv(file=str(self._path), took_s=took_s))
 
-    def trouble(self) -> str | None:
-        """Return the reason why callers have to wait for the file; None if the disk answers."""
+    def stall_reason(self) -> str | None:
+        """Return why callers have to wait for the file; None if the disk responds."""
         since_s = self._since_s
-        if since_s is None or (waited_s := time.monotonic() - since_s) < PATIENCE_S:
+        if since_s is None or (waited_s := time.monotonic() - since_s) < STALL_S:
             return None
         if not self._logged:
             self._logged = True
-            log.error("disk does not answer", extra=kv(file=str(self._path)))
-        return f"the disk has not answered for {waited_s:.0f} s"
+            log.error("disk not responding", extra=kv(file=str(self._path)))
+        return f"the disk has not responded for {waited_s:.0f} s"
 
 
 @contextmanager
-def told_when_slow(path: Path) -> Iterator[None]:
-    """Log an error if opening a file takes long; no other message would tell the reason."""
+def log_if_slow(path: Path) -> Iterator[None]:
+    """Log an error if opening a file takes long; no other message would show the cause."""
     fields = kv(file=str(path))
-    timer = threading.Timer(PATIENCE_S, log.error, ("disk does not answer",), {"extra": fields})
+    timer = threading.Timer(STALL_S, log.error, ("disk not responding",), {"extra": fields})
     timer.daemon = True
     timer.start()
     try:

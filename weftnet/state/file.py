@@ -1,6 +1,6 @@
-"""File operations for the state file: its folder, its creation, its mode and its identity.
+"""File operations for the state file: its directory, its creation, its mode and its identity.
 
-Source of truth: :mod:`state.store`.
+Source of truth: :mod:`weftnet.state.store`.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ def make_private(path: Path) -> None:
         os.close(fd)
 
 
-def log_of(path: Path) -> Path:
-    """Return the path of SQLite's log, which holds the changes that are not in the file yet."""
+def wal_path(path: Path) -> Path:
+    """Return the path of SQLite's write-ahead log."""
     return path.with_name(f"{path.name}-wal")
 
 
-def make_folder(folder: Path) -> None:
-    """Create the folder of the state file, but none above it: a path with a typo is refused.
+def make_directory(directory: Path) -> None:
+    """Create the state file's directory, but not its parents, so that a typo is refused.
 
     Raises:
-        ConfigError: the folder above is missing.
-        OSError: the folder cannot be created.
+        ConfigError: the parent directory is missing.
+        OSError: the directory cannot be created.
     """
     try:
-        folder.mkdir(mode=0o700, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
     except FileNotFoundError:
         raise ConfigError(
-            f"--db-prefix: there is no folder {folder.parent}; correct the path, or make the folder"
+            f"--db-prefix: there is no directory {directory.parent}; correct the path, or create it"
         ) from None
 
 
@@ -56,8 +56,8 @@ def make_folder(folder: Path) -> None:
 def new_file(path: Path) -> Iterator[Path]:
     """Yield a temporary file to be written, which gets the name ``path`` once it is complete.
 
-    So an empty file at ``path`` has lost its content. If another process creates ``path`` first,
-    that file stays.
+    An empty file at ``path`` has therefore lost its content. If another process creates ``path``
+    first, that file stays.
 
     Raises:
         OSError: the file cannot be created.
@@ -72,14 +72,14 @@ def new_file(path: Path) -> Iterator[Path]:
             return
         except OSError:  # a file system without hard links
             new.rename(path)
-        sync_folder(path.parent)
+        sync_directory(path.parent)
     finally:
         new.unlink(missing_ok=True)
 
 
-def sync_folder(folder: Path) -> None:
-    """Make the names in a folder survive a power cut. Raises OSError."""
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def sync_directory(directory: Path) -> None:
+    """Make the entries of a directory durable. Raises OSError."""
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
     finally:

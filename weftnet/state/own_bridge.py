@@ -22,7 +22,7 @@ def remember_bridge(state: StateStore, bridge: str) -> None:
 
 
 def last_bridge(db_prefix: str) -> str | None:
-    """Return the bridge of the last run; None if it is unknown, or the node runs. Blocking."""
+    """Return the bridge of the last run; None if unknown, or if the node is running. Blocks."""
     if not state_path(db_prefix).exists():
         return None
     try:

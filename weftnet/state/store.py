@@ -1,24 +1,24 @@
-"""The state that a node keeps between its runs, in one SQLite file.
+"""The node's persistent state, in one SQLite file.
 
-The file is ``<db-prefix>data.db``, for root alone. A change is on the disk (write-ahead log, full
-sync) before the method that makes it returns, so callers may promise it. The file is locked for as
-long as it is open: two control processes never share one. A file that is damaged or of another
-program is refused and left as it is; this module never resets a file.
+The file is ``<db-prefix>data.db``, accessible to root only. A change is durable (write-ahead log,
+full sync) before the method that makes it returns, so callers may acknowledge it. The file is
+locked for as long as it is open: two control processes never share one. A file that is damaged or
+belongs to another program is refused and left untouched; this module never resets a file.
 
     setting     key TEXT, value TEXT      "name", "running", "neighbours" (name and IP:port of each,
                                           a line each); of IPAM: "ipam_name", "ipam_range";
                                           of Weave Net's state: "adopted", "adopting"
     peer        position, text            the user's peers, in the order given
     ipam_ring   token, peer, version, free    the ring as this node knows it
-    ipam_seed   position, peer            the peers of the first division
-    ipam_owned  address, prefix_len, ident, is_container, position    addresses in use, in order
-    attachment  container, ifname, ...    the containers' interfaces, with bridge and addresses
+    ipam_seed   position, peer            the peers that seeded the ring ipam_owned  address,
+    prefix_len, ident, is_container, position    addresses in use, in order attachment  container,
+    ifname, ...    the containers' interfaces, with bridge and addresses
 
-The format has a version. A file of an older release is updated step by step, in one transaction,
+The format has a version. A file of an older release is migrated step by step, in one transaction,
 when it is opened; a file of a newer release is refused. IPAM's tables are read and written by
-:mod:`ipam.database`, the last one by :mod:`containers.records`.
+:mod:`weftnet.ipam.database`, the last one by :mod:`weftnet.containers.records`.
 
-Source of truth: docs/protocol/node.md#start-and-stop (remembered peers, restart marker),
+Source of truth: docs/protocol/node.md#start-and-stop (stored peers, restart marker),
 docs/protocol/addresses.md#stored-state.
 """
 
@@ -35,16 +35,16 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.linux.lock_holder import say_in_use
 from weftnet.state.bolt import BOLT_START_LEN, is_bolt
-from weftnet.state.disk_watch import DiskHangsError, DiskWatch, told_when_slow
-from weftnet.state.file import file_at, log_of, make_folder, make_private, new_file
-from weftnet.state.strict_tables import drop_strict, knows_strict, without_strict
+from weftnet.state.disk_watch import DiskStalledError, DiskWatch, log_if_slow
+from weftnet.state.file import file_at, make_directory, make_private, new_file, wal_path
+from weftnet.state.strict_tables import drop_strict, supports_strict, without_strict
 
 DEFAULT_PREFIX: Final = "/var/lib/weave/weft-"
 #: "WEFT", in the file's header.
 APPLICATION_ID: Final = 0x57454654
 
-#: The statements that lead from each format to the next. A released step never changes; new steps
-#: are added at the end.
+#: The statements that migrate each format to the next. A released step never changes; new steps are
+#: added at the end.
 _STEPS: Final = (
     (
         "CREATE TABLE setting (key TEXT PRIMARY KEY, value TEXT NOT NULL) STRICT",
@@ -107,7 +107,7 @@ class StateStore:
 
     @classmethod
     def open(cls, prefix: str) -> Self:
-        """Open the state file; create it and its folder if they are missing.
+        """Open the state file; create it and its directory if they are missing.
 
         Raises:
             ConfigError: the file cannot be opened, is in use, damaged, or of another program.
@@ -115,20 +115,20 @@ class StateStore:
         path = state_path(prefix)
         if not path.is_absolute():
             raise ConfigError(f'--db-prefix: "{prefix}" is not an absolute path')
-        with told_when_slow(path):
+        with log_if_slow(path):
             return cls._open(path)
 
     @classmethod
     def _open(cls, path: Path) -> Self:
         try:
-            make_folder(path.parent)
+            make_directory(path.parent)
             if not path.exists():
                 with new_file(path) as made:
                     _write_tables(made)
             elif path.stat().st_size == 0:
-                rest = f" and {log_of(path).name}" if log_of(path).exists() else ""
+                rest = f" and {wal_path(path).name}" if wal_path(path).exists() else ""
                 raise ConfigError(
-                    f"--db-prefix: {path} is empty: what this node remembered is lost; "
+                    f"--db-prefix: {path} is empty: this node's state is lost; "
                     f"move it{rest} away to start afresh"
                 )
             make_private(path)
@@ -211,7 +211,7 @@ class StateStore:
     # --- restart marker --------------------------------------------------------------------------
 
     def crashed(self) -> bool:
-        """Return whether the previous run ended without an orderly stop."""
+        """Return whether the previous run ended without a clean shutdown."""
         return self.setting("running") is not None
 
     def begin_run(self, given: Iterable[str] = ()) -> None:
@@ -219,12 +219,12 @@ class StateStore:
         self._set("running", json.dumps(list(given)))
 
     def given(self) -> list[str]:
-        """Return the peers given to a run that did not stop in order; none if none are stored."""
+        """Return the command-line peers of a run that did not shut down cleanly, if any."""
         found = json.loads(self.setting("running") or "[]")
         return found if isinstance(found, list) else []
 
     def end_run(self) -> None:
-        """Mark the run as ended in order."""
+        """Mark the run as shut down cleanly."""
         self.forget_setting("running")
 
     # --- for the owners of other tables ----------------------------------------------------------
@@ -250,20 +250,20 @@ class StateStore:
             ConfigError: the file cannot be read.
         """
         try:
-            with self._disk.alone():
+            with self._disk.locked():
                 return self._connection.execute(query, values).fetchall()
-        except (sqlite3.Error, DiskHangsError) as err:
+        except (sqlite3.Error, DiskStalledError) as err:
             raise self._unreadable(err) from err
 
     @contextmanager
     def change(self) -> Iterator[sqlite3.Connection]:
-        """Run the caller's statements in one transaction: on the disk at its end, or undone.
+        """Run the caller's statements in one transaction: durable at its end, or rolled back.
 
         Raises:
             StateWriteError: the transaction could not be made durable; nothing was changed.
         """
         try:
-            with self._disk.alone():
+            with self._disk.locked():
                 self._check_present()
                 try:
                     self._connection.execute("BEGIN IMMEDIATE")
@@ -273,13 +273,13 @@ class StateStore:
                     if self._connection.in_transaction:
                         with suppress(sqlite3.Error):  # the first error already says what is wrong
                             self._connection.execute("ROLLBACK")
-        except (sqlite3.Error, DiskHangsError) as err:
+        except (sqlite3.Error, DiskStalledError) as err:
             raise StateWriteError(f"--db-prefix: cannot write {self.path}: {err}") from err
 
     def trouble(self) -> str | None:
-        """Return the reason why changes have to wait; None while the disk answers. Never wait."""
-        trouble = self._disk.trouble()
-        return None if trouble is None else f"{self.path} cannot be written: {trouble}"
+        """Return why writes have to wait; None while the disk responds. Never blocks."""
+        reason = self._disk.stall_reason()
+        return None if reason is None else f"{self.path} cannot be written: {reason}"
 
     def stream(self, query: str) -> Iterator[tuple[Any, ...]]:
         """Yield the rows that a query finds; nothing may be changed before the last one.
@@ -292,12 +292,12 @@ class StateStore:
         except sqlite3.Error as err:
             raise self._unreadable(err) from err
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------
 
     def _check_present(self) -> None:
         """Refuse to write if the file's path no longer leads to the open file.
 
-        Changes in a file that nobody can find again are not durable.
+        Writes to an unlinked file are not durable.
         """
         try:
             found = file_at(self.path)
@@ -325,7 +325,7 @@ class StateStore:
             version = self._check()
             execute("PRAGMA synchronous = FULL")
             if version < SCHEMA_VERSION:
-                _raise_format(self._connection, version)
+                _migrate(self._connection, version)
             execute("PRAGMA journal_mode = WAL")
             execute("BEGIN IMMEDIATE")  # fails now if another process has the file
             execute("COMMIT")
@@ -365,7 +365,7 @@ class StateStore:
                 f"--db-prefix: {self.path} has format {version}, this release knows "
                 f"{SCHEMA_VERSION}; use the release that wrote it"
             )
-        if not knows_strict():
+        if not supports_strict():
             drop_strict(self._connection)
         (verdict,) = self._connection.execute("PRAGMA quick_check(1)").fetchone()
         if verdict != "ok":
@@ -378,15 +378,15 @@ class StateStore:
 def _write_tables(path: Path) -> None:
     """Create all tables in an empty file. Raises sqlite3.Error."""
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        _raise_format(connection, 0)
+        _migrate(connection, 0)
 
 
-def _raise_format(connection: sqlite3.Connection, version: int) -> None:
-    """Update the tables of an older format, all or none of them."""
+def _migrate(connection: sqlite3.Connection, version: int) -> None:
+    """Migrate the tables of an older format in one transaction."""
     connection.execute("BEGIN IMMEDIATE")
     for step in _STEPS[version:]:
         for statement in step:
-            connection.execute(statement if knows_strict() else without_strict(statement))
+            connection.execute(statement if supports_strict() else without_strict(statement))
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
     connection.execute("COMMIT")

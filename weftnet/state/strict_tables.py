@@ -1,4 +1,4 @@
-"""Tables without STRICT, for SQLite before 3.37, which does not know that word.
+"""Tables without STRICT, for SQLite before 3.37, which does not support that keyword.
 
 Tables are STRICT where SQLite supports it: its check of a file then also finds values of a wrong
 type. A file may move between machines, so an older SQLite first rewrites the definitions of tables
@@ -16,7 +16,7 @@ from typing import Final
 _REPLACED: Final = ((") STRICT, WITHOUT", ") WITHOUT"), (") STRICT", ")"))
 
 
-def knows_strict() -> bool:
+def supports_strict() -> bool:
     """Return whether this SQLite supports STRICT tables."""
     return sqlite3.sqlite_version_info >= (3, 37)
 

@@ -1,1 +1,1 @@
-"""Policies, pods and namespaces from files, for questions that need no cluster."""
+"""Policies, pods and namespaces from files, for queries that need no cluster."""

@@ -1,8 +1,8 @@
-"""The documents of a YAML file, with the lines on which their parts stand. Sans-IO.
+"""The documents of a YAML file, with the line numbers of their parts. Sans-IO.
 
 JSON is YAML, too. What YAML allows but Kubernetes refuses is refused here with its line: a key that
-appears twice, and text that YAML reads as something else. Short files may stand for huge objects,
-by references to references; the size of the object is limited for that reason.
+appears twice, and text that YAML reads as something else. Nested aliases let a short file expand to
+a huge object, so the size of the object is limited.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ import yaml
 from weftnet.base.errors import ConfigError
 from weftnet.base.text import EncodingError, decode_text
 
-#: Most values in a file. An export of 5,000 pods has about 3 million.
+#: Maximum number of values in a file. An export of 5,000 pods has about 3 million.
 VALUES_MAX: Final = 5_000_000
-#: Most references to other parts of the file that are followed.
+#: Maximum number of aliases that are expanded.
 _ALIASES_MAX: Final = 10_000
 _TIMESTAMP: Final = "tag:yaml.org,2002:timestamp"
 
-#: A place in a document: keys of mappings and indexes of sequences.
+#: A location in a document: keys of mappings and indexes of sequences.
 Path = Sequence[str | int]
 
 
 class _Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
-    """A loader that reads times as text, as Kubernetes does."""
+    """A loader that reads timestamps as strings, as Kubernetes does."""
 
     yaml_implicit_resolvers: Final = {
         first: [(tag, pattern) for tag, pattern in found if tag != _TIMESTAMP]
@@ -43,7 +43,7 @@ class Document(msgspec.Struct, frozen=True):
     file: str
 
     def error(self, path: Path, reason: str) -> ConfigError:
-        """Return an error with the line on which a part of the document stands."""
+        """Return an error with the line number of a part of the document."""
         return ConfigError(f"{self.file}, line {self.line(path)}: {dotted(path)}{reason}")
 
     def line(self, path: Path = ()) -> int:
@@ -99,7 +99,7 @@ def read_documents(content: bytes, file: str) -> Iterator[Document]:
 
 
 class _Limits:
-    """A count of the values in a file, by which an object that is too large is found early."""
+    """A count of the values in a file, which detects an oversized object early."""
 
     def __init__(self, file: str) -> None:
         self._file = file
@@ -107,7 +107,7 @@ class _Limits:
         self._aliases = 0
 
     def check(self, root: Any) -> None:
-        """Look at all nodes of a document.
+        """Check all nodes of a document.
 
         Raises:
             ConfigError: the document has a key twice, or the file is too large.

@@ -1,8 +1,8 @@
 """Policies, pods, namespaces and Nodes from the manifests that users apply or export. Sans-IO.
 
-The pods of a Deployment and its like count as one pod with the workload's name. Objects of other
-kinds are skipped, so a file may hold a whole application. What the API server would refuse is
-refused here, with its line: unknown fields, wrong types, and rules that mean nothing.
+The pods of a Deployment or another workload count as one pod with the workload's name. Objects of
+other kinds are skipped, so a file may hold a whole application. What the API server would refuse is
+refused here, with its line: unknown fields, wrong types, and invalid rules.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _GROUPS: Final = {
     network_policy.KIND: network_policy.VERSION,
     cluster_policy.KIND: cluster_policy.VERSION,
 }
-#: Kinds that an operator may expect to be read, and what takes their place.
+#: Kinds that an operator may expect to be read, and their replacements.
 _OTHERS: Final = {
     "AdminNetworkPolicy": cluster_policy.KIND,
     "BaselineAdminNetworkPolicy": cluster_policy.KIND,
@@ -52,7 +52,7 @@ _WORKLOADS: Final[dict[str, Path]] = {
     "Job": ("spec", "template"),
     "CronJob": ("spec", "jobTemplate", "spec", "template"),
 }
-#: Types as msgspec names them, in the words of YAML's users.
+#: Types as msgspec names them, in the terms of YAML.
 _TYPES: Final = {
     "str": "text",
     "int": "a number",
@@ -225,9 +225,9 @@ def _convert(document: Document, path: Path, value: Any, kind: type[_T]) -> _T:
         found = _PLACE.match(str(err))
         reason, place = (found[1], found[2] or "") if found else (str(err), "")
         steps = _steps(place)
-        if "..." in steps:  # msgspec does not tell the key
+        if "..." in steps:  # msgspec does not report the key
             steps = _wrong_label(value, steps)
-        raise document.error((*path, *steps), _in_words(reason)) from err
+        raise document.error((*path, *steps), _in_yaml_terms(reason)) from err
     except RecursionError as err:
         raise document.error(path, "it is nested too deeply") from err
 
@@ -246,8 +246,8 @@ def _wrong_label(value: Any, steps: list[str | int]) -> list[str | int]:
     return [*found, next(wrong, "")]
 
 
-def _in_words(reason: str) -> str:
-    """Return msgspec's reason in the words of YAML's users."""
+def _in_yaml_terms(reason: str) -> str:
+    """Translate msgspec's error into the terms of YAML."""
     match = _WRONG_TYPE.match(reason)
     if match is None:
         return reason

@@ -1,1 +1,1 @@
-"""Policies as nftables rules: compiled, installed, watched, and their refusals reported."""
+"""Policies as nftables rules: compiled, installed and repaired."""

@@ -1,17 +1,17 @@
-"""The policies about one pod and direction as chains of nftables. Sans-IO.
+"""The policies for one pod and direction as nftables chains. Sans-IO.
 
-A chain begins with the rules of the Admin tier. What these leave open goes on to a second chain,
-with the rules of all NetworkPolicies, or else of the Baseline tier:
+A chain begins with the rules of the Admin tier. Packets that these do not decide continue in a
+second chain, with the rules of all NetworkPolicies, or else of the Baseline tier:
 
     i-1a2b…  Admin     accept: return · deny: goto x-… · pass, or no match: goto the next chain
     i-3c4d…  Network   any rule, or the pod itself: return · no match: goto x-…
              Baseline  accept, pass, or no match: return · deny: goto x-…
-    x-5e6f…            log some of the packets, count, drop
+    x-5e6f…            log a sample of the packets, count, drop
 
-"return" leads back to the chain that judges all packets (:mod:`policy.kernel.compiler`), where the
-other end of the connection has its turn. Two pods with the same policies share their chains.
+"return" goes back to the base chain (:mod:`weftnet.policy.kernel.compiler`), which then evaluates
+the other end of the connection. Two pods with the same policies share their chains.
 
-Source of truth: :mod:`policy.rules.evaluator`, which has to come to the same results.
+Source of truth: :mod:`weftnet.policy.rules.evaluator`, which must give the same results.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import msgspec
 
 from weftnet.host.firewall.ruleset import match, payload
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.policy.kernel.population import Peers
+from weftnet.policy.kernel.pod_index import Peers
 from weftnet.policy.kernel.tables import Chain, Element, name_for
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.fields import merged
@@ -41,7 +41,7 @@ from weftnet.policy.rules.model import (
     number_of,
 )
 
-#: The group of the kernel's packet log that gets some of the denied packets.
+#: The NFLOG group that receives a sample of the denied packets.
 LOG_GROUP: Final = 6783
 #: The set with each local pod's addresses as pairs of the same address.
 SELF_SET: Final = "self"
@@ -50,7 +50,7 @@ DENIED: Final = "denied"
 _NAME_LEN_MAX: Final = 200
 _COMMENT_LEN_MAX: Final = 120
 _PREFIX_LEN_MAX: Final = 120
-#: Counters in one rule, of which the kernel takes 128 expressions.
+#: Maximum number of counters in one rule; the kernel accepts 128 expressions per rule.
 _STATEMENTS_MAX: Final = 100
 _PROTOCOL: Final[Command] = {"meta": {"key": "l4proto"}}
 _DPORT: Final = payload("th", "dport")
@@ -98,9 +98,9 @@ class Chains(msgspec.Struct):
 class Translator:
     """A translation of policies to chains for one direction.
 
-    With ``groups``, the chains are for multicast and broadcast, which the table of the bridge
-    family judges. Such frames are neither logged nor counted for each policy. A name of a port says
-    nothing about them: rules that accept do not match, others match all ports.
+    With ``groups``, the chains are for multicast and broadcast, which the bridge table filters.
+    Such frames are neither logged nor counted for each policy. Named ports cannot be resolved for
+    them: such Accept rules do not match, and other rules match all ports.
     """
 
     def __init__(self, rules: Rules, direction: Direction, *, groups: bool = False) -> None:
@@ -112,9 +112,9 @@ class Translator:
         self._into = Chains()
 
     def translate(self, policies: tuple[Policy, ...]) -> Chains:
-        """Return the chains for pods that exactly these policies are about.
+        """Return the chains for pods that exactly these policies select.
 
-        Without policies everything is denied, since it is not known yet which ones are.
+        An empty tuple denies everything: the pod's policies are not known yet.
         """
         into = self._into = Chains()
         if not policies:
@@ -181,9 +181,9 @@ class Translator:
     # --- conditions ------------------------------------------------------------------------------
 
     def _lines(self, policy: Policy, rule: Rule, verdict: list[Command]) -> Iterator[Command]:
-        """Yield a rule of nft for each combination of peers and ports.
+        """Yield an nftables rule for each combination of peers and ports.
 
-        Ports come first, since a comparison of numbers is faster than a look-up in a set.
+        Ports come first, since a comparison of numbers is faster than a set lookup.
         """
         comment = f"{policy}, rule {rule.number}"[:_COMMENT_LEN_MAX]
         for peers in self._peers(rule):
@@ -207,7 +207,7 @@ class Translator:
             yield [match(self._peer, f"@{name}")]
 
     def _ranges(self, peers: Iterable[PodSelector | Block]) -> list[tuple[int, int]]:
-        """Return the addresses of all blocks, with those by which their hosts reach pods."""
+        """Return the addresses of all blocks, plus the pod-network addresses of their hosts."""
         blocks = [each for each in peers if isinstance(each, Block)]
         hosts = [
             (number_of(alias), number_of(alias))

@@ -1,17 +1,16 @@
-"""All policies that concern the pods of this host, as two tables of nftables. Without I/O.
+"""All policies for the pods of this host, as two nftables tables. Without I/O.
 
-The table of the family inet judges connections, after a Service's address was replaced by that of a
-pod, and before the source is. Two verdict maps lead from a local pod's address to its chains. A pod
-that no policy is about is not in the maps, and costs two look-ups for each new connection. Bridged
-packets get here by the kernel module br_netfilter. A third map is for connections to the host
-itself, which only rules that name Nodes can deny.
+The inet table filters connections after a Service's DNAT and before SNAT. Two verdict maps lead
+from a local pod's address to its chains. A pod that no policy selects is not in the maps, and costs
+two lookups for each new connection. Bridged packets reach this table through br_netfilter. A third
+map is for connections to the host itself, which only rules that select Nodes can deny.
 
-The table of the bridge family closes the other ways between pods of one Ethernet. Pods under a
-policy exchange only ARP and IPv4 with others. Frames to groups, which have no single receiver,
-reach a pod only if its policies let their sender in. While br_netfilter does not work, nothing at
-all passes between these pods and others, since nobody could judge it.
+The bridge table closes the other paths between pods on one Ethernet segment. Pods under a policy
+exchange only ARP and IPv4 with others. Multicast and broadcast frames reach a pod only if its
+policies allow their sender. While br_netfilter is off, all traffic between these pods and others is
+dropped, since it would bypass the inet table.
 
-Rules in both tables work without any process of ours.
+The rules of both tables work without a running Weftnet process.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from weftnet.host.firewall.ruleset import POLICY_FAMILIES, POLICY_TABLE, match, 
 from weftnet.linux.devices import PORT as ROUTER_PORT
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.policy.kernel.chains import SELF_SET, Chains, Translator
-from weftnet.policy.kernel.population import Population
+from weftnet.policy.kernel.pod_index import PodIndex
 from weftnet.policy.kernel.tables import (
     ADDRESSES,
     BLOCKS,
@@ -79,18 +78,18 @@ class Tables(msgspec.Struct, frozen=True):
 
     @property
     def pods(self) -> int:
-        """The number of pods that policies are about."""
+        """The number of pods that policies select."""
         return len(self.bridged.sets[PORTS_SET][1]) if self.bridged.sets else 0
 
     @property
     def is_empty(self) -> bool:
-        """True if no policy concerns a pod of this host."""
+        """True if no policy selects a pod of this host."""
         return not self.routed.chains
 
     def replace(self) -> list[Command]:
-        """Return a transaction that makes both tables, whatever stands in their place.
+        """Return a transaction that creates both tables, replacing any that exist.
 
-        If there is nothing to judge, there are no tables afterwards.
+        If no policy selects a local pod, the transaction deletes the tables.
         """
         if not self.is_empty:
             return [*self.routed.replace(), *self.bridged.replace()]
@@ -117,14 +116,14 @@ class _Content:
     parts: Chains = field(default_factory=Chains)
 
     def add(self, name: str, keys: Iterable[str], chains: Chains) -> None:
-        """Lead from each of ``keys`` in the map ``name`` to the chains, if there are any."""
+        """Map each of ``keys`` in the verdict map ``name`` to the chains, if there are any."""
         if chains.entry:
             self.verdicts[name].update(dict.fromkeys(keys, chains.entry))
             self.parts.include(chains)
 
-    def sets(self, population: Population) -> dict[str, tuple[SetOf, frozenset[Element]]]:
+    def sets(self, pod_index: PodIndex) -> dict[str, tuple[SetOf, frozenset[Element]]]:
         """Return the sets to which the chains refer."""
-        parts, members, services = self.parts, population.members, population.services
+        parts, members, services = self.parts, pod_index.members, pod_index.services
         return {
             **{name: (ADDRESSES, members(name, each)) for name, each in parts.peers.items()},
             **{name: (BLOCKS, elements) for name, elements in parts.blocks.items()},
@@ -132,32 +131,32 @@ class _Content:
         }
 
 
-_About = dict[Direction, tuple[Policy, ...] | None]
-_Results = dict[str, tuple[Pod | None, tuple[Policy, ...], _About]]
-#: The map that leads to some chains, and their policies by their identities.
+_Selecting = dict[Direction, tuple[Policy, ...] | None]
+_Results = dict[str, tuple[Pod | None, tuple[Policy, ...], _Selecting]]
+#: The map that leads to some chains, and their policies by ``id()``.
 _Key = tuple[str, tuple[int, ...]]
-#: The policies are kept with their chains, so that no others get their identities.
+#: The policies are kept with their chains, so that their ``id()`` is not reused.
 _Translated = dict[_Key, tuple[tuple[Policy, ...], Chains]]
 
 
 class Compiler:
-    """A compiler that keeps its translations as long as they are in use."""
+    """A compiler that caches its translations as long as they are in use."""
 
-    def __init__(self, population: Population) -> None:
-        self._population = population
+    def __init__(self, pod_index: PodIndex) -> None:
+        self._pod_index = pod_index
         self._rules = Rules((), {})
-        #: Namespace → the policies that may be about its pods.
+        #: Namespace → the policies that may select its pods.
         self._candidates: dict[str, tuple[Policy, ...]] = {}
         self._known: _Translated = {}
         self._used: _Translated = {}
-        #: Pod → its record, the candidates, and which of them are about it in each direction.
+        #: Pod → its record, the candidates, and which of them select it in each direction.
         self._results: _Results = {}
 
     def compile(self, rules: Rules, pods: Iterable[LocalPod], *, filtered: bool = True) -> Tables:
         """Return the tables for the pods of this host.
 
-        ``filtered`` says whether bridged packets pass the table of the family inet. A pod that the
-        population lacks is closed if any policy may be about it.
+        ``filtered`` says whether bridged packets traverse the inet table. A pod that is not in the
+        index is isolated if any policy may select it.
         """
         if rules is not self._rules:
             if rules.aliases != self._rules.aliases:
@@ -167,31 +166,31 @@ class Compiler:
         routed = _Content({name: {} for name in (*map(str, Direction), TO_NODE)})
         bridged, closed = _Content({GROUPS: {}}), list[LocalPod]()
         for pod in pods:
-            about = self._about(pod, before)
-            for direction, policies in about.items():
+            selecting = self._selecting(pod, before)
+            for direction, policies in selecting.items():
                 if policies is not None:
                     routed.add(direction, pod.addresses, self._chains(direction, policies))
-            if (policies := about[Direction.EGRESS]) is not None:
+            if (policies := selecting[Direction.EGRESS]) is not None:
                 routed.add(TO_NODE, pod.addresses, self._chains(TO_NODE, policies))
-            if (policies := about[Direction.INGRESS]) is not None:
+            if (policies := selecting[Direction.INGRESS]) is not None:
                 bridged.add(GROUPS, pod.ports, self._chains(GROUPS, policies))
-            if any(policies is not None for policies in about.values()):
+            if any(policies is not None for policies in selecting.values()):
                 closed.append(pod)
         self._known, self._used = self._used, {}
         if not closed:
             return Tables()
         tables = Tables(
-            _routed_table(routed, self._population, closed),
-            _bridged_table(bridged, self._population, closed, filtered=filtered),
+            _routed_table(routed, self._pod_index, closed),
+            _bridged_table(bridged, self._pod_index, closed, filtered=filtered),
         )
-        self._population.keep({*tables.routed.sets, *tables.bridged.sets})
+        self._pod_index.keep({*tables.routed.sets, *tables.bridged.sets})
         return tables
 
-    def _about(self, local: LocalPod, before: _Results) -> _About:
-        """Return the policies about a pod by direction, None where there are none.
+    def _selecting(self, local: LocalPod, before: _Results) -> _Selecting:
+        """Return the policies that select a pod by direction, None where there are none.
 
-        If the labels of the pod or of its namespace are not known, but policies may be about it,
-        there is an empty tuple.
+        If the labels of the pod or of its namespace are not known, but policies may select it, the
+        value is an empty tuple.
         """
         rules, namespace = self._rules, local.namespace
         is_known = namespace in rules.namespaces
@@ -203,10 +202,10 @@ class Compiler:
                 or not (is_known or policy.subject.namespace)
             )
         candidates = self._candidates[namespace]
-        pod = self._population.pods.get(local.key) if is_known else None
+        pod = self._pod_index.pods.get(local.key) if is_known else None
         known = before.get(local.key)
         if known is None or known[0] is not pod or known[1] is not candidates:
-            known = pod, candidates, _about(pod, candidates)
+            known = pod, candidates, _selecting(pod, candidates)
         self._results[local.key] = known
         return known[2]
 
@@ -222,12 +221,16 @@ class Compiler:
             return Translator(self._rules, Direction.INGRESS, groups=True).translate(policies)
         if name != TO_NODE:
             return Translator(self._rules, Direction(name)).translate(policies)
-        asked = towards_own_node(policies)
-        return Translator(self._rules, Direction.EGRESS).translate(asked) if asked else Chains()
+        applicable = towards_own_node(policies)
+        return (
+            Translator(self._rules, Direction.EGRESS).translate(applicable)
+            if applicable
+            else Chains()
+        )
 
 
-def _about(pod: Pod | None, candidates: Iterable[Policy]) -> _About:
-    found: _About = {}
+def _selecting(pod: Pod | None, candidates: Iterable[Policy]) -> _Selecting:
+    found: _Selecting = {}
     for direction in Direction:
         policies = [each for each in candidates if direction in each.rules]
         if pod is None:
@@ -238,15 +241,15 @@ def _about(pod: Pod | None, candidates: Iterable[Policy]) -> _About:
     return found
 
 
-def _routed_table(content: _Content, population: Population, pods: list[LocalPod]) -> Table:
+def _routed_table(content: _Content, pod_index: PodIndex, pods: list[LocalPod]) -> Table:
     known = _rule([match({"ct": {"key": "state"}}, ["established", "related"], "in"), _ACCEPT])
     is_local = {"fib": {"result": "type", "flags": ["saddr"]}}
     egress = {"vmap": {"key": payload("ip", "saddr"), "data": "@egress"}}
     ingress = {"vmap": {"key": payload("ip", "daddr"), "data": "@ingress"}}
-    # two comparisons spare VXLAN, and most else that the host sends, all look-ups
+    # two comparisons let VXLAN, and most other host traffic, skip all lookups
     around = prefix(_around(address for pod in pods for address in pod.addresses))
     no_pods = [match(payload("ip", end), around, "!=") for end in ("saddr", "daddr")]
-    # the look-up of a route is slow, so only packets for these pods need it
+    # a route lookup is slow, so do it only for packets to these pods
     to_pod = match({"concat": [payload("ip", "daddr")] * 2}, f"@{SELF_SET}")
     pairs = frozenset((address, address) for pod in pods for address in pod.addresses)
     to_node = {"vmap": {"key": payload("ip", "saddr"), "data": f"@{TO_NODE}"}}
@@ -255,13 +258,13 @@ def _routed_table(content: _Content, population: Population, pods: list[LocalPod
         ROUTED,
         NAME,
         frozenset(content.parts.counters),
-        {SELF_SET: (_PAIRS, pairs), **content.sets(population)},
+        {SELF_SET: (_PAIRS, pairs), **content.sets(pod_index)},
         {name: (ADDRESSES, verdicts) for name, verdicts in content.verdicts.items()},
         {
             **content.parts.chains,
             **({"input": arriving} if content.verdicts[TO_NODE] else {}),
             "forward": Chain((known, _rule([egress]), _rule([ingress])), _hook("forward", _FILTER)),
-            # the proxy of Services may send packets of pods as if they were the host's own (IPVS)
+            # kube-proxy in IPVS mode sends pods' packets through the output hook
             "output": Chain(
                 (
                     *(_rule([*no_pods, _ACCEPT]), known, _rule([egress])),
@@ -281,7 +284,7 @@ def _around(addresses: Iterable[str]) -> IPv4Network:
 
 
 def _bridged_table(
-    content: _Content, population: Population, pods: list[LocalPod], *, filtered: bool
+    content: _Content, pod_index: PodIndex, pods: list[LocalPod], *, filtered: bool
 ) -> Table:
     kind = payload("ether", "type")
     others = [match(kind, each, "!=") for each in (("ip", "arp") if filtered else ("arp",))]
@@ -290,7 +293,7 @@ def _bridged_table(
     addresses = frozenset(
         (port, address) for pod in pods for port in pod.ports for address in pod.addresses
     )
-    # nearly all frames end at one of these two
+    # nearly all frames match one of these two
     usual = (match(_OIFNAME, ROUTER_PORT), match(own, f"@{OWN_SET}")) if filtered else ()
     rules = [
         *(_rule([match(kind, "ip"), each, _ACCEPT]) for each in usual),
@@ -305,7 +308,7 @@ def _bridged_table(
         {
             PORTS_SET: (PORTS, ports),
             OWN_SET: (PORT_ADDRESSES, addresses),
-            **content.sets(population),
+            **content.sets(pod_index),
         },
         {GROUPS: (PORTS, content.verdicts[GROUPS])},
         {**content.parts.chains, "forward": Chain(tuple(rules), _hook("forward", _BRIDGE_FILTER))},

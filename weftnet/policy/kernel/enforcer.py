@@ -1,10 +1,11 @@
 """Installation of the compiled tables, and their repair when another program changes them.
 
-The kernel numbers the transactions of all programs, and each change that it reports has such a
-number. So the enforcer knows its own changes, and need not list its tables, which may be large.
-After a change that may be somebody else's, both tables are replaced by what they should be.
+The kernel gives each nftables transaction a generation number and reports it with each change. So
+the enforcer recognises its own changes without listing its tables, which may be large. After a
+change that may be another program's, it replaces both tables.
 
-The rules stay in force when this process ends. The next one replaces them in a single transaction.
+The rules stay in the kernel when this process ends. The next one replaces them in a single
+transaction.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ log = logging.getLogger(__name__)
 #: Numbers of the families inet and bridge.
 _FAMILIES: Final = (1, 7)
 _RETRY_S: Final = 2.0
-#: So many repairs within a minute mean that another program undoes each of them.
+#: So many repairs within a minute mean that another program reverts each of them.
 _REPAIRS_MAX: Final = 20
 _REPAIRS_WITHIN_S: Final = 60.0
-_QUARREL_S: Final = 5.0
+_CONFLICT_PAUSE_S: Final = 5.0
 
 
 class Enforcer:
-    """The keeper of the two tables; they are not touched before the first :meth:`apply`."""
+    """The owner of the two tables; they are not touched before the first :meth:`apply`."""
 
     def __init__(self) -> None:
         self._lock = anyio.Lock()
@@ -45,14 +46,14 @@ class Enforcer:
         self._repaired_at: deque[float] = deque(maxlen=_REPAIRS_MAX)
         #: How often another program had changed the tables.
         self.repairs = 0
-        #: Why the tables are not in force; "" if they are.
+        #: Why the tables are not applied; "" if they are.
         self.problem = ""
 
     async def apply(self, tables: Tables) -> None:
-        """Put these tables in force instead of the present ones.
+        """Apply these tables in place of the current ones.
 
         Raises:
-            NftError: the kernel refused; the present rules stay, and :meth:`watch` tries again.
+            NftError: the kernel refused; the current rules stay, and :meth:`watch` tries again.
         """
         async with self._lock:
             self._wanted = tables
@@ -73,7 +74,7 @@ class Enforcer:
         try:
             events = NftEvents()
         except OSError as err:
-            self._tell(f"watch nftables: {err.strerror or err}")
+            self._set_problem(f"watch nftables: {err.strerror or err}")
             return
         with events:
             while True:
@@ -86,32 +87,34 @@ class Enforcer:
     async def _repair(self, changes: list[TableChange], *, lost: bool) -> None:
         if not (lost or self.problem or any(map(_is_ours, changes))):
             return
-        async with self._lock:  # an own transaction may be under way, whose number is not known yet
+        async with (
+            self._lock
+        ):  # one of our transactions may be in flight, its generation still unknown
             generations = {each.generation for each in changes if _is_ours(each)}
             if lost:
                 generations.add(read_generation())
-            foreign = any(each not in self._own for each in generations)
-            if self._wanted is None or not (foreign or self.problem):
+            external = any(each not in self._own for each in generations)
+            if self._wanted is None or not (external or self.problem):
                 return
-            if foreign and self._present is not None:
+            if external and self._present is not None:
                 self.repairs += 1
                 log.warning(
                     "network policy restored",
-                    extra=kv(reason="changed by somebody else", attempt=self.repairs),
+                    extra=kv(reason="changed by another program", attempt=self.repairs),
                 )
-                await self._wait_in_quarrel()
+                await self._pause_on_conflict()
             self._present = None
             try:
                 await self._install()
-            except NftError:  # told already; the next round tries again
+            except NftError:  # already logged; the next round retries
                 return
 
-    async def _wait_in_quarrel(self) -> None:
-        """Wait a little if another program undoes each repair."""
+    async def _pause_on_conflict(self) -> None:
+        """Pause if another program keeps reverting the repairs."""
         now = anyio.current_time()
         recent = self._repaired_at
         if len(recent) == _REPAIRS_MAX and now - recent[0] < _REPAIRS_WITHIN_S:
-            await anyio.sleep(_QUARREL_S)
+            await anyio.sleep(_CONFLICT_PAUSE_S)
         recent.append(now)
 
     # --- under the lock --------------------------------------------------------------------------
@@ -120,9 +123,9 @@ class Enforcer:
         try:
             await self._replace_or_change()
         except NftError as err:
-            self._tell(str(err))
+            self._set_problem(str(err))
             raise
-        self._tell("")
+        self._set_problem("")
 
     async def _replace_or_change(self) -> None:
         wanted, present, self._present = self._wanted, self._present, None
@@ -132,16 +135,16 @@ class Enforcer:
                 await self._own.transact(wanted.changes(present))
                 self._present = wanted
                 return
-            except NftError as err:  # the kernel has something else than we believe
-                log.debug("tables not changed, they are replaced", extra=kv(err=str(err)))
+            except NftError as err:  # the kernel's tables differ from our copy
+                log.debug("incremental update failed, replacing the tables", extra=kv(err=str(err)))
         await self._own.transact(wanted.replace())
         self._present = wanted
 
-    def _tell(self, problem: str) -> None:
+    def _set_problem(self, problem: str) -> None:
         if problem and problem != self.problem:
-            log.error("network policy is not in force", extra=kv(err=problem))
+            log.error("network policy is not enforced", extra=kv(err=problem))
         elif self.problem and not problem:
-            log.info("network policy is in force again")
+            log.info("network policy is enforced again")
         self.problem = problem
 
 

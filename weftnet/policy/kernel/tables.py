@@ -1,9 +1,9 @@
-"""A table of nftables as a record, and the transaction from one state of it to the next. Sans-IO.
+"""An nftables table as a record, and the transaction from one state to the next. Sans-IO.
 
-Sets and verdict maps change element by element. The name of a policy's chain is made of its content
-(:func:`name_for`), so other content is another chain, to which the maps then lead. A transaction
-has this order, since the kernel refuses to delete what is still in use: new objects, elements,
-rules, verdicts, then what is not used any more.
+Sets and verdict maps change element by element. The name of a policy's chain is a hash of its
+content (:func:`name_for`), so changed content is a new chain, to which the maps then point. A
+transaction has this order, since the kernel refuses to delete what is still in use: new objects,
+elements, rules, verdicts, then what is not used any more.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Table(msgspec.Struct, frozen=True):
         return {"family": self.family, "table": self.name}
 
     def replace(self) -> list[Command]:
-        """Return a transaction that makes this table, whatever stands in its place."""
+        """Return a transaction that creates this table, replacing any that exists."""
         named = {"table": {"family": self.family, "name": self.name}}
         empty = Table(self.family, self.name)
         return [{"add": named}, {"delete": named}, {"add": named}, *self.changes(empty)]
@@ -122,7 +122,7 @@ class Table(msgspec.Struct, frozen=True):
 
     def _removals(self, before: Table) -> Iterator[Command]:
         chains = [name for name in before.chains if name not in self.chains]
-        # chains may lead to each other, so all are emptied first
+        # chains may refer to each other, so all are flushed first
         for verb in ("flush", "delete"):
             for name in chains:
                 yield self._command(verb, "chain", name)
@@ -144,6 +144,6 @@ class Table(msgspec.Struct, frozen=True):
 
 
 def name_for(kind: str, content: Any) -> str:
-    """Return a name that stands for this content alone, of at most 31 characters."""
+    """Return a name derived from a hash of the content, of at most 31 characters."""
     text = json.dumps(content, sort_keys=True, default=repr)
     return f"{kind}-{hashlib.sha256(text.encode()).hexdigest()[:_DIGEST_LEN]}"

@@ -1,1 +1,1 @@
-"""A node's knowledge about the cluster: from its API, from peers, and from the last run."""
+"""A node's view of the cluster: from the API, from peers, and from the last run."""

@@ -1,16 +1,16 @@
 """Gossip between nodes about their pods. Sans-IO.
 
-A node that has attached a pod tells its address at once, milliseconds after the pod got it. The API
-tells the same some seconds later; until then the pod would be a stranger to the policies of other
-nodes. So an announcement only has to be kept for a while.
+A node announces a pod's address as soon as it has attached the pod. The API reports the same some
+seconds later; until then the policies on other nodes would not recognise the pod. So an
+announcement can expire after a while.
 
-A node also tells the addresses that its host has in the pod network. Programs of that host reach
-pods by these, while policies name the host by the address of its Node.
+A node also announces its host's addresses in the pod network. The host's programs reach pods from
+these, while policies identify the host by its Node's address.
 
 A message is an array in msgpack: the number 1; pods as ``[key, uid, [address, …]]``; the address of
 the Node; the host's addresses in the pod network; the number of a request for confirmation, or 0.
 Later versions may append more. A confirmation is a unicast: the number 1 and the request's number.
-Weave Net passes the channel on without reading it.
+Weave Net forwards the channel's messages without reading it.
 
 Source of truth: docs/protocol/mesh.md#gossip.
 """
@@ -24,16 +24,16 @@ from typing import Annotated, Final
 import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.policy.knowledge.roster import Attached, Holder
+from weftnet.policy.knowledge.roster import Attached, PodRef
 
 CHANNEL: Final = "WeftPods"
 FORM: Final = 1
-#: How long an announcement counts; the API shows the address long before.
+#: Lifetime of an announcement; the API shows the address long before.
 KEEP_S: Final = 180.0
 #: Interval at which a host's addresses are repeated.
 REPEAT_S: Final = 60.0
 _ITEMS_MAX: Final = 4096
-#: Most addresses that are kept of all nodes.
+#: Maximum number of addresses kept for all nodes together.
 _KEPT_MAX: Final = 1 << 18
 _NAME_LEN_MAX: Final = 320
 _UID_LEN_MAX: Final = 64
@@ -78,7 +78,7 @@ def decode(data: bytes) -> Announcement | None:
     """Decode a message; return None if it has another form, which a later version may send.
 
     Raises:
-        RemoteProtocolError: the message is damaged, or too long.
+        RemoteProtocolError: the message is malformed, or too long.
     """
     try:
         found = _decoder.decode(data)
@@ -116,22 +116,22 @@ def decode_confirmation(data: bytes) -> int | None:
 
 
 class Announcements:
-    """The announcements of other nodes, as long as they count."""
+    """The unexpired announcements of other nodes."""
 
     def __init__(self) -> None:
-        self._pods: dict[str, tuple[Holder, float]] = {}
+        self._pods: dict[str, tuple[PodRef, float]] = {}
         self._hosts: dict[str, tuple[str, float]] = {}
 
     def hear(self, found: Announcement, now: float) -> bool:
-        """Take in a message; return whether anything has changed."""
+        """Process an announcement; return whether anything has changed."""
         changed = False
         for pod in found.pods:
-            holder = Holder(pod.key, pod.uid)
+            owner = PodRef(pod.key, pod.uid)
             for address in pod.addresses:
                 changed |= self._hosts.pop(address, None) is not None
                 if address in self._pods or len(self._pods) < _KEPT_MAX:
-                    changed |= self._pods.get(address, (None,))[0] != holder
-                    self._pods[address] = holder, now + KEEP_S
+                    changed |= self._pods.get(address, (None,))[0] != owner
+                    self._pods[address] = owner, now + KEEP_S
         for address in found.hosts if found.node else ():
             if address in self._hosts or len(self._hosts) < _KEPT_MAX:
                 changed |= self._hosts.get(address, ("",))[0] != found.node
@@ -139,20 +139,20 @@ class Announcements:
         return changed
 
     def keep_pods(self, now: float) -> None:
-        """Count all pods as announced now, since the API cannot tell about them."""
-        self._pods = {key: (holder, now + KEEP_S) for key, (holder, _) in self._pods.items()}
+        """Extend the lifetime of all pod announcements, while the API cannot replace them."""
+        self._pods = {key: (owner, now + KEEP_S) for key, (owner, _) in self._pods.items()}
 
     def forget_old(self, now: float) -> bool:
-        """Forget what does not count any more; return whether there was something."""
+        """Drop expired announcements; return whether there were any."""
         before = len(self._pods) + len(self._hosts)
         self._pods = {key: each for key, each in self._pods.items() if each[1] > now}
         self._hosts = {key: each for key, each in self._hosts.items() if each[1] > now}
         return len(self._pods) + len(self._hosts) != before
 
     @property
-    def pods(self) -> Mapping[str, Holder]:
-        """The holders of addresses, as other nodes have told."""
-        return {address: holder for address, (holder, _) in self._pods.items()}
+    def pods(self) -> Mapping[str, PodRef]:
+        """The pod at each address, as announced by other nodes."""
+        return {address: owner for address, (owner, _) in self._pods.items()}
 
     @property
     def hosts(self) -> Mapping[str, str]:

@@ -1,7 +1,8 @@
-"""Confirmations that other nodes have put an announcement in force. Sans-IO.
+"""Confirmations that other nodes have applied an announcement to their rules. Sans-IO.
 
-A new pod may get the address of one that has just ended. Until another node has heard of that, it
-gives the new pod the rights of the old one. So the pod's start waits for confirmations.
+A new pod may get the address of one that has just ended. Until another node has received the
+update, it gives the new pod the permissions of the old one. So the pod's start waits for
+confirmations.
 
 A peer that fails to confirm is not waited for again until it has confirmed something. Weave Net,
 hosts outside of the cluster and a node that hangs therefore delay one pod, not all.
@@ -39,7 +40,7 @@ class Awaited:
         return self._number
 
     def confirmed(self, peer: PeerName, number: int) -> bool:
-        """Take a peer's confirmation; return whether that request is complete now."""
+        """Record a peer's confirmation; return whether that request is complete."""
         self._silent.discard(peer)
         missing = self._missing.get(number)
         if missing is None:
@@ -58,7 +59,7 @@ class Awaited:
         return missing
 
     def cancel(self, number: int) -> None:
-        """Stop waiting before the time is up; later pods still wait for the same peers."""
+        """Stop waiting before the timeout; later pods still wait for the same peers."""
         del self._missing[number]
 
 
@@ -73,8 +74,8 @@ class Request(msgspec.Struct, frozen=True):
 class Owed:
     """The confirmations that other nodes wait for.
 
-    ``news`` counts the announcements that have changed something. A request is due when all news
-    up to its arrival are in force.
+    ``news`` counts the announcements that have changed something. A request is due when all updates
+    up to its arrival are enforced.
     """
 
     def __init__(self) -> None:
@@ -83,11 +84,11 @@ class Owed:
         self._requests: deque[tuple[int, Request]] = deque(maxlen=_OWED_MAX)
 
     def add(self, request: Request) -> None:
-        """Take a request; the oldest one is dropped if too many wait."""
+        """Queue a request; the oldest one is dropped if the queue is full."""
         self._requests.append((self.news, request))
 
     def take_due(self) -> list[Request]:
-        """Return the requests that can be confirmed now, and forget them."""
+        """Remove and return the requests that can be confirmed."""
         due: list[Request] = []
         while self._requests and self._requests[0][0] <= self.in_force:
             due.append(self._requests.popleft()[1])

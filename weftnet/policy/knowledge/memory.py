@@ -1,6 +1,6 @@
-"""The last known state of the cluster on the disk, for a start while its API is away.
+"""The last known cluster state on disk, for a start while the API server is unreachable.
 
-The file is a help, not a record: without it, or if it cannot be read, the node waits for the API.
+The file is only a cache: if it is missing or unreadable, the node waits for the API.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FORM: Final = 1
 _LEN_MAX: Final = 256 << 20
 
 
-class Remembered(msgspec.Struct, frozen=True):
+class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The state of the cluster, with the objects by the names that the API gives them."""
 
     pods: Mapping[str, KnownPod]
@@ -36,21 +36,21 @@ class Remembered(msgspec.Struct, frozen=True):
     nodes: Mapping[str, Node] = msgspec.field(default_factory=dict)
 
 
-def load(path: Path) -> Remembered | None:
+def load(path: Path) -> ClusterSnapshot | None:
     """Read the state of the last run; return None if there is none. Blocks."""
     try:
         if path.stat().st_size > _LEN_MAX:
             raise ValueError("it is too large")
-        found = msgspec.msgpack.decode(path.read_bytes(), type=Remembered)
+        found = msgspec.msgpack.decode(path.read_bytes(), type=ClusterSnapshot)
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError, ValueError, RecursionError) as err:
-        log.warning("last known policies not read", extra=kv(file=path, reason=str(err)))
+        log.warning("cannot read the saved policies", extra=kv(file=path, reason=str(err)))
         return None
     return found if found.form == _FORM else None
 
 
-def save(path: Path, state: Remembered) -> int:
+def save(path: Path, state: ClusterSnapshot) -> int:
     """Write the state; return its number of bytes. Blocks.
 
     The next start finds either the old state or this one.
@@ -65,5 +65,5 @@ def save(path: Path, state: Remembered) -> int:
             os.fsync(file.fileno())
         fresh.replace(path)
     except OSError as err:
-        log.warning("policies not remembered", extra=kv(file=path, reason=err.strerror))
+        log.warning("cannot save the policies", extra=kv(file=path, reason=err.strerror))
     return len(content)

@@ -1,10 +1,10 @@
-"""The decision which pod has which address. Without I/O.
+"""The mapping of addresses to pods. Without I/O.
 
-The API tells pods' addresses seconds late, and goes on showing those of pods that have ended. So
-three sources are asked, the last one counts most:
+The API reports pods' addresses seconds late, and keeps showing those of pods that have ended. So
+three sources are combined, in rising order of precedence:
 
-1. the API: of several living pods with one address, the one that was made last has it
-2. other nodes, which tell by gossip which addresses they have just given to pods
+1. the API: of several running pods with one address, the newest has it
+2. other nodes, which announce by gossip the addresses that they have just allocated to pods
 3. this node's own records of attached pods
 
 Labels always come from the API. If the API knows an older pod of the same name, the new one's
@@ -25,7 +25,7 @@ from weftnet.policy.rules.objects import KnownPod
 class Attached(msgspec.Struct, frozen=True):
     """An interface of this host's containers.
 
-    ``pod`` is the key of its pod and ``uid`` the pod's UID, both "" if the runtime did not tell
+    ``pod`` is the key of its pod and ``uid`` the pod's UID, both "" if the runtime did not pass
     them. ``port`` is the host's end of the interface.
     """
 
@@ -35,53 +35,53 @@ class Attached(msgspec.Struct, frozen=True):
     uid: str = ""
 
 
-class Holder(msgspec.Struct, frozen=True):
-    """A pod that has been given an address."""
+class PodRef(msgspec.Struct, frozen=True):
+    """A pod's key and UID."""
 
     pod: str
     uid: str
 
 
-class Occupancy(msgspec.Struct, frozen=True):
-    """The pods of the cluster with their present addresses, and those of this host."""
+class Assignment(msgspec.Struct, frozen=True):
+    """The pods of the cluster with their current addresses, and those of this host."""
 
     pods: Mapping[str, Pod]
     local: tuple[LocalPod, ...]
 
 
-class Roster:
+class PodAddresses:
     """The assignment of addresses to pods; unchanged pods keep their records."""
 
     def __init__(self) -> None:
         #: Pod → its record from the API, and the same with other addresses.
         self._corrected: dict[str, tuple[Pod, Pod]] = {}
 
-    def settle(
+    def assign(
         self,
         known: Mapping[str, KnownPod],
-        told: Mapping[str, Holder],
+        announced: Mapping[str, PodRef],
         attached: Iterable[Attached],
-    ) -> Occupancy:
-        """Assign all addresses. ``told`` has what other nodes said, by address."""
+    ) -> Assignment:
+        """Assign all addresses. ``announced`` has other nodes' announcements, by address."""
         here = list(attached)
         owners = _owners(known)
-        owners.update((address, holder) for address, holder in told.items())
+        owners.update((address, owner) for address, owner in announced.items())
         for each in here:
             if each.pod:
-                owners.update(dict.fromkeys(each.addresses, Holder(each.pod, each.uid)))
+                owners.update(dict.fromkeys(each.addresses, PodRef(each.pod, each.uid)))
         local: dict[str, list[Attached]] = {}
         for each in here:
-            holders = (owners[address] for address in each.addresses if address in owners)
-            if (holder := next(holders, None)) is not None:
-                local.setdefault(_key(holder, known), []).append(each)
-        return Occupancy(
+            pod_refs = (owners[address] for address in each.addresses if address in owners)
+            if (owner := next(pod_refs, None)) is not None:
+                local.setdefault(_key(owner, known), []).append(each)
+        return Assignment(
             self._pods(known, owners), tuple(_joined(key, found) for key, found in local.items())
         )
 
-    def _pods(self, known: Mapping[str, KnownPod], owners: Mapping[str, Holder]) -> dict[str, Pod]:
+    def _pods(self, known: Mapping[str, KnownPod], owners: Mapping[str, PodRef]) -> dict[str, Pod]:
         addresses: dict[str, list[str]] = {}
-        for address, holder in owners.items():
-            addresses.setdefault(_key(holder, known), []).append(address)
+        for address, owner in owners.items():
+            addresses.setdefault(_key(owner, known), []).append(address)
         found: dict[str, Pod] = {}
         corrected: dict[str, tuple[Pod, Pod]] = {}
         for key, each in known.items():
@@ -100,21 +100,21 @@ class Roster:
         return found
 
 
-def _key(holder: Holder, known: Mapping[str, KnownPod]) -> str:
+def _key(owner: PodRef, known: Mapping[str, KnownPod]) -> str:
     """Return the key of a pod, or another one if the API knows only an older pod of that name."""
-    pod = known.get(holder.pod)
-    is_same = pod is None or not holder.uid or pod.uid == holder.uid
-    return holder.pod if is_same else f"{holder.pod}@{holder.uid}"
+    pod = known.get(owner.pod)
+    is_same = pod is None or not owner.uid or pod.uid == owner.uid
+    return owner.pod if is_same else f"{owner.pod}@{owner.uid}"
 
 
-def _owners(known: Mapping[str, KnownPod]) -> dict[str, Holder]:
-    """Return the pod that has each address by the API."""
-    owners: dict[str, Holder] = {}
+def _owners(known: Mapping[str, KnownPod]) -> dict[str, PodRef]:
+    """Return the pod that has each address according to the API."""
+    owners: dict[str, PodRef] = {}
     for key, each in known.items():
         for address in each.pod.addresses:
             other = owners.get(address)
             if other is None or known[other.pod].made_at <= each.made_at:
-                owners[address] = Holder(key, each.uid)
+                owners[address] = PodRef(key, each.uid)
     return owners
 
 

@@ -1,1 +1,1 @@
-"""The meaning of policies: records of Kubernetes' objects, and the decision about a connection."""
+"""Policy semantics: records of Kubernetes objects, and the decision about a connection."""

@@ -1,9 +1,9 @@
-"""Reading of ClusterNetworkPolicy objects, ``policy.networking.k8s.io/v1alpha2``. Sans-IO.
+"""Parsing of ClusterNetworkPolicy objects, ``policy.networking.k8s.io/v1alpha2``. Sans-IO.
 
-A rule with a part that cannot be understood fails closed, as the API asks: an Accept rule matches
-nothing, and a Deny or Pass rule denies everything.
+A rule with a part that cannot be understood fails closed, as the API requires: an Accept rule
+matches nothing, and a Deny or Pass rule denies everything.
 
-Not supported is the experimental peer ``domainNames``.
+The experimental peer ``domainNames`` is not supported.
 
 Source of truth: kubernetes-sigs/network-policy-api, apis/v1alpha2/clusternetworkpolicy_types.go.
 """
@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from weftnet.policy.rules.fields import (
-    Doubts,
+    FieldErrors,
     LabelSelector,
     Meta,
     block,
@@ -168,14 +168,14 @@ def read_cluster_policy(raw: msgspec.Raw | bytes) -> Policy:
 
 
 def convert(given: ClusterNetworkPolicy) -> Policy:
-    """Convert an object to a record; :attr:`Policy.problem` tells what was not understood."""
-    doubts = Doubts()
+    """Convert an object to a record; :attr:`Policy.problem` lists the invalid fields."""
+    errors = FieldErrors()
     spec = given.spec
     if spec.tier not in _TIERS:
-        doubts.add("spec.tier", f"{spec.tier!r} is neither Admin nor Baseline")
+        errors.add("spec.tier", f"{spec.tier!r} is neither Admin nor Baseline")
     if not 0 <= spec.priority <= _PRIORITY_MAX:
-        doubts.add("spec.priority", f"it is not between 0 and {_PRIORITY_MAX}")
-    subject = _pods(spec.subject, "spec.subject", doubts)
+        errors.add("spec.priority", f"it is not between 0 and {_PRIORITY_MAX}")
+    subject = _pods(spec.subject, "spec.subject", errors)
     rules: dict[Direction, tuple[Rule, ...]] = {}
     for direction in Direction:
         given_rules: Sequence[ClusterIngressRule | ClusterEgressRule] = (
@@ -183,7 +183,7 @@ def convert(given: ClusterNetworkPolicy) -> Policy:
         ) or ()
         if given_rules and subject is not None:
             rules[direction] = tuple(
-                _rule(each, number, f"spec.{direction}[{number - 1}]", doubts)
+                _rule(each, number, f"spec.{direction}[{number - 1}]", errors)
                 for number, each in enumerate(given_rules, 1)
             )
     conditions = {each.type: each.message for each in given.status.conditions or ()}
@@ -193,82 +193,82 @@ def convert(given: ClusterNetworkPolicy) -> Policy:
         subject or PodSelector(),
         rules,
         priority=spec.priority,
-        problem=doubts.text,
+        problem=errors.text,
         condition=conditions.get(CONDITION, ""),
     )
 
 
 def _rule(
-    given: ClusterIngressRule | ClusterEgressRule, number: int, path: str, doubts: Doubts
+    given: ClusterIngressRule | ClusterEgressRule, number: int, path: str, errors: FieldErrors
 ) -> Rule:
-    before = len(doubts.found)
+    before = len(errors.found)
     try:
         action = Action(given.action)
     except ValueError:
-        doubts.add(f"{path}.action", f"{given.action!r} is none of {', '.join(Action)}")
+        errors.add(f"{path}.action", f"{given.action!r} is none of {', '.join(Action)}")
         action = Action.DENY
     name = "from" if isinstance(given, ClusterIngressRule) else "to"
     if not given.peers:
-        doubts.add(f"{path}.{name}", "it is missing")
+        errors.add(f"{path}.{name}", "it is missing")
     peers = [
-        _peer(each, f"{path}.{name}[{index}]", doubts)
+        _peer(each, f"{path}.{name}[{index}]", errors)
         for index, each in enumerate(given.peers or ())
     ]
     if name == "from" and any(isinstance(each, Block) for each in peers):
-        doubts.add(f"{path}.from", "networks and nodes can only be destinations")
+        errors.add(f"{path}.from", "networks and nodes can only be destinations")
     ports = None
     if given.protocols:
         ports = tuple(
             port
             for index, each in enumerate(given.protocols)
-            for port in _ports(each, f"{path}.protocols[{index}]", doubts)
+            for port in _ports(each, f"{path}.protocols[{index}]", errors)
         )
-    if len(doubts.found) > before:
+    if len(errors.found) > before:
         if action is Action.ACCEPT:
             return Rule(number, action, peers=(), name=given.name)
         return Rule(number, Action.DENY, name=given.name)
     return Rule(number, action, tuple(filter(None, peers)), ports, given.name)
 
 
-def _peer(given: ClusterPeer, path: str, doubts: Doubts) -> Peer | None:
+def _peer(given: ClusterPeer, path: str, errors: FieldErrors) -> Peer | None:
     if given.nodes is not None:
-        chosen = read_selector(given.nodes, f"{path}.nodes", doubts)
+        chosen = read_selector(given.nodes, f"{path}.nodes", errors)
         if chosen is None:
             return None
         return Block((), f"nodes {chosen}" if chosen.requirements else "all nodes", chosen)
     if given.networks is None:
-        return _pods(given, path, doubts)
+        return _pods(given, path, errors)
     networks = [
-        read_network(each, f"{path}.networks[{number}]", doubts)
+        read_network(each, f"{path}.networks[{number}]", errors)
         for number, each in enumerate(given.networks)
     ]
     return block(each for each in networks if each is not None)
 
 
-def _pods(given: ClusterPeer, path: str, doubts: Doubts) -> PodSelector | None:
+def _pods(given: ClusterPeer, path: str, errors: FieldErrors) -> PodSelector | None:
     if (given.namespaces is None) is (given.pods is None):
         if given.domain_names is not None:
-            doubts.add(path, "domainNames is not supported; name the addresses by networks")
+            errors.add(path, "domainNames is not supported; name the addresses by networks")
         else:
-            doubts.add(path, "it needs one of namespaces, pods, networks and nodes")
+            errors.add(path, "it needs one of namespaces, pods, networks and nodes")
         return None
     if given.pods is None:
-        found = read_selector(given.namespaces, f"{path}.namespaces", doubts)
+        found = read_selector(given.namespaces, f"{path}.namespaces", errors)
         return None if found is None else PodSelector(namespaces=found)
     where = f"{path}.pods"
-    pods = read_selector(given.pods.pod_selector, f"{where}.podSelector", doubts)
-    spaces = read_selector(given.pods.namespace_selector, f"{where}.namespaceSelector", doubts)
+    pods = read_selector(given.pods.pod_selector, f"{where}.podSelector", errors)
+    spaces = read_selector(given.pods.namespace_selector, f"{where}.namespaceSelector", errors)
     return None if pods is None or spaces is None else PodSelector(pods, namespaces=spaces)
 
 
-def _ports(given: ClusterProtocol, path: str, doubts: Doubts) -> Iterator[Port]:
+def _ports(given: ClusterProtocol, path: str, errors: FieldErrors) -> Iterator[Port]:
     if given.destination_named_port:
         yield NamedPort(given.destination_named_port)
         return
     transports = {TCP: given.tcp, UDP: given.udp, SCTP: given.sctp}
     chosen = [(protocol, each) for protocol, each in transports.items() if each is not None]
     if len(chosen) != 1:
-        doubts.add(path, "it needs one of tcp, udp, sctp and destinationNamedPort")
+        errors.add(path, "it needs one of tcp, udp, sctp and destinationNamedPort")
         return
     ((protocol, transport),) = chosen
     port = transport.destination_port
@@ -282,4 +282,4 @@ def _ports(given: ClusterProtocol, path: str, doubts: Doubts) -> Iterator[Port]:
     if all(map(is_port, ends)) and ends[0] <= ends[1]:
         yield PortRange(protocol, *ends)
     else:
-        doubts.add(f"{path}.{protocol.lower()}.destinationPort", "it is no port from 1 to 65535")
+        errors.add(f"{path}.{protocol.lower()}.destinationPort", "it is no port from 1 to 65535")

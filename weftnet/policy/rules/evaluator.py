@@ -1,18 +1,17 @@
 """The decision whether policies allow a connection, and by which rule. A pure function.
 
-A connection needs the consent of both ends: egress of its source, ingress of its destination.
-Replies and errors of an allowed connection always pass; they are no connections of their own. For
-one end the tiers are asked in order:
+Both ends must allow a connection: egress of its source, ingress of its destination. Replies and
+ICMP errors of an allowed connection always pass. For each end the tiers are evaluated in order:
 
-1. Traffic between a pod and its own node is allowed, but see :mod:`policy.rules.nodes`.
-2. Admin: of the policies that concern the pod, in the order of their priorities, the first rule
-   that matches decides. Pass leads to the next tier.
-3. Network: if no policy selects the pod for this direction, the next tier is asked. Otherwise the
+1. Traffic between a pod and its own node is allowed, but see :mod:`weftnet.policy.rules.nodes`.
+2. Admin: of the policies that select the pod, in the order of their priorities, the first rule that
+   matches decides. Pass leads to the next tier.
+3. Network: if no policy selects the pod for this direction, the next tier decides. Otherwise the
    connection is allowed if any rule of any of these policies matches, or if a pod reaches itself;
    else it is denied.
 4. Baseline: as Admin. Where no rule matches, the connection is allowed.
 
-The rules in the kernel (:mod:`policy.kernel.compiler`) have to come to the same result.
+The rules in the kernel (:mod:`weftnet.policy.kernel.compiler`) must give the same result.
 
 Source of truth: Kubernetes, "Network Policies"; kubernetes-sigs/network-policy-api, API overview.
 """
@@ -70,7 +69,7 @@ class Reason(Enum):
     OWN_NODE = auto()
     #: The pod reaches itself.
     ITSELF = auto()
-    #: No policy is about this pod and direction, or none of their rules matches.
+    #: No policy selects this pod for this direction, or none of their rules matches.
     NO_POLICY = auto()
     #: A rule matches.
     RULE = auto()
@@ -78,11 +77,11 @@ class Reason(Enum):
     NO_RULE = auto()
 
 
-class Consent(msgspec.Struct, frozen=True):
+class Verdict(msgspec.Struct, frozen=True):
     """The decision about one end.
 
-    ``policy`` and ``rule`` are set if a rule decided. ``policies`` are all that are about this pod
-    and direction.
+    ``policy`` and ``rule`` are set if a rule decided. ``policies`` are all that select this pod for
+    this direction.
     """
 
     direction: Direction
@@ -94,10 +93,10 @@ class Consent(msgspec.Struct, frozen=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The decision about a connection, with the consent of both ends."""
+    """The decision about a connection, with the verdicts of both ends."""
 
-    egress: Consent
-    ingress: Consent
+    egress: Verdict
+    ingress: Verdict
 
     @property
     def allowed(self) -> bool:
@@ -124,12 +123,12 @@ class Rules(msgspec.Struct, frozen=True):
         aliases: Mapping[str, str] | None = None,
         nodes: Collection[Node] = (),
     ) -> Rules:
-        """Put the policies in order, and give them the addresses of the Nodes that they name."""
+        """Sort the policies, and fill in the addresses of the Nodes that they select."""
         ordered = sorted(policies, key=lambda one: one.order)
         return cls(tuple(with_addresses(one, nodes) for one in ordered), namespaces, aliases or {})
 
-    def about(self, pod: Pod, direction: Direction) -> tuple[Policy, ...]:
-        """Return the policies that are about a pod in this direction."""
+    def selecting(self, pod: Pod, direction: Direction) -> tuple[Policy, ...]:
+        """Return the policies that select a pod for this direction."""
         return tuple(
             policy
             for policy in self.policies
@@ -140,38 +139,38 @@ class Rules(msgspec.Struct, frozen=True):
 def decide(rules: Rules, connection: Connection) -> Decision:
     """Decide whether a connection is allowed."""
     return Decision(
-        _consent(rules, connection, Direction.EGRESS),
-        _consent(rules, connection, Direction.INGRESS),
+        _verdict(rules, connection, Direction.EGRESS),
+        _verdict(rules, connection, Direction.INGRESS),
     )
 
 
-def _consent(rules: Rules, connection: Connection, direction: Direction) -> Consent:
+def _verdict(rules: Rules, connection: Connection, direction: Direction) -> Verdict:
     ends = (connection.source, connection.destination)
     own, other = ends if direction is Direction.EGRESS else reversed(ends)
     if own.pod is None:
-        return Consent(direction, allowed=True, reason=Reason.NOT_A_POD)
-    policies = rules.about(own.pod, direction)
+        return Verdict(direction, allowed=True, reason=Reason.NOT_A_POD)
+    policies = rules.selecting(own.pod, direction)
     if other.is_node:
         policies = towards_own_node(policies) if direction is Direction.EGRESS else ()
         if not policies:
-            return Consent(direction, allowed=True, reason=Reason.OWN_NODE)
+            return Verdict(direction, allowed=True, reason=Reason.OWN_NODE)
     tiers = {tier: [each for each in policies if each.tier is tier] for tier in Tier}
     for tier, found in tiers.items():
         if tier is Tier.NETWORK:
             if not found:
                 continue
             if other.pod is not None and other.pod.key == own.pod.key:
-                return Consent(direction, True, Reason.ITSELF, policies=policies)
+                return Verdict(direction, True, Reason.ITSELF, policies=policies)
         matched = _first_match(found, rules, connection, direction, other)
         if matched is None:
             if tier is Tier.NETWORK:
-                return Consent(direction, False, Reason.NO_RULE, policies=tuple(found))
+                return Verdict(direction, False, Reason.NO_RULE, policies=tuple(found))
             continue
         policy, rule = matched
         if rule.action is not Action.PASS:
             allowed = rule.action is Action.ACCEPT
-            return Consent(direction, allowed, Reason.RULE, policy, rule, policies)
-    return Consent(direction, allowed=True, reason=Reason.NO_POLICY, policies=policies)
+            return Verdict(direction, allowed, Reason.RULE, policy, rule, policies)
+    return Verdict(direction, allowed=True, reason=Reason.NO_POLICY, policies=policies)
 
 
 def _first_match(

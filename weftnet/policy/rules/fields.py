@@ -1,8 +1,7 @@
-"""Fields that several kinds of Kubernetes' objects share, and their conversion to records. Sans-IO.
+"""Fields shared by several kinds of Kubernetes objects, and their conversion. Sans-IO.
 
-A reader never refuses an object as a whole. What it cannot understand allows nothing, and a
-:class:`Doubts` names it. So a field of a later Kubernetes closes what it is about, and opens
-nothing.
+A parser never rejects an object as a whole. A part that it cannot understand allows nothing, and is
+recorded in :class:`FieldErrors`. So a field of a later Kubernetes version fails closed.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from weftnet.policy.rules.labels import (
 from weftnet.policy.rules.model import PORT_MAX, Block
 
 
-class Doubts:
+class FieldErrors:
     """The parts of an object that could not be understood, each with its path and the reason."""
 
     def __init__(self) -> None:
         self.found: list[str] = []
 
     def add(self, path: str, reason: str) -> None:
-        """Note a part that could not be understood."""
+        """Record a part that could not be understood."""
         self.found.append(f"{path}: {reason}")
 
     @property
@@ -65,7 +64,7 @@ class LabelSelector(msgspec.Struct, rename="camel"):
     match_expressions: list[Expression] | None = None
 
 
-def read_selector(given: LabelSelector | None, path: str, doubts: Doubts) -> Selector | None:
+def read_selector(given: LabelSelector | None, path: str, errors: FieldErrors) -> Selector | None:
     """Convert a label selector, None to the one that matches all.
 
     Returns None if the selector has a requirement that cannot be understood.
@@ -77,12 +76,12 @@ def read_selector(given: LabelSelector | None, path: str, doubts: Doubts) -> Sel
         where = f"{path}.matchExpressions[{number}]"
         values = tuple(each.values or ())
         if not each.key:
-            doubts.add(where, "it has no key")
+            errors.add(where, "it has no key")
         elif each.operator not in OPERATORS:
-            doubts.add(where, f"the operator {each.operator!r} is none of {', '.join(OPERATORS)}")
+            errors.add(where, f"the operator {each.operator!r} is none of {', '.join(OPERATORS)}")
         elif bool(values) is not (each.operator in (IN, NOT_IN)):
             needs = "needs values" if each.operator in (IN, NOT_IN) else "takes no values"
-            doubts.add(where, f"{each.operator} {needs}")
+            errors.add(where, f"{each.operator} {needs}")
         else:
             found.append(Requirement(each.key, each.operator, values))
             continue
@@ -90,14 +89,14 @@ def read_selector(given: LabelSelector | None, path: str, doubts: Doubts) -> Sel
     return selector(*found)
 
 
-def read_network(text: str, path: str, doubts: Doubts) -> IPv4Network | IPv6Network | None:
+def read_network(text: str, path: str, errors: FieldErrors) -> IPv4Network | IPv6Network | None:
     """Parse a CIDR; return None if it is not valid."""
     try:
         if "/" not in text:
             raise ValueError
         return ip_network(text, strict=False)
     except ValueError:
-        doubts.add(path, f'"{text[:64]}" is not a network; write it as 10.0.0.0/8')
+        errors.add(path, f'"{text[:64]}" is not a network; write it as 10.0.0.0/8')
         return None
 
 
@@ -106,7 +105,7 @@ def block(
 ) -> Block:
     """Return the IPv4 addresses of ``wanted`` except those of ``without``.
 
-    Pods have no IPv6 addresses, so networks of IPv6 have no part in the result.
+    Pods have no IPv6 addresses, so IPv6 networks are ignored.
     """
     wanted, without = list(wanted), list(without)
     text = " and ".join(map(str, wanted))
@@ -114,7 +113,7 @@ def block(
         text += f" except {', '.join(map(str, without))}"
     ranges = merged(_ends(wanted))
     for first, last in merged(_ends(without)):
-        ranges = [part for each in ranges for part in _cut(each, first, last)]
+        ranges = [part for each in ranges for part in _subtract(each, first, last)]
     return Block(tuple(ranges), text)
 
 
@@ -137,7 +136,7 @@ def merged(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     return found
 
 
-def _cut(whole: tuple[int, int], first: int, last: int) -> list[tuple[int, int]]:
+def _subtract(whole: tuple[int, int], first: int, last: int) -> list[tuple[int, int]]:
     """Return what is left of a range without the addresses from ``first`` to ``last``."""
     parts = [(whole[0], min(whole[1], first - 1)), (max(whole[0], last + 1), whole[1])]
     if last < whole[0] or first > whole[1]:
@@ -146,5 +145,5 @@ def _cut(whole: tuple[int, int], first: int, last: int) -> list[tuple[int, int]]
 
 
 def is_port(number: int) -> bool:
-    """Return whether there is a port of this number."""
+    """Return whether this is a valid port number."""
     return 0 < number <= PORT_MAX

@@ -53,12 +53,12 @@ class Requirement(msgspec.Struct, frozen=True, order=True):
 
 
 class Selector(msgspec.Struct, frozen=True):
-    """A choice of objects by their labels. Equal choices are equal records."""
+    """A label selector. Equivalent selectors compare equal."""
 
     requirements: tuple[Requirement, ...] = ()
 
     def matches(self, labels: Labels) -> bool:
-        """Return whether an object with these labels is chosen."""
+        """Return whether an object with these labels is selected."""
         return all(requirement.is_met(labels) for requirement in self.requirements)
 
     def __str__(self) -> str:

@@ -1,6 +1,6 @@
-"""Records of policies and of what they speak about, the same for all kinds of policy. Without I/O.
+"""Records of policies and their subjects, the same for all kinds of policy. Without I/O.
 
-A :class:`Policy` belongs to one of three tiers, which are asked in this order: Admin (a
+A :class:`Policy` belongs to one of three tiers, which are evaluated in this order: Admin (a
 ClusterNetworkPolicy), Network (a NetworkPolicy), Baseline (a ClusterNetworkPolicy). All parts of a
 policy are records that can be compared, so an unchanged policy needs no work.
 """
@@ -28,7 +28,7 @@ PORT_MAX: Final = 65535
 
 
 class Tier(IntEnum):
-    """The tiers in the order in which they are asked."""
+    """The tiers in the order in which they are evaluated."""
 
     ADMIN = 0
     NETWORK = 1
@@ -36,7 +36,7 @@ class Tier(IntEnum):
 
 
 class Direction(StrEnum):
-    """The side of a pod that a rule is about."""
+    """The direction of a pod's traffic that a rule applies to."""
 
     INGRESS = "ingress"
     EGRESS = "egress"
@@ -72,7 +72,7 @@ class Pod(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """The name that no two pods of a cluster share at a time."""
+        """The pod's unique name, ``namespace/name``."""
         return f"{self.namespace}/{self.name}"
 
 
@@ -84,14 +84,14 @@ class Node(msgspec.Struct, frozen=True):
 
 
 class PodSelector(msgspec.Struct, frozen=True, tag=True):
-    """A choice of pods: those of one namespace, or of all whose labels ``namespaces`` matches."""
+    """A pod selector: for one namespace, or for all whose labels ``namespaces`` matches."""
 
     pods: Selector = ALL
     namespace: str = ""
     namespaces: Selector = ALL
 
     def has_namespace(self, name: str, namespaces: Namespaces) -> bool:
-        """Return whether pods of the namespace ``name`` can be chosen."""
+        """Return whether pods of the namespace ``name`` can be selected."""
         if self.namespace:
             return name == self.namespace
         if not self.namespaces.requirements:
@@ -100,14 +100,15 @@ class PodSelector(msgspec.Struct, frozen=True, tag=True):
         return labels is not None and self.namespaces.matches(labels)
 
     def matches(self, pod: Pod, namespaces: Namespaces) -> bool:
-        """Return whether the pod is chosen."""
+        """Return whether the pod is selected."""
         return self.pods.matches(pod.labels) and self.has_namespace(pod.namespace, namespaces)
 
 
 class Block(msgspec.Struct, frozen=True, tag=True):
     """A set of IPv4 addresses as ranges (first, last) in order, and the user's text for it.
 
-    With ``nodes`` these are the addresses of the chosen Nodes; :mod:`policy.rules.nodes` adds them.
+    With ``nodes`` these are the addresses of the selected Nodes; :mod:`weftnet.policy.rules.nodes`
+    adds them.
     """
 
     ranges: tuple[tuple[int, int], ...]
@@ -169,7 +170,7 @@ class Rule(msgspec.Struct, frozen=True):
 class Policy(msgspec.Struct, frozen=True):
     """A policy of any tier.
 
-    ``rules`` has an entry for each direction that the policy is about. With a NetworkPolicy, an
+    ``rules`` has an entry for each direction that the policy applies to. With a NetworkPolicy, an
     empty entry isolates the pods. ``priority`` orders the policies of a cluster's tiers. If a part
     of the policy cannot be understood, ``problem`` says which, and that part allows nothing.
     ``condition`` is the message in the policy's status that nodes have written.
@@ -186,7 +187,7 @@ class Policy(msgspec.Struct, frozen=True):
 
     @property
     def order(self) -> tuple[int, int, str, str]:
-        """The place of the policy among all others."""
+        """The policy's sort key."""
         return self.tier, self.priority, self.namespace, self.name
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""Reading of NetworkPolicy objects of the group ``networking.k8s.io/v1``. Sans-IO.
+"""Parsing of NetworkPolicy objects of the group ``networking.k8s.io/v1``. Sans-IO.
 
 Missing and empty fields differ: without ``ingress`` nothing may come in, ``from: []`` and a missing
 ``from`` mean everybody, ``{}`` selects all. If a part cannot be understood, it allows nothing, and
@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from weftnet.policy.rules.fields import (
-    Doubts,
+    FieldErrors,
     LabelSelector,
     Meta,
     block,
@@ -122,21 +122,21 @@ def read_network_policy(raw: msgspec.Raw | bytes) -> Policy:
 
 
 def convert(given: NetworkPolicy) -> Policy:
-    """Convert an object to a record; :attr:`Policy.problem` tells what was not understood."""
-    doubts = Doubts()
+    """Convert an object to a record; :attr:`Policy.problem` lists the invalid fields."""
+    errors = FieldErrors()
     meta, spec = given.metadata, given.spec
-    # who is meant cannot be told, so all pods of the namespace are isolated
-    pods = read_selector(spec.pod_selector, "spec.podSelector", doubts) or ALL
+    # an invalid selector isolates all pods of the namespace
+    pods = read_selector(spec.pod_selector, "spec.podSelector", errors) or ALL
     rules: dict[Direction, tuple[Rule, ...]] = {}
-    for direction in _directions(spec, doubts):
+    for direction in _directions(spec, errors):
         given_rules: Sequence[IngressRule | EgressRule] = (
             spec.ingress if direction is Direction.INGRESS else spec.egress
         ) or ()
         rules[direction] = tuple(
             Rule(
                 number,
-                peers=_peers(each, meta.namespace, f"spec.{direction}[{number - 1}]", doubts),
-                ports=_ports(each, f"spec.{direction}[{number - 1}]", doubts),
+                peers=_peers(each, meta.namespace, f"spec.{direction}[{number - 1}]", errors),
+                ports=_ports(each, f"spec.{direction}[{number - 1}]", errors),
             )
             for number, each in enumerate(given_rules, 1)
         )
@@ -146,11 +146,11 @@ def convert(given: NetworkPolicy) -> Policy:
         PodSelector(pods, meta.namespace),
         rules,
         meta.namespace,
-        problem=doubts.text,
+        problem=errors.text,
     )
 
 
-def _directions(spec: Spec, doubts: Doubts) -> list[Direction]:
+def _directions(spec: Spec, errors: FieldErrors) -> list[Direction]:
     """Return the directions in which the policy isolates pods.
 
     The API server fills the field in; only objects from files may lack it.
@@ -159,35 +159,35 @@ def _directions(spec: Spec, doubts: Doubts) -> list[Direction]:
         return [Direction.INGRESS] + ([Direction.EGRESS] if spec.egress is not None else [])
     unknown = [each for each in spec.policy_types if each not in _TYPES]
     if unknown:
-        doubts.add("spec.policyTypes", f"{unknown[0]!r} is neither Ingress nor Egress")
+        errors.add("spec.policyTypes", f"{unknown[0]!r} is neither Ingress nor Egress")
         return list(Direction)
     return [_TYPES[each] for each in _TYPES if each in spec.policy_types]
 
 
 def _peers(
-    rule: IngressRule | EgressRule, namespace: str, path: str, doubts: Doubts
+    rule: IngressRule | EgressRule, namespace: str, path: str, errors: FieldErrors
 ) -> tuple[Peer, ...] | None:
     if not rule.peers:
         return None
     name = "from" if isinstance(rule, IngressRule) else "to"
     found = (
-        _peer(each, namespace, f"{path}.{name}[{number}]", doubts)
+        _peer(each, namespace, f"{path}.{name}[{number}]", errors)
         for number, each in enumerate(rule.peers)
     )
     return tuple(each for each in found if each is not None)
 
 
-def _peer(given: PolicyPeer, namespace: str, path: str, doubts: Doubts) -> Peer | None:
+def _peer(given: PolicyPeer, namespace: str, path: str, errors: FieldErrors) -> Peer | None:
     if given.ip_block is not None:
         if given.pod_selector is not None or given.namespace_selector is not None:
-            doubts.add(path, "ipBlock stands next to a selector; give each an entry of its own")
+            errors.add(path, "ipBlock stands next to a selector; give each an entry of its own")
             return None
-        return _block(given.ip_block, f"{path}.ipBlock", doubts)
+        return _block(given.ip_block, f"{path}.ipBlock", errors)
     if given.pod_selector is None and given.namespace_selector is None:
-        doubts.add(path, "it has neither podSelector nor namespaceSelector nor ipBlock")
+        errors.add(path, "it has neither podSelector nor namespaceSelector nor ipBlock")
         return None
-    pods = read_selector(given.pod_selector, f"{path}.podSelector", doubts)
-    namespaces = read_selector(given.namespace_selector, f"{path}.namespaceSelector", doubts)
+    pods = read_selector(given.pod_selector, f"{path}.podSelector", errors)
+    namespaces = read_selector(given.namespace_selector, f"{path}.namespaceSelector", errors)
     if pods is None or namespaces is None:
         return None
     if given.namespace_selector is None:
@@ -195,45 +195,47 @@ def _peer(given: PolicyPeer, namespace: str, path: str, doubts: Doubts) -> Peer 
     return PodSelector(pods, namespaces=namespaces)
 
 
-def _block(given: IpBlock, path: str, doubts: Doubts) -> Peer | None:
-    network = read_network(given.cidr, f"{path}.cidr", doubts)
+def _block(given: IpBlock, path: str, errors: FieldErrors) -> Peer | None:
+    network = read_network(given.cidr, f"{path}.cidr", errors)
     without = [
-        read_network(each, f"{path}.except[{number}]", doubts)
+        read_network(each, f"{path}.except[{number}]", errors)
         for number, each in enumerate(given.without or ())
     ]
     known = [each for each in without if each is not None]
     return None if network is None or len(known) < len(without) else block([network], known)
 
 
-def _ports(rule: IngressRule | EgressRule, path: str, doubts: Doubts) -> tuple[Port, ...] | None:
+def _ports(
+    rule: IngressRule | EgressRule, path: str, errors: FieldErrors
+) -> tuple[Port, ...] | None:
     if not rule.ports:
         return None
     return tuple(
         port
         for number, each in enumerate(rule.ports)
-        for port in _port(each, f"{path}.ports[{number}]", doubts)
+        for port in _port(each, f"{path}.ports[{number}]", errors)
     )
 
 
-def _port(given: PolicyPort, path: str, doubts: Doubts) -> Iterator[Port]:
+def _port(given: PolicyPort, path: str, errors: FieldErrors) -> Iterator[Port]:
     protocol = given.protocol or TCP
     if protocol not in PROTOCOLS:
-        doubts.add(f"{path}.protocol", f"{protocol!r} is none of {', '.join(PROTOCOLS)}")
+        errors.add(f"{path}.protocol", f"{protocol!r} is none of {', '.join(PROTOCOLS)}")
     elif given.port is None:
         if given.end_port is None:
             yield PortRange(protocol)
         else:
-            doubts.add(f"{path}.endPort", "it needs a port, with which the range begins")
+            errors.add(f"{path}.endPort", "it needs a port, with which the range begins")
     elif isinstance(given.port, str):
         if given.end_port is None and not given.port.isdecimal():
             yield NamedPort(given.port, protocol)
         elif given.end_port is None:
-            doubts.add(f"{path}.port", f'"{given.port}" is text; write the number without quotes')
+            errors.add(f"{path}.port", f'"{given.port}" is text; write the number without quotes')
         else:
-            doubts.add(f"{path}.endPort", "a range begins with a number, not with a name")
+            errors.add(f"{path}.endPort", "a range begins with a number, not with a name")
     elif not is_port(given.port) or not is_port(given.end_port or given.port):
-        doubts.add(f"{path}.port", "ports are numbers from 1 to 65535")
+        errors.add(f"{path}.port", "ports are numbers from 1 to 65535")
     elif given.end_port is not None and given.end_port < given.port:
-        doubts.add(f"{path}.endPort", f"it is smaller than the port {given.port}")
+        errors.add(f"{path}.endPort", f"it is smaller than the port {given.port}")
     else:
         yield PortRange(protocol, given.port, given.end_port or given.port)

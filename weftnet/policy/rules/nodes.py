@@ -1,7 +1,7 @@
 """The peer ``nodes`` of ClusterNetworkPolicies, which stands for addresses of Nodes. Without I/O.
 
-A pod always reaches its own node, whatever policies say about addresses. Only a rule that names
-Nodes can deny that, because keeping pods away from their hosts is the purpose of such rules.
+A pod always reaches its own node, whatever policies say about addresses. Only a rule that selects
+Nodes can deny that, because isolating pods from their hosts is the purpose of such rules.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from weftnet.policy.rules.model import (
 )
 
 
-def names_nodes(policy: Policy) -> bool:
+def selects_nodes(policy: Policy) -> bool:
     """Return whether a rule of the policy has Nodes as peers."""
     rules = policy.rules.get(Direction.EGRESS, ())
     return any(_is_nodes(peer) for rule in rules for peer in rule.peers or ())
 
 
 def with_addresses(policy: Policy, nodes: Collection[Node]) -> Policy:
-    """Return a policy with the present addresses of the Nodes that it names."""
-    if not names_nodes(policy):
+    """Return a policy with the current addresses of the Nodes that it selects."""
+    if not selects_nodes(policy):
         return policy
 
     def filled(peer: Peer) -> Peer:
@@ -52,16 +52,17 @@ def with_addresses(policy: Policy, nodes: Collection[Node]) -> Policy:
 
 
 def towards_own_node(policies: Collection[Policy]) -> tuple[Policy, ...]:
-    """Return what the policies about a pod's egress say about connections to its own node.
+    """Reduce a pod's egress policies to what applies to connections to its own node.
 
-    A NetworkPolicy allows these, so the Baseline tier is not asked after one.
+    A NetworkPolicy allows these, so the Baseline tier is not evaluated after one.
     """
     isolated = any(each.tier is Tier.NETWORK for each in policies)
-    asked = [each for each in policies if each.tier is Tier.ADMIN or not isolated]
-    if not any(map(names_nodes, asked)):
+    applicable = [each for each in policies if each.tier is Tier.ADMIN or not isolated]
+    if not any(map(selects_nodes, applicable)):
         return ()
     return tuple(
-        _with_egress(each, map(_denying_only_nodes, each.rules[Direction.EGRESS])) for each in asked
+        _with_egress(each, map(_denying_only_nodes, each.rules[Direction.EGRESS]))
+        for each in applicable
     )
 
 

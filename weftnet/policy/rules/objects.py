@@ -1,4 +1,4 @@
-"""Reading of Pods, Namespaces and Nodes, of which only some fields are kept. Sans-IO."""
+"""Parsing of Pods, Namespaces and Nodes, of which only some fields are kept. Sans-IO."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weftnet.policy.rules.model import TCP, ContainerPort, Node, Pod
 
 PODS: Final = "/api/v1/pods"
 NAMESPACES: Final = "/api/v1/namespaces"
-#: Phases of pods that have ended. The API goes on showing their addresses, which others may have.
+#: Phases of pods that have ended. The API keeps showing their addresses, which may be reused.
 _OVER: Final = ("Succeeded", "Failed")
 _ALWAYS: Final = "Always"
 
@@ -96,7 +96,7 @@ class KnownPod(msgspec.Struct, frozen=True):
 
     ``pod`` has the addresses in its status. ``uid`` is the one that the kubelet gives to plugins,
     ``node`` the name of the pod's Node. ``has_network`` is false for pods in the host's network and
-    for pods that have ended; no policy concerns these. ``made_at`` can be compared as text.
+    for pods that have ended; no policy applies to these. ``made_at`` can be compared as text.
     """
 
     pod: Pod
@@ -172,5 +172,5 @@ def convert_node(found: NodeObject) -> Node:
 
 
 def _kept(labels: Labels) -> Labels:
-    """Return the same labels with strings that all objects share, since most are repeated."""
+    """Return the labels with interned strings, since most are repeated."""
     return {sys.intern(key): sys.intern(value) for key, value in labels.items()}

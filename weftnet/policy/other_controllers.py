@@ -1,7 +1,7 @@
 """Other policy controllers on this host, found by the names of their rules.
 
-With two controllers a connection needs the consent of both, so policies seem to deny what they
-allow. Rules in legacy iptables are not looked at.
+With two controllers both must allow a connection, so policies seem to deny what they allow. Rules
+in legacy iptables are not checked.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Final
 
 from weftnet.linux.packet_filter import nft
 
-#: Beginning of the name of a table or chain → the program that makes it.
+#: Prefix of a table's or chain's name → the program that creates it.
 _MARKS: Final = {
     "kube-network-policies": "kube-network-policies",
     "kindnet-network-policies": "kindnet",
@@ -21,8 +21,8 @@ _MARKS: Final = {
 }
 
 
-async def find_rivals() -> list[str]:
-    """Return the names of other controllers whose rules are in force on this host.
+async def find_other_controllers() -> list[str]:
+    """Return the names of other controllers whose rules are installed on this host.
 
     Raises:
         NftError: the rules cannot be listed.

@@ -1,6 +1,6 @@
-"""The pods of a cluster, with the addresses that each selector in use means. Without I/O.
+"""An index of the cluster's pods: the addresses that each selector matches. Without I/O.
 
-A selector is looked up once; afterwards changed pods change the result. So one pod that changes
+A selector is evaluated once, and its result is then updated incrementally. So one pod that changes
 among thousands costs one test for each selector.
 """
 
@@ -12,18 +12,18 @@ from typing import Final, TypeVar
 from weftnet.policy.rules.labels import Labels
 from weftnet.policy.rules.model import NamedPort, Pod, PodSelector
 
-#: The pods that a rule means: those that any of these selectors chooses.
+#: The pods of a rule: those that any of these selectors matches.
 Peers = tuple[PodSelector, ...]
 #: An address with a protocol in nft's form and a port.
 Service = tuple[str, str, int]
 
-#: With more changed pods than this, all selectors are looked up again.
+#: With more changed pods than this, all selectors are evaluated again.
 _CHANGES_MAX: Final = 100
 _W = TypeVar("_W")
 _E = TypeVar("_E")
 
 
-class Population:
+class PodIndex:
     """All pods that have a network of their own, and all namespaces.
 
     Each selector in use has a name of its own, that of its set in the kernel.
@@ -59,7 +59,7 @@ class Population:
         _update(self._services, changed, _services)
 
     def members(self, name: str, peers: Peers) -> frozenset[str]:
-        """Return the addresses of all pods that ``peers`` means."""
+        """Return the addresses of all pods that ``peers`` matches."""
         if name not in self._members:
             found = frozenset(
                 address
@@ -81,7 +81,7 @@ class Population:
         return self._services[name][1]
 
     def keep(self, names: Container[str]) -> None:
-        """Forget the results of all other names."""
+        """Drop the cached results of all other names."""
         self._members = {name: each for name, each in self._members.items() if name in names}
         self._services = {name: each for name, each in self._services.items() if name in names}
 
@@ -104,7 +104,7 @@ def _update(
     changed: Collection[tuple[Pod | None, Pod | None]],
     share: Callable[[_W, Pod], Iterable[_E]],
 ) -> None:
-    """Change all results by the former and present shares of the changed pods."""
+    """Update all results by what the changed pods contributed before and contribute now."""
     for name, (wanted, found) in results.items():
         gone: set[_E] = set()
         new: set[_E] = set()

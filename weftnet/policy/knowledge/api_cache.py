@@ -1,4 +1,4 @@
-"""Copies of the objects in the cluster's API that policies need."""
+"""Caches of the API objects that policies need."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from weftnet.cluster import nodes
 from weftnet.cluster.api import Api
 from weftnet.cluster.reflector import Reflector
 from weftnet.cluster.watching import reflect
-from weftnet.policy.knowledge.memory import Remembered
+from weftnet.policy.knowledge.memory import ClusterSnapshot
 from weftnet.policy.rules import cluster_policy, network_policy, objects
 from weftnet.policy.rules.labels import Labels
 from weftnet.policy.rules.model import Node, Policy
-from weftnet.policy.rules.nodes import names_nodes
+from weftnet.policy.rules.nodes import selects_nodes
 from weftnet.policy.rules.objects import KnownPod
 
 
-class Copies:
+class ApiCache:
     """The pods, namespaces and policies of the cluster, kept up to date.
 
-    ``on_change`` is called after each change. What the node remembers of its last run serves until
-    the API has answered. Nodes are followed only once a policy names some.
+    ``on_change`` is called after each change. The snapshot saved by the last run is used until the
+    first lists are complete. Nodes are watched only once a policy selects some.
     """
 
     def __init__(
-        self, api: Api, remembered: Remembered | None, on_change: Callable[[], None]
+        self, api: Api, saved: ClusterSnapshot | None, on_change: Callable[[], None]
     ) -> None:
         rng = random.SystemRandom()
         self._api = api
@@ -40,66 +40,66 @@ class Copies:
             cluster_policy.read_cluster_policy, rng, optional=True
         )
         self._nodes: Reflector[Node] = Reflector(objects.read_node, rng)
-        self._nodes_named = anyio.Event()
-        self._remembers = remembered is not None
-        if remembered is not None:
-            self._pods.items = dict(remembered.pods)
-            self._namespaces.items = dict(remembered.namespaces)
-            self._policies.items = dict(remembered.policies)
-            self._cluster_policies.items = dict(remembered.cluster_policies)
-            self._nodes.items = dict(remembered.nodes)
-            if any(map(names_nodes, self.cluster_policies)):
-                self._nodes_named.set()
+        self._nodes_selected = anyio.Event()
+        self._has_saved = saved is not None
+        if saved is not None:
+            self._pods.items = dict(saved.pods)
+            self._namespaces.items = dict(saved.namespaces)
+            self._policies.items = dict(saved.policies)
+            self._cluster_policies.items = dict(saved.cluster_policies)
+            self._nodes.items = dict(saved.nodes)
+            if any(map(selects_nodes, self.cluster_policies)):
+                self._nodes_selected.set()
 
     async def run(self) -> None:
-        """Follow the API until cancelled."""
+        """Watch the API until cancelled."""
         paths: list[tuple[str, Reflector[Any]]] = [
             (objects.PODS, self._pods),
             (objects.NAMESPACES, self._namespaces),
             (network_policy.PATH, self._policies),
         ]
         async with anyio.create_task_group() as tasks:
-            for path, copy in paths:
-                tasks.start_soon(reflect, self._api, path, copy, self._on_change)
+            for path, cache in paths:
+                tasks.start_soon(reflect, self._api, path, cache, self._on_change)
             tasks.start_soon(
                 reflect,
                 self._api,
                 cluster_policy.PATH,
                 self._cluster_policies,
-                self._look_for_nodes,
+                self._on_cluster_policies,
             )
-            await self._nodes_named.wait()
+            await self._nodes_selected.wait()
             await reflect(self._api, nodes.PATH, self._nodes, self._on_change)
 
-    def _look_for_nodes(self) -> None:
-        """Handle changed ClusterNetworkPolicies; one that names Nodes waits for their list."""
-        if not self._nodes_named.is_set() and any(map(names_nodes, self.cluster_policies)):
-            self._nodes_named.set()
-            self._remembers = False  # what the last run knew lacks the Nodes
+    def _on_cluster_policies(self) -> None:
+        """Handle changed ClusterNetworkPolicies; one that selects Nodes waits for their list."""
+        if not self._nodes_selected.is_set() and any(map(selects_nodes, self.cluster_policies)):
+            self._nodes_selected.set()
+            self._has_saved = False  # the saved snapshot lacks the Nodes
         self._on_change()
 
     @property
     def _all(self) -> tuple[Reflector[Any], ...]:
         always = self._pods, self._namespaces, self._policies, self._cluster_policies
-        return (*always, self._nodes) if self._nodes_named.is_set() else always
+        return (*always, self._nodes) if self._nodes_selected.is_set() else always
 
     @property
     def synced(self) -> bool:
         """True once every collection was read from the API."""
-        return all(copy.synced for copy in self._all)
+        return all(cache.synced for cache in self._all)
 
     @property
     def is_known(self) -> bool:
         """True if the policies of the cluster are known, from the API or from the last run."""
-        return self._remembers or self.synced
+        return self._has_saved or self.synced
 
     def problem(self) -> str:
-        """Return why the copies may be outdated; "" if they are not."""
-        return next((copy.problem for copy in self._all if copy.problem), "")
+        """Return why the caches may be stale; "" if they are not."""
+        return next((cache.problem for cache in self._all if cache.problem), "")
 
-    def take(self) -> Remembered:
-        """Return the present content, which does not change any more."""
-        return Remembered(
+    def snapshot(self) -> ClusterSnapshot:
+        """Return a snapshot of the current content."""
+        return ClusterSnapshot(
             pods=dict(self._pods.items),
             namespaces=dict(self._namespaces.items),
             policies=dict(self._policies.items),

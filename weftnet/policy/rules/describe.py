@@ -1,4 +1,4 @@
-"""Policies and decisions in words, as operators read them. Without I/O.
+"""Policies and decisions as text for operators. Without I/O.
 
 Indentation decides whether two selectors in YAML mean "and" or "or". So these texts say what was
 understood, not what was written.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from weftnet.policy.rules.evaluator import Consent, Reason
+from weftnet.policy.rules.evaluator import Reason, Verdict
 from weftnet.policy.rules.labels import IN, NAME_LABEL, Selector
 from weftnet.policy.rules.model import (
     Action,
@@ -27,7 +27,7 @@ _ACTIONS = {Action.ACCEPT: "allow", Action.DENY: "deny", Action.PASS: "leave to 
 
 
 def describe_pods(chosen: PodSelector) -> str:
-    """Return the pods that a selector chooses, such as ``pods app=web in shop``."""
+    """Return the pods that a selector matches, such as ``pods app=web in shop``."""
     pods = f"pods {chosen.pods}" if chosen.pods.requirements else "all pods"
     if chosen.namespace:
         return f"{pods} in {chosen.namespace}"
@@ -77,9 +77,9 @@ def describe_range(ports: PortRange) -> str:
     return str(ports.first) if ports.first == ports.last else f"{ports.first}-{ports.last}"
 
 
-def describe_consent(consent: Consent) -> str:
+def describe_verdict(verdict: Verdict) -> str:
     """Return why one end allows or denies a connection."""
-    match consent.reason:
+    match verdict.reason:
         case Reason.NOT_A_POD:
             return "it is not a pod, so no policy protects it"
         case Reason.OWN_NODE:
@@ -87,15 +87,15 @@ def describe_consent(consent: Consent) -> str:
         case Reason.ITSELF:
             return "a pod always reaches itself"
         case Reason.NO_RULE:
-            one = len(consent.policies) == 1
+            one = len(verdict.policies) == 1
             verb, rules = ("isolates", "its rules") if one else ("isolate", "their rules")
-            return f"{_join(consent.policies)} {verb} it, and none of {rules} matches"
-        case Reason.RULE if consent.policy is not None and consent.rule is not None:
-            name = f' "{consent.rule.name}"' if consent.rule.name else ""
-            text = describe_rule(consent.rule, consent.direction)
-            return f"rule {consent.rule.number}{name} of {consent.policy}: {text}"
+            return f"{_join(verdict.policies)} {verb} it, and none of {rules} matches"
+        case Reason.RULE if verdict.policy is not None and verdict.rule is not None:
+            name = f' "{verdict.rule.name}"' if verdict.rule.name else ""
+            text = describe_rule(verdict.rule, verdict.direction)
+            return f"rule {verdict.rule.number}{name} of {verdict.policy}: {text}"
         case _:
-            return "no rule matches" if consent.policies else "no policy is about it"
+            return "no rule matches" if verdict.policies else "no policy selects it"
 
 
 def _join(policies: Iterable[Policy]) -> str:

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from tests.cluster.test_upkeep import Map, nodes
-from weftnet.cluster.upkeep import Divide, Step, TakeOver, Upkeep, Write
+from tests.cluster.test_planner import Map, nodes
+from weftnet.cluster.planner import Planner, SeedRing, Step, TakeOver, Write
 
 LIVES = int(os.environ.get("WEFT_CLUSTER_LIVES", "30"))
 STEP_S = 5.0
@@ -27,12 +27,12 @@ class Peer:
     name: str
     peer: str
     knows: bool = False
-    upkeep: Upkeep = field(init=False)
+    planner: Planner = field(init=False)
     step: Step | None = None
     seen: int = -1
 
     def __post_init__(self) -> None:
-        self.upkeep = Upkeep(self.peer, self.name)
+        self.planner = Planner(self.peer, self.name)
 
 
 class Life:
@@ -69,25 +69,25 @@ class Life:
             self.count += 1
             self.uids[old.name] = f"uid{self.count}"
 
-    def look(self, one: Peer) -> None:
+    def step(self, one: Peer) -> None:
         """Carry out what was decided, perhaps long ago, and decide again."""
         match one.step:
             case Write() if one.seen == self.shared.version:
                 self.shared.write(one.step)
             case TakeOver(entry) if one.seen == self.shared.version:
-                book = self.shared.book
+                peer_list = self.shared.peer_list
                 if any(each.peer == entry.peer for each in self.peers):
-                    done = one.upkeep.refused(entry.peer, book, self.now)
+                    done = one.planner.refused(entry.peer, peer_list, self.now)
                 else:
-                    done = one.upkeep.taken(entry.peer, book)
+                    done = one.planner.taken(entry.peer, peer_list)
                 self.shared.write(done)
             case _:
                 pass
         one.seen = self.shared.version
-        one.step = one.upkeep.next_step(
-            self.shared.book, nodes(**self.uids), self.now, knows_division=one.knows
+        one.step = one.planner.next_step(
+            self.shared.peer_list, nodes(**self.uids), self.now, knows_division=one.knows
         )
-        if isinstance(one.step, Divide):  # which takes no time
+        if isinstance(one.step, SeedRing):  # which takes no time
             assert not any(each.knows for each in self.peers), "a second division"
             one.knows = True
 
@@ -107,7 +107,7 @@ class Life:
                 self.rng.choice(what)()
             is_away = events and self.rng.random() < 0.3
             for _ in range(0 if is_away else 4 * len(self.peers)):
-                self.look(self.rng.choice(self.peers))
+                self.step(self.rng.choice(self.peers))
             self.gossip()
 
 
@@ -119,5 +119,5 @@ def test_one_division_and_nobody_left(seed: int) -> None:
     life.run(1800.0, events=True)
     life.run(QUIET_S + 700.0, events=False)
     assert all(one.knows for one in life.peers)
-    assert set(life.shared.book.entries) == {one.peer for one in life.peers}
-    assert not life.shared.book.locks
+    assert set(life.shared.peer_list.entries) == {one.peer for one in life.peers}
+    assert not life.shared.peer_list.locks

@@ -7,15 +7,15 @@ while a cluster is replaced node by node:
     kube-peers.weave.works/<peer>    name of the peer that is removing this one: a lock. In the key
                                      "_" stands for ":"
 
-Weftnet's own facts have separate annotations, since Weave Net drops unknown keys when it writes the
+Weftnet's own data has separate annotations, since Weave Net drops unknown keys when it writes the
 list:
 
-    weft/nodes   {"ce:…": "<UID of the Node>"}: tells a Node from its successor of the same name
-    weft/mtus    {"ce:…": 1438}: the largest packet that a node's network takes
-    weft/seed    name of a peer that knows how the range is divided, or is about to divide it
+    weft/nodes   {"ce:…": "<UID of the Node>"}: distinguishes Nodes that reuse a name weft/mtus
+    {"ce:…": 1438}: the MTU of each node's bridge weft/seed    name of a peer that has the IPAM
+    ring, or is about to seed it
 
-A change is a patch that names the version it was made from. If another node has written since, the
-server refuses the patch (409); the node then reads the ConfigMap and decides again.
+Each patch carries the resourceVersion that it is based on. If another node has written since, the
+server rejects it (409); the node then reads the ConfigMap and decides again.
 
 Source of truth: Weave Net 2.8 prog/kube-utils, annotations.go and peerlist.go.
 """
@@ -34,7 +34,7 @@ _PEERS: Final = f"{_PREFIX}peers"
 _NODES: Final = "weft/nodes"
 _MTUS: Final = "weft/mtus"
 _SEED: Final = "weft/seed"
-#: The smallest MTU of a bridge that a router makes.
+#: The smallest MTU of a bridge that a router creates.
 _MTU_MIN: Final = 576
 
 
@@ -56,7 +56,7 @@ class _ConfigMap(msgspec.Struct):
     metadata: _Meta = msgspec.field(default_factory=_Meta)
 
 
-class Entry(msgspec.Struct, frozen=True):
+class ListedPeer(msgspec.Struct, frozen=True):
     """A listed peer and its Node.
 
     ``uid`` is that of the Node, "" where Weave Net runs. ``mtu`` is 0 while it is not known.
@@ -68,57 +68,57 @@ class Entry(msgspec.Struct, frozen=True):
     mtu: int = 0
 
 
-class Book(msgspec.Struct, frozen=True):
+class PeerList(msgspec.Struct, frozen=True):
     """The content of the ConfigMap; ``version`` is "" if there is none.
 
     ``locks`` maps a peer that is being removed to the peer that removes it.
     """
 
     version: str = ""
-    entries: Mapping[str, Entry] = msgspec.field(default_factory=dict)
+    entries: Mapping[str, ListedPeer] = msgspec.field(default_factory=dict)
     locks: Mapping[str, str] = msgspec.field(default_factory=dict)
     seed: str = ""
 
     @classmethod
     def read(cls, body: bytes) -> Self:
-        """Read a ConfigMap; an annotation that cannot be read counts as empty.
+        """Parse a ConfigMap; a malformed annotation counts as empty.
 
         Raises:
             msgspec.DecodeError: ``body`` is not a ConfigMap.
         """
         meta = msgspec.json.decode(body, type=_ConfigMap).metadata
-        notes = meta.annotations or {}
-        uids = _decoded(notes.get(_NODES), dict[str, str], {})
-        mtus = _decoded(notes.get(_MTUS), dict[str, int], {})
-        listed = _decoded(notes.get(_PEERS), _Peers, _Peers()).peers or []
+        stored = meta.annotations or {}
+        uids = _decoded(stored.get(_NODES), dict[str, str], {})
+        mtus = _decoded(stored.get(_MTUS), dict[str, int], {})
+        listed = _decoded(stored.get(_PEERS), _Peers, _Peers()).peers or []
         locks = {
             key.removeprefix(_PREFIX).replace("_", ":"): value
-            for key, value in notes.items()
+            for key, value in stored.items()
             if key.startswith(_PREFIX) and key != _PEERS
         }
         entries = {
-            name: Entry(name, one.node_name, uids.get(name, ""), max(0, mtus.get(name, 0)))
+            name: ListedPeer(name, one.node_name, uids.get(name, ""), max(0, mtus.get(name, 0)))
             for one in listed
             if (name := one.peer_name)
         }
-        return cls(meta.resource_version, entries, locks, notes.get(_SEED, ""))
+        return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""))
 
     @property
-    def narrowest(self) -> Entry | None:
+    def narrowest(self) -> ListedPeer | None:
         """The peer with the smallest MTU; None if no MTU is known."""
         known = [entry for entry in self.entries.values() if entry.mtu >= _MTU_MIN]
         return min(known, key=lambda entry: (entry.mtu, entry.peer), default=None)
 
-    # --- changes, returned as annotations to write; the value None deletes an annotation ----------
+    # --- changes, returned as annotations to write; the value None deletes an annotation ---------
 
-    def register(self, entry: Entry) -> dict[str, str | None]:
-        """Add or update a peer; return an empty dict if the list is right already."""
+    def register(self, entry: ListedPeer) -> dict[str, str | None]:
+        """Add or update a peer; return an empty dict if the list is up to date."""
         if self.entries.get(entry.peer) == entry:
             return {}
         return _listed({**self.entries, entry.peer: entry}.values())
 
     def choose_seed(self, peer: str) -> dict[str, str | None]:
-        """Name ``peer`` as the one that divides the address range, or knows the division."""
+        """Name ``peer`` as the one that has the ring, or will seed it."""
         return {} if self.seed == peer else {_SEED: peer}
 
     def lock(self, peer: str, remover: str) -> dict[str, str | None]:
@@ -135,17 +135,17 @@ class Book(msgspec.Struct, frozen=True):
         left = [entry for entry in self.entries.values() if entry.peer != peer]
         return {**_listed(left), **{_lock(one): None for one in held}, **self.unlock(peer)}
 
-    def patch(self, notes: Mapping[str, str | None]) -> dict[str, Any]:
+    def patch(self, changes: Mapping[str, str | None]) -> dict[str, Any]:
         """Return a merge patch that the server accepts only if the ConfigMap has not changed."""
-        return {"metadata": {"resourceVersion": self.version, "annotations": dict(notes)}}
+        return {"metadata": {"resourceVersion": self.version, "annotations": dict(changes)}}
 
 
-def created(notes: Mapping[str, str | None]) -> dict[str, Any]:
-    """Return a new ConfigMap; the server refuses it if another node has made one already."""
+def created(changes: Mapping[str, str | None]) -> dict[str, Any]:
+    """Return a new ConfigMap; the server rejects it if another node has created one already."""
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {"name": NAME, "annotations": {k: v for k, v in notes.items() if v}},
+        "metadata": {"name": NAME, "annotations": {k: v for k, v in changes.items() if v}},
     }
 
 
@@ -153,7 +153,7 @@ def _lock(peer: str) -> str:
     return _PREFIX + peer.replace(":", "_")
 
 
-def _listed(entries: Iterable[Entry]) -> dict[str, str | None]:
+def _listed(entries: Iterable[ListedPeer]) -> dict[str, str | None]:
     ordered = sorted(entries, key=lambda one: one.peer)
     peers = [{"PeerName": one.peer, "NodeName": one.node} for one in ordered]
     uids = {one.peer: one.uid for one in ordered if one.uid}
