@@ -26,9 +26,9 @@ class Disk(msgspec.Struct, frozen=True):
     syncs_per_s: float
 
 
-def measure(folder: Path, seconds: float = SECONDS) -> Disk:
-    """Measure the file system of ``folder`` for twice ``seconds``, and leave no files there."""
-    with tempfile.TemporaryDirectory(dir=folder) as scratch:
+def measure(directory: Path, seconds: float = SECONDS) -> Disk:
+    """Measure the file system of ``directory`` for twice ``seconds``, and leave no files there."""
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
         return Disk(_commits_per_s(Path(scratch), seconds), _syncs_per_s(Path(scratch), seconds))
 
 

@@ -79,9 +79,9 @@ async def allocate_all(store: StateStore, range_text: str = DEFAULT_RANGE) -> Fu
     return FullRange(host_range.size, seconds, rss_mb, service.commits)
 
 
-def main(folder: str) -> None:
+def main(directory: str) -> None:
     """Measure the allocation and print the result."""
-    with StateStore.open(str(Path(folder).resolve() / "full-")) as store:
+    with StateStore.open(str(Path(directory).resolve() / "full-")) as store:
         result = anyio.run(allocate_all, store, backend_options={"use_uvloop": True})
     print(msgspec.json.encode(result).decode())
 

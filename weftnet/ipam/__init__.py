@@ -1,1 +1,1 @@
-"""IP address allocation without a central database: ring, space, first division, allocator."""
+"""IP address management without a central database: ring, consensus, allocator."""

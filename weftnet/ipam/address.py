@@ -1,6 +1,6 @@
 """IPv4 addresses, half-open ranges and CIDRs, all as plain numbers.
 
-An address is the 32-bit number that its octets spell, the first octet being the most significant. A
+An address is the 32-bit number formed by its octets, the first octet being the most significant. A
 range is ``[start, end)``. Sums never wrap in this module: a range that would end at 2^32 is refused
 when it is parsed.
 
@@ -20,7 +20,7 @@ from weftnet.base.errors import ConfigError
 ADDRESS_MAX: Final = 0xFFFFFFFF
 BITS: Final = 32
 _BITS_V6: Final = 128
-#: The smallest subnet that addresses are handed out in: /30.
+#: The smallest subnet that addresses are allocated from: /30.
 SUBNET_SIZE_MIN: Final = 4
 
 
@@ -29,7 +29,7 @@ class AddressError(ConfigError):
 
 
 def parse_address(text: str) -> int:
-    """Return the address that a dotted-decimal text spells. Raises AddressError.
+    """Parse a dotted-decimal address. Raises AddressError.
 
     A leading zero is refused, because some programs read such a number as octal.
     """
@@ -111,7 +111,7 @@ class Cidr(NamedTuple):
 
         Raises:
             AddressError: the text is anything else; the message is the one that Weave Net's clients
-                look for.
+                match.
         """
         head, _, tail = text.partition("/")
         value = _octets(head)
@@ -165,7 +165,7 @@ class Cidr(NamedTuple):
         return f"{format_address(self.addr)}/{self.prefix_len}"
 
 
-@lru_cache(maxsize=16)  # all requests ask about the same few subnets
+@lru_cache(maxsize=16)  # all requests use the same few subnets
 def _range_of(cidr: Cidr, margin: int) -> Range:
     return Range(cidr.addr + margin, cidr.addr + cidr.size - margin)
 
@@ -174,16 +174,16 @@ def parse_universe(text: str) -> Cidr:
     """Parse the address range that the user gave to allocate from.
 
     Raises:
-        AddressError: the text is not a usable subnet, or the subnet holds 255.255.255.255.
+        AddressError: the text is not a usable subnet, or the subnet contains 255.255.255.255.
     """
     found = Cidr.parse_subnet(text)
     if found.range.end > ADDRESS_MAX:
-        raise AddressError(f"invalid range - must not hold 255.255.255.255: {found}")
+        raise AddressError(f"invalid range - must not contain 255.255.255.255: {found}")
     return found
 
 
 def biggest_aligned(where: Range) -> Range:
-    """Return the block to give away from a range.
+    """Return the block to donate from a range.
 
     Its size is a power of two, it is aligned to its size, and it covers more than a quarter of
     ``where``.

@@ -1,11 +1,11 @@
 """The interface through which the rest of control allocates addresses.
 
-An *ident* names the holder of an address: a container's ID, ``weave:expose`` for the bridge itself,
-or ``_`` for an anonymous holder; an address allocated for ``_`` is recorded under its own text.
-Addresses carry their prefix length (:class:`ipaddress.IPv4Interface`), subnets are networks.
+An *ident* identifies whom an address is allocated to: a container's ID, ``weave:expose`` for the
+bridge itself, or ``_`` for an anonymous allocation, which is recorded with the address as its
+ident. Addresses carry their prefix length (:class:`ipaddress.IPv4Interface`), subnets are networks.
 
-When a call returns, its changes are on the disk. Cancelling the task that waits in a call withdraws
-the request. No record of the request stays, unless it had been granted already.
+When a call returns, its changes are durable. Cancelling the task that waits in a call withdraws the
+request. No record of the request stays, unless it had been granted already.
 
 Source of truth: docs/protocol/addresses.md#requests.
 """
@@ -15,16 +15,16 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final, Protocol
 
-#: The holder of the bridge's own addresses.
+#: The ident of the bridge's own addresses.
 EXPOSE_IDENT: Final = "weave:expose"
-#: The holder of addresses that the bridge had before and containers still use as their gateway.
+#: The ident of former bridge addresses that containers still use as their gateway.
 GATEWAY_IDENT: Final = "weave:gateway"
-#: The ident for a request without a named holder.
+#: The ident for an anonymous request.
 ANONYMOUS_IDENT: Final = "_"
 
 
 def expose_ident(bridge: str = "") -> str:
-    """Return the ident that holds the addresses of a bridge; ``bridge`` "" is the node's own."""
+    """Return the ident of a bridge's addresses; ``bridge`` "" is the node's own."""
     return f"{EXPOSE_IDENT}:{bridge}" if bridge else EXPOSE_IDENT
 
 
@@ -45,7 +45,7 @@ class Addresses(Protocol):
 
     @property
     def universe(self) -> IPv4Network:
-        """Address range that the peers divide among themselves."""
+        """Address range that all peers allocate from."""
 
     @property
     def default_subnet(self) -> IPv4Network:
@@ -79,15 +79,15 @@ class Addresses(Protocol):
         is_container: bool = False,
         no_error_on_unknown: bool = False,
     ) -> None:
-        """Record that ``ident`` uses a certain address, inside the universe or not.
+        """Record that ``ident`` uses a specific address, inside the universe or not.
 
-        With ``no_error_on_unknown`` the call returns at once if the address's owner is not known or
-        cannot be reached, and the claim is repeated in the background.
+        With ``no_error_on_unknown`` the call returns at once if the address's owner is unknown or
+        unreachable, and the claim is retried in the background.
 
         Raises:
-            ClaimConflictError: another holder uses the address, on this host or at the address's
+            ClaimConflictError: another ident uses the address, on this host or at the address's
                 owner.
-            NoAddressError: the address's owner cannot be asked.
+            NoAddressError: the address's owner is unreachable.
             RequestCancelledError: as for :meth:`allocate`.
         """
 
@@ -95,17 +95,17 @@ class Addresses(Protocol):
         """List the addresses of ``ident`` in the subnet, except its first and last; never wait."""
 
     def refused(self, ident: str) -> list[IPv4Interface]:
-        """List the addresses of ``ident`` that their owner, another peer, gave to somebody else."""
+        """List the addresses of ``ident`` that the peer who owns them has allocated too."""
 
     async def free(self, ident: str, address: IPv4Address) -> None:
-        """Give one address back.
+        """Release one address.
 
         Raises:
             NotHeldError: the address is not recorded under ``ident``.
         """
 
     async def delete(self, ident: str) -> None:
-        """Give back all addresses of ``ident``.
+        """Release all addresses of ``ident``.
 
         Raises:
             NotHeldError: ``ident`` holds no address.

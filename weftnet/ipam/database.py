@@ -1,12 +1,12 @@
 """IPAM's part of the state file: the ring as this node knows it, and the addresses in use.
 
-One :class:`ipam.store.Change` is one transaction, and is on the disk when ``commit`` returns. The
-name and the range that the state belongs to are stored with it, so that a node with another name or
-range does not take the state for its own. The allocator decides what to do then.
+One :class:`weftnet.ipam.store.Change` is one transaction, and is durable when ``commit`` returns.
+The name and the range that the state belongs to are stored with it, so that a node with another
+name or range does not mistake the state for its own. The allocator decides what to do then.
 
 Numbers are stored unchanged: addresses and versions have 32 bits, peer names 48.
 
-Source of truth: docs/protocol/addresses.md#stored-state; tables: :mod:`state.store`.
+Source of truth: docs/protocol/addresses.md#stored-state; tables: :mod:`weftnet.state.store`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ _NAME: Final = "ipam_name"
 _RANGE: Final = "ipam_range"
 _DRAINED: Final = "ipam_drained"
 
-# All rows of a change go in as one JSON parameter. executemany would take the interpreter's lock
-# once per row, and each time wait for the event loop, which is busy with the next requests. (The
-# operator ->> is newer than SQLite 3.34, which Red Hat Enterprise Linux 9 has.)
+# All rows of a change go in as one JSON parameter. executemany would take the GIL once per row, and
+# each time wait for the event loop, which is busy with the next requests. (The operator ->> is
+# newer than SQLite 3.34, which Red Hat Enterprise Linux 9 has.)
 _FOUR: Final = ", ".join(f"json_extract(value, '$[{column}]')" for column in range(4))
 _DROP_ENTRIES: Final = "DELETE FROM ipam_ring WHERE token IN (SELECT value FROM json_each(?))"
 _PUT_ENTRIES: Final = (
@@ -59,7 +59,7 @@ _NO_SUCH_NUMBERS: Final = (
 
 
 class IpamStore:
-    """An implementation of :class:`ipam.store.Store` in the node's state file."""
+    """An implementation of :class:`weftnet.ipam.store.Store` in the node's state file."""
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
@@ -68,7 +68,7 @@ class IpamStore:
         )
 
     def load(self) -> Stored:
-        """Return everything as the last commit left it; holdings are read while they are iterated.
+        """Return everything as the last commit left it; allocations are read lazily.
 
         Raises:
             ConfigError: the state cannot be read, or contradicts itself.
@@ -102,7 +102,7 @@ class IpamStore:
         )
 
     def holder(self, addr: int) -> str | None:
-        """Return the ident that holds an address, as of the last commit.
+        """Return the ident that an address is allocated to, as of the last commit.
 
         Raises:
             ConfigError: the state cannot be read.

@@ -1,7 +1,7 @@
-"""The events that the allocator gives to its service.
+"""The events that the allocator emits to its service.
 
-No event shows a state that is not durable yet: the events of an input are held back until its
-change was committed (:mod:`ipam.store`). Source of truth:
+No event shows a state that is not durable yet: the events of an input are buffered until its change
+was committed (:mod:`weftnet.ipam.store`). Source of truth:
 docs/protocol/addresses.md#address-allocation.
 """
 
@@ -13,16 +13,16 @@ from weftnet.base.errors import AllocationError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
 
-#: The result of a request: a :class:`Cidr` for allocate, all held addresses, oldest first, for
+#: The result of a request: a :class:`Cidr` for allocate, the ident's addresses, oldest first, for
 #: lookup, the number of addresses gained for take_over, None for the others.
 Value = Cidr | tuple[Cidr, ...] | int | None
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """The answer to a finished request: ``error`` None means success, else ``value`` is None.
+    """The result of a request: ``error`` None means success; otherwise ``value`` is None.
 
     The error's text is the line that HTTP clients parse, without the prefixes ``Unable to claim:``
-    and ``Unable to free:``. RequestCancelledError is answered with the body ``cancelled``.
+    and ``Unable to free:``. RequestCancelledError is reported with the body ``cancelled``.
     """
 
     request: int
@@ -33,7 +33,8 @@ class Answered(msgspec.Struct, frozen=True):
 class SendUnicast(msgspec.Struct, frozen=True):
     """A request to send ``data`` to one peer on the channel.
 
-    If the mesh cannot reach the peer, call :meth:`ipam.allocator.allocator.Allocator.send_failed`.
+    If the mesh cannot reach the peer, call
+    :meth:`weftnet.ipam.allocator.allocator.Allocator.send_failed`.
     """
 
     peer: PeerName
@@ -44,7 +45,7 @@ class Broadcast(msgspec.Struct, frozen=True):
     """A request to send our state, as ``Allocator.encode_state`` returns it at the time of sending.
 
     Without a ``source`` the state goes to every peer as our own broadcast. With a ``source`` it
-    follows the broadcast route of that peer, whose broadcast we pass on.
+    follows the broadcast route of that peer, whose broadcast we relay.
     """
 
     source: PeerName | None = None

@@ -1,9 +1,9 @@
-"""Addresses that the bridge has given up while containers still use them as their gateway.
+"""Addresses removed from the bridge while containers still use them as their gateway.
 
-If another container got such an address, it would receive everything that these containers send to
-places outside the overlay. So the address is held under an ident of its own. The bridge gets it
-back when it is next given an address of that subnet. Otherwise the address is freed when no
-container needs it any more.
+If another container got such an address, it would receive everything that these containers send out
+of the overlay. So the address stays allocated under a separate ident. The bridge gets it back when
+it is next given an address of that subnet. Otherwise the address is freed when no container needs
+it any more.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ log = logging.getLogger(__name__)
 
 EVERYWHERE: Final = Cidr(0, 0)
 #: The pause between two checks: often many containers end at the same time.
-_REST_S: Final = 1.0
+_PAUSE_S: Final = 1.0
 
 
-class _Holdings(Protocol):
-    """The part of :class:`ipam.service.IpamService` that this module needs."""
+class _Allocations(Protocol):
+    """The part of :class:`weftnet.ipam.service.IpamService` that this module needs."""
 
     async def lookup(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
         """List the addresses that ``ident`` holds."""
 
     async def change_holder(self, ident: str, addr: int, to: str) -> None:
-        """Change the holder of an address."""
+        """Reassign an address to another ident."""
 
     async def free(self, ident: str, addr: int) -> None:
-        """Give one address back."""
+        """Release one address."""
 
     def owns(self, addr: int) -> bool:
         """Return whether this node owns the address."""
@@ -48,23 +48,27 @@ class KeptGateways:
     """The former addresses of the bridge that containers need; for the event loop's thread only."""
 
     def __init__(
-        self, holdings: _Holdings, is_used: Callable[[int], Awaitable[bool]] | None
+        self, holdings: _Allocations, is_used: Callable[[int], Awaitable[bool]] | None
     ) -> None:
-        self._holdings = holdings
+        self._allocations = holdings
         self._is_used = is_used or _unused
         self._changed = Trigger()
 
     async def keep(self, ident: str, addr: int) -> bool:
-        """Keep an address that the bridge gives back, if containers need it; return whether so.
+        """Keep an address that the bridge releases if containers need it; return whether it is.
 
         Raises:
             AllocationError: the disk refuses the write.
         """
-        if ident != EXPOSE_IDENT or not self._holdings.owns(addr) or not await self._is_used(addr):
+        if (
+            ident != EXPOSE_IDENT
+            or not self._allocations.owns(addr)
+            or not await self._is_used(addr)
+        ):
             return False
-        await self._holdings.change_holder(ident, addr, GATEWAY_IDENT)
-        reason = "containers have it as their gateway"
-        log.info("address kept", extra=kv(addr=format_address(addr), reason=reason))
+        await self._allocations.change_holder(ident, addr, GATEWAY_IDENT)
+        reason = "containers use it as their gateway"
+        log.info("former gateway address kept", extra=kv(addr=format_address(addr), reason=reason))
         return True
 
     async def restore(self, where: Range) -> None:
@@ -74,15 +78,15 @@ class KeptGateways:
             AllocationError: the disk refuses the write.
         """
         kept = [one for one in await self._kept() if where.contains(one.addr)]
-        held = await self._holdings.lookup(EXPOSE_IDENT, EVERYWHERE) if kept else ()
+        held = await self._allocations.lookup(EXPOSE_IDENT, EVERYWHERE) if kept else ()
         if kept and not any(where.contains(one.addr) for one in held):
-            await self._holdings.change_holder(GATEWAY_IDENT, kept[-1].addr, EXPOSE_IDENT)
+            await self._allocations.change_holder(GATEWAY_IDENT, kept[-1].addr, EXPOSE_IDENT)
 
     async def _kept(self) -> tuple[Cidr, ...]:
-        return await self._holdings.lookup(GATEWAY_IDENT, EVERYWHERE)
+        return await self._allocations.lookup(GATEWAY_IDENT, EVERYWHERE)
 
     def look_soon(self) -> None:
-        """Have :meth:`run` check the addresses soon, because containers have started or ended."""
+        """Request a check of the addresses, because containers have started or stopped."""
         self._changed.set()
 
     async def run(self) -> None:
@@ -93,7 +97,7 @@ class KeptGateways:
                 await self.look()
             except AllocationError as err:
                 log.warning("former gateway address not released", extra=kv(err=err))
-            await anyio.sleep(_REST_S)
+            await anyio.sleep(_PAUSE_S)
 
     async def look(self) -> None:
         """Release the addresses that no container needs any more.
@@ -104,7 +108,7 @@ class KeptGateways:
         for one in await self._kept():
             if not await self._is_used(one.addr):
                 with suppress(NotHeldError):  # the bridge has the address again
-                    await self._holdings.free(GATEWAY_IDENT, one.addr)
+                    await self._allocations.free(GATEWAY_IDENT, one.addr)
 
 
 async def _unused(_: int) -> bool:

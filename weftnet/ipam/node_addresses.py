@@ -1,4 +1,4 @@
-"""Adapter that offers the allocation service as :class:`ipam.addresses.Addresses`."""
+"""Adapter that offers the allocation service as :class:`weftnet.ipam.addresses.Addresses`."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from weftnet.ipam.service import IpamService
 
 
 class IpamAddresses:
-    """An implementation of :class:`ipam.addresses.Addresses`; errors are those of the service."""
+    """An :class:`weftnet.ipam.addresses.Addresses` that raises the errors of the service."""
 
     def __init__(self, service: IpamService) -> None:
         self._service = service
 
     @property
     def universe(self) -> IPv4Network:
-        """Address range that the peers divide among themselves."""
+        """Address range that all peers allocate from."""
         return IPv4Network(tuple(self._service.universe))
 
     @property
@@ -47,7 +47,7 @@ class IpamAddresses:
         is_container: bool = False,
         no_error_on_unknown: bool = False,
     ) -> None:
-        """Record that ``ident`` uses a certain address."""
+        """Record that ``ident`` uses a specific address."""
         await self._service.claim(
             ident,
             Cidr(int(cidr.ip), cidr.network.prefixlen),
@@ -61,15 +61,15 @@ class IpamAddresses:
         return [IPv4Interface(tuple(each)) for each in found]
 
     def refused(self, ident: str) -> list[IPv4Interface]:
-        """List the addresses of ``ident`` that their owner gave to another holder."""
+        """List the addresses of ``ident`` that the peer who owns them has allocated too."""
         return [IPv4Interface(tuple(each)) for each in self._service.allocator.refused(ident)]
 
     async def free(self, ident: str, address: IPv4Address) -> None:
-        """Give one address back."""
+        """Release one address."""
         await self._service.free(ident, int(address))
 
     async def delete(self, ident: str) -> None:
-        """Give back all addresses of ``ident``."""
+        """Release all addresses of ``ident``."""
         await self._service.delete(ident)
 
 

@@ -15,7 +15,7 @@ CHANNEL: Final = "IPallocation"
 
 
 class Mode(Enum):
-    """The way in which the first division of the range is made (``--ipalloc-init``)."""
+    """How the ring is initialised (``--ipalloc-init``)."""
 
     CONSENSUS = "consensus"  #: by an election among the peers, when the first address is needed
     SEED = "seed"  #: at once, among the peers that the user listed
@@ -23,7 +23,7 @@ class Mode(Enum):
 
 
 class AllocatorOptions(msgspec.Struct, frozen=True):
-    """The node's identity, its address range and the allocator's waiting times.
+    """The node's identity, its address range and the allocator's timers.
 
     ``uid`` is random for each process run, not 0, and the same as the mesh announces.
     ``default_subnet`` None means the whole universe. ``expected`` is the number of peers that the
@@ -31,14 +31,13 @@ class AllocatorOptions(msgspec.Struct, frozen=True):
     ``seeds`` is used only with SEED. ``unix_now`` is the wall-clock time at construction, in
     seconds; it is sent to peers and not used otherwise.
 
-    The waiting times are in seconds. ``reuse_delay_s``: a freed address is not allocated again for
-    so long, while there is another free one. ``dead_retention_s``: a dead container's addresses are
-    freed after this time. ``alone_delay_s``: the node waits for so long before it divides the range
-    alone, if it has targets and a quorum of 1, or has no targets but found addresses in use at its
-    start. ``stale_s``: addresses that are ours by an old state file or by the list of seeds are not
-    allocated before a peer has sent its ring or this time has passed; hosts that know this node
-    connect again within it. ``boot_delay_s``: a node without targets waits for such hosts for so
-    long before it divides the range alone.
+    The timers are in seconds. ``reuse_delay_s``: the quarantine of a freed address, while another
+    one is free. ``dead_retention_s``: a dead container's addresses are freed after this time.
+    ``alone_delay_s``: the delay before the node seeds the ring alone, if it has targets and a
+    quorum of 1, or has no targets but found addresses in use at its start. ``stale_s``: the
+    hold-down of ranges from an old state file or from the list of seeds, unless a peer's ring
+    arrives earlier; hosts that know this node reconnect within it. ``boot_delay_s``: how long a
+    node without targets waits for such hosts before it seeds the ring alone.
     """
 
     name: PeerName
@@ -58,7 +57,7 @@ class AllocatorOptions(msgspec.Struct, frozen=True):
 
 
 class KnownPeer(msgspec.Struct, frozen=True):
-    """A peer that can be reached, over any number of hops."""
+    """A reachable peer, over any number of hops."""
 
     name: PeerName
     nick: str

@@ -1,8 +1,8 @@
 """The ranges of addresses that this peer owns, kept up to date from each change of the ring.
 
 Parts of the host need these ranges (``--no-masq-local``). Most changes of the ring only update the
-number of free addresses. This module recognizes the changes that move a border or an owner, without
-reading the whole ring.
+number of free addresses. This module recognizes the changes that move a boundary or change an
+owner, without reading the whole ring.
 
 Source of truth: docs/protocol/addresses.md#owned-ranges-on-the-host.
 """
@@ -26,7 +26,7 @@ class OwnedTokens:
         self._note(entries)
 
     def apply(self, change: Change) -> bool:
-        """Take in a durable change; return whether :meth:`ranges` may have changed."""
+        """Apply a durable change; return whether :meth:`ranges` may have changed."""
         moved = change.reset
         if change.reset:
             self._ours.clear()

@@ -8,14 +8,14 @@ from __future__ import annotations
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.exchange import Exchange
+from weftnet.ipam.allocator.donations import Donations
 from weftnet.ipam.allocator.requests import Requests
 from weftnet.ipam.allocator.waiting import list_waiting, names
 from weftnet.ipam.status import EntryStatus, IpamStatus, PaxosStatus, PeerShare, State
 
 
 def make_status(
-    context: Context, requests: Requests, exchange: Exchange, refusals: list[str]
+    context: Context, requests: Requests, donations: Donations, refusals: list[str]
 ) -> IpamStatus:
     """Return a snapshot of the allocator's state."""
     state = _state(context, requests)
@@ -27,7 +27,7 @@ def make_status(
     claims = [(one.ident, one.cidr) for one in requests.claims.values() if one.cidr is not None]
     claims += [
         (held.ident, Cidr(held.addr, held.prefix_len))
-        for addr in context.state.strays
+        for addr in context.state.unconfirmed
         if (held := context.state.holdings.at(addr)) is not None
     ]
     return IpamStatus(
@@ -42,7 +42,7 @@ def make_status(
         _shares(context),
         tuple(claims),
         tuple((o.ident, o.cidr) for o in requests.allocates.values() if o.cidr is not None),
-        (*refusals, *context.outside.conflicts(_refused(context, exchange))),
+        (*refusals, *context.outside.conflicts(_refused(context, donations))),
         list_waiting(context, requests),
     )
 
@@ -80,9 +80,9 @@ def _paxos(context: Context) -> PaxosStatus:
 
 def _votes(context: Context, voted: list[int], missing: list[int], unseen: int) -> str:
     """List the peers that have voted and those that have not, and count the peers not connected."""
-    parts = [f"by {names(context, voted)}"]
+    parts = [f"from {names(context, voted)}"]
     if missing:
-        parts.append(f"none by {names(context, missing)}")
+        parts.append(f"none from {names(context, missing)}")
     if unseen:
         parts.append(f"{unseen} more peer{'s' * (unseen > 1)} expected, not connected")
     return "; ".join(parts)
@@ -121,6 +121,6 @@ def _shares(context: Context) -> tuple[PeerShare, ...]:
     )
 
 
-def _refused(context: Context, exchange: Exchange) -> list[tuple[int, int]]:
-    """List the addresses held here that their owner refuses to give, each with its owner."""
-    return [one for one in exchange.denied.items() if one[0] in context.state.strays]
+def _refused(context: Context, donations: Donations) -> list[tuple[int, int]]:
+    """List the addresses in use here whose claim was denied, each with its owner."""
+    return [one for one in donations.denied.items() if one[0] in context.state.unconfirmed]

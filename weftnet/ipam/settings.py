@@ -20,7 +20,7 @@ DEFAULT_RANGE: Final = "10.32.0.0/12"
 #: The largest number of peers that can vote.
 _PEERS_MAX: Final = 10_000
 #: A node without peers may have been reinstalled if its machine booted less than the first time
-#: ago. Such a node divides the range alone only after the second time, because hosts that know the
+#: ago. Such a node seeds the ring alone only after the second time, because hosts that know the
 #: node connect to it earlier.
 _BOOTED_S: Final = 300.0
 _BOOT_DELAY_S: Final = 8.0
@@ -28,7 +28,7 @@ _INIT: Final = "--ipalloc-init"
 
 
 class IpamSettings(msgspec.Struct, frozen=True):
-    """The address range and its first division; see :class:`ipam.options.AllocatorOptions`."""
+    """The range and how its ring is seeded; see :class:`weftnet.ipam.options.AllocatorOptions`."""
 
     universe: Cidr
     default_subnet: Cidr

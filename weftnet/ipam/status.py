@@ -29,10 +29,10 @@ class State(Enum):
 class PaxosStatus(msgspec.Struct, frozen=True):
     """The state of the election.
 
-    ``quorum`` is the number of peers that decide, 0 before the election. ``known_nodes`` is the
-    number of nodes whose claims are known. ``voters`` are the nodes that have voted and count,
-    ``missing`` the other peers in reach, and ``unseen`` is the number of peers that are expected
-    and not connected. ``text`` is a line for the user, "" before the election.
+    ``quorum`` is 0 before the election. ``known_nodes`` is the number of nodes whose claims are
+    known. ``voters`` are the nodes that have voted and count, ``missing`` the other reachable
+    peers, and ``unseen`` is the number of peers that are expected and not connected. ``text`` is a
+    line for the user, "" before the election.
     """
 
     elector: bool
@@ -101,9 +101,9 @@ class IpamStatus(msgspec.Struct, frozen=True):
 
     ``paxos`` is None once there is a ring. ``active_ips`` is the number of addresses of the range
     in use here. ``shares`` begins with this node; the others are sorted by name. ``text`` is the
-    line of ``/status``. ``conflicts`` are lines for the user: held addresses that their owner
-    refuses, held addresses outside the range that are also in use elsewhere, and the reasons why
-    rings of peers are refused. ``waiting`` are all waiting requests, primes first.
+    line of ``/status``. ``conflicts`` are lines for the user: addresses in use whose claim was
+    denied, duplicate addresses outside the range, and the reasons why rings of peers are refused.
+    ``waiting`` are all waiting requests, primes first.
     """
 
     state: State
@@ -150,8 +150,8 @@ class IpamView(msgspec.Struct, frozen=True):
     """A snapshot of address allocation: its status, its counters, and the last failure to record.
 
     ``counters`` are the messages ignored and merges refused, by reason. ``trouble`` is the reason
-    why nothing can be recorded, None if the last commit succeeded. ``gateways`` are addresses that
-    the bridge has given up and containers still use as their gateway.
+    why nothing can be recorded, None if the last commit succeeded. ``gateways`` are addresses
+    removed from the bridge that containers still use as their gateway.
     """
 
     status: IpamStatus

@@ -1,12 +1,12 @@
 """The state that must be durable, and the interface of its store.
 
 The service handles any number of inputs, takes the change that they made together, commits the
-change as **one** transaction, and only then releases answers and messages:
+change as **one** transaction, and only then releases results and messages:
 
     inputs ─▶ Allocator ─▶ take_change() ─▶ Store.commit ─▶ committed() ─▶ take_events()
                                                  └─ fails ─▶ rollback(reason) ─▶ take_events()
 
-More inputs may come in while a commit is under way; they belong to the next change. A change that
+More inputs may come in while a commit is in progress; they belong to the next change. A change that
 is rolled back leaves no trace: the next change starts from the state before it.
 
 Source of truth: docs/protocol/addresses.md#stored-state.
@@ -37,7 +37,7 @@ class Entry(NamedTuple):
 
 
 class Holding(NamedTuple):
-    """An address in use on this host. ``addr`` is the key: an address has one holder.
+    """An address in use on this host. ``addr`` is the key: an address has one ident.
 
     ``ident`` is any text of up to 65,535 bytes, usually a container's ID. With ``is_container`` the
     address is freed when that container dies.
@@ -60,7 +60,7 @@ class Stored(msgspec.Struct, frozen=True):
     """The whole content of a store; ``identity`` is None before the first commit.
 
     ``holdings`` come in the order in which they were first committed, and can be read only once.
-    ``drained``: the node gives out no addresses until it is told to.
+    ``drained``: the node allocates no addresses until it is resumed.
     """
 
     identity: Identity | None = None
@@ -116,7 +116,7 @@ class MemoryStore:
         self._identity: Identity | None = None
         self._seeds: tuple[PeerName, ...] = ()
         self._entries: dict[int, Entry] = {}
-        self._holdings: dict[int, Holding] = {}
+        self._allocations: dict[int, Holding] = {}
         self._drained = False
 
     def load(self) -> Stored:
@@ -125,7 +125,7 @@ class MemoryStore:
             self._identity,
             self._seeds,
             tuple(self._entries[token] for token in sorted(self._entries)),
-            tuple(self._holdings.values()),
+            tuple(self._allocations.values()),
             self._drained,
         )
 
@@ -134,7 +134,7 @@ class MemoryStore:
         if change.reset:
             self._identity, self._seeds, self._drained = None, (), False
             self._entries.clear()
-            self._holdings.clear()
+            self._allocations.clear()
         if change.identity is not None:
             self._identity = change.identity
         if change.seeds is not None:
@@ -143,7 +143,7 @@ class MemoryStore:
             self._entries.pop(token, None)
         self._entries.update((entry.token, entry) for entry in change.entries)
         for addr in change.addrs_gone:
-            self._holdings.pop(addr, None)
-        self._holdings.update((holding.addr, holding) for holding in change.holdings)
+            self._allocations.pop(addr, None)
+        self._allocations.update((allocation.addr, allocation) for allocation in change.holdings)
         if change.drained is not None:
             self._drained = change.drained

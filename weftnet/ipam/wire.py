@@ -2,9 +2,9 @@
 
 The messages are gob streams that a Weave 2.8 peer reads and writes. Type IDs are arbitrary; only
 the structure matters. Zero numbers and absent parts are left out. An empty Paxos map is sent as an
-empty map: without a map, Weave Net takes this node for an observer that wants an election. An empty
-unicast, or a unicast of a kind that Weave Net does not know, would crash its process or block its
-connection; this module makes neither.
+empty map: without a map, Weave Net mistakes this node for an observer that wants an election. An
+empty unicast, or a unicast of a kind that Weave Net does not know, would crash its process or block
+its connection; this module makes neither.
 
 Every number is checked against its valid range and every collection against a maximum size, so
 decoded values can be used without further checks. Source of truth:
@@ -87,7 +87,7 @@ _RANGE_TYPE: Final = gob.define_struct(_RANGE, "Range", [("Start", gob.UINT), ("
 
 
 class RingState(msgspec.Struct, frozen=True):
-    """A ring as messages carry it; ``peer`` is the peer that sent it."""
+    """A ring as sent in messages; ``peer`` is the sender."""
 
     universe: Range
     peer: int
@@ -107,7 +107,7 @@ class GossipState(msgspec.Struct, frozen=True):
     ring: RingState | None = None
 
 
-# --- encoding ----------------------------------------------------------------------------------
+# --- encoding ------------------------------------------------------------------------------------
 
 
 def _uint(value: int) -> bytes | None:
@@ -164,17 +164,17 @@ def encode_state(state: GossipState) -> bytes:
 
 
 def encode_space_request(where: Range) -> bytes:
-    """Encode a unicast that asks for free addresses inside ``where``."""
+    """Encode a unicast that requests free addresses inside ``where``."""
     return bytes((SPACE_REQUEST,)) + _range(where)
 
 
 def encode_denial(where: Range) -> bytes:
-    """Encode a unicast that refuses a request for space, with the range of that request."""
+    """Encode a unicast that denies a request for space, with the range of that request."""
     return bytes((SPACE_DENIED,)) + _range(where)
 
 
 def encode_ring_update(state: bytes) -> bytes:
-    """Encode a unicast that carries an encoded state to one peer."""
+    """Encode a unicast that sends an encoded state to one peer."""
     return bytes((RING_UPDATE,)) + state
 
 
@@ -191,14 +191,14 @@ def _range(where: Range) -> bytes:
     return _RANGE_TYPE + gob.message(_RANGE, gob.encode_fields(map(_uint, where)))
 
 
-# --- decoding ----------------------------------------------------------------------------------
+# --- decoding ------------------------------------------------------------------------------------
 
 
 def decode_state(data: bytes) -> GossipState:
     """Decode a gossip payload.
 
     Raises:
-        GobError: the payload is damaged, or exceeds a limit.
+        GobError: the payload is malformed, or exceeds a limit.
     """
     if len(data) > BYTES_MAX:
         raise gob.GobError(f"gossip of {len(data)} bytes")
@@ -218,7 +218,7 @@ def decode_ring(data: bytes) -> RingState:
     See docs/protocol/addresses.md#state-file-of-weave-net.
 
     Raises:
-        GobError: the ring is damaged, or exceeds a limit.
+        GobError: the ring is malformed, or exceeds a limit.
     """
     return _ring_state(_top(data, _RING_FIELDS))
 

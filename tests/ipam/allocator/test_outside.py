@@ -11,9 +11,9 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.ipam.address import parse_address
 from weftnet.ipam.allocator.outside import (
     ADDRS_MAX,
+    ANNOUNCE_S,
     KEEP_S,
     SPACING_S,
-    TELL_S,
     Listed,
     decode,
     encode,
@@ -79,7 +79,7 @@ def test_who_has_none_says_nothing() -> None:
     cluster = Cluster(2)
     for host in cluster.hosts:
         host.allocate("a")
-    cluster.pass_time(10 * TELL_S)
+    cluster.pass_time(10 * ANNOUNCE_S)
     assert [told(host) for host in cluster.hosts] == [0, 0]
 
 
@@ -88,13 +88,13 @@ def test_it_is_told_at_once_now_and_then_and_when_it_ends() -> None:
     one = cluster.hosts[0]
     assert one.claim("a", "10.9.0.1/24") == "ok"
     assert told(one) == 1
-    cluster.pass_time(5 * TELL_S)
+    cluster.pass_time(5 * ANNOUNCE_S)
     assert 5 <= told(one) <= 6
     before = len(one.sent)
     one.ask("delete", "a")
     assert told(one, before) == 1
     assert decode(one.core.outside.encode()) == Listed(one.uid, told(one), frozenset())
-    cluster.pass_time(5 * TELL_S)
+    cluster.pass_time(5 * ANNOUNCE_S)
     assert told(one, before) == 1
 
 

@@ -45,8 +45,8 @@ def test_of_several_that_go_one_by_one_it_gets_the_last() -> None:
 
 
 def test_holders_are_forgotten_in_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(previous_addresses, "HOLDERS_MAX", 2)
+    monkeypatch.setattr(previous_addresses, "IDENTS_MAX", 2)
     known = previous_addresses.PreviousAddresses()
     for addr, ident in enumerate(("a", "b", "a", "c")):
-        known.note(Holding(addr, 24, ident, is_container=False), 9.0 * addr)
+        known.record(Holding(addr, 24, ident, is_container=False), 9.0 * addr)
     assert [known.inside(ident, Range(0, 9)) for ident in "abc"] == [[2, 0], [], [3]]

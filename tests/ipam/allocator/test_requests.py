@@ -149,7 +149,7 @@ def test_a_claim_before_there_is_a_ring() -> None:
     # it was the other peer's, and has been asked from it
     ring = host.core._context.state.ring
     assert ring.owner(parse_address("10.32.0.40")) == int(host.name)
-    assert not host.core._context.state.strays
+    assert not host.core._context.state.unconfirmed
 
 
 def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
@@ -162,7 +162,7 @@ def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
         assert host.claim(f"c{host.number}", "10.32.0.5/26", no_error_on_unknown=True) == "ok"
     cluster.lose()
     cluster.pass_time(30)
-    assert not one.core._context.state.strays
+    assert not one.core._context.state.unconfirmed
     for host, other in ((one, two), (two, one)):
         (line,) = host.core.status().conflicts
         where = f"{other.name}(host{other.number})"

@@ -45,7 +45,7 @@ def has_state(space: Space, state: dict[str, Any]) -> bool:
 
 def donate(space: Space, where: Range) -> Range | None:
     """Give space away in one step, as Weave does; its grants take two."""
-    chunk = space.biggest_to_give(where)
+    chunk = space.biggest_to_donate(where)
     if chunk is not None:
         space.drop(chunk)
     return chunk
@@ -183,7 +183,7 @@ def test_biggest_of_what_was_freed() -> None:
     def freed(*lasts: int) -> tuple[int, int]:
         for last in lasts:
             space.free(base - 16 + last, 0, 0)
-        chunk = space.biggest_to_give(whole)
+        chunk = space.biggest_to_donate(whole)
         assert chunk is not None
         # the whole block before the halving that donating does
         runs = [biggest_aligned(run) for run in RangeSet(_free(space)).clipped(whole)]

@@ -68,7 +68,7 @@ def test_without_targets_one_that_lived_before_waits_for_others_first() -> None:
     assert not _divided(allocator)
     _settle(allocator, 1031.0)
     assert _divided(allocator)
-    assert not allocator._context.state.strays
+    assert not allocator._context.state.unconfirmed
 
 
 def test_one_that_lived_before_divides_with_whoever_comes() -> None:

@@ -13,7 +13,7 @@ from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.allocator.lifecycle import DEPARTURE_S, LEAVING_S
-from weftnet.ipam.allocator.peers import PeerBook
+from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import KnownPeer, Mode
 from weftnet.ipam.ring.ring import Ring
@@ -106,7 +106,7 @@ def test_who_inherits() -> None:
     anybody.
     """
     us, owner, second, other = (int(name_of(number)) for number in range(1, 5))
-    book = PeerBook(us, "host1", 1)
+    book = PeerRegistry(us, "host1", 1)
     whole = Range(0, 256)
     ring = Ring(whole, us, [Entry(0, us, 0, 0), Entry(64, owner, 0, 0), Entry(128, second, 0, 0)])
     assert book.heir(Ring(whole, us, [Entry(0, us, 0, 0)]).heir) == 0
@@ -261,7 +261,7 @@ def test_a_living_peer_that_was_taken_over_yields_and_asks_back() -> None:
     cluster.gossip()
     cluster.pass_time(30)
     state = two.core._context.state
-    assert not state.strays
+    assert not state.unconfirmed
     assert state.ring.owned(state.peer) == [Range(0x0A200020, 0x0A200021)]
     assert two.allocate("b") == "10.32.0.32/26"
     assert any("Received update for IP range I own" in text for text in two.notices)

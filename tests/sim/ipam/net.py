@@ -180,13 +180,13 @@ class Net:
 
     def clear(self) -> bool:
         """Return True if no node has addresses in use that another node owns."""
-        return not any(node.strays() for node in self.alive())
+        return not any(node.unconfirmed() for node in self.alive())
 
     def describe(self) -> str:
         """Return all rings as text for the message of a failed test."""
         lines = []
         for node in self.alive():
             entries = [(hex(e.token), e.peer & 0xFF, e.version, e.free) for e in node.entries()]
-            strays = list(map(hex, node.strays()))
-            lines.append(f"{node.number}: {entries} {strays} {node.log[-2:]}")
+            unconfirmed = list(map(hex, node.unconfirmed()))
+            lines.append(f"{node.number}: {entries} {unconfirmed} {node.log[-2:]}")
         return "\n".join(lines)

@@ -114,9 +114,9 @@ class Node:
         """Return the holder of each address in use."""
         return {one.addr: one.ident for one in self.core._context.state.holdings}
 
-    def strays(self) -> list[int]:
+    def unconfirmed(self) -> list[int]:
         """Return the addresses in use on this host that other nodes own."""
-        return list(self.core._context.state.strays)
+        return list(self.core._context.state.unconfirmed)
 
     def stored(self) -> dict[int, str]:
         """Return the holder of each address in use, as stored on the disk."""
@@ -146,7 +146,7 @@ class Node:
                     pieces = state.ring.pieces(index)
                     assert entry.free == sum(map(state.space.free_in, pieces))
         held = {one.addr for one in state.holdings if whole.contains(one.addr)}
-        assert held - set(state.strays) == set(state.space.used_in(whole))
+        assert held - set(state.unconfirmed) == set(state.space.used_in(whole))
 
     def _in_use(self) -> dict[int, Entry]:
         """Return the addresses that are in use and owned here, with their entries in the ring."""
@@ -157,7 +157,7 @@ class Node:
     def _check_losses(self, before: dict[int, Entry]) -> None:
         """Check rule R1: an address in use is lost only if another peer owns it."""
         state = self.core._context.state
-        for addr in state.strays:
+        for addr in state.unconfirmed:
             if (had := before.get(addr)) is not None:
                 now = state.ring.entries[state.ring.index_of(addr)]
                 assert now.peer != state.peer, f"{addr:x} at {self.number} was lost: {had} is {now}"

@@ -16,7 +16,7 @@ from tests.sim.ipam.operators import History, operate
 from tests.sim.ipam.test_lives import KINDS
 from tests.sim.ipam.weave_peer import WeaveNode
 from weftnet.base.errors import WeftError
-from weftnet.ipam.allocator.contest import Contest
+from weftnet.ipam.allocator.hold_down import HoldDown
 from weftnet.ipam.allocator.outside import Outside
 from weftnet.ipam.allocator.requests import Requests
 from weftnet.ipam.allocator.state import LocalState
@@ -31,17 +31,17 @@ LIVES = 12
 Disable = Callable[[pytest.MonkeyPatch], None]
 
 
-def _without_asking(patch: pytest.MonkeyPatch) -> None:
+def _without_claims(patch: pytest.MonkeyPatch) -> None:
     """Keep nodes from requesting the addresses in use here from their new owners."""
-    patch.setattr(Requests, "ask_for_strays", lambda *_: None)
+    patch.setattr(Requests, "claim_unconfirmed", lambda *_: None)
 
 
-def _without_a_contest(patch: pytest.MonkeyPatch) -> None:
+def _without_hold_down(patch: pytest.MonkeyPatch) -> None:
     """Give out addresses from a taken-over space at once, without asking other nodes."""
-    patch.setattr(Contest, "begin", lambda *_, **__: None)
+    patch.setattr(HoldDown, "begin", lambda *_, **__: None)
 
 
-def _without_telling(patch: pytest.MonkeyPatch) -> None:
+def _without_announcements(patch: pytest.MonkeyPatch) -> None:
     """Keep nodes from telling which addresses of others are in use on their hosts."""
     patch.setattr(Outside, "on_broadcast", lambda *_: None)
 
@@ -74,7 +74,7 @@ def _without_clamping(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("disable", "kind"),
     [
-        (_without_asking, "steals"),
+        (_without_claims, "steals"),
         (_without_r2, "lies"),
         (_without_r2, "steals"),
         (_without_r3, "twice"),
@@ -92,7 +92,7 @@ def test_without_a_rule_some_life_fails(
 
 @pytest.mark.parametrize(
     ("disable", "kind"),
-    [(_without_a_contest, "seize"), (_without_telling, "seize")],
+    [(_without_hold_down, "seize"), (_without_announcements, "seize")],
 )
 def test_without_a_precaution_some_history_fails(
     monkeypatch: pytest.MonkeyPatch, disable: Disable, kind: str

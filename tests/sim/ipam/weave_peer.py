@@ -173,7 +173,7 @@ class WeavePeer:
             self._on_state(data[1:], source)
         elif data[0] == wire.SPACE_REQUEST:
             asked = wire.decode_range(data[1:])
-            chunk = self.space.biggest_to_give(asked)
+            chunk = self.space.biggest_to_donate(asked)
             if chunk is not None:
                 self.space.drop(chunk)
                 self.ring.grant(chunk, int(source))
@@ -250,7 +250,7 @@ class WeaveNode(Node):
     def held(self) -> dict[int, str]:
         return {addr: one.ident for addr, one in self.weave.held.items()}
 
-    def strays(self) -> list[int]:
+    def unconfirmed(self) -> list[int]:
         return []
 
     def state(self) -> bytes:

@@ -1,11 +1,12 @@
 """The allocator of one node, without sockets, clocks and files.
 
 Its inputs are requests, messages of other peers, the topology and the time. Its outputs are events
-(:mod:`ipam.events`), changes to make durable (:mod:`ipam.store`) and the next deadline.
+(:mod:`weftnet.ipam.events`), changes to make durable (:mod:`weftnet.ipam.store`) and the next
+deadline.
 
 The caller chooses the number of a request (any int not in use) and gets exactly one
-:class:`ipam.events.Answered` for it. ``now`` is monotonic time in seconds. ``deadline`` of a
-request is on the same clock: when it passes, the answer is a NoAddressError that names what the
+:class:`weftnet.ipam.events.Answered` for it. ``now`` is monotonic time in seconds. ``deadline`` of
+a request is on the same clock: when it passes, the result is a NoAddressError that names what the
 request waited for.
 
 Source of truth: docs/protocol/addresses.md#address-allocation.
@@ -22,27 +23,27 @@ from weftnet.base.errors import LocalProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.allocator.contest import Contest
+from weftnet.ipam.allocator.allocation_table import cidr_of
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.exchange import Exchange
-from weftnet.ipam.allocator.holdings import cidr_of
+from weftnet.ipam.allocator.donations import Donations
+from weftnet.ipam.allocator.election import Election
+from weftnet.ipam.allocator.event_buffer import EventBuffer
+from weftnet.ipam.allocator.hold_down import HoldDown
 from weftnet.ipam.allocator.lifecycle import Lifecycle
-from weftnet.ipam.allocator.outbox import Outbox
 from weftnet.ipam.allocator.outside import Outside
 from weftnet.ipam.allocator.peer_states import PeerStates
-from weftnet.ipam.allocator.peers import PeerBook
-from weftnet.ipam.allocator.requests import Pending, Requests
+from weftnet.ipam.allocator.peers import PeerRegistry
+from weftnet.ipam.allocator.requests import AddressRequest, Requests
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.allocator.waiting import list_waiting
 from weftnet.ipam.events import Event
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.report import make_status
-from weftnet.ipam.ring.election import Election
 from weftnet.ipam.status import IpamStatus, Waiting, WaitReason
 from weftnet.ipam.store import Change, Holding, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
-#: The interval at which waiting requests are tried again in any case.
+#: The interval at which waiting requests are retried unconditionally.
 TICK_S: Final = 5.0
 
 
@@ -57,11 +58,11 @@ class Allocator:
         #: Messages ignored and merges refused, by reason.
         self.counters: Counter[str] = Counter()
         self._now = self._started = now
-        peers = PeerBook(int(options.name), options.nick, options.uid)
+        peers = PeerRegistry(int(options.name), options.nick, options.uid)
         universe = options.universe.range
-        self._out = Outbox(lambda: wire.encode_ring_update(self.encode_state()))
+        self._out = EventBuffer(lambda: wire.encode_ring_update(self.encode_state()))
         state = LocalState(options.name, universe, options.reuse_delay_s)
-        #: Addresses in use, here and elsewhere, that the ring does not show.
+        #: Addresses in use, here and on other hosts, that their host does not own in the ring.
         self.outside = Outside(
             state, peers, self._out, rng, self.counters, options.uid, self._lists_changed
         )
@@ -73,13 +74,13 @@ class Allocator:
             Election(options, peers, now, rng),
             self._out,
             self.outside,
-            Contest(state, self.outside),
+            HoldDown(state, self.outside),
             self._gossip_changed,
         )
-        self._exchange = Exchange(self._context, self.counters)
-        self._peer_states = PeerStates(self._context, self._exchange, self.counters)
-        self._requests = Requests(self._context, self._exchange)
-        self._lifecycle = Lifecycle(self._context, self._requests, self._exchange)
+        self._donations = Donations(self._context, self.counters)
+        self._peer_states = PeerStates(self._context, self._donations, self.counters)
+        self._requests = Requests(self._context, self._donations)
+        self._lifecycle = Lifecycle(self._context, self._requests, self._donations)
         self._encoded: bytes | None = None
         self._tick_at = now + TICK_S
 
@@ -96,10 +97,9 @@ class Allocator:
 
         ``in_use`` are addresses found on this host (attached containers, the bridge's own), whether
         stored or not. They are claimed before anything is allocated. If another peer owns such an
-        address, that peer is asked for it, and meanwhile the address is not given to anybody else.
-        ``on_bridge`` are such addresses, too, but count only if the store has no holder for them.
-        State of another name or another range is dropped, with a Notice; so is a ring without
-        entries.
+        address, it is requested from that peer, and is not allocated again meanwhile. ``on_bridge``
+        are such addresses, too, but count only if the store has no allocation for them. State of
+        another name or another range is dropped, with a Notice; so is a ring without entries.
         """
         state = self._context.state
         notices = [state.load(stored), *map(state.adopt, in_use)]
@@ -108,19 +108,19 @@ class Allocator:
         for notice in notices:
             if notice is not None:
                 self._out.notice(notice, warning=True)
-        self._context.election.had_addresses = bool(state.strays)
-        if self.options.mode is Mode.SEED or state.strays:
+        self._context.election.had_addresses = bool(state.unconfirmed)
+        if self.options.mode is Mode.SEED or state.unconfirmed:
             self._context.establish(now)
         if self.options.stale_s and state.ring.peers() - {state.peer}:
             owned = state.ring.owned_joined(state.peer)
-            self._context.contest.begin(owned, now + self.options.stale_s, stale=True)
+            self._context.hold_down.begin(owned, now + self.options.stale_s, stale=True)
         if not self._context.stopped:
-            self._requests.ask_for_strays(now)
+            self._requests.claim_unconfirmed(now)
 
     def prune(self, running: Collection[str], now: float) -> None:
         """Free the addresses of containers that are not among ``running``; may be called hourly.
 
-        ``running`` must also hold the containers with requests under way, or answered since the
+        ``running`` must also hold the containers with requests in progress, or completed since the
         list was made.
         """
         self._lifecycle.prune(running, now)
@@ -137,15 +137,15 @@ class Allocator:
         is_container: bool = False,
         deadline: float | None = None,
     ) -> None:
-        """Allocate an address of ``subnet`` for ``ident``, or answer with the one that it has.
+        """Allocate an address of ``subnet`` for ``ident``, or respond with the one that it has.
 
         ``subnet`` None means the default subnet. The ident ``_`` gets a new address each time,
-        which is held under the address's text. The answer is a Cidr with the subnet's prefix
-        length, OutOfBoundsError, NoAddressError or RequestCancelledError.
+        which is recorded with the address as its ident. The result is a Cidr with the subnet's
+        prefix length, OutOfBoundsError, NoAddressError or RequestCancelledError.
         """
         waits = "a free address"
         cidr = subnet or self._requests.default_subnet
-        one = Pending(request, ident, cidr, is_container, deadline, waits)
+        one = AddressRequest(request, ident, cidr, is_container, deadline, waits)
         self._requests.allocate(one, now)
 
     def claim(
@@ -159,78 +159,78 @@ class Allocator:
         no_error_on_unknown: bool = False,
         deadline: float | None = None,
     ) -> None:
-        """Claim a certain address for ``ident``.
+        """Claim a specific address for ``ident``.
 
         An address outside the range is recorded on this host only. With ``no_error_on_unknown`` the
-        address is recorded even if its owner is not known, cannot be reached or does not answer,
-        and the owner is asked again later; an owner that answers may refuse. The answer is None,
+        address is recorded even if its owner is unknown, unreachable or does not respond, and is
+        requested again later; an owner that responds may deny it. The result is None,
         ClaimConflictError, NoAddressError or RequestCancelledError.
         """
         self._now = now
-        one = Pending(request, ident, cidr, is_container, deadline, "the address")
+        one = AddressRequest(request, ident, cidr, is_container, deadline, "the address")
         self._requests.claim(one, now, wait_for_owner=not no_error_on_unknown)
 
     def prime(self, request: int, now: float, *, deadline: float | None = None) -> None:
-        """Answer None once there is a ring; start the election if necessary."""
-        self._requests.prime(Pending(request, "", None, False, deadline, "the ring"), now)
+        """Respond with None once there is a ring; start the election if necessary."""
+        self._requests.prime(AddressRequest(request, "", None, False, deadline, "the ring"), now)
 
     def divide(self, now: float) -> None:
-        """Make the first division, which gives the whole range to this node, if there is none.
+        """Initialise the ring with this node as the owner of the whole range, if there is none.
 
-        This is for clusters in which something other than a vote decides which node may divide the
-        range.
+        This is for clusters in which something other than the election decides which node seeds the
+        ring.
         """
         self._now = now
-        if self._context.divide_alone(now):
+        if self._context.seed_alone(now):
             self._retry(now)
 
     @property
     def is_divided(self) -> bool:
-        """True if this node knows how the range is divided."""
+        """True once the ring is initialised."""
         return bool(self._context.state.ring)
 
     def lookup(self, request: int, ident: str, subnet: Cidr | None, now: float) -> None:
-        """Answer the Cidrs that ``ident`` holds inside ``subnet`` (None: the default subnet)."""
+        """Respond with the Cidrs of ``ident`` inside ``subnet`` (None: the default subnet)."""
         self._now = now
         self._requests.lookup(request, ident, subnet)
 
     def free(self, request: int, ident: str, addr: int, now: float) -> None:
-        """Give one address back; answer None or NotHeldError."""
+        """Release one address; respond with None or NotHeldError."""
         self._now = now
         self._requests.free(request, ident, addr, now)
 
     def change_holder(self, request: int, ident: str, addr: int, to: str, now: float) -> None:
-        """Make ``to`` the holder of an address of ``ident``; answer None or NotHeldError."""
+        """Reassign an address from ``ident`` to ``to``; respond with None or NotHeldError."""
         self._now = now
         self._requests.change_holder(request, ident, addr, to)
 
     def delete(self, request: int, ident: str, now: float) -> None:
-        """Give back all addresses of an ident; answer None or NotHeldError."""
+        """Release all addresses of an ident; respond with None or NotHeldError."""
         self._now = now
         self._requests.delete(request, ident, now)
 
     def cancel(self, request: int, now: float) -> None:
-        """Cancel a request whose caller has left; answer RequestCancelledError and record nothing.
+        """Cancel a request whose caller has left; it fails with RequestCancelledError.
 
-        If the request has an answer that is not released yet, the address recorded for it is freed.
-        Unknown and finished requests are ignored.
+        If the request's result is not released yet, the address recorded for it is freed. Unknown
+        and finished requests are ignored.
         """
         self._now = now
         if not self._lifecycle.cancel(request):
             self._requests.cancel(request, now)
 
     def take_over(self, request: int, peer: str, now: float, *, force: bool = False) -> None:
-        """Take a dead peer's ranges (``rmpeer``); answer the number of addresses gained, or 0.
+        """Take over a dead peer's ranges (``rmpeer``); respond with the number of addresses gained.
 
-        The answer is 0 if no such peer owns addresses. Peers in reach are asked for their rings
-        first, which takes a moment, or some seconds if one of them does not answer. ``peer`` is a
-        name or nickname. The answer is TakeOverRefusedError for a reachable peer, unless ``force``
-        is set, and for a nickname that several peers have.
+        The result is 0 if no such peer owns addresses. Reachable peers are queried for their rings
+        first, which takes a few seconds if one of them does not respond. ``peer`` is a name or
+        nickname. The result is TakeOverRefusedError for a reachable peer, unless ``force`` is set,
+        and for a nickname that several peers have.
         """
         self._lifecycle.take_over(request, peer, now, force=force)
 
     def shutdown(self, request: int, now: float, *, lasting: bool = False) -> None:
-        """Give our ranges to another peer, then answer None; cancel all other requests.
+        """Hand our ranges to another peer, then respond with None; cancel all other requests.
 
         ``lasting``: also after a restart, until :meth:`resume`.
         """
@@ -255,32 +255,32 @@ class Allocator:
     # --- the mesh --------------------------------------------------------------------------------
 
     def set_topology(self, peers: Iterable[KnownPeer], now: float) -> None:
-        """Take in the list of all reachable peers, whenever it changes; this node may be in it."""
+        """Update the list of all reachable peers, which may include this node."""
         if self._context.peers.set_topology(peers, self._context.state.ring.peers()):
-            self.outside.peer_came(now)
-            self._context.election.peer_came(now)
+            self.outside.peer_joined(now)
+            self._context.election.peer_joined(now)
         self._gossip_changed()
         self._lifecycle.topology_changed(now)
         if not self._context.state.ring:
             self._context.election.targets_changed(now)
             if self._context.election.topology_changed():
                 self._out.broadcast()
-            self._divided(self._context.divide_if_decided(now), now)
+            self._retry_if(self._context.seed_if_decided(now), now)
         self._retry(now)
 
     def set_targets(self, count: int, now: float) -> None:
-        """Set the number of peers that the user told this node to connect to, itself left out."""
+        """Set the number of configured targets, excluding this node."""
         self._context.peers.targets = count
         self._context.election.targets_changed(now)
 
     def set_duplicate_name(self, now: float, *, exists: bool) -> None:
-        """Note whether another host has the same name as this node.
+        """Record whether another host has the same name as this node.
 
-        Such a host believes that it owns the same space, so no new addresses are given out
+        Such a host believes that it owns the same space, so no new addresses are allocated
         meanwhile.
         """
-        if exists != self._context.contest.has_duplicate_name:
-            self._context.contest.set_duplicate_name(exists=exists)
+        if exists != self._context.hold_down.has_duplicate_name:
+            self._context.hold_down.set_duplicate_name(exists=exists)
             self._retry(now)
 
     def peers_gone(self, names: Iterable[PeerName], now: float) -> None:
@@ -290,23 +290,23 @@ class Allocator:
         self._gossip_changed()
 
     def send_failed(self, peer: PeerName, now: float) -> None:
-        """Ask another peer, or the same one later, because a SendUnicast did not reach its peer."""
-        self._exchange.send_failed(int(peer), now)
-        self._lifecycle.heard(int(peer), now)
+        """Handle a SendUnicast that could not be delivered: try another peer, or retry later."""
+        self._donations.send_failed(int(peer), now)
+        self._lifecycle.peer_responded(int(peer), now)
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Handle a message for this node alone. Raises RemoteProtocolError."""
+        """Handle a unicast. Raises RemoteProtocolError."""
         kind = data[0] if data else -1
         if kind == wire.RING_UPDATE:
             try:
-                self._divided(self._peer_states.on_state(data[1:], source, now), now)
+                self._retry_if(self._peer_states.on_state(data[1:], source, now), now)
             finally:
-                self._lifecycle.heard(int(source), now)
+                self._lifecycle.peer_responded(int(source), now)
         elif kind == wire.SPACE_REQUEST:
-            self._exchange.on_request(int(source), wire.decode_range(data[1:]), now)
+            self._donations.on_request(int(source), wire.decode_range(data[1:]), now)
         elif kind == wire.SPACE_DENIED:
             where = wire.decode_range(data[1:])
-            if self._exchange.on_denied(int(source), where, now):
+            if self._donations.on_denied(int(source), where, now):
                 self._requests.denied(where.start, int(source))
             self._requests.retry_waiting(now)
         else:
@@ -314,17 +314,17 @@ class Allocator:
             self.counters["unicasts of unknown kind" if data else "empty unicasts"] += 1
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Handle a broadcast that started at ``source``; ``Broadcast(source)`` passes it on later.
+        """Handle a broadcast that started at ``source``; ``Broadcast(source)`` relays it later.
 
         Raises:
-            RemoteProtocolError: the broadcast is damaged, or contradicts what this node owns.
+            RemoteProtocolError: the broadcast is malformed, or contradicts what this node owns.
         """
-        self._divided(self._peer_states.on_state(data, source, now), now)
+        self._retry_if(self._peer_states.on_state(data, source, now), now)
         self._out.broadcast(source)
 
     def on_gossip(self, data: bytes, now: float) -> None:
         """Handle a neighbour's state. Raises RemoteProtocolError as for a broadcast."""
-        self._divided(self._peer_states.on_state(data, None, now), now)
+        self._retry_if(self._peer_states.on_state(data, None, now), now)
 
     def encode_state(self) -> bytes:
         """Return our state as a gossip payload, as of the last commit; the result is cached."""
@@ -342,11 +342,11 @@ class Allocator:
             self._lifecycle.next_deadline(),
             self.outside.next_deadline(),
             self._peer_states.refusals.next_deadline(),
-            self._context.contest.next_deadline(),
+            self._context.hold_down.next_deadline(),
         ]
         if not self._context.stopped:
             moments.append(self._context.election.next_at)
-            if self._requests.waiting or self._context.state.strays:
+            if self._requests.waiting or self._context.state.unconfirmed:
                 moments.append(self._tick_at)
         return min((moment for moment in moments if moment is not None), default=None)
 
@@ -358,29 +358,29 @@ class Allocator:
         self._lifecycle.expire(now)
         self.outside.timeout(now)
         self._peer_states.refusals.expire(now)
-        self._end_contest(now)
+        self._end_hold_down(now)
         if self._context.stopped:
             return
         if not self._context.state.ring and self._context.election.due(now):
             self._gossip_changed()
             self._out.broadcast()
-            self._divided(self._context.divide_if_decided(now), now)
+            self._retry_if(self._context.seed_if_decided(now), now)
         if now >= self._tick_at:
             self._tick_at = now + TICK_S
-            self._exchange.expire(now)
+            self._donations.expire(now)
             self._retry(now)
 
-    def _end_contest(self, now: float) -> None:
-        """Give out the addresses whose contest has ended: first to peers that waited, then here."""
-        requests = self._context.contest.expire(now)
+    def _end_hold_down(self, now: float) -> None:
+        """Release ranges whose hold-down has ended: to waiting peers first, then locally."""
+        requests = self._context.hold_down.expire(now)
         if requests is None:
             return
         for source, where in requests:
             if self._context.peers.stays(source):
-                self._exchange.on_request(source, where, now)
+                self._donations.on_request(source, where, now)
         self._retry(now)
 
-    # --- what comes out --------------------------------------------------------------------------
+    # --- outputs ---------------------------------------------------------------------------------
 
     def take_change(self) -> Change | None:
         """Return the change that all inputs since the last call have to make durable, or None.
@@ -389,10 +389,10 @@ class Allocator:
         take_change. If the result is None, the events of these inputs are released at once.
 
         Raises:
-            LocalProtocolError: a change is still under way.
+            LocalProtocolError: a commit is still in progress.
         """
         if self._out.is_sealed:
-            raise LocalProtocolError("a change is still under way")
+            raise LocalProtocolError("a commit is still in progress")
         self.outside.poll(self._now)
         change = self._context.state.seal()
         self._out.seal()
@@ -410,12 +410,12 @@ class Allocator:
         """Undo the last change, which could not be stored, and everything that came after it.
 
         A success that is undone becomes a NotStoredError with ``reason`` in its text, unless the
-        answer is right without the change. Pending requests stay pending.
+        result is valid without the change. Pending requests stay pending.
         """
         context = self._context
         had_ring = bool(context.state.ring)
         context.state.rollback()
-        self._exchange.forget_asks()
+        self._donations.drop_requests()
         self.outside.rolled_back(self._now)
         if had_ring and not context.state.ring:
             context.election.undone(self._now)
@@ -425,12 +425,12 @@ class Allocator:
         """Return and remove the released events, oldest first."""
         return self._out.take()
 
-    # --- looking at it ---------------------------------------------------------------------------
+    # --- inspection ------------------------------------------------------------------------------
 
     def status(self) -> IpamStatus:
         """Return the records that status and report show."""
         return make_status(
-            self._context, self._requests, self._exchange, self._peer_states.refusals.texts()
+            self._context, self._requests, self._donations, self._peer_states.refusals.texts()
         )
 
     def held(self, ident: str) -> tuple[Cidr, ...]:
@@ -438,13 +438,15 @@ class Allocator:
         return tuple(map(cidr_of, self._context.state.holdings.of(ident)))
 
     def refused(self, ident: str) -> list[Cidr]:
-        """List the addresses that an ident holds although their owner has refused to give them."""
-        ring, denied = self._context.state.ring, self._exchange.denied
-        strays = [one for one in self.held(ident) if one.addr in self._context.state.strays]
-        return [one for one in strays if ring and denied.get(one.addr) == ring.owner(one.addr)]
+        """List the addresses that an ident holds although their owner has denied the claim."""
+        ring, denied = self._context.state.ring, self._donations.denied
+        unconfirmed = [
+            one for one in self.held(ident) if one.addr in self._context.state.unconfirmed
+        ]
+        return [one for one in unconfirmed if ring and denied.get(one.addr) == ring.owner(one.addr)]
 
     def owns(self, addr: int) -> bool:
-        """Return whether the ring gives an address to this node, held or free."""
+        """Return whether this node owns an address in the ring, allocated or free."""
         return self._context.state.is_mine(addr)
 
     def waiting(self, request: int | None = None) -> tuple[Waiting, ...]:
@@ -455,14 +457,14 @@ class Allocator:
         return any(each.reason is WaitReason.EXHAUSTED for each in self.waiting(request))
 
     def owned(self) -> Iterator[tuple[str, tuple[Cidr, ...]]]:
-        """Iterate over all held addresses by ident (``GET /ip``), the oldest first."""
+        """Iterate over all allocations by ident (``GET /ip``), the oldest first."""
         for ident, held in self._context.state.holdings.by_ident():
             yield ident, tuple(map(cidr_of, held))
 
-    # --- inside ----------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------
 
     def _lists_changed(self) -> None:
-        self._context.contest.withhold()
+        self._context.hold_down.withhold()
 
     def _gossip_changed(self) -> None:
         self._encoded = None
@@ -478,19 +480,19 @@ class Allocator:
         wall = self.options.unix_now + int(self._now - self._started)
         return GossipState(wall, context.peers.nicknames(), paxos, ring)
 
-    def _divided(self, news: bool, now: float) -> None:
-        """Try the waiting requests again if the ring has changed (``news``)."""
+    def _retry_if(self, changed: bool, now: float) -> None:
+        """Retry the waiting requests if the ring has changed."""
         self._now = now
-        if news:
+        if changed:
             self._retry(now)
 
     def _retry(self, now: float) -> None:
-        """Try all waiting requests again."""
+        """Retry all waiting requests."""
         self._now = now
         if self._context.stopped:
-            self._lifecycle.pass_on(now)
+            self._lifecycle.hand_on(now)
             return
         if not self._context.state.ring and self._requests.waiting:
             self._context.establish(now)
-        self._requests.ask_for_strays(now)
+        self._requests.claim_unconfirmed(now)
         self._requests.retry_waiting(now)

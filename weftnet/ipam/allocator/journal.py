@@ -1,7 +1,7 @@
-"""The steps that undo what is not committed yet.
+"""The undo log for uncommitted changes.
 
-A part of the allocator that changes its state notes the call that undoes the step. The calls noted
-since the last seal form the open batch. A sealed batch is being written to the disk.
+A part of the allocator that changes its state records the call that undoes the step. The calls
+recorded since the last seal form the open batch. A sealed batch is being written to the disk.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ class Journal:
         self._open: list[tuple[Callable[..., object], tuple[object, ...]]] = []
         self._sealed: list[tuple[Callable[..., object], tuple[object, ...]]] = []
 
-    def note(self, undo: Callable[..., object], *arguments: object) -> None:
-        """Note that ``undo(*arguments)`` undoes the step just made; it must not note any step."""
+    def record(self, undo: Callable[..., object], *arguments: object) -> None:
+        """Record that ``undo(*arguments)`` undoes the last step; it must not record any step."""
         self._open.append((undo, arguments))
 
     def seal(self) -> None:
@@ -27,7 +27,7 @@ class Journal:
         self._sealed, self._open = self._open, []
 
     def commit(self) -> None:
-        """Forget the sealed batch, which is durable now."""
+        """Discard the sealed batch, which is durable now."""
         self._sealed = []
 
     def rollback(self) -> None:

@@ -1,12 +1,12 @@
 """The death of peers and containers, and the departure of this node.
 
-A node that takes over a dead peer's ranges first asks other peers for their rings. One of them may
-have taken the ranges over already, or may have been given a part by the peer before it died. Two
-nodes that do not know of each other would both own space that only one can own (#3190, #3632).
+A node that takes over a dead peer's ranges first queries other peers for their rings. One of them
+may have taken the ranges over already, or may have been granted a part by the peer before it died.
+Two nodes that do not know of each other would both own space that only one can own (#3190, #3632).
 
-A node that leaves says so first, and waits until others that leave in the same moment have said so,
-too: else they would give their space to each other. Space that reaches the node later is passed on
-until the process ends.
+A node that leaves announces it first, and waits for the announcements of others that leave at the
+same moment: otherwise they would hand their space to each other. Space that the node receives later
+is handed on until the process ends.
 
 Source of truth: docs/protocol/addresses.md#life-of-a-node.
 """
@@ -20,25 +20,26 @@ import msgspec
 
 from weftnet.base.errors import AllocationError, RequestCancelledError, TakeOverRefusedError
 from weftnet.base.names import PeerName
-from weftnet.ipam.allocator.contest import CONTEST_S
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.exchange import Exchange
+from weftnet.ipam.allocator.donations import Donations
+from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
 from weftnet.ipam.allocator.requests import Requests
 
-#: The time to wait for other peers' rings before a take-over, and the number of peers asked. Any
-#: one of them will have received most of what there is to know, and each answers with a whole ring.
+#: The time to wait for other peers' rings before a take-over, and the number of peers queried. Any
+#: one of them has most of the updates, and each responds with a whole ring.
 INQUIRY_S: Final = 3.0
 INQUIRY_PEERS: Final = 16
-#: The time to wait for a peer that has just died: the mesh tells of it a second later.
+#: The time to wait for a peer that has just died to leave the topology, which takes a second.
 DEPARTURE_S: Final = 2.0
 #: The time to wait for other leaving nodes; a message takes a fraction of it.
 LEAVING_S: Final = 1.0
 
 
 class _TakeOver(msgspec.Struct):
-    """A take-over that waits for the answers of the peers ``silent``.
+    """A take-over that waits for the responses of the peers ``silent``.
 
-    With ``departing`` it waits for that peer to disappear from the mesh, and has asked nobody yet.
+    With ``departing`` it waits for that peer to disappear from the mesh, and has queried nobody
+    yet.
     """
 
     text: str
@@ -51,10 +52,10 @@ class _TakeOver(msgspec.Struct):
 class Lifecycle:
     """The handling of dead containers, dead peers and the node's own departure."""
 
-    def __init__(self, context: Context, requests: Requests, exchange: Exchange) -> None:
+    def __init__(self, context: Context, requests: Requests, donations: Donations) -> None:
         self._context = context
         self._requests = requests
-        self._exchange = exchange
+        self._donations = donations
         self._take_overs: dict[int, _TakeOver] = {}
         #: The number of the request to leave, and the time at which this node leaves.
         self._leaving: tuple[int, float] | None = None
@@ -106,7 +107,7 @@ class Lifecycle:
     # --- peers -----------------------------------------------------------------------------------
 
     def take_over(self, request: int, text: str, now: float, *, force: bool) -> None:
-        """Take over a dead peer's ranges, once the peers in sight have sent their rings."""
+        """Take over a dead peer's ranges, once the reachable peers have sent their rings."""
         context = self._context
         peer = self._named(request, text)
         if peer is None:
@@ -124,11 +125,11 @@ class Lifecycle:
         one = _TakeOver(text, force, now + INQUIRY_S, set(asked))
         self._take_overs[request] = one
         for other in asked:
-            self._exchange.inquire(other)
-        self._take_over_if_told(request, one, now)
+            self._donations.inquire(other)
+        self._take_over_if_ready(request, one, now)
 
     def _named(self, request: int, text: str) -> int | None:
-        """Return the peer to take over; if there is none, answer the request and return None."""
+        """Return the peer to take over; if there is none, complete the request and return None."""
         state, peers, out = self._context.state, self._context.peers, self._context.out
         named = peers.named(text, state.ring.peers())
         if len(named) > 1:
@@ -138,25 +139,25 @@ class Lifecycle:
             return None
         peer = named[0] if named else _parse(text)
         if peer is None or peer == state.peer or peer not in state.ring.peers():
-            out.answer(request, 0)
+            out.respond(request, 0)
             return None
         return peer
 
-    def _refuse_living(self, request: int, text: str) -> None:
+    def _refuse_reachable(self, request: int, text: str) -> None:
         refusal = (
             f"peer {text} is reachable: its addresses are in use; "
             "if its host has just failed, try again in a minute"
         )
         self._context.out.fail(request, TakeOverRefusedError(refusal))
 
-    def heard(self, peer: int, now: float) -> None:
-        """Note that a peer has sent its ring, or cannot be reached."""
+    def peer_responded(self, peer: int, now: float) -> None:
+        """Record that a peer has sent its ring, or is unreachable."""
         for request, one in list(self._take_overs.items()):
             one.silent.discard(peer)
-            self._take_over_if_told(request, one, now)
+            self._take_over_if_ready(request, one, now)
 
     def topology_changed(self, now: float) -> None:
-        """Stop waiting for peers that can no longer be reached."""
+        """Stop waiting for peers that have become unreachable."""
         reachable = self._context.peers.reachable
         for request, one in list(self._take_overs.items()):
             if one.departing is not None:
@@ -165,14 +166,14 @@ class Lifecycle:
                     self.take_over(request, one.text, now, force=one.force)
                 continue
             one.silent = {peer for peer in one.silent if reachable(peer)}
-            self._take_over_if_told(request, one, now)
+            self._take_over_if_ready(request, one, now)
 
     def expire(self, now: float) -> None:
         """Finish take-overs that have waited long enough, and leave if it is time."""
         if self._leaving is not None and self._leaving[1] <= now:
             self._leave(now)
         for request, one in list(self._take_overs.items()):
-            self._take_over_if_told(request, one, now)
+            self._take_over_if_ready(request, one, now)
 
     def cancel(self, request: int) -> bool:
         """Cancel a take-over whose caller has left; return whether there was one."""
@@ -188,7 +189,7 @@ class Lifecycle:
             moments.append(self._leaving[1])
         return min(moments, default=None)
 
-    def _take_over_if_told(self, request: int, one: _TakeOver, now: float) -> None:
+    def _take_over_if_ready(self, request: int, one: _TakeOver, now: float) -> None:
         if now < one.until and (one.silent or one.departing is not None):
             return
         del self._take_overs[request]
@@ -198,31 +199,31 @@ class Lifecycle:
             return
         context = self._context
         if context.peers.reachable(peer) and not one.force:
-            self._refuse_living(request, one.text)
+            self._refuse_reachable(request, one.text)
             return
         free_before = context.state.space.free_in(context.state.universe)
         gained = context.state.take_over(peer)
-        if len(context.state.ring.peers()) > 1 or context.peers.known or context.contest:
-            context.contest.begin(gained, now + CONTEST_S)
+        if len(context.state.ring.peers()) > 1 or context.peers.known or context.hold_down:
+            context.hold_down.begin(gained, now + HOLD_DOWN_S)
         if not context.peers.reachable(peer):
             context.peers.forget([PeerName.from_int(peer)], set())
             context.outside.forget(peer)
         context.gossip_changed()
         context.out.broadcast()
         free = context.state.space.free_in(context.state.universe)
-        context.out.answer(request, free - free_before)
+        context.out.respond(request, free - free_before)
         self._requests.retry_waiting(now)
 
     def shutdown(self, request: int, now: float, *, lasting: bool) -> None:
-        """Stop allocating, and give all of our ranges to another peer soon.
+        """Stop allocating, and hand all of our ranges to another peer soon.
 
-        ``lasting``: continue so after a restart, until :meth:`resume`.
+        ``lasting``: stay drained after a restart, until :meth:`resume`.
         """
         context = self._context
         if lasting:
             context.state.owed_drained = True
         if self._leaving is not None:
-            context.out.answer(request)
+            context.out.respond(request)
             return
         context.stopped = True
         self._requests.cancel_where(lambda _: True, primes=True)
@@ -232,12 +233,12 @@ class Lifecycle:
         context.election.over()
         self._leaving = request, now + LEAVING_S
         if context.peers.known and context.state.ring:
-            context.outside.tell_leaving()
+            context.outside.announce_leaving()
         else:
             self._leave(now)
 
     def resume(self, request: int) -> None:
-        """Allocate again, from space that other peers give."""
+        """Allocate again, from space that other peers donate."""
         context = self._context
         if self._leaving is not None:
             context.out.fail(request, AllocationError("this node is still handing its space over"))
@@ -245,16 +246,16 @@ class Lifecycle:
         context.stopped = False
         context.state.owed_drained = False
         self._heirs.clear()
-        context.out.answer(request)
+        context.out.respond(request)
 
     def _leave(self, now: float) -> None:
         assert self._leaving is not None
         request, self._leaving = self._leaving[0], None
         self._hand_over(now)
-        self._context.out.answer(request)
+        self._context.out.respond(request)
 
-    def pass_on(self, now: float) -> None:
-        """Give away space that has become ours after this node left."""
+    def hand_on(self, now: float) -> None:
+        """Hand on space that has become ours after this node left."""
         if self._context.stopped and self._leaving is None:
             self._hand_over(now)
 

@@ -1,28 +1,28 @@
-"""Lists of addresses that a host uses but does not own, sent to all peers to find double use.
+"""Lists of addresses that a host uses but does not own, broadcast to detect duplicates.
 
 There are two kinds of such addresses. The user chooses an address outside the range (``weave attach
 10.9.0.1/24``), and only its host knows it: Weave Net does not report when another host uses it,
-too. An address inside the range that belongs to another peer is a stray
-(:mod:`ipam.allocator.state`): the owner may have given it to another holder.
+too. An address inside the range that belongs to another peer is unconfirmed
+(:mod:`weftnet.ipam.allocator.state`): the owner may have allocated it too.
 
-Peers broadcast their lists on a channel that Weave Net does not know and passes on unread; peers
-that run Weave Net send no list. An address in double use is reported to the operators of both
-hosts, and neither host refuses it: a container may have moved here from a host that will notice
-later. The owner of a listed address inside the range does not give it to anybody else
-(:mod:`ipam.allocator.contest`).
+Peers broadcast their lists on a channel that Weave Net does not know and forwards unread; peers
+that run Weave Net send no list. A duplicate address is reported to the operators of both hosts, and
+neither host refuses it: a container may have moved here from a host that will notice later. The
+owner of a listed address inside the range does not allocate it, or donate it to another peer
+(:mod:`weftnet.ipam.allocator.hold_down`).
 
-A peer that is about to leave says so on the same channel, so that no other peer leaves its space to
-it.
+A peer that is about to leave announces that on the same channel, so that no other peer hands its
+space to it.
 
 A message, big-endian, is the whole list of one peer::
 
      0        1                 9                17                21
     +--------+-----------------+-----------------+-----------------+----
-    | form 1 | process run, 64 | number, 64      | address, 32     | …      ascending, no doubles
+    | form 1 | process run, 64 | number, 64      | address, 32     | …      ascending, unique
     +--------+-----------------+-----------------+-----------------+----
 
-Of two lists from one process run the one with the higher number is newer. A list is sent again
-every minute and forgotten after three. A peer that leaves sends the single byte 2.
+Of two lists from one process run the one with the higher number is newer. A list is repeated every
+minute and expires after three. A peer that leaves sends the single byte 2.
 
 Source of truth: docs/protocol/addresses.md#the-channel-weftoutside.
 """
@@ -42,20 +42,20 @@ import msgspec
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName, format_peer
 from weftnet.ipam.address import format_address
-from weftnet.ipam.allocator.outbox import Outbox
-from weftnet.ipam.allocator.peers import PeerBook
+from weftnet.ipam.allocator.event_buffer import EventBuffer
+from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.state import LocalState
 
 #: The mesh's channel for these lists.
 OUTSIDE_CHANNEL: Final = "WeftOutside"
 FORM: Final = 1
 LEAVING: Final = b"\2"
-#: The interval at which a list is sent, and the time for which it counts.
-TELL_S: Final = 60.0
-KEEP_S: Final = 3 * TELL_S
-#: The delay after which a new peer gets the list, and the least pause between two lists. The delay
-#: is random, so that not all hosts send at once, and the pause prevents a list for each of many new
-#: peers.
+#: The interval at which a list is sent, and its lifetime.
+ANNOUNCE_S: Final = 60.0
+KEEP_S: Final = 3 * ANNOUNCE_S
+#: The delay after which a new peer gets the list, and the minimum pause between two lists. The
+#: delay is random, so that not all hosts send at once, and the pause prevents a list for each of
+#: many new peers.
 NEW_PEER_DELAY_S: Final = (0.5, 3.0)
 SPACING_S: Final = 10.0
 #: The limits: addresses in one list, addresses kept of all lists, and peers whose lists are kept.
@@ -65,8 +65,8 @@ PEERS_MAX: Final = 16_384
 _HEAD: Final = struct.Struct(">BQQ")
 
 
-class _Heard(msgspec.Struct, frozen=True):
-    """A peer's list, which counts until ``until``; ``inside`` are its addresses in the range."""
+class _Received(msgspec.Struct, frozen=True):
+    """A peer's list, valid until ``until``; ``inside`` are its addresses in the range."""
 
     listed: Listed
     inside: frozenset[int]
@@ -95,7 +95,7 @@ def decode(data: bytes) -> Listed | None:
     """Decode a list; return None if it has another form, which a later version may send.
 
     Raises:
-        RemoteProtocolError: the list is damaged, or too long.
+        RemoteProtocolError: the list is malformed, or too long.
     """
     if not data:
         raise RemoteProtocolError("empty list of addresses")
@@ -115,14 +115,14 @@ class Outside:
     """The exchange of these lists with other peers.
 
     The allocator's service passes messages in. It sends the result of :meth:`encode` when it gets a
-    :class:`ipam.events.TellOutside`.
+    :class:`weftnet.ipam.events.TellOutside`.
     """
 
     def __init__(
         self,
         state: LocalState,
-        peers: PeerBook,
-        out: Outbox,
+        peers: PeerRegistry,
+        out: EventBuffer,
         rng: random.Random,
         counters: Counter[str],
         run: int,
@@ -132,19 +132,19 @@ class Outside:
         self._counters = counters
         self._run = run
         self._number = 0
-        self._told_of: frozenset[int] = frozenset()
-        self._tell_at: float | None = None
+        self._announced: frozenset[int] = frozenset()
+        self._announce_at: float | None = None
         self._welcome_from = 0.0
-        # the lists of other peers, and the time to look for old ones
-        self._lists: dict[int, _Heard] = {}
+        # the lists of other peers, and the time of the next expiry check
+        self._lists: dict[int, _Received] = {}
         self._sweep_at: float | None = None
-        self._known_doubles: set[tuple[int, int]] = set()
-        #: True if this node is about to leave; then it sends this news instead of a list.
+        self._known_duplicates: set[tuple[int, int]] = set()
+        #: True if this node is about to leave; then it announces that instead of a list.
         self.leaving = False
         #: Called when the set of valid lists has changed.
         self._on_lists = on_lists
 
-    # --- telling ---------------------------------------------------------------------------------
+    # --- announcing ------------------------------------------------------------------------------
 
     def poll(self, now: float) -> None:
         """Send the list if it has changed since the last call.
@@ -152,33 +152,35 @@ class Outside:
         If the only change is that addresses inside the range became ours, or free, the list is sent
         a little later.
         """
-        before, self._told_of = self._told_of, self._ours()
-        if self._told_of == before:
+        before, self._announced = self._announced, self._ours()
+        if self._announced == before:
             return
         inside = self._state.universe.contains
-        if any(addr in self._told_of or not inside(addr) for addr in self._told_of ^ before):
-            self._tell(now)
+        if any(addr in self._announced or not inside(addr) for addr in self._announced ^ before):
+            self._announce(now)
         else:
-            self._tell_at = min(self._tell_at or math.inf, now + SPACING_S)
-        self._notice_doubles()
+            self._announce_at = min(self._announce_at or math.inf, now + SPACING_S)
+        self._log_duplicates()
 
-    def tell_leaving(self) -> None:
-        """Tell all peers not to leave any space to this node."""
+    def announce_leaving(self) -> None:
+        """Announce that this node leaves, so that no peer hands its space to it."""
         self.leaving = True
         self._out.tell_outside()
 
     def _ours(self) -> frozenset[int]:
-        return frozenset(self._state.outside.keys() | self._state.strays.keys())
+        return frozenset(self._state.outside.keys() | self._state.unconfirmed.keys())
 
     def rolled_back(self, now: float) -> None:
-        """Send the list again, because changes since the last commit were undone."""
-        self._told_of = self._ours()
-        self._tell_at = now if self._told_of else None
+        """Send the list again after a rollback."""
+        self._announced = self._ours()
+        self._announce_at = now if self._announced else None
 
-    def _tell(self, now: float) -> None:
+    def _announce(self, now: float) -> None:
         self._number += 1
         self._out.tell_outside()
-        self._tell_at = now + TELL_S * self._rng.uniform(0.9, 1.1) if self._told_of else None
+        self._announce_at = (
+            now + ANNOUNCE_S * self._rng.uniform(0.9, 1.1) if self._announced else None
+        )
         self._welcome_from = now + SPACING_S
 
     def encode(self) -> bytes:
@@ -187,19 +189,18 @@ class Outside:
             return LEAVING
         return encode(Listed(self._run, self._number, self._ours()))
 
-    def peer_came(self, now: float) -> None:
+    def peer_joined(self, now: float) -> None:
         """Send the list soon, because a new peer has not received it."""
-        if self._tell_at is not None:
+        if self._announce_at is not None:
             soon = max(now + self._rng.uniform(*NEW_PEER_DELAY_S), self._welcome_from)
-            self._tell_at = min(self._tell_at, soon)
+            self._announce_at = min(self._announce_at, soon)
 
-    # --- hearing ---------------------------------------------------------------------------------
+    # --- receiving -------------------------------------------------------------------------------
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Take in a peer's list.
+        """Process a peer's list.
 
-        A list that cannot be read is only counted: the peer that passed it on could not read it
-        either.
+        A malformed list is only counted: the peer that forwarded it is not at fault.
         """
         if data == LEAVING:
             self._peers.leaves(int(source))
@@ -219,19 +220,19 @@ class Outside:
             self._counters["lists of addresses outside the range beyond the limit"] += 1
             return
         inside = frozenset(filter(self._state.universe.contains, listed.addrs))
-        self._lists[peer] = _Heard(listed, inside, now + KEEP_S)
+        self._lists[peer] = _Received(listed, inside, now + KEEP_S)
         if self._sweep_at is None:
             self._sweep_at = now + KEEP_S
         if inside != (before.inside if before is not None else frozenset()):
             self._on_lists()
-        self._notice_doubles()
+        self._log_duplicates()
 
     def listed_inside(self) -> Iterator[int]:
         """Iterate over the addresses inside the range that other hosts use, some repeatedly."""
         return (addr for one in self._lists.values() for addr in one.inside)
 
     def users(self, addr: int) -> list[int]:
-        """List the peers that say they use an address inside the range."""
+        """List the peers that announce an address inside the range as in use."""
         return [peer for peer, one in self._lists.items() if addr in one.inside]
 
     def forget(self, peer: int) -> None:
@@ -244,26 +245,26 @@ class Outside:
         others = [len(one.listed.addrs) for each, one in self._lists.items() if each != peer]
         return len(others) < PEERS_MAX and sum(others) + count <= ADDRS_TOTAL_MAX
 
-    def _doubles(self) -> set[tuple[int, int]]:
+    def _duplicates(self) -> set[tuple[int, int]]:
         """Return the addresses in use both here and at a reachable peer, each with the peer."""
         outside, held = self._state.outside.keys(), self._state.holdings.at
         return {
             (addr, peer)
-            for peer, heard in self._lists.items()
+            for peer, received in self._lists.items()
             if self._peers.reachable(peer)
             for addr in (
-                *(outside & heard.listed.addrs),
-                *(addr for addr in heard.inside if held(addr) is not None),
+                *(outside & received.listed.addrs),
+                *(addr for addr in received.inside if held(addr) is not None),
             )
         }
 
-    def _notice_doubles(self) -> None:
-        doubles = self._doubles()
-        for double in sorted(doubles - self._known_doubles):
-            self._out.notice(self._line(*double), warning=True)
-        self._known_doubles = doubles
+    def _log_duplicates(self) -> None:
+        duplicates = self._duplicates()
+        for duplicate in sorted(duplicates - self._known_duplicates):
+            self._out.notice(self._describe(*duplicate), warning=True)
+        self._known_duplicates = duplicates
 
-    def _line(self, addr: int, peer: int) -> str:
+    def _describe(self, addr: int, peer: int) -> str:
         held = self._state.holdings.at(addr)
         who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
         return (
@@ -274,22 +275,24 @@ class Outside:
     def conflicts(self, refused: Iterable[tuple[int, int]] = ()) -> list[str]:
         """Return a line for each address in use both here and elsewhere.
 
-        ``refused`` are addresses held here that their owner has given to another holder, with the
+        ``refused`` are addresses in use here that their owner has allocated too, each with the
         owner.
         """
-        return [self._line(*double) for double in sorted(self._doubles() | set(refused))]
+        return [
+            self._describe(*duplicate) for duplicate in sorted(self._duplicates() | set(refused))
+        ]
 
     # --- time ------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
         """Return the latest time for the next call of :meth:`timeout`."""
-        moments = (self._tell_at, self._sweep_at)
+        moments = (self._announce_at, self._sweep_at)
         return min((moment for moment in moments if moment is not None), default=None)
 
     def timeout(self, now: float) -> None:
-        """Send the list again if it is time, and forget old lists of other peers."""
-        if self._tell_at is not None and self._tell_at <= now:
-            self._tell(now)
+        """Repeat the list if it is due, and expire old lists of other peers."""
+        if self._announce_at is not None and self._announce_at <= now:
+            self._announce(now)
         if self._sweep_at is not None and self._sweep_at <= now:
             self._lists = {peer: one for peer, one in self._lists.items() if one.until > now}
             self._on_lists()

@@ -1,8 +1,8 @@
 """The handling of rings and votes that peers send.
 
-A ring that takes away addresses in use here is accepted: the peer that changed the ring last knows
-more than an old state file does. The containers keep their addresses, and the new owners are asked
-for these, one by one. Weave Net refuses such a ring, and with it the peer, for ever.
+A ring that takes addresses in use here from this node is accepted: the peer that changed the ring
+last knows more than an old state file does. The containers keep their addresses, which are claimed
+from the new owners one by one. Weave Net refuses such a ring, and with it the peer, for ever.
 
 Source of truth: docs/protocol/addresses.md#reactions, docs/protocol/addresses.md#merging-rings.
 """
@@ -15,22 +15,22 @@ from typing import Final
 from weftnet.base.names import PeerName, format_peer
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
-from weftnet.ipam.allocator.contest import CONTEST_S
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.exchange import Exchange
-from weftnet.ipam.ring.divisions import Divisions, Reaction
+from weftnet.ipam.allocator.donations import Donations
+from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
+from weftnet.ipam.allocator.refusals import Refusals
+from weftnet.ipam.allocator.separate_rings import Reaction, SeparateRings
 from weftnet.ipam.ring.merge import (
     MergeConflictError,
     Outcome,
     gained_unasked,
     merge,
-    other_division,
+    seed_mismatch,
 )
-from weftnet.ipam.ring.refusals import Refusals
 from weftnet.ipam.ring.ring import RingError, check_entries
 from weftnet.ipam.wire import GossipState, RingState
 
-#: The remedy if neither of two clusters can give way by itself.
+#: The remedy if neither of two clusters can yield by itself.
 _REMEDY: Final = (
     "; to join them, on each host of one side run 'weft stop', remove the state file "
     "(/var/lib/weave/weft-data.db) and run 'weft launch' with a host of the other side: "
@@ -39,24 +39,24 @@ _REMEDY: Final = (
 
 
 class PeerStates:
-    """The part of the allocator that takes in the states of other peers."""
+    """The part of the allocator that processes the gossip of other peers."""
 
-    def __init__(self, context: Context, exchange: Exchange, counters: Counter[str]) -> None:
+    def __init__(self, context: Context, donations: Donations, counters: Counter[str]) -> None:
         self._context = context
-        self._exchange = exchange
+        self._donations = donations
         self._counters = counters
         self.refusals = Refusals(context.out)
-        self.divisions = Divisions(context.state.peer)
-        #: The time from which a peer that has to join our division may get our ring again.
-        self._told: dict[int, float] = {}
+        self.separate_rings = SeparateRings(context.state.peer)
+        #: The time from which a peer that has to adopt our ring may get our ring again.
+        self._resend_at: dict[int, float] = {}
 
     def on_state(self, data: bytes, source: PeerName | None, now: float) -> bool:
-        """Take in a peer's state; return whether the ring changed.
+        """Process a peer's state; return whether the ring changed.
 
         ``source`` is None for gossip, else the sender of the broadcast or unicast.
 
         Raises:
-            RemoteProtocolError: the state is damaged, or of another range or division.
+            RemoteProtocolError: the state is malformed, or has another range or other seeds.
         """
         context = self._context
         state = wire.decode_state(data)
@@ -74,37 +74,37 @@ class PeerStates:
         context = self._context
         state = context.state
         try:
-            if self._is_other_division(theirs):
-                return self._react_to_division(theirs, now)
+            if self._has_other_seeds(theirs):
+                return self._resolve_separate_ring(theirs, now)
             outcome = self._outcome(theirs)
         except RingError as err:
             self._counters["rings refused"] += 1
-            remedy = _REMEDY if self._is_other_division(theirs) else ""
-            self.refusals.tell(theirs.peer, f"a peer's ring is refused: {err}{remedy}", now)
+            remedy = _REMEDY if self._has_other_seeds(theirs) else ""
+            self.refusals.record(theirs.peer, f"a peer's ring is refused: {err}{remedy}", now)
             raise
         self.refusals.clear(theirs.peer)
-        self.divisions.agreed(theirs.peer)
+        self.separate_rings.agreed(theirs.peer)
         if theirs.entries:
-            context.contest.heard(now)
+            context.hold_down.ring_received(now)
         if not outcome.changed and outcome.seeds == state.ring.seeds:
             return False
         is_first = not state.ring
         left = gained_unasked(state.ring, outcome)
-        state.take_outcome(outcome)
+        state.apply_outcome(outcome)
         if left:
-            context.contest.begin(left, now + CONTEST_S)
+            context.hold_down.begin(left, now + HOLD_DOWN_S)
         if is_first:
-            context.contest_first(now)
+            context.hold_down_new_ring(now)
         if outcome.lost:
-            self._tell_lost(outcome.lost)
-        self._exchange.gained(outcome.gained)
+            self._log_lost(outcome.lost)
+        self._donations.gained(outcome.gained)
         if outcome.won:
             context.out.broadcast()
         context.election.over()
         return True
 
-    def _is_other_division(self, theirs: RingState) -> bool:
-        """Return whether the same range was divided separately."""
+    def _has_other_seeds(self, theirs: RingState) -> bool:
+        """Return whether the peer's ring has the same range but was seeded separately."""
         ring = self._context.state.ring
         return bool(
             theirs.universe == ring.universe
@@ -115,23 +115,23 @@ class PeerStates:
             and theirs.seeds != ring.seeds
         )
 
-    def _react_to_division(self, theirs: RingState, now: float) -> bool:
-        """Join the other division, let the peer join ours, or refuse its ring."""
+    def _resolve_separate_ring(self, theirs: RingState, now: float) -> bool:
+        """Adopt the peer's ring, wait for the peer to adopt ours, or refuse its ring."""
         check_entries(theirs.universe, theirs.entries)
         context = self._context
         state, peer = context.state, PeerName.from_int(theirs.peer)
-        reaction = self.divisions.decide(state.ring, theirs, now)
+        reaction = self.separate_rings.decide(state.ring, theirs, now)
         if reaction is Reaction.REFUSE:
-            raise RingError(other_division(state.ring, theirs.seeds, context.peers.nick))
+            raise RingError(seed_mismatch(state.ring, theirs.seeds, context.peers.nick))
         if reaction is Reaction.WAIT:
-            if self._told.get(theirs.peer, 0.0) <= now:
-                self._told[theirs.peer] = now + 1.0
+            if self._resend_at.get(theirs.peer, 0.0) <= now:
+                self._resend_at[theirs.peer] = now + 1.0
                 context.out.send_state(peer)
             return False
         state.join(theirs.entries, theirs.seeds)
-        context.contest.begin(state.ring.owned_joined(state.peer), now + CONTEST_S)
+        context.hold_down.begin(state.ring.owned_joined(state.peer), now + HOLD_DOWN_S)
         who = format_peer(peer, context.peers.nick(theirs.peer))
-        text = f"the range was divided separately here; this node has joined the division of {who}"
+        text = f"this node's ring was seeded separately; it has adopted the ring of {who}"
         context.out.notice(text)
         self.refusals.clear(theirs.peer)
         context.out.broadcast()
@@ -147,7 +147,7 @@ class PeerStates:
             self._context.out.notice(str(conflict), warning=True)
             return conflict.outcome
 
-    def _tell_lost(self, lost: list[Range]) -> None:
+    def _log_lost(self, lost: list[Range]) -> None:
         """Log that other peers own ranges that were ours."""
         context = self._context
         owner = context.state.ring.owner(lost[0].start)
@@ -158,17 +158,17 @@ class PeerStates:
         )
 
     def _elect(self, state: GossipState, source: PeerName | None, now: float) -> bool:
-        """Take in a peer's votes while neither has a ring; return whether there is one now."""
+        """Process a peer's votes while neither has a ring; return whether there is one now."""
         context = self._context
         election = context.election
         if state.paxos is not None:
             if election.learn(state.paxos):
-                # news is passed on even if our own claims stay: a vote may reach others by our
-                # gossip alone
+                # updates are gossiped even if our own claims are unchanged: a vote may reach others
+                # by our gossip alone
                 context.gossip_changed()
                 if election.think():
                     context.out.broadcast()
-            return context.divide_if_decided(now)
+            return context.seed_if_decided(now)
         if source is not None and election.elector:
             return context.establish(now)
         return False

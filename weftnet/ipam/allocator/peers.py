@@ -1,9 +1,9 @@
-"""The known peers, their nicknames, and which of them can be reached.
+"""The known peers, their nicknames, and which of them are reachable.
 
-The topology decides on names, also on the names of owners of space that have left it. Nicknames in
-gossip count only for peers that the topology never showed: with Weave Net any peer can rename any
-other, and the next ``rmpeer`` then hits the wrong one. A peer that sends gossip or appears in its
-nicknames takes part in the allocation, so it may get the space of a peer that leaves.
+The topology is authoritative for nicknames, also for owners of space that have left it. Nicknames
+in gossip count only for peers that the topology never showed: with Weave Net any peer can rename
+any other, and the next ``rmpeer`` then hits the wrong one. A peer that sends gossip or appears in
+its nicknames takes part in the allocation, so it may get the space of a peer that leaves.
 
 Source of truth: docs/protocol/addresses.md#reactions, docs/protocol/addresses.md#leaving.
 """
@@ -20,8 +20,8 @@ from weftnet.ipam.ring.paxos import NodeId
 _NICKS_MAX: Final = 16_384
 
 
-class PeerBook:
-    """The directory of peers, which are 48-bit numbers; ``peer``, ``nick`` and ``uid`` are ours."""
+class PeerRegistry:
+    """The registry of peers, which are 48-bit numbers; ``peer``, ``nick`` and ``uid`` are ours."""
 
     def __init__(self, peer: int, nick: str, uid: int) -> None:
         self.peer = peer
@@ -30,47 +30,46 @@ class PeerBook:
         self.known: dict[int, KnownPeer] = {}
         #: The number of configured peers other than this node; None until it is set.
         self.targets: int | None = None
-        self._told: dict[int, str] = {}
-        #: Those peers in ``_told`` whose nickname comes from the topology.
+        self._gossiped: dict[int, str] = {}
+        #: Those peers in ``_gossiped`` whose nickname comes from the topology.
         self._seen: set[int] = set()
         #: Peers that are about to leave, with the process run in which they announced it.
         self._leaving: dict[int, int] = {}
 
     def set_topology(self, peers: Iterable[KnownPeer], owners: set[int]) -> bool:
-        """Take in the list of all reachable peers; return whether there is a new one.
+        """Update the list of all reachable peers; return whether there is a new one.
 
-        Peers in ``owners``, which own space, keep their nicknames when they can no longer be
-        reached.
+        Peers in ``owners``, which own space, keep their nicknames when they become unreachable.
         """
         before = self.known
         self.known = {int(one.name): one for one in peers if int(one.name) != self.peer}
         for peer in (before.keys() - self.known.keys()) & owners:
             if before[peer].nick:
-                self._told[peer] = before[peer].nick
+                self._gossiped[peer] = before[peer].nick
                 self._seen.add(peer)
             else:
-                self._told.setdefault(peer, "")
+                self._gossiped.setdefault(peer, "")
         return not self.known.keys() <= before.keys()
 
     def learn(self, nicknames: Mapping[int, str]) -> bool:
-        """Take in the nicknames of a peer's gossip; return whether there was news."""
-        news = False
+        """Merge the nicknames from a peer's gossip; return whether any changed."""
+        changed = False
         for peer, nick in nicknames.items():
-            if peer in (0, self.peer) or peer in self._seen or self._told.get(peer) == nick:
+            if peer in (0, self.peer) or peer in self._seen or self._gossiped.get(peer) == nick:
                 continue
-            if not nick and self._told.get(peer):
+            if not nick and self._gossiped.get(peer):
                 continue  # the sender knows that the peer exists, not its nickname
-            if peer in self._told or len(self._told) < _NICKS_MAX:
+            if peer in self._gossiped or len(self._gossiped) < _NICKS_MAX:
                 printable = nick if nick.isprintable() else ascii(nick)[1:-1]
-                news |= self._told.get(peer) != printable
-                self._told[peer] = printable
-        return news
+                changed |= self._gossiped.get(peer) != printable
+                self._gossiped[peer] = printable
+        return changed
 
     def forget(self, names: Iterable[PeerName], owners: set[int]) -> None:
         """Forget peers that have gone, except those that own space."""
         for name in names:
             if (peer := int(name)) not in owners:
-                self._told.pop(peer, None)
+                self._gossiped.pop(peer, None)
                 self._seen.discard(peer)
                 self._leaving.pop(peer, None)
 
@@ -79,24 +78,24 @@ class PeerBook:
         if peer == self.peer:
             return self._nick
         found = self.known.get(peer)
-        return (found.nick if found is not None else "") or self._told.get(peer, "")
+        return (found.nick if found is not None else "") or self._gossiped.get(peer, "")
 
     def nicknames(self) -> dict[int, str]:
         """Return the nicknames of all peers that take part, for our gossip."""
-        return {self.peer: self._nick} | {peer: self.nick(peer) for peer in self._told}
+        return {self.peer: self._nick} | {peer: self.nick(peer) for peer in self._gossiped}
 
     def named(self, nick: str, owners: Iterable[int]) -> list[int]:
         """List the peers with a nickname: reachable, owners of space, or known by gossip."""
-        everybody = {self.peer, *self.known, *self._told, *owners}
+        everybody = {self.peer, *self.known, *self._gossiped, *owners}
         return sorted(peer for peer in everybody if self.nick(peer) == nick)
 
     def leaves(self, peer: int) -> None:
-        """Note that a peer in reach is about to leave."""
+        """Record that a reachable peer is about to leave."""
         if (found := self.known.get(peer)) is not None:
             self._leaving[peer] = found.uid
 
     def stays(self, peer: int) -> bool:
-        """Return whether a peer can be reached and has not announced that it leaves."""
+        """Return whether a peer is reachable and has not announced that it leaves."""
         found = self.known.get(peer)
         return found is not None and self._leaving.get(peer) != found.uid
 
@@ -106,11 +105,11 @@ class PeerBook:
 
     def taking_part(self, owners: Iterable[int]) -> list[int]:
         """List the other reachable peers that allocate addresses, or own space."""
-        return sorted(self.known.keys() & {*self._told, *owners})
+        return sorted(self.known.keys() & {*self._gossiped, *owners})
 
     def participants(self) -> int:
         """Count the other reachable peers that take part in the allocation."""
-        return len(self.known.keys() & self._told.keys())
+        return len(self.known.keys() & self._gossiped.keys())
 
     def is_live(self, node: NodeId) -> bool:
         """Return whether a participant of the election exists, with the same process run."""
@@ -132,10 +131,10 @@ class PeerBook:
         def stays(peer: int) -> bool:
             return peer not in refused and self.stays(peer)
 
-        told = sorted(self._told)
+        gossiped = sorted(self._gossiped)
         return (
             first_owner(stays)
-            or next(filter(stays, told), 0)
+            or next(filter(stays, gossiped), 0)
             or first_owner(may)
-            or next(filter(may, told), 0)
+            or next(filter(may, gossiped), 0)
         )

@@ -1,7 +1,7 @@
-"""The addresses that holders had before, so that a holder gets the same one again if it is free.
+"""Each ident's previous addresses, so that it gets the same one again if that is free.
 
 Other hosts know a container by its address, and containers know the bridge's address as their
-gateway. The memory is only a hint and not stored: the ring and the holdings decide.
+gateway. This history is only a hint and is not persisted: the ring and the allocations decide.
 """
 
 from __future__ import annotations
@@ -12,23 +12,22 @@ from typing import Final
 from weftnet.ipam.address import Range
 from weftnet.ipam.store import Holding
 
-#: The number of holders remembered; the one that released an address longest ago is forgotten
-#: first.
-HOLDERS_MAX: Final = 16_384
+#: The number of idents tracked; the one that released an address longest ago is evicted first.
+IDENTS_MAX: Final = 16_384
 _ADDRS_MAX: Final = 8
-#: Addresses released within this time are given back together.
+#: Addresses released within this time count as released together.
 _TOGETHER_S: Final = 5.0
 
 
 class PreviousAddresses:
-    """The released addresses of each holder."""
+    """The released addresses of each ident."""
 
     def __init__(self) -> None:
-        # with the time of the last release; the address to give again first comes first
+        # with the time of the last release; the preferred address comes first
         self._known: OrderedDict[str, tuple[float, tuple[int, ...]]] = OrderedDict()
 
-    def note(self, released: Holding, now: float) -> None:
-        """Remember an address that its holder gives back.
+    def record(self, released: Holding, now: float) -> None:
+        """Record a released address.
 
         If several addresses are released together, the first one is preferred later, else the last
         one.
@@ -38,7 +37,7 @@ class PreviousAddresses:
         together = now - when < _TOGETHER_S
         addrs = (*others, released.addr) if together else (released.addr, *others)
         self._known[released.ident] = (now, addrs[:_ADDRS_MAX])
-        if len(self._known) > HOLDERS_MAX:
+        if len(self._known) > IDENTS_MAX:
             self._known.popitem(last=False)
 
     def inside(self, ident: str, where: Range) -> list[int]:

@@ -1,7 +1,7 @@
-"""The requests of this host's users for addresses, and the queues of those that wait.
+"""Local requests for addresses, and the queues of those that wait.
 
-A request is tried when it arrives. If it can be neither met nor refused, it waits, and is tried
-again when the ring changes, an address is freed, or time passes. The order is: primes, claims,
+A request is tried when it arrives. If it can be neither granted nor refused, it waits, and is
+retried when the ring changes, an address is freed, or time passes. The order is: primes, claims,
 allocations.
 
 Source of truth: docs/protocol/addresses.md#requests.
@@ -27,21 +27,22 @@ from weftnet.base.errors import (
 )
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, format_address
+from weftnet.ipam.allocator.allocation_table import IDENT_LEN_MAX, cidr_of
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.exchange import ASK_S, Exchange
-from weftnet.ipam.allocator.holdings import IDENT_LEN_MAX, cidr_of
-from weftnet.ipam.allocator.outbox import Redo
+from weftnet.ipam.allocator.donations import REQUEST_TIMEOUT_S, Donations
+from weftnet.ipam.allocator.event_buffer import Redo
 from weftnet.ipam.allocator.previous_addresses import PreviousAddresses
 from weftnet.ipam.events import Answered
 from weftnet.ipam.store import Holding
 
-#: The ident for requests without a named holder; their addresses are held under their own text.
+#: The ident of anonymous requests; these are recorded with the address as their ident.
 ANONYMOUS: Final = "_"
-#: After so many tries in vain, ASK_S apart, a claim on an address of an unreachable owner fails.
+#: After this many attempts, REQUEST_TIMEOUT_S apart, a claim on an address of an unreachable owner
+#: fails.
 _TRIES_MAX: Final = 5
 
 
-class Pending(msgspec.Struct):
+class AddressRequest(msgspec.Struct):
     """A waiting request. ``cidr`` is the subnet, the address claimed, or None for a prime."""
 
     request: int
@@ -51,7 +52,7 @@ class Pending(msgspec.Struct):
     deadline: float | None
     waits_for: str
     tries: int = 0
-    #: The time from which the next try counts. Any event here causes a try; only tries some time
+    #: The time from which the next try counts. Any local event causes a try; only tries some time
     #: apart show that the owner stays unreachable.
     counts_from: float = -math.inf
     #: The time from which a claim is recorded, whoever owns its address; None: never.
@@ -66,14 +67,14 @@ class Pending(msgspec.Struct):
 class Requests:
     """The requests for addresses. ``dead`` are containers reported dead, with the time."""
 
-    def __init__(self, context: Context, exchange: Exchange) -> None:
+    def __init__(self, context: Context, donations: Donations) -> None:
         self._context = context
-        self._exchange = exchange
+        self._donations = donations
         options = context.options
         self.default_subnet = options.default_subnet or options.universe
-        self.primes: dict[int, Pending] = {}
-        self.claims: dict[int, Pending] = {}
-        self.allocates: dict[int, Pending] = {}
+        self.primes: dict[int, AddressRequest] = {}
+        self.claims: dict[int, AddressRequest] = {}
+        self.allocates: dict[int, AddressRequest] = {}
         self.dead: dict[str, float] = {}
         self._deadlines: list[tuple[float, int]] = []
         self._previous = PreviousAddresses()
@@ -86,8 +87,8 @@ class Requests:
 
     # --- allocate --------------------------------------------------------------------------------
 
-    def allocate(self, one: Pending, now: float) -> None:
-        """Meet, refuse or queue a request to allocate an address."""
+    def allocate(self, one: AddressRequest, now: float) -> None:
+        """Grant, refuse or queue a request to allocate an address."""
         if self._refused(one):
             return
         assert one.cidr is not None
@@ -105,59 +106,59 @@ class Requests:
             if self._context.establish(now):
                 self.retry_waiting(now)
 
-    def _already(self, one: Pending, subnet: Cidr) -> bool:
-        """Answer with the ident's address in the subnet, edges included, if it holds one."""
+    def _already(self, one: AddressRequest, subnet: Cidr) -> bool:
+        """Respond with the ident's address in the subnet, edges included, if it has one."""
         for held in self._context.state.holdings.of(one.ident):
             if subnet.range.contains(held.addr):
                 self.dead.pop(one.ident, None)
-                answer = Cidr(held.addr, subnet.prefix_len)
-                redo = self._redo(one, self.allocates, Answered(one.request, answer), held)
-                self._context.out.answer(one.request, answer, redo=redo)
+                result = Cidr(held.addr, subnet.prefix_len)
+                redo = self._redo(one, self.allocates, Answered(one.request, result), held)
+                self._context.out.respond(one.request, result, redo=redo)
                 return True
         return False
 
-    def _try_allocate(self, one: Pending, now: float) -> bool:
+    def _try_allocate(self, one: AddressRequest, now: float) -> bool:
         subnet = one.cidr
         assert subnet is not None
         state = self._context.state
         if not state.ring:
-            one.waits_for = "the first division of the range"
+            one.waits_for = "the ring to be initialised"
             return False
         where = subnet.host_range
         addr = state.allocate(where, now, self._previous.inside(one.ident, where))
         if addr is None:
             one.waits_for = f"a free address in {subnet}"
-            if self._context.contest.holds(subnet.range):
-                one.waits_for += ", for some seconds: other hosts may still use those that are free"
+            if self._context.hold_down.covers(subnet.range):
+                one.waits_for += ": the free ones are in hold-down for a few seconds"
             else:
-                self._exchange.request_space(subnet.range, now)
+                self._donations.request_space(subnet.range, now)
             return False
         ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
         state.hold_allocated(Holding(addr, subnet.prefix_len, ident, one.is_container))
-        self._context.out.answer(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
+        self._context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
 
     # --- claim -----------------------------------------------------------------------------------
 
-    def claim(self, one: Pending, now: float, *, wait_for_owner: bool) -> None:
-        """Meet, refuse or queue a claim.
+    def claim(self, one: AddressRequest, now: float, *, wait_for_owner: bool) -> None:
+        """Grant, refuse or queue a claim.
 
-        Without ``wait_for_owner``, if the owner cannot be asked or does not answer for a while, the
-        address is recorded, and the owner is asked afterwards.
+        Without ``wait_for_owner``, if the owner is unreachable or does not respond in time, the
+        address is recorded, and requested from the owner afterwards.
         """
         if self._refused(one):
             return
         assert one.cidr is not None
         if not wait_for_owner:
-            one.record_at = now + ASK_S
+            one.record_at = now + REQUEST_TIMEOUT_S
         if not self._try_claim(one, now):
             self._queue(self.claims, one)
-        elif one.cidr.addr not in self._context.state.strays:
+        elif one.cidr.addr not in self._context.state.unconfirmed:
             return
         if self._context.establish(now):
             self.retry_waiting(now)
 
-    def _try_claim(self, one: Pending, now: float) -> bool:
+    def _try_claim(self, one: AddressRequest, now: float) -> bool:
         cidr = one.cidr
         assert cidr is not None
         state = self._context.state
@@ -170,15 +171,15 @@ class Requests:
             self._record(one, cidr)
             return True
         if not state.ring:
-            one.waits_for = "the first division of the range"
+            one.waits_for = "the ring to be initialised"
             asked = False
         else:
             owner = state.ring.owner(cidr.addr)
             one.waits_for = self._owned_by(cidr, owner)
             if now >= one.counts_from:
                 one.tries += 1
-                one.counts_from = now + ASK_S
-            asked = self._exchange.ask_owner(cidr.addr, owner, now)
+                one.counts_from = now + REQUEST_TIMEOUT_S
+            asked = self._donations.request_address(cidr.addr, owner, now)
         if one.record_at is not None and (not asked or now >= one.record_at):
             self._record(one, cidr)
             return True
@@ -192,16 +193,16 @@ class Requests:
         who = f"{PeerName.from_int(owner)}{f' ({nick})' if nick else ''}"  # as clients know it
         return f"address {cidr} is owned by other peer {who}"
 
-    def _claim_held(self, one: Pending, cidr: Cidr, held: Holding, inside: bool) -> None:
+    def _claim_held(self, one: AddressRequest, cidr: Cidr, held: Holding, inside: bool) -> None:
         out = self._context.out
         if one.ident in (held.ident, ANONYMOUS):
             self.dead.pop(one.ident, None)
-            out.answer(one.request, redo=self._redo(one, self.claims, Answered(one.request), held))
+            out.respond(one.request, redo=self._redo(one, self.claims, Answered(one.request), held))
         elif not inside and held.ident in self.dead:
             self._context.state.rename(
                 Holding(cidr.addr, cidr.prefix_len, one.ident, one.is_container)
             )
-            out.answer(one.request)
+            out.respond(one.request)
         elif not inside:
             self._fail(one, ClaimConflictError(f"address {cidr} already in use by {held.ident}"))
         elif held.ident == format_address(cidr.addr):
@@ -209,42 +210,42 @@ class Requests:
         else:
             self._fail(one, ClaimConflictError(f"address {cidr} is already owned by {held.ident}"))
 
-    def _record(self, one: Pending, cidr: Cidr) -> None:
+    def _record(self, one: AddressRequest, cidr: Cidr) -> None:
         ident = format_address(cidr.addr) if one.ident == ANONYMOUS else one.ident
         self._context.state.hold(Holding(*cidr, ident, one.is_container))
         self.dead.pop(one.ident, None)
-        self._context.out.answer(one.request, recorded=cidr.addr)
+        self._context.out.respond(one.request, recorded=cidr.addr)
 
     def denied(self, addr: int, source: int) -> None:
-        """Fail the claims that wait for an address, because its owner refuses it."""
+        """Fail the claims that wait for an address, because its owner has denied it."""
         for one in list(self.claims.values()):
             if one.cidr is not None and one.cidr.addr == addr:
                 del self.claims[one.request]
                 text = f"{self._owned_by(one.cidr, source)} - it is in use there"
                 self._fail(one, ClaimConflictError(text))
 
-    # --- the others ------------------------------------------------------------------------------
+    # --- other requests --------------------------------------------------------------------------
 
-    def prime(self, one: Pending, now: float) -> None:
-        """Answer when there is a ring, or at once if this node has left."""
+    def prime(self, one: AddressRequest, now: float) -> None:
+        """Respond when there is a ring, or at once if this node has left."""
         if self._context.stopped or self._try_prime(one):
             if self._context.stopped:
-                self._context.out.answer(one.request)
+                self._context.out.respond(one.request)
             return
         self._queue(self.primes, one)
         if self._context.establish(now):
             self.retry_waiting(now)
 
-    def _try_prime(self, one: Pending) -> bool:
-        one.waits_for = "the first division of the range"
+    def _try_prime(self, one: AddressRequest) -> bool:
+        one.waits_for = "the ring to be initialised"
         if not self._context.state.ring:
             return False
         redo = self._redo(one, self.primes, Answered(one.request))
-        self._context.out.answer(one.request, redo=redo)
+        self._context.out.respond(one.request, redo=redo)
         return True
 
     def lookup(self, request: int, ident: str, subnet: Cidr | None) -> None:
-        """Answer the addresses of an ident, without the subnet's edges, as Weave Net does."""
+        """Respond with an ident's addresses, without the subnet's edges, as Weave Net does."""
         where = (subnet or self.default_subnet).host_range
 
         def found() -> Answered:
@@ -253,10 +254,10 @@ class Requests:
                 request, tuple(cidr_of(one) for one in held if where.contains(one.addr))
             )
 
-        self._context.out.answer(request, found().value, redo=found)
+        self._context.out.respond(request, found().value, redo=found)
 
     def free(self, request: int, ident: str, addr: int, now: float) -> None:
-        """Give one address back."""
+        """Release one address."""
         state = self._context.state
         held = state.holdings.at(addr)
         if held is None or held.ident != ident:
@@ -264,27 +265,27 @@ class Requests:
             self._context.out.fail(request, NotHeldError(text))
             return
         state.release(addr, now)
-        self._previous.note(held, now)
-        self._context.out.answer(request)
+        self._previous.record(held, now)
+        self._context.out.respond(request)
         self.retry_waiting(now)
 
     def change_holder(self, request: int, ident: str, addr: int, to: str) -> None:
-        """Change the holder of one address, which nobody else can get in between."""
+        """Reassign one address to another ident, atomically."""
         held = self._context.state.holdings.at(addr)
         if held is None or held.ident != ident:
             text = f"address {format_address(addr)} not found for {ident}"
             self._context.out.fail(request, NotHeldError(text))
             return
         self._context.state.rename(Holding(addr, held.prefix_len, to, held.is_container))
-        self._context.out.answer(request)
+        self._context.out.respond(request)
 
     def delete(self, request: int, ident: str, now: float) -> None:
-        """Give back all addresses of an ident."""
+        """Release all addresses of an ident."""
         if not self.release_all(ident, now):
             text = f"Delete: no addresses for {ident}"
             self._context.out.fail(request, NotHeldError(text))
             return
-        self._context.out.answer(request)
+        self._context.out.respond(request)
         self.retry_waiting(now)
 
     def release_all(self, ident: str, now: float) -> int:
@@ -292,29 +293,33 @@ class Requests:
         held = self._context.state.holdings.of(ident)
         for one in held:
             self._context.state.release(one.addr, now)
-            self._previous.note(one, now)
+            self._previous.record(one, now)
         self.dead.pop(ident, None)
         return len(held)
 
     # --- the queues ------------------------------------------------------------------------------
 
-    def _queue(self, queue: dict[int, Pending], one: Pending) -> None:
+    def _queue(self, queue: dict[int, AddressRequest], one: AddressRequest) -> None:
         queue[one.request] = one
         if one.deadline is not None:
             heapq.heappush(self._deadlines, (one.deadline, one.request))
 
     def _redo(
-        self, one: Pending, queue: dict[int, Pending], answer: Answered, held: Holding | None = None
+        self,
+        one: AddressRequest,
+        queue: dict[int, AddressRequest],
+        result: Answered,
+        held: Holding | None = None,
     ) -> Redo:
-        """Return a function that answers again after a rollback.
+        """Return a function that recomputes a result after a rollback.
 
-        It gives the same answer if that is still right; else the request waits again.
+        It returns the same result if that is still valid; otherwise the request waits again.
         """
 
         def redo() -> Answered | None:
             state = self._context.state
             if state.ring if held is None else state.holdings.at(held.addr) == held:
-                return answer
+                return result
             self._queue(queue, one)
             return None
 
@@ -340,17 +345,17 @@ class Requests:
             else:
                 empty.add(one.cidr)
 
-    def ask_for_strays(self, now: float, limit: int = 64) -> None:
-        """Ask owners for up to ``limit`` addresses that are in use here and not ours."""
+    def claim_unconfirmed(self, now: float, limit: int = 64) -> None:
+        """Request up to ``limit`` unconfirmed addresses from their owners."""
         state = self._context.state
         if not state.ring:
-            if state.strays:
+            if state.unconfirmed:
                 self._context.establish(now)
             return
-        for addr in list(state.strays)[:limit]:
+        for addr in list(state.unconfirmed)[:limit]:
             # moved to the end, so that each address has its turn
-            state.strays[addr] = state.strays.pop(addr)
-            self._exchange.ask_owner(addr, state.ring.owner(addr), now)
+            state.unconfirmed[addr] = state.unconfirmed.pop(addr)
+            self._donations.request_address(addr, state.ring.owner(addr), now)
 
     def cancel(self, request: int, now: float) -> None:
         """Cancel a request whose caller has left."""
@@ -363,7 +368,9 @@ class Requests:
         if addr is not None:
             self._context.state.release(addr, now)
 
-    def cancel_where(self, matches: Callable[[Pending], bool], *, primes: bool = False) -> None:
+    def cancel_where(
+        self, matches: Callable[[AddressRequest], bool], *, primes: bool = False
+    ) -> None:
         """Cancel the waiting requests that match; primes only if ``primes`` is set."""
         queues = [self.claims, self.allocates] + ([self.primes] if primes else [])
         for queue in queues:
@@ -372,7 +379,7 @@ class Requests:
                 self._fail(one, _cancelled(one))
 
     def next_deadline(self) -> float | None:
-        """Return the time at which the next waiting request gives up."""
+        """Return the time at which the next waiting request times out."""
         while self._deadlines and not self._find(self._deadlines[0][1]):
             heapq.heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else None
@@ -391,10 +398,10 @@ class Requests:
                     queue.pop(request, None)
                 self._fail(one, error(f"gave up waiting for {one.waits_for}"))
 
-    def _find(self, request: int) -> Pending | None:
+    def _find(self, request: int) -> AddressRequest | None:
         return self.allocates.get(request) or self.claims.get(request) or self.primes.get(request)
 
-    def _refused(self, one: Pending) -> bool:
+    def _refused(self, one: AddressRequest) -> bool:
         if self._context.stopped:
             reason = "this node was drained; 'weft drain --undo' ends that"
             self._fail(one, RequestCancelledError(f"{one} cancelled: {reason}"))
@@ -404,9 +411,9 @@ class Requests:
             return True
         return False
 
-    def _fail(self, one: Pending, error: AllocationError) -> None:
+    def _fail(self, one: AddressRequest, error: AllocationError) -> None:
         self._context.out.fail(one.request, error)
 
 
-def _cancelled(one: Pending) -> RequestCancelledError:
+def _cancelled(one: AddressRequest) -> RequestCancelledError:
     return RequestCancelledError(f"{one} cancelled")

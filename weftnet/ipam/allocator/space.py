@@ -1,11 +1,11 @@
-"""The addresses that this node owns: those handed out (*ours*) and the *free* ones, disjoint.
+"""The addresses that this node owns: the allocated ones (*ours*) and the *free* ones, disjoint.
 
-A freed address rests: it counts as free and can be given to other peers, but is handed out here
-only if there is no other free address. The one that has rested longest comes first. Weave Net hands
-it out at once, so hosts that still have the former holder in a cache talk to the new one.
+A freed address is *quarantined*: it counts as free and can be donated, but is allocated here only
+if no other address is free, the oldest first. Weave Net reuses it at once, so hosts with a stale
+cache entry for the former container talk to the new one.
 
-Some free addresses are *withheld*: they are not given out, here or to other peers, because another
-host may use them (:mod:`ipam.allocator.contest`). They still count as free.
+Some free addresses are *withheld*: they are neither allocated nor donated, because another host may
+use them (:mod:`weftnet.ipam.allocator.hold_down`). They still count as free.
 
 Source of truth: docs/protocol/addresses.md#free-and-used-addresses; vectors ``ipam_space.json``.
 """
@@ -22,24 +22,24 @@ from weftnet.ipam.rangeset import RangeSet
 
 
 class Space:
-    """The addresses that this node owns. Every step is noted in ``journal``."""
+    """The addresses that this node owns. Every step is recorded in ``journal``."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._ours = RangeSet()
         self._free = RangeSet()
         self._fresh = RangeSet()
-        # the time until which an address rests; the line may hold addresses that no longer rest
-        self._resting: dict[int, float] = {}
-        self._line: deque[tuple[float, int]] = deque()
-        #: Addresses that are not given out, whether free or not.
+        # the end of each address's quarantine; the queue may contain stale entries
+        self._quarantined: dict[int, float] = {}
+        self._queue: deque[tuple[float, int]] = deque()
+        #: Addresses that are neither allocated nor donated, whether free or not.
         self.withheld = RangeSet()
-        #: Number of addresses handed out.
+        #: Number of allocated addresses.
         self.ours_total = 0
 
     @property
     def ours_boundaries(self) -> list[int]:
-        """Boundaries of the addresses handed out."""
+        """Boundaries of the allocated addresses."""
         return self._ours.boundaries
 
     @property
@@ -48,11 +48,11 @@ class Space:
         return self._free.boundaries
 
     def is_ours(self, addr: int) -> bool:
-        """Return whether an address is handed out."""
+        """Return whether an address is allocated."""
         return addr in self._ours
 
     def is_free(self, addr: int) -> bool:
-        """Return whether this node owns an address and has not handed it out."""
+        """Return whether this node owns an address and has not allocated it."""
         return addr in self._free
 
     def free_in(self, where: Range) -> int:
@@ -60,14 +60,14 @@ class Space:
         return self._free.count_in(where)
 
     def first_used(self, ranges: Iterable[Range]) -> int | None:
-        """Return the lowest address handed out inside the first of ``ranges`` that has any."""
+        """Return the lowest allocated address inside the first of ``ranges`` that has any."""
         for one in ranges:
             if (found := self._ours.first_in(one)) is not None:
                 return found
         return None
 
     def used_in(self, where: Range) -> list[int]:
-        """List the addresses handed out inside ``where``."""
+        """List the allocated addresses inside ``where``."""
         return [addr for run in self._ours.clipped(where) for addr in range(*run)]
 
     def owned_ranges(self) -> list[Range]:
@@ -77,44 +77,44 @@ class Space:
     # --- one address -----------------------------------------------------------------------------
 
     def allocate(self, where: Range, now: float) -> int | None:
-        """Hand out the lowest free address inside ``where`` that does not rest.
+        """Allocate the lowest free address inside ``where`` that is not quarantined.
 
-        If all free addresses rest, hand out the one that has rested longest. Return None if none is
-        free.
+        If all free addresses are quarantined, allocate the one that was freed first. Return None if
+        none is free.
         """
-        self._wake(now)
+        self._end_quarantine(now)
         addr = self._fresh.first_except(where, self.withheld)
         if addr is None:
-            addr = self._longest_resting(where)
+            addr = self._oldest_quarantined(where)
         if addr is not None:
             self._take(addr)
         return addr
 
     def claim(self, addr: int) -> None:
-        """Hand out a certain address. Raises LocalProtocolError if it is not free."""
+        """Allocate a specific address. Raises LocalProtocolError if it is not free."""
         if addr not in self._free:
             raise LocalProtocolError(f"Address {format_address(addr)} is not free to claim")
         self._take(addr)
 
-    def free(self, addr: int, rest_until: float, now: float) -> None:
-        """Take an address back, to rest. Raises LocalProtocolError if it is not handed out."""
+    def free(self, addr: int, quarantine_until: float, now: float) -> None:
+        """Free and quarantine an address. Raises LocalProtocolError if it is not allocated."""
         if addr not in self._ours:
             raise LocalProtocolError(f"Address {format_address(addr)} is not ours")
-        self._wake(now)
-        self._journal.note(self._raw_take, addr)
+        self._end_quarantine(now)
+        self._journal.record(self._raw_take, addr)
         self._raw_free(addr)
-        if rest_until > now:
+        if quarantine_until > now:
             self._fresh.remove(addr, addr + 1)
-            self._resting[addr] = rest_until
-            self._line.append((rest_until, addr))
+            self._quarantined[addr] = quarantine_until
+            self._queue.append((quarantine_until, addr))
 
     def _take(self, addr: int) -> None:
-        self._journal.note(self._raw_free, addr)
+        self._journal.record(self._raw_free, addr)
         self._raw_take(addr)
 
     def _raw_take(self, addr: int) -> None:
         self._free.remove(addr, addr + 1)
-        if self._resting.pop(addr, None) is None:
+        if self._quarantined.pop(addr, None) is None:
             self._fresh.remove(addr, addr + 1)
         self._ours.add(addr, addr + 1)
         self.ours_total += 1
@@ -125,21 +125,21 @@ class Space:
         self._fresh.add(addr, addr + 1)
         self.ours_total -= 1
 
-    def _wake(self, now: float) -> None:
-        line = self._line
-        while line and (line[0][0] <= now or self._resting.get(line[0][1]) != line[0][0]):
-            until, addr = line.popleft()
-            if self._resting.get(addr) == until:
-                del self._resting[addr]
+    def _end_quarantine(self, now: float) -> None:
+        queue = self._queue
+        while queue and (queue[0][0] <= now or self._quarantined.get(queue[0][1]) != queue[0][0]):
+            until, addr = queue.popleft()
+            if self._quarantined.get(addr) == until:
+                del self._quarantined[addr]
                 self._fresh.add(addr, addr + 1)
 
-    def _longest_resting(self, where: Range) -> int | None:
+    def _oldest_quarantined(self, where: Range) -> int | None:
         return next(
             (
                 addr
-                for until, addr in self._line
+                for until, addr in self._queue
                 if where.contains(addr)
-                and self._resting.get(addr) == until
+                and self._quarantined.get(addr) == until
                 and addr not in self.withheld
             ),
             None,
@@ -149,14 +149,14 @@ class Space:
 
     def add(self, gained: Range) -> None:
         """Add a range of free addresses, which must not be owned already."""
-        self._journal.note(self._raw_drop, gained)
+        self._journal.record(self._raw_drop, gained)
         self._raw_add(gained)
 
     def drop(self, lost: Range) -> None:
         """Remove a range that is no longer owned. Raises LocalProtocolError if it is not free."""
         if not self._free.covers(lost):
             raise LocalProtocolError(f"{lost} is not free to drop")
-        self._journal.note(self._raw_add, lost)
+        self._journal.record(self._raw_add, lost)
         self._raw_drop(lost)
 
     def _raw_add(self, gained: Range) -> None:
@@ -166,11 +166,11 @@ class Space:
     def _raw_drop(self, lost: Range) -> None:
         self._free.remove(*lost)
         self._fresh.remove(*lost)
-        for addr in [one for one in self._resting if lost.contains(one)]:
-            del self._resting[addr]
+        for addr in [one for one in self._quarantined if lost.contains(one)]:
+            del self._quarantined[addr]
 
-    def biggest_to_give(self, where: Range) -> Range | None:
-        """Return the block to give to a peer that asks for ``where``; None if nothing is free.
+    def biggest_to_donate(self, where: Range) -> Range | None:
+        """Return the block to donate to a peer that requests ``where``; None if nothing is free.
 
         The block is free and aligned, holds at most half of the free addresses there (rounded up),
         and is taken from the upper side.

@@ -1,12 +1,12 @@
-"""The ring, space and holdings of this node, always in step, and which part of them is durable.
+"""This node's ring, space and allocations, kept consistent, and which part of them is durable.
 
 Other peers see only :attr:`LocalState.shown`, the ring of the last commit. Everything after it can
 be undone.
 
-An address that is held here although the ring gives it to another peer, or to nobody yet, is a
-*stray*. Either it was promised to a holder on this host before its owner could be asked, or another
-peer became its owner while it was in use. It is claimed for its holder as soon as it is ours. Weave
-Net refuses the whole ring in the second case, for ever, and drops the claim in the first.
+An address that is in use here although the ring assigns it to another peer, or to nobody yet, is
+*unconfirmed*. Either it was granted on this host before its owner could be contacted, or another
+peer became its owner while it was in use. It becomes a normal allocation as soon as it is ours.
+Weave Net refuses the whole ring in the second case, for ever, and drops the claim in the first.
 
 Source of truth: docs/protocol/addresses.md#free-and-used-addresses.
 """
@@ -21,7 +21,7 @@ import msgspec
 
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, format_address
-from weftnet.ipam.allocator.holdings import Holdings
+from weftnet.ipam.allocator.allocation_table import AllocationTable
 from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.ring.merge import Outcome
@@ -30,7 +30,8 @@ from weftnet.ipam.store import Change, Entry, Holding, Identity, Stored
 
 _NO_CHANGE: Final = Change()
 _NOWHERE: Final = Range(0, 0)
-#: The number of blocks that are compared to find the best one to give; a fragmented space has many.
+#: The number of blocks that are compared to find the best one to donate; a fragmented space has
+#: many.
 _BLOCKS_MAX: Final = 256
 
 
@@ -42,7 +43,7 @@ class Shown(msgspec.Struct, frozen=True):
 
 
 class LocalState:
-    """The ring, space and holdings of this node."""
+    """The ring, space and allocations of this node."""
 
     def __init__(self, name: PeerName, universe: Range, reuse_delay_s: float) -> None:
         self.name = name
@@ -52,20 +53,20 @@ class LocalState:
         self._journal = Journal()
         self.ring = Ring(universe, self.peer)
         self.space = Space(self._journal)
-        self.holdings = Holdings(self._journal)
-        #: Addresses held but not ours, in no order that matters.
-        self.strays: dict[int, None] = {}
-        #: Addresses held outside the range.
+        self.holdings = AllocationTable(self._journal)
+        #: Addresses of the range that are in use here but not ours; the order is irrelevant.
+        self.unconfirmed: dict[int, None] = {}
+        #: Addresses in use outside the range.
         self.outside: dict[int, None] = {}
         self.shown = Shown()
         self._sealed: Shown | None = None
         # what the start has to write to the store, until a commit succeeds
         self._owed_reset = self._owed_identity = False
         self._owed_addrs: frozenset[int] = frozenset()
-        #: Whether this node gives out no addresses; None once that is in the store.
+        #: Whether this node is drained; None once that is in the store.
         self.owed_drained: bool | None = None
         # the change of each piece's free addresses, or whether all have to be counted again, and
-        # the piece looked at last
+        # the piece accessed last
         self._touched: dict[int, int] = {}
         self._touched_all = False
         self._last_piece, self._last_token = _NOWHERE, 0
@@ -73,7 +74,7 @@ class LocalState:
     # --- start -----------------------------------------------------------------------------------
 
     def load(self, stored: Stored) -> str | None:
-        """Load the stored state if it belongs to this node; else return a line for the operator.
+        """Load the stored state if it belongs to this node; otherwise return a notice.
 
         Raises:
             RingError: the stored ring breaks an invariant.
@@ -97,15 +98,15 @@ class LocalState:
         self.shown = Shown(tuple(ring.entries), seeds)
         for piece in ring.owned_joined(self.peer):
             self.space.add(piece)
-        for holding in stored.holdings:
-            self._hold(holding)
-        self._settle()
+        for allocation in stored.holdings:
+            self._hold(allocation)
+        self._checkpoint()
         return None
 
     def adopt(self, in_use: Holding) -> str | None:
         """Record an address found in use at the start.
 
-        Return a line for the operator if the address contradicts the store.
+        Return a notice if the address contradicts the store.
         """
         held = self.holdings.at(in_use.addr)
         if held == in_use:
@@ -120,26 +121,26 @@ class LocalState:
         else:
             self._hold(in_use)
         self._owed_addrs |= {in_use.addr}
-        self._settle()
+        self._checkpoint()
         return notice
 
-    def _settle(self) -> None:
-        """Make the present state the one that a rollback leads to."""
+    def _checkpoint(self) -> None:
+        """Make the current state the one that a rollback returns to."""
         self._journal.seal()
         self._journal.commit()
         self.holdings.touched.clear()
         self._touched_all = True
 
-    # --- holdings --------------------------------------------------------------------------------
+    # --- allocations -----------------------------------------------------------------------------
 
     def is_mine(self, addr: int) -> bool:
-        """Return whether the ring gives ``addr`` to this node."""
+        """Return whether the ring assigns ``addr`` to this node."""
         return self.space.is_free(addr) or self.space.is_ours(addr)
 
     def allocate(self, where: Range, now: float, previous: Iterable[int] = ()) -> int | None:
         """Take a free address of ours inside ``where``, if possible one of ``previous``.
 
-        The caller records its holder next.
+        The caller records the allocation next.
         """
         for addr in previous:
             if self.space.is_free(addr) and addr not in self.space.withheld:
@@ -147,60 +148,60 @@ class LocalState:
                 return addr
         return self.space.allocate(where, now)
 
-    def hold_allocated(self, holding: Holding) -> None:
-        """Record the holder of an address that :meth:`allocate` returned."""
-        self.holdings.add(holding)
-        self._touch(holding.addr, -1)
+    def hold_allocated(self, allocation: Holding) -> None:
+        """Record the allocation of an address that :meth:`allocate` returned."""
+        self.holdings.add(allocation)
+        self._touch(allocation.addr, -1)
 
-    def hold(self, holding: Holding) -> None:
-        """Record the holder of an address without a holder on this host, ours or not."""
-        if self.space.is_free(holding.addr):
-            self._touch(holding.addr, -1)
-        self._hold(holding)
+    def hold(self, allocation: Holding) -> None:
+        """Record the allocation of an address that has none on this host, ours or not."""
+        if self.space.is_free(allocation.addr):
+            self._touch(allocation.addr, -1)
+        self._hold(allocation)
 
-    def _hold(self, holding: Holding) -> None:
-        self.holdings.add(holding)
-        addr = holding.addr
+    def _hold(self, allocation: Holding) -> None:
+        self.holdings.add(allocation)
+        addr = allocation.addr
         if self.space.is_free(addr):
             self.space.claim(addr)
         elif self.universe.contains(addr):
-            self._stray(addr)
+            self._mark_unconfirmed(addr)
         else:
-            self._journal.note(self.outside.pop, addr, None)
+            self._journal.record(self.outside.pop, addr, None)
             self.outside[addr] = None
 
     def release(self, addr: int, now: float) -> Holding | None:
-        """Remove the holder of ``addr`` on this host; return the holding, if there was one."""
+        """Remove the allocation of ``addr`` and return it, if there was one."""
         held = self.holdings.remove(addr)
         if held is None:
             return None
         if self.space.is_ours(addr):
             self.space.free(addr, now + self._reuse_delay_s, now)
             self._touch(addr, 1)
-        elif addr in self.strays:
-            self._unstray(addr)
+        elif addr in self.unconfirmed:
+            self._unmark_unconfirmed(addr)
         elif addr in self.outside:
-            self._journal.note(self.outside.__setitem__, addr, None)
+            self._journal.record(self.outside.__setitem__, addr, None)
             del self.outside[addr]
         return held
 
-    def rename(self, holding: Holding) -> None:
-        """Change the holder of an address that is held."""
-        self.holdings.remove(holding.addr)
-        self.holdings.add(holding)
+    def rename(self, allocation: Holding) -> None:
+        """Change the ident of an allocated address."""
+        self.holdings.remove(allocation.addr)
+        self.holdings.add(allocation)
 
-    def _stray(self, addr: int) -> None:
-        self._journal.note(self.strays.pop, addr, None)
-        self.strays[addr] = None
+    def _mark_unconfirmed(self, addr: int) -> None:
+        self._journal.record(self.unconfirmed.pop, addr, None)
+        self.unconfirmed[addr] = None
 
-    def _unstray(self, addr: int) -> None:
-        self._journal.note(self.strays.__setitem__, addr, None)
-        del self.strays[addr]
+    def _unmark_unconfirmed(self, addr: int) -> None:
+        self._journal.record(self.unconfirmed.__setitem__, addr, None)
+        del self.unconfirmed[addr]
 
     # --- the ring --------------------------------------------------------------------------------
 
-    def take_outcome(self, outcome: Outcome) -> None:
-        """Take over the outcome of a merge. Lost addresses that are in use become strays."""
+    def apply_outcome(self, outcome: Outcome) -> None:
+        """Apply the outcome of a merge. Lost addresses that are in use become unconfirmed."""
         self.ring.replace(outcome.entries, outcome.seeds, outcome.changed)
         for lost in outcome.lost:
             self._disown(lost)
@@ -209,9 +210,9 @@ class LocalState:
         self._ring_changed()
 
     def join(self, entries: tuple[Entry, ...], seeds: tuple[int, ...]) -> None:
-        """Replace our division with another one.
+        """Replace our ring with a separately seeded one.
 
-        Addresses in use that the new division gives to other peers become strays.
+        Addresses in use that the new ring assigns to other peers become unconfirmed.
         """
         for piece in self.ring.owned_joined(self.peer):
             self._disown(piece)
@@ -220,21 +221,21 @@ class LocalState:
             self._own(piece)
         self._ring_changed()
 
-    def divide(self, peers: tuple[int, ...]) -> None:
-        """Create the ring, divided among ``peers``."""
+    def seed(self, peers: tuple[int, ...]) -> None:
+        """Initialise the ring with ``peers`` as its seeds."""
         self.ring.claim_for_peers(peers)
         for piece in self.ring.owned_joined(self.peer):
             self._own(piece)
         self._ring_changed()
 
     def chunk_for(self, peer: int, where: Range) -> Range | None:
-        """Return the range to give to a peer that asks for ``where``.
+        """Return the range to donate to a peer that requests ``where``.
 
-        This is the block that Weave Net would give, or one of the same size next to a range that
+        This is the block that Weave Net would donate, or one of the same size next to a range that
         the peer owns. The block that adds the fewest tokens is chosen, because tokens are never
         removed.
         """
-        biggest = self.space.biggest_to_give(where)
+        biggest = self.space.biggest_to_donate(where)
         if biggest is None:
             return None
         ring, universe = self.ring, self.universe
@@ -251,7 +252,7 @@ class LocalState:
         return min(filter(is_adjacent, [biggest, *others]), key=cost, default=biggest)
 
     def grant(self, where: Range, peer: int) -> None:
-        """Give free addresses of ours to a peer."""
+        """Donate free addresses of ours to a peer."""
         self.space.drop(where)
         self.ring.grant(where, peer)
         self._ring_changed()
@@ -265,7 +266,7 @@ class LocalState:
         return gained
 
     def hand_over(self, heir: int, now: float) -> None:
-        """Give everything that is ours to ``heir``, and forget the holders of these addresses."""
+        """Transfer all our ranges to ``heir``, and drop the allocations in them."""
         for piece in self.ring.owned_joined(self.peer):
             for addr in self.space.used_in(piece):
                 self.release(addr, now)
@@ -275,14 +276,14 @@ class LocalState:
 
     def _own(self, gained: Range) -> None:
         self.space.add(gained)
-        for addr in [one for one in self.strays if gained.contains(one)]:
+        for addr in [one for one in self.unconfirmed if gained.contains(one)]:
             self.space.claim(addr)
-            self._unstray(addr)
+            self._unmark_unconfirmed(addr)
 
     def _disown(self, lost: Range) -> None:
         for addr in self.space.used_in(lost):
             self.space.free(addr, 0.0, 0.0)
-            self._stray(addr)
+            self._mark_unconfirmed(addr)
         self.space.drop(lost)
 
     def _ring_changed(self) -> None:
@@ -290,7 +291,7 @@ class LocalState:
         self._last_piece = _NOWHERE
 
     def _touch(self, addr: int, change: int) -> None:
-        """Note that the piece of ours around ``addr`` has ``change`` more free addresses."""
+        """Record that the piece of ours around ``addr`` has ``change`` more free addresses."""
         start, end = self._last_piece
         if not start <= addr < end:
             index = self.ring.index_of(addr)
@@ -328,11 +329,11 @@ class LocalState:
         gone: list[int] = []
         held: list[Holding] = []
         for addr in self.holdings.touched | self._owed_addrs:
-            holding = self.holdings.at(addr)
-            if holding is None:
+            allocation = self.holdings.at(addr)
+            if allocation is None:
                 gone.append(addr)
             else:
-                held.append(holding)
+                held.append(allocation)
         self.holdings.touched.clear()
         seeds = ring.seeds != self.shown.seeds
         change = Change(
@@ -354,14 +355,14 @@ class LocalState:
         return change
 
     def commit(self) -> bool:
-        """Note that the sealed change is durable; return whether peers see another ring now."""
+        """Record that the sealed change is durable; return whether the ring shown has changed."""
         self._journal.commit()
-        news = self._sealed is not None and self._sealed is not self.shown
+        changed = self._sealed is not None and self._sealed is not self.shown
         if self._sealed is not None:
             self.shown, self._sealed = self._sealed, None
         self._owed_reset = self._owed_identity = False
         self._owed_addrs = frozenset()
-        return news
+        return changed
 
     def rollback(self) -> None:
         """Return to the state of the last commit."""

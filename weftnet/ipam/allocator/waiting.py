@@ -12,7 +12,7 @@ from typing import Final
 from weftnet.base.names import PeerName, format_peer
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.requests import Pending, Requests
+from weftnet.ipam.allocator.requests import AddressRequest, Requests
 from weftnet.ipam.options import Mode
 from weftnet.ipam.status import Waiting, WaitReason
 
@@ -36,30 +36,30 @@ def list_waiting(
     return tuple(found)
 
 
-def _explain(context: Context, one: Pending, *, is_claim: bool) -> tuple[str, WaitReason]:
+def _explain(context: Context, one: AddressRequest, *, is_claim: bool) -> tuple[str, WaitReason]:
     """Return why one request waits, in words and as a value."""
     if not context.state.ring:
-        return f"the first division of the range; {_division(context)}", WaitReason.RING
+        return f"the ring to be initialised; {_missing_votes(context)}", WaitReason.RING
     if one.cidr is None:
-        return "an answer", WaitReason.RESPONSE  # the answer is on its way
+        return "a response", WaitReason.RESPONSE
     if is_claim:
         return _owner(context, one.cidr)
     return _space(context, one.cidr)
 
 
-def _division(context: Context) -> str:
+def _missing_votes(context: Context) -> str:
     """Name the peers whose votes are missing."""
     election, peers = context.election, context.peers
     if context.options.mode is Mode.OBSERVER:
-        return "a node that is not an observer has to begin it: run 'weft prime' there"
+        return "a node that is not an observer has to start the election: run 'weft prime' there"
     voted = {node.name for node in election.paxos.counted()}
     missing = sorted(peers.known.keys() - voted)
     unseen = max(0, election.others_expected - len(peers.known))
     parts = []
     if missing:
-        parts.append(f"no vote yet by {names(context, missing)}")
+        parts.append(f"no vote yet from {names(context, missing)}")
     if unseen:
-        remedy = "start them, or take them off the list with 'weft forget'"
+        remedy = "start them, or remove them as targets with 'weft forget'"
         if context.options.expected > 1:
             remedy = "start them, or launch all nodes with a smaller --ipalloc-init consensus=N"
         parts.append(f"{unseen} more peer{'s' * (unseen > 1)} expected, not connected: {remedy}")
@@ -70,7 +70,10 @@ def _owner(context: Context, cidr: Cidr) -> tuple[str, WaitReason]:
     """Explain a claim by the owner of its address."""
     owner = context.state.ring.owner(cidr.addr)
     if context.peers.reachable(owner):
-        return f"{cidr}; {names(context, [owner])} owns it and is asked for it", WaitReason.RESPONSE
+        return (
+            f"{cidr}; {names(context, [owner])} owns it and has not responded yet",
+            WaitReason.RESPONSE,
+        )
     return f"{cidr}; it belongs to {_lost(context, [owner])}", WaitReason.UNREACHABLE_PEER
 
 
@@ -81,19 +84,25 @@ def _space(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
 
 
 def _shortage(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
-    if context.contest.has_duplicate_name:
+    if context.hold_down.has_duplicate_name:
         text = "another host has this one's name: give one of them another --name"
         return text, WaitReason.DUPLICATE_NAME
-    if context.contest.holds(subnet.range):
-        text = "for some seconds other hosts may still claim those that are free"
+    if context.hold_down.covers(subnet.range):
+        text = "the free ones are in hold-down for a few seconds, since other hosts may claim them"
         return text, WaitReason.HOLD_DOWN
     free = _free(context, subnet)
-    away = sorted(peer for peer in free if not context.peers.reachable(peer))
-    if away:
-        count = sum(free[peer] for peer in away)
-        return f"{count} of them belong to {_lost(context, away)}", WaitReason.UNREACHABLE_PEER
+    unreachable = sorted(peer for peer in free if not context.peers.reachable(peer))
+    if unreachable:
+        count = sum(free[peer] for peer in unreachable)
+        return (
+            f"{count} of them belong to {_lost(context, unreachable)}",
+            WaitReason.UNREACHABLE_PEER,
+        )
     if free:
-        return f"{names(context, sorted(free))} has some and is asked for them", WaitReason.RESPONSE
+        return (
+            f"{names(context, sorted(free))} has some and has not responded yet",
+            WaitReason.RESPONSE,
+        )
     return "all are in use: detach containers, or use another subnet", WaitReason.EXHAUSTED
 
 
@@ -111,11 +120,11 @@ def _free(context: Context, subnet: Cidr) -> dict[int, int]:
 
 
 def _lost(context: Context, peers: list[int]) -> str:
-    """Name owners that cannot be reached, and the command to remove those that never come back."""
+    """Name unreachable owners, and the command that removes those that never come back."""
     words = " ".join(_word(context, peer) for peer in peers[:NAMES_MAX])
     one = len(peers) == 1
     return (
-        f"{names(context, peers)}, which cannot be reached; "
+        f"{names(context, peers)}, which {'is' if one else 'are'} unreachable; "
         f"if {'it never comes' if one else 'they never come'} back: weft rmpeer {words}"
     )
 

@@ -1,1 +1,1 @@
-"""The division of the address range among peers."""
+"""The ring, which assigns the address range to peers, and the consensus that seeds it."""

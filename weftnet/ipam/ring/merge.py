@@ -83,11 +83,11 @@ def merge(
 
     Raises:
         MergeConflictError: an address in use would be lost.
-        RingError: the other ring is malformed, hostile, or of another range or division.
+        RingError: the other ring is malformed or hostile, or has another range or other seeds.
     """
     check_entries(universe, theirs)
     if seeds and ours.seeds and seeds != ours.seeds:
-        raise RingError(other_division(ours, seeds, nick))
+        raise RingError(seed_mismatch(ours, seeds, nick))
     if universe != ours.universe:
         raise RingError(
             "Incompatible IP allocation ranges "
@@ -109,11 +109,10 @@ def merge(
 
 
 def gained_unasked(ours: Ring, outcome: Outcome) -> list[Range]:
-    """List the pieces that ``outcome`` makes ours although this node did not ask for them.
+    """List the pieces that ``outcome`` makes ours although this node did not request them.
 
-    Another peer left them to this node, or they are ours by a ring that this node did not know. A
-    donation raises the version by one; giving all of a peer's pieces to another peer raises it by a
-    hundred.
+    Another peer handed them to this node, or they are ours in a ring that this node did not know. A
+    donation raises the version by one; a transfer of all of a peer's pieces raises it by a hundred.
     """
     if not outcome.gained:
         return []
@@ -130,7 +129,7 @@ def gained_unasked(ours: Ring, outcome: Outcome) -> list[Range]:
     ]
 
 
-def other_division(ours: Ring, seeds: Sequence[int], nick: Callable[[int], str]) -> str:
+def seed_mismatch(ours: Ring, seeds: Sequence[int], nick: Callable[[int], str]) -> str:
     """Return the reason why a ring with other seeds is refused, as Weave Net words it."""
     return (
         "IP allocation was seeded by different peers "
@@ -173,8 +172,7 @@ def _walk(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
                 raise RingError(f"version of {format_address(token)} jumps to {version}")
             changed.add(token)
             if peer == own == my.peer:
-                # this node raised the version and has forgotten it; its own data is right
-                # nevertheless
+                # this node raised the version and has lost that state; its own data is still right
                 emit(Entry(token, own, raised(version), my.free))
             else:
                 emit(their)

@@ -1,4 +1,4 @@
-"""Single-value Paxos by gossip, which decides among which peers the range is divided.
+"""Single-value Paxos over gossip, which decides the seeds of the ring.
 
 Every elector proposes, accepts and learns. A node's knowledge is a map from each node to that
 node's claims; nodes communicate only by merging such maps. A node is identified by its peer name
@@ -56,7 +56,7 @@ def seeds_of(value: Iterable[int]) -> tuple[int, ...]:
 class Paxos:
     """One participant of the election. With ``quorum`` 0, not known yet, nothing is decided.
 
-    ``is_live`` returns whether a node may be counted: a node that is not in sight may be invented.
+    ``is_live`` returns whether a node may be counted: a node that is not reachable may be forged.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Paxos:
             self.think()
 
     def update(self, received: Mapping[NodeId, Claims]) -> bool:
-        """Merge received claims; return whether they contained news."""
+        """Merge received claims; return whether anything changed."""
         changed = False
         for node, theirs in received.items():
             mine = self.known.get(node)

@@ -97,7 +97,7 @@ class Ring:
         self.entries: list[Entry] = list(entries)
         self.seeds = seeds
         self.dirty: set[int] = set()
-        #: Tokens of a division that was given up, also collected until the caller takes them.
+        #: Tokens of a ring that was replaced, also collected until the caller takes them.
         self.gone: set[int] = set()
 
     def __bool__(self) -> bool:
@@ -107,7 +107,7 @@ class Ring:
         """Check all invariants. Raises RingError."""
         check_entries(self.universe, self.entries)
 
-    # --- looking at it ---------------------------------------------------------------------------
+    # --- inspection ------------------------------------------------------------------------------
 
     def index_of(self, addr: int) -> int:
         """Return the index of the entry whose piece holds ``addr``; the ring must not be empty.
@@ -184,7 +184,7 @@ class Ring:
         weighted = sorted(((weight * chance(), peer) for peer, weight in weights.items()))
         return [peer for _, peer in reversed(weighted)]
 
-    # --- changing it -----------------------------------------------------------------------------
+    # --- modification ----------------------------------------------------------------------------
 
     def _put(self, index: int, entry: Entry) -> None:
         self.entries[index] = entry
@@ -196,32 +196,32 @@ class Ring:
         self.gone.discard(entry.token)
 
     def replace(self, entries: list[Entry], seeds: tuple[int, ...], changed: set[int]) -> None:
-        """Take over the outcome of a merge, in which the tokens ``changed`` differ."""
+        """Apply the outcome of a merge, in which the tokens ``changed`` differ."""
         self.entries, self.seeds = entries, seeds
         self.dirty |= changed
         self.gone -= changed
 
     def join(self, entries: Iterable[Entry], seeds: tuple[int, ...]) -> None:
-        """Replace this division with another one."""
+        """Replace this ring with a separately seeded one."""
         before = {entry.token for entry in self.entries}
         self.entries, self.seeds = list(entries), seeds
         self.dirty = {entry.token for entry in self.entries}
         self.gone = (self.gone | before) - self.dirty
 
     def claim_for_peers(self, peers: Sequence[int]) -> None:
-        """Divide an empty ring among ``peers`` and note them as seeds.
+        """Initialise an empty ring: split the range among ``peers`` and record them as seeds.
 
-        Range and list are halved again and again, until one peer or one address is left.
+        Range and list are halved recursively, until one peer or one address is left.
 
         Raises:
             LocalProtocolError: the ring is not empty.
         """
         if self.entries:
-            raise LocalProtocolError("the range is divided already")
-        self._divide(*self.universe, peers)
+            raise LocalProtocolError("the ring is already initialised")
+        self._split(*self.universe, peers)
         self.seeds = tuple(peers)
 
-    def _divide(self, start: int, end: int, peers: Sequence[int]) -> None:
+    def _split(self, start: int, end: int, peers: Sequence[int]) -> None:
         share = end - start
         if share == 0 or not peers:
             return
@@ -230,10 +230,10 @@ class Ring:
             return
         half = len(peers) // 2
         middle = start + share // 2
-        self._divide(start, middle, peers[:half])
+        self._split(start, middle, peers[:half])
         # an odd address stays with the lower half and is not counted, because all nodes have to
-        # divide alike
-        self._divide(middle + share % 2, end, peers[half:])
+        # split identically
+        self._split(middle + share % 2, end, peers[half:])
 
     def grant(self, where: Range, peer: int) -> None:
         """Make ``peer`` the owner of ``where``, which must all be ours.
@@ -272,7 +272,7 @@ class Ring:
             self._insert(index, Entry(end, self.peer, 0, distance(universe, end, following)))
 
     def transfer(self, peer: int, to: int) -> list[Range]:
-        """Give all pieces of one peer to another; return their ranges in order."""
+        """Transfer all pieces of one peer to another; return their ranges in order."""
         gained: list[Range] = []
         for index, entry in enumerate(self.entries):
             if entry.peer == peer:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from weftnet.ipam.allocator.outbox import Outbox
+from weftnet.ipam.allocator.event_buffer import EventBuffer
 
 #: The time for which a refusal is shown if the peer does not connect again. It is longer than the
 #: longest pause between two connections.
@@ -15,12 +15,12 @@ _REFUSALS_MAX: Final = 16
 class Refusals:
     """The last refusal of each peer, with the time until which it is shown."""
 
-    def __init__(self, out: Outbox) -> None:
+    def __init__(self, out: EventBuffer) -> None:
         self._out = out
         self._known: dict[int, tuple[str, float]] = {}
 
-    def tell(self, peer: int, text: str, now: float) -> None:
-        """Note why a peer's ring is refused, and log the reason if it is new.
+    def record(self, peer: int, text: str, now: float) -> None:
+        """Record why a peer's ring is refused, and log the reason if it is new.
 
         Each connection to the peer breaks for the same reason, which is logged only once.
         """
@@ -32,7 +32,7 @@ class Refusals:
         self._known[peer] = text, now + REFUSAL_S
 
     def clear(self, peer: int) -> None:
-        """Forget the refusal of a peer whose ring is accepted."""
+        """Clear the refusal of a peer whose ring is accepted."""
         self._known.pop(peer, None)
 
     def texts(self) -> list[str]:
@@ -40,9 +40,9 @@ class Refusals:
         return list(dict.fromkeys(text for text, _ in self._known.values()))
 
     def next_deadline(self) -> float | None:
-        """Return the time at which the next refusal is to be forgotten; None if there is none."""
+        """Return the time at which the next refusal expires; None if there is none."""
         return min((until for _, until in self._known.values()), default=None)
 
     def expire(self, now: float) -> None:
-        """Forget refusals that have not occurred again."""
+        """Expire refusals that have not recurred."""
         self._known = {peer: one for peer, one in self._known.items() if one[1] > now}

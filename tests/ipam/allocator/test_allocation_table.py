@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from weftnet.ipam.allocator import holdings
-from weftnet.ipam.allocator.holdings import Holdings
+from weftnet.ipam.allocator import allocation_table
+from weftnet.ipam.allocator.allocation_table import AllocationTable
 from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.store import Holding
 
@@ -28,7 +28,7 @@ steps = st.lists(
 @given(steps)
 def test_is_a_dict_with_undo(script: list[tuple[str, int, str, bool]]) -> None:
     journal = Journal()
-    table = Holdings(journal)
+    table = AllocationTable(journal)
     model: dict[int, Holding] = {}
     committed: dict[int, Holding] = {}
     sealed: dict[int, Holding] = {}
@@ -56,7 +56,7 @@ def test_is_a_dict_with_undo(script: list[tuple[str, int, str, bool]]) -> None:
 
 
 def test_order_is_kept_through_growth_and_clearance() -> None:
-    table = Holdings(Journal())
+    table = AllocationTable(Journal())
     for number in range(1000):
         table.add(Holding(number, 12, f"{number % 7}", False))
     for number in range(0, 1000, 2):
@@ -69,8 +69,8 @@ def test_order_is_kept_through_growth_and_clearance() -> None:
 
 
 def test_offsets_widen_when_the_texts_outgrow_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(holdings, "_NARROW_MAX", 100)
-    table = Holdings(Journal())
+    monkeypatch.setattr(allocation_table, "_OFFSET32_MAX", 100)
+    table = AllocationTable(Journal())
     added = [Holding(addr, 24, f"container-{addr}", True) for addr in range(200)]
     for each in added:
         table.add(each)

@@ -1,13 +1,13 @@
-"""The decision which of two nodes gives way that have divided the range separately.
+"""The decision which of two nodes yields if their rings were seeded separately.
 
-A node can give way if no other peer depends on its division: the node owns all of the range, or the
-other owners have joined another division. It replaces its own ring with the other one. Its
-containers keep their addresses, and the node asks the new owners for them. If both nodes can give
-way, the one with fewer addresses in use does. Weave Net refuses every other division, so after a
-while this node gives way to it.
+A node can yield if no other peer depends on its ring: it owns the whole range, or the other owners
+have adopted another ring. It replaces its own ring with the other one. Its containers keep their
+addresses, which the node claims from the new owners. If both nodes can yield, the one with fewer
+addresses in use does. Weave Net refuses every ring with other seeds, so after a timeout this node
+yields to it.
 
-Between two clusters neither node gives way: containers of both clusters would get into one network,
-in which many addresses may be in use twice. Then an operator decides, as docs/design/ipam.md says.
+Between two clusters neither node yields: that would join their containers into one network with
+many duplicate addresses. An operator decides, as docs/design/ipam.md describes.
 """
 
 from __future__ import annotations
@@ -21,40 +21,39 @@ from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import Entry
 from weftnet.ipam.wire import RingState
 
-#: The time that the other node has to give way.
-GIVE_WAY_S: Final = 10.0
-#: A peer whose ring has not been seen for so long counts as met for the first time again.
+#: The time that the other node has to yield.
+YIELD_S: Final = 10.0
+#: A peer whose ring has not been seen for this long counts as new.
 _FORGET_S: Final = 60.0
 
 
 class Reaction(Enum):
-    """The reaction to a ring of another division."""
+    """The reaction to a ring with other seeds."""
 
     JOIN = "we take theirs"
     WAIT = "they will take ours"
     REFUSE = "neither can"
 
 
-class Divisions:
-    """The peers met that have another division."""
+class SeparateRings:
+    """The peers seen with a separately seeded ring."""
 
     def __init__(self, peer: int) -> None:
         self._peer = peer
-        #: Peers that have another division, with the first and the last time that their ring was
-        #: seen.
+        #: Peers that have such a ring, with the first and the last time that their ring was seen.
         self._met: dict[int, tuple[float, float]] = {}
 
     def agreed(self, peer: int) -> None:
-        """Note that a peer has the same division as this node."""
+        """Record that a peer's ring has the same seeds as ours."""
         self._met.pop(peer, None)
 
     def decide(self, ours: Ring, theirs: RingState, now: float) -> Reaction:
-        """Decide between two divisions; both nodes come to the same result."""
+        """Decide between two rings; both nodes come to the same result."""
         first, last = self._met.get(theirs.peer, (now, now))
         if last + _FORGET_S < now:
             first = now
         self._met[theirs.peer] = first, now
-        is_late = first + GIVE_WAY_S < now
+        is_late = first + YIELD_S < now
         we_can = ours.peers() <= {self._peer, *self._met}
         they_can = {entry.peer for entry in theirs.entries} <= {theirs.peer}
         if we_can and (
@@ -68,6 +67,6 @@ class Divisions:
 
 
 def _weight(universe: Range, entries: Sequence[Entry]) -> tuple[int, int]:
-    """Return a key to compare divisions: the addresses in use, then the lower name wins."""
+    """Return a key to compare rings: the addresses in use, then the lower name wins."""
     free = sum(entry.free for entry in entries)
     return universe.size - free, -min(entry.peer for entry in entries)

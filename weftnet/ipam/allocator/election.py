@@ -1,22 +1,22 @@
-"""The election that decides when the range is first divided, and among which peers.
+"""The election that decides when the ring is initialised, and with which seeds.
 
-The election begins when the first address is needed. Then electors propose at random intervals that
-grow, so that two of them do not outbid each other for ever. An observer asks the others to begin.
+The election begins when the first address is needed. Then electors propose with a growing random
+back-off, so that two proposers do not duel forever. An observer asks the others to begin.
 
-The number of nodes that decide follows from the number of peers that the user gave, this node
-included, or from the configured targets.
+The quorum is derived from the number of peers that the user gave, this node included, or from the
+configured targets.
 
 A quorum of one although there are targets splits clusters (docs/protocol/addresses.md#quorum: start
 scripts of Kubernetes count the peers without the node itself). Such a node waits until a target
 votes or some time has passed.
 
-If the number is guessed, all participants in sight count too, for a while. The first node of a
+If the number is guessed, all reachable participants count too, for a while. The first node of a
 cluster has no targets, and would otherwise decide alone while the others agree without it.
 
 If the number is guessed and the node found addresses in use, it waits for others even without
 targets: the node was part of a network before, its peers will connect, and the first of them
-probably knows a division. A node on a machine that has just booted waits as well, for a shorter
-time: it may have been reinstalled.
+probably has a ring. A node on a machine that has just booted waits as well, for a shorter time: it
+may have been reinstalled.
 
 Source of truth: docs/protocol/addresses.md#first-division.
 """
@@ -27,33 +27,33 @@ import random
 from collections.abc import Mapping
 from typing import Final
 
-from weftnet.ipam.allocator.peers import PeerBook
+from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.ring.paxos import Claims, NodeId, Paxos, seeds_of
 
 RETRY_S: Final = 5.0
 _RETRY_FACTOR_MAX: Final = 6.0
-#: The time for which a guessed majority is a majority of all peers in sight; observers among them
+#: The time for which a guessed majority is a majority of all reachable peers; observers among them
 #: never vote.
-IN_SIGHT_S: Final = 10.0
+REACHABLE_S: Final = 10.0
 SOON_S: Final = 1.0
 
 
 class Election:
-    """One node's part in the election; the caller makes the ring and the broadcasts."""
+    """One node's part in the election; the caller creates the ring and sends the broadcasts."""
 
     def __init__(
-        self, options: AllocatorOptions, peers: PeerBook, now: float, rng: random.Random
+        self, options: AllocatorOptions, peers: PeerRegistry, now: float, rng: random.Random
     ) -> None:
         self._options = options
         self._peers = peers
         self._rng = rng
         self._alone_from = now + options.alone_delay_s
         self._booted_until = now + options.boot_delay_s
-        #: True if addresses were in use at the start: then the range was divided before.
+        #: True if addresses were in use at the start: then a ring existed before.
         self.had_addresses = False
         # None before the election
-        self._in_sight_until: float | None = None
+        self._count_reachable_until: float | None = None
         self._round = 0
         self.elector = options.mode is not Mode.OBSERVER
         self.paxos = Paxos(NodeId(peers.peer, options.uid), 0, peers.is_live)
@@ -63,7 +63,7 @@ class Election:
         self.next_at: float | None = None
 
     def _too_early(self, now: float) -> bool:
-        """Return whether the number of deciding nodes is still unknown or probably wrong."""
+        """Return whether the quorum is still unknown or probably wrong."""
         peers = self._peers
         if self._options.expected > 1:
             return False
@@ -82,23 +82,23 @@ class Election:
     def _others_that_vote(self, others: int) -> int:
         """Estimate how many of ``others`` may still vote, some time after this node asked them.
 
-        Peers in sight that have not voted by then are observers. If no peer is in sight, the result
-        is 0.
+        Reachable peers that have not voted by then are observers. If no peer is reachable, the
+        result is 0.
         """
-        in_sight = self._peers.known.keys()
-        if not in_sight:
+        reachable = self._peers.known.keys()
+        if not reachable:
             return 0
-        voters = {node.name for node in self.paxos.counted()} & in_sight
-        return max(len(voters), others - len(in_sight - voters))
+        voters = {node.name for node in self.paxos.counted()} & reachable
+        return max(len(voters), others - len(reachable - voters))
 
     @property
     def others_expected(self) -> int:
-        """Number of other peers expected by what the user configured."""
+        """Number of other peers expected from the configuration."""
         expected = self._options.expected
         return expected - 1 if expected > 1 else self._peers.targets or 0
 
     def _quorum(self, now: float) -> int:
-        """Return the number of nodes that decide."""
+        """Return the quorum."""
         expected = self._options.expected
         if expected > 1:
             return expected // 2 + 1
@@ -107,7 +107,11 @@ class Election:
             others = max(others, len(self._peers.known))
         if expected == 1 and now >= self._alone_from:
             others = self._others_that_vote(others)
-        if expected == 0 and self._in_sight_until is not None and now < self._in_sight_until:
+        if (
+            expected == 0
+            and self._count_reachable_until is not None
+            and now < self._count_reachable_until
+        ):
             others = max(others, self._peers.participants())
         return (others + 1) // 2 + 1
 
@@ -118,10 +122,10 @@ class Election:
         self.awaiting = True
         return self._act(now)
 
-    def peer_came(self, now: float) -> None:
+    def peer_joined(self, now: float) -> None:
         """Ask a new peer for its vote, if this node would otherwise decide alone."""
         if self._options.expected == 1:
-            self._alone_from = max(self._alone_from, now + IN_SIGHT_S)
+            self._alone_from = max(self._alone_from, now + REACHABLE_S)
             if self.next_at is not None:
                 self.next_at = min(self.next_at, now + SOON_S)
 
@@ -131,7 +135,7 @@ class Election:
         If the election could not begin before, it begins now.
         """
         if self.awaiting and self.elector and not self.paxos.anything_accepted:
-            if self._in_sight_until is None:
+            if self._count_reachable_until is None:
                 self.next_at = now
             elif not self._too_early(now):
                 self.paxos.quorum = self._quorum(now)
@@ -152,24 +156,24 @@ class Election:
         if self._too_early(now):
             self.next_at = None if self._peers.targets is None else self._others_until
             return False
-        if self._in_sight_until is None:
-            self._in_sight_until = now + IN_SIGHT_S
+        if self._count_reachable_until is None:
+            self._count_reachable_until = now + REACHABLE_S
         if self.paxos.quorum == 0 or not self.paxos.anything_accepted:
             self.paxos.quorum = self._quorum(now)
         for moment in (self._alone_from, self._booted_until):
             if now < moment:
                 self.next_at = min(self.next_at, moment)
-        if now < self._in_sight_until:
-            self.next_at = min(self.next_at, self._in_sight_until)
+        if now < self._count_reachable_until:
+            self.next_at = min(self.next_at, self._count_reachable_until)
         self.paxos.propose()
         return True
 
     def learn(self, claims: Mapping[NodeId, Claims]) -> bool:
-        """Take in the claims of other nodes; return whether our gossip has news to pass on."""
+        """Merge the claims of other nodes; return whether our gossip has changed."""
         return self.elector and self.paxos.update(claims)
 
     def think(self) -> bool:
-        """Update our own claims after news; return whether they changed and are to be broadcast."""
+        """Update our own claims after a merge; return whether they changed and need a broadcast."""
         return self.paxos.think()
 
     def topology_changed(self) -> bool:
@@ -180,7 +184,7 @@ class Election:
         return self.elector and bool(self.paxos.known) and self.paxos.think()
 
     def seeds(self) -> tuple[int, ...] | None:
-        """Return the peers among which the range is divided; None before that is decided."""
+        """Return the agreed seeds; None before there is a consensus."""
         found = self.paxos.consensus()
         return None if found is None or not found[1] else seeds_of(found[1])
 
@@ -190,6 +194,6 @@ class Election:
         self.next_at = None
 
     def undone(self, now: float) -> None:
-        """Begin again after a while, because the ring could not be stored."""
+        """Restart after a delay, because the ring could not be stored."""
         self.awaiting = True
         self.next_at = now + RETRY_S

@@ -14,7 +14,7 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range, parse_address
-from weftnet.ipam.allocator.exchange import BURST
+from weftnet.ipam.allocator.donations import BURST
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import KnownPeer, Mode
@@ -179,7 +179,7 @@ def test_holes_of_the_merge() -> None:
         host.claim("a", "10.32.0.50/26")
         gossip(host, entries)
         assert any("which I think I own" in text for text in host.notices)
-        assert list(host.core._context.state.strays) == [start + 50]
+        assert list(host.core._context.state.unconfirmed) == [start + 50]
         assert host.allocate("a") == "10.32.0.50/26"
         assert host.core.status().pending_claims == (("a", Cidr(start + 50, 26)),)
 

@@ -1,4 +1,4 @@
-"""Answers, messages and notices that are held back until their cause is durable.
+"""Results, messages and notices that are buffered until their cause is durable.
 
 Events move with their batch: they are sealed while its change is written, and released when that is
 done. State to be sent is encoded at the release, so it is the state just committed.
@@ -12,7 +12,8 @@ from weftnet.base.errors import AllocationError, NotStoredError
 from weftnet.base.names import PeerName
 from weftnet.ipam.events import Answered, Broadcast, Event, Notice, SendUnicast, TellOutside, Value
 
-#: Answers a request again from the committed state; returns None if the request has to wait again.
+#: Recomputes a request's result from the committed state; returns None if the request has to wait
+#: again.
 Redo = Callable[[], Answered | None]
 
 
@@ -36,10 +37,10 @@ class _Batch:
         self.states: set[PeerName] = set()
 
 
-class Outbox:
+class EventBuffer:
     """The events that wait to be released.
 
-    ``encode_update`` returns the unicast that carries our committed state.
+    ``encode_update`` returns the unicast that contains our committed state.
     """
 
     def __init__(self, encode_update: Callable[[], bytes]) -> None:
@@ -55,7 +56,7 @@ class Outbox:
 
     # --- in --------------------------------------------------------------------------------------
 
-    def answer(
+    def respond(
         self,
         request: int,
         value: Value = None,
@@ -63,10 +64,10 @@ class Outbox:
         recorded: int | None = None,
         redo: Redo | None = None,
     ) -> None:
-        """Answer a request with success.
+        """Complete a request successfully.
 
-        ``recorded`` is an address newly held for the request; a cancellation gives it back.
-        ``redo`` is for answers that rest on nothing new: it answers again if the batch is undone.
+        ``recorded`` is an address newly allocated for the request; a cancellation releases it.
+        ``redo`` is for results that depend on no new state: it recomputes them after a rollback.
         """
         self._open.events.append(Answered(request, value))
         if recorded is not None:
@@ -75,11 +76,11 @@ class Outbox:
             self._open.redos[request] = redo
 
     def fail(self, request: int, error: AllocationError) -> None:
-        """Answer a request with an error."""
+        """Complete a request with an error."""
         self._open.events.append(Answered(request, None, error))
 
     def send(self, peer: PeerName, data: bytes) -> None:
-        """Send a unicast that does not carry our state."""
+        """Send a unicast that does not contain our state."""
         self._open.events.append(SendUnicast(peer, data))
 
     def send_state(self, peer: PeerName) -> None:
@@ -103,7 +104,7 @@ class Outbox:
         self._open.events.append(Notice(text, warning))
 
     def cancel(self, request: int, error: AllocationError) -> int | None:
-        """Replace an unreleased answer by an error; return the address recorded for it, if any."""
+        """Replace an unreleased result by an error; return the address recorded for it, if any."""
         for batch in (self._open, self._sealed):
             if batch is None:
                 continue
@@ -136,7 +137,7 @@ class Outbox:
             self._sealed = None
 
     def rollback(self, reason: str) -> None:
-        """Undo both batches: send nothing, and turn answers into errors or answer again."""
+        """Undo both batches: send nothing, and fail or recompute the results."""
         for batch in (self._sealed, self._open):
             if batch is None:
                 continue

@@ -8,11 +8,11 @@ from tests.sim.ipam.node import Faults, Node, name_of
 from weftnet.base.errors import ClaimConflictError
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range
-from weftnet.ipam.allocator.contest import CONTEST_S
-from weftnet.ipam.allocator.exchange import TOLD_S
+from weftnet.ipam.allocator.donations import LOG_INTERVAL_S
+from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
+from weftnet.ipam.allocator.refusals import REFUSAL_S
 from weftnet.ipam.events import Notice
 from weftnet.ipam.options import Mode
-from weftnet.ipam.ring.refusals import REFUSAL_S
 from weftnet.ipam.ring.ring import TAKEOVER_STEP
 
 US, HEIR, THIRD = (int(name_of(number)) for number in (1, 2, 3))
@@ -38,7 +38,7 @@ def _allocate(net: Net, node: Node, ident: str) -> int:
     return node.promised[ident]
 
 
-# --- claims that may not fail ---------------------------------------------------------------------
+# --- claims that may not fail --------------------------------------------------------------------
 
 
 def test_an_owner_that_answers_decides_even_for_the_impatient() -> None:
@@ -55,7 +55,7 @@ def test_an_owner_that_answers_decides_even_for_the_impatient() -> None:
     free = two.ask("claim", "k", Cidr(addr + 1, 26), no_error_on_unknown=True)
     net.run(1.0)
     assert two.answers[free].error is None
-    assert not two.core._context.state.strays
+    assert not two.core._context.state.unconfirmed
 
 
 def test_an_owner_that_is_away_does_not_keep_the_impatient() -> None:
@@ -66,7 +66,7 @@ def test_an_owner_that_is_away_does_not_keep_the_impatient() -> None:
     request = two.ask("claim", "k", Cidr(addr, 26), no_error_on_unknown=True)
     net.run(1.0)
     assert two.answers[request].error is None
-    assert list(two.core._context.state.strays) == [addr]
+    assert list(two.core._context.state.unconfirmed) == [addr]
     one.start()
     net.run(40.0)
     (line,) = two.core.status().conflicts
@@ -82,7 +82,7 @@ def test_an_owner_that_is_silent_does_not_keep_the_impatient_for_long() -> None:
     assert request not in two.answers
     net.run(12.0)
     assert two.answers[request].error is None
-    assert list(two.core._context.state.strays) == [addr]
+    assert list(two.core._context.state.unconfirmed) == [addr]
 
 
 def test_there_need_not_be_a_ring_for_the_impatient() -> None:
@@ -116,7 +116,7 @@ def test_who_asks_before_there_is_a_ring_gets_the_address_it_uses() -> None:
     assert one.core._context.state.ring.owner(first.start) == HEIR
 
 
-# --- coming back ----------------------------------------------------------------------------------
+# --- coming back ---------------------------------------------------------------------------------
 
 
 def test_who_was_taken_over_before_its_news_were_heard_comes_back() -> None:
@@ -149,7 +149,7 @@ def test_who_raised_its_versions_beyond_a_take_over_unheard_gets_it_back() -> No
     net.run(1.0)
     for number in range(150):
         one.allocate(f"k{number}")  # more than it owned alone
-    net.run(CONTEST_S + 1.0)
+    net.run(HOLD_DOWN_S + 1.0)
     kept = dict(one.promised)
     two.start()
     net.settle()
@@ -217,7 +217,7 @@ def test_an_owner_that_is_gone_goes_by_the_name_that_only_the_topology_told() ->
     assert one.answers[request].value == 32
 
 
-# --- what the operator hears ----------------------------------------------------------------------
+# --- what the operator hears ---------------------------------------------------------------------
 
 
 def _two_clusters(net: Net) -> list[Node]:
@@ -299,4 +299,4 @@ def test_that_nobody_has_an_address_is_told_now_and_then() -> None:
         two.delete(min(two.promised))
         two.allocate(f"d{number}")
         net.run(4.0)
-    assert 1 <= len(told) <= 1 + 120 / TOLD_S
+    assert 1 <= len(told) <= 1 + 120 / LOG_INTERVAL_S

@@ -1,12 +1,13 @@
-"""The addresses in use on this host and their holders: possibly a million.
+"""The table of this host's allocations, compact enough for a million.
 
-An address has one holder, a holder any number of addresses. A Python dict of a million short texts
+An address has one ident, an ident any number of addresses. A Python dict of a million short texts
 takes 150 MB. Here the rows are columns of arrays, and all texts are in one buffer; container IDs,
-being hex, take half their length there. Two open hash tables of row numbers find the rows by holder
-and by address. This takes about 21 bytes a row and the text. Rows keep the order in which they were
-added.
+being hex, take half their length there. Two open-addressing hash tables of row numbers index the
+rows by ident and by address. This takes about 21 bytes a row and the text. Rows keep the order in
+which they were added.
 
-Every step is noted in the journal, and every touched address for the next change of the store.
+Every step is recorded in the journal, and every touched address is collected for the next change of
+the store.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ IDENT_LEN_MAX: Final = 0xFFFF
 
 _EMPTY, _TOMB = -1, -2
 _SLOTS_MIN: Final = 64
-#: The last place in the texts that an offset of four bytes can name.
-_NARROW_MAX: Final = 0xFFFFFFFF
+#: The highest offset into the text buffer that fits in four bytes.
+_OFFSET32_MAX: Final = 0xFFFFFFFF
 _DEAD: Final = 0xFF
 _PREFIX, _CONTAINER, _HEX = 0x3F, 0x40, 0x80
 
@@ -55,7 +56,7 @@ def _mix(addr: int) -> int:
     return addr * 0x9E3779B1 >> 12
 
 
-class Holdings:
+class AllocationTable:
     """The table of all addresses in use on this host."""
 
     def __init__(self, journal: Journal) -> None:
@@ -78,10 +79,10 @@ class Holdings:
     def __iter__(self) -> Iterator[Holding]:
         return (self._row(row) for row in range(len(self._addrs)) if self._flags[row] != _DEAD)
 
-    # --- finding ---------------------------------------------------------------------------------
+    # --- lookup ----------------------------------------------------------------------------------
 
     def at(self, addr: int) -> Holding | None:
-        """Return the holding of ``addr``; None if nobody holds it."""
+        """Return the allocation of ``addr``; None if there is none."""
         slot = self._slot_of_addr(addr)
         return None if slot is None else self._row(self._by_addr[slot])
 
@@ -91,15 +92,15 @@ class Holdings:
         return [self._row(row) for row in sorted(rows)] if rows else []
 
     def by_ident(self) -> Iterator[tuple[str, list[Holding]]]:
-        """Yield all holdings grouped by ident, oldest first."""
+        """Yield all allocations grouped by ident, oldest first."""
         several: set[str] = set()
-        for holding in self:
-            if holding.ident in several:
+        for allocation in self:
+            if allocation.ident in several:
                 continue
-            held = self.of(holding.ident)
+            held = self.of(allocation.ident)
             if len(held) > 1:
-                several.add(holding.ident)
-            yield holding.ident, held
+                several.add(allocation.ident)
+            yield allocation.ident, held
 
     def _rows_of(self, ident: str) -> list[int]:
         data, packed = _pack(ident)
@@ -135,33 +136,33 @@ class Holdings:
         ident = text.hex() if flags & _HEX else text.decode("utf-8", "surrogatepass")
         return Holding(self._addrs[row], flags & _PREFIX, ident, bool(flags & _CONTAINER))
 
-    # --- changing --------------------------------------------------------------------------------
+    # --- modification ----------------------------------------------------------------------------
 
-    def add(self, holding: Holding) -> None:
-        """Record the holder of an address that has none. The ident must not be too long."""
-        self._journal.note(self._raw_remove, holding.addr)
-        self.touched.add(holding.addr)
-        self._raw_add(holding)
+    def add(self, allocation: Holding) -> None:
+        """Add an allocation for an address that has none. The ident must not be too long."""
+        self._journal.record(self._raw_remove, allocation.addr)
+        self.touched.add(allocation.addr)
+        self._raw_add(allocation)
 
     def remove(self, addr: int) -> Holding | None:
-        """Remove the holding of an address and return it; None if nobody held the address."""
+        """Remove the allocation of an address and return it; None if there was none."""
         found = self.at(addr)
         if found is not None:
-            self._journal.note(self._raw_add, found)
+            self._journal.record(self._raw_add, found)
             self.touched.add(addr)
             self._raw_remove(addr)
         return found
 
-    def _raw_add(self, holding: Holding) -> None:
+    def _raw_add(self, allocation: Holding) -> None:
         if 3 * self._used >= 2 * self._mask:
             self._rebuild()
-        data, packed = _pack(holding.ident)
+        data, packed = _pack(allocation.ident)
         row = len(self._addrs)
-        self._addrs.append(holding.addr)
+        self._addrs.append(allocation.addr)
         self._flags.append(
-            holding.prefix_len | packed | (_CONTAINER if holding.is_container else 0)
+            allocation.prefix_len | packed | (_CONTAINER if allocation.is_container else 0)
         )
-        if len(self._texts) > _NARROW_MAX and self._offsets.typecode == "I":
+        if len(self._texts) > _OFFSET32_MAX and self._offsets.typecode == "I":
             self._offsets = array("Q", self._offsets)
         self._offsets.append(len(self._texts))
         self._texts += len(data).to_bytes(2, "little")
@@ -195,7 +196,7 @@ class Holdings:
         self._count -= 1
 
     def _rebuild(self) -> None:
-        """Build both hash tables again, with room and without deleted slots.
+        """Rebuild both hash tables, with spare capacity and without tombstones.
 
         Deleted rows are removed if they are more than half of all.
         """
@@ -224,6 +225,6 @@ class Holdings:
         self._texts, self._offsets = texts, offsets
 
 
-def cidr_of(holding: Holding) -> Cidr:
-    """Return the address with the prefix length that its holder uses."""
-    return Cidr(holding.addr, holding.prefix_len)
+def cidr_of(allocation: Holding) -> Cidr:
+    """Return an allocation's address with its prefix length."""
+    return Cidr(allocation.addr, allocation.prefix_len)

@@ -1,0 +1,201 @@
+"""Requests for space between peers, and donations.
+
+Only one request per subnet is in flight, to one peer, until it responds or the request times out.
+So a burst of allocations does not fragment the ring. A requesting peer gets at most half of the
+free addresses and is rate-limited: a peer that requests in a loop would take all of our space.
+
+Source of truth: docs/protocol/addresses.md#donation, docs/protocol/addresses.md#refusals.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+import msgspec
+
+from weftnet.base.names import PeerName
+from weftnet.ipam import wire
+from weftnet.ipam.address import Range
+from weftnet.ipam.allocator.context import Context
+
+#: The timeout of a request, and the time for which a peer that denied one is skipped.
+REQUEST_TIMEOUT_S: Final = 5.0
+#: The rate limit per peer: the burst size, and the seconds to refill one request.
+BURST: Final = 64
+BURST_SINGLE: Final = 1024
+REFILL_S: Final = 0.5
+REFILL_SINGLE_S: Final = 0.02
+#: The minimum interval between log lines saying that no peer has free addresses.
+LOG_INTERVAL_S: Final = 60.0
+
+
+class _SpaceRequest(msgspec.Struct):
+    peer: int
+    until: float
+
+
+class Donations:
+    """This node's requests for space, and its responses to those of other peers."""
+
+    def __init__(self, context: Context, counters: Counter[str]) -> None:
+        self._context = context
+        self._counters = counters
+        self._requests: dict[Range, _SpaceRequest] = {}
+        self._refused: dict[tuple[Range, int], float] = {}
+        #: Address → the owner that denied our claim for it.
+        self.denied: dict[int, int] = {}
+        self._buckets: dict[tuple[int, bool], float] = {}
+        self._logged_no_donor: dict[Range, float] = {}
+
+    # --- requesting ------------------------------------------------------------------------------
+
+    def request_space(self, where: Range, now: float) -> None:
+        """Request free addresses inside ``where`` from a peer, unless a request is in flight."""
+        if self._in_flight(where, now):
+            return
+        context = self._context
+        for peer in context.state.ring.donors(where, context.rng.random):
+            if context.peers.reachable(peer) and self._refused.get((where, peer), 0.0) <= now:
+                self._send_request(where, peer, now)
+                return
+        if self._logged_no_donor.get(where, 0.0) <= now:
+            self._logged_no_donor[where] = now + LOG_INTERVAL_S
+            text = f"no reachable peer has free addresses in {where.as_cidr_text()}"
+            context.out.notice(text, warning=True)
+
+    def request_address(self, addr: int, owner: int, now: float) -> bool:
+        """Request one address from its owner if necessary; return False if it is unreachable."""
+        where = Range(addr, addr + 1)
+        if self._in_flight(where, now):
+            return True
+        if not self._context.peers.reachable(owner):
+            return False
+        self._send_request(where, owner, now)
+        return True
+
+    def inquire(self, peer: int) -> None:
+        """Request a peer's ring."""
+        peers = self._context.peers
+        data = wire.encode_inquiry(
+            self._context.options.unix_now, {peers.peer: peers.nick(peers.peer)}
+        )
+        self._context.out.send(PeerName.from_int(peer), data)
+
+    def _in_flight(self, where: Range, now: float) -> bool:
+        request = self._requests.get(where)
+        return request is not None and request.until > now
+
+    def _send_request(self, where: Range, peer: int, now: float) -> None:
+        self._requests[where] = _SpaceRequest(peer, now + REQUEST_TIMEOUT_S)
+        self._context.out.send(PeerName.from_int(peer), wire.encode_space_request(where))
+
+    def send_failed(self, peer: int, now: float) -> None:
+        """Abandon the requests to an unreachable peer, so that another peer is tried."""
+        for where, request in list(self._requests.items()):
+            if request.peer == peer:
+                del self._requests[where]
+                self._refused[where, peer] = now + REQUEST_TIMEOUT_S
+
+    def drop_requests(self) -> None:
+        """Drop all requests: their messages were rolled back before they were sent."""
+        self._requests.clear()
+
+    def gained(self, ranges: list[Range]) -> None:
+        """Complete the requests for addresses inside ``ranges``, which have been granted."""
+        for where in list(self._requests):
+            if any(where.overlaps(one) for one in ranges):
+                del self._requests[where]
+
+    def expire(self, now: float) -> None:
+        """Expire old requests, denials and rate limits."""
+        self._requests = {
+            where: request for where, request in self._requests.items() if request.until > now
+        }
+        self._refused = {key: until for key, until in self._refused.items() if until > now}
+        self._buckets = {key: full for key, full in self._buckets.items() if full > now}
+        self._logged_no_donor = {
+            w: until for w, until in self._logged_no_donor.items() if until > now
+        }
+        self.denied = {a: p for a, p in self.denied.items() if a in self._context.state.unconfirmed}
+
+    def on_denied(self, source: int, where: Range, now: float) -> bool:
+        """Handle a denial from ``source``; return whether it denies a single address.
+
+        A response to a request that was not sent to ``source`` is ignored. Weave Net instead fails
+        every claim inside the range, even claims that wait for other owners.
+        """
+        request = self._requests.get(where)
+        if request is None or request.peer != source:
+            return False
+        del self._requests[where]
+        self._refused[where, source] = now + REQUEST_TIMEOUT_S
+        if where.size == 1 and where.start in self._context.state.unconfirmed:
+            self.denied[where.start] = source
+        return where.size == 1
+
+    # --- donating --------------------------------------------------------------------------------
+
+    def on_request(self, source: int, where: Range, now: float) -> None:
+        """Serve a peer's request for free addresses.
+
+        This also works after this node has left: the peer may not know yet which peer got our
+        space, or space may have been donated to us while our last message was in flight.
+        """
+        context = self._context
+        state, out = context.state, context.out
+        if source == state.peer:
+            return
+        if not state.ring:
+            if where.size == 1:
+                # the peer most likely uses the address: it must not be allocated here before this
+                # request is served
+                context.hold_down.postpone(source, where)
+            return
+        name = PeerName.from_int(source)
+        universe = state.universe
+        wanted = Range(max(where.start, universe.start), min(where.end, universe.end))
+        chunk = None
+        if wanted.start < wanted.end:
+            if wanted.size == 1 and state.ring.owner(wanted.start) == source:
+                out.send_state(name)  # a duplicate request
+                return
+            if self._within_rate(source, wanted.size == 1, now):
+                chunk = self._chunk_for(source, wanted)
+            if chunk is None and context.hold_down.covers(wanted):
+                context.hold_down.postpone(source, where)
+                return
+        if chunk is None:
+            out.send(name, wire.encode_denial(where))
+        else:
+            state.grant(chunk, source)
+            out.broadcast()
+        out.send_state(name)
+
+    def _chunk_for(self, source: int, wanted: Range) -> Range | None:
+        """Return the range to donate to a peer, or None.
+
+        A single address that the peer already uses, and no other peer does, is donated although it
+        is withheld, unless it is held down.
+        """
+        context = self._context
+        users = context.outside.users(wanted.start) if wanted.size == 1 else []
+        if users == [source] and not context.hold_down.covers(wanted):
+            return wanted if context.state.space.is_free(wanted.start) else None
+        return context.state.chunk_for(source, wanted)
+
+    def _within_rate(self, source: int, single: bool, now: float) -> bool:
+        """Return whether a peer's request is within its rate limit, and count it.
+
+        Each peer has a token bucket, stored as the time at which it is full again. All unreachable
+        peers share one bucket, so a host that invents names gains nothing and cannot exhaust our
+        memory. Legitimate peers are unreachable only briefly, while they connect.
+        """
+        key = (source if self._context.peers.reachable(source) else 0, single)
+        burst, refill = (BURST_SINGLE, REFILL_SINGLE_S) if single else (BURST, REFILL_S)
+        full_at = max(self._buckets.get(key, now), now)
+        if full_at - now > (burst - 1) * refill:
+            self._counters["space requests beyond the rate"] += 1
+            return False
+        self._buckets[key] = full_at + refill
+        return True
