@@ -4,7 +4,7 @@ Only one request per subnet is in flight, to one peer, until it responds or the 
 So a burst of allocations does not fragment the ring. A requesting peer gets at most half of the
 free addresses and is rate-limited: a peer that requests in a loop would take all of our space.
 
-Source of truth: docs/protocol/addresses.md#donation, docs/protocol/addresses.md#refusals.
+Source of truth: docs/protocol/addresses.md#donation, docs/protocol/addresses.md#denials.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A ring that takes addresses in use here from this node is accepted: the peer that changed the ring
 last knows more than an old state file does. The containers keep their addresses, which are claimed
-from the new owners one by one. Weave Net refuses such a ring, and with it the peer, for ever.
+from the new owners one by one. Weave Net refuses such a ring, and with it the peer, forever.
 
 Source of truth: docs/protocol/addresses.md#reactions, docs/protocol/addresses.md#merging-rings.
 """

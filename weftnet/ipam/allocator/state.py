@@ -6,7 +6,7 @@ be undone.
 An address that is in use here although the ring assigns it to another peer, or to nobody yet, is
 *unconfirmed*. Either it was granted on this host before its owner could be contacted, or another
 peer became its owner while it was in use. It becomes a normal allocation as soon as it is ours.
-Weave Net refuses the whole ring in the second case, for ever, and drops the claim in the first.
+Weave Net refuses the whole ring in the second case, forever, and drops the claim in the first.
 
 Source of truth: docs/protocol/addresses.md#free-and-used-addresses.
 """
