@@ -1,6 +1,6 @@
 """Figures of the allocator's core, printed by ``python -m bench.ipam.core [--quick]`` as JSON.
 
-- ``full_range_core_s``, ``full_range_rss_mb``: one peer gives out every address of 10.32.0.0/12, in
+- ``full_range_core_s``, ``full_range_rss_mb``: one peer allocates every address of 10.32.0.0/12, in
   batches of 64 requests with container IDs of 64 hex digits, without a store. Memory is the growth
   of the process.
 - ``allocate_us``, ``free_us``: single requests, in a space full of holes.
@@ -46,7 +46,7 @@ def allocator(universe: Cidr = UNIVERSE) -> Allocator:
 
 
 def _commit(core: Allocator) -> int:
-    """Commit changes as if the store took no time; return the number of successful answers."""
+    """Commit changes as if the store took no time; return the number of successful requests."""
     if core.take_change() is not None:
         core.committed()
     return sum(isinstance(event, Answered) and event.error is None for event in core.take_events())
@@ -56,14 +56,14 @@ def full_range(universe: Cidr = UNIVERSE) -> dict[str, float]:
     """Measure the allocation of a whole range."""
     before_mb = usage.rss_mb(os.getpid())
     core = allocator(universe)
-    count, answered = universe.size - 2, 0
+    count, granted = universe.size - 2, 0
     start = time.process_time()
     for first in range(0, count, BATCH):
         for request in range(first, min(first + BATCH, count)):
             core.allocate(request, f"{request:064x}", None, 0.0, is_container=True)
-        answered += _commit(core)
+        granted += _commit(core)
     used = time.process_time() - start
-    assert answered == count
+    assert granted == count
     grown_mb = usage.rss_peak_mb(os.getpid()) - before_mb
     return {
         "full_range_core_s": round(used, 2),

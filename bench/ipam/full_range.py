@@ -1,7 +1,7 @@
-"""The allocation of every address of a /12 by one peer: ``python -m bench.ipam.full_range FOLDER``.
+"""Allocation of every address of a /12 by one peer: ``python -m bench.ipam.full_range DIR``.
 
-Many callers use the same service as control, with a state file in FOLDER. The program prints one
-JSON object. It runs as a separate process, so that its peak memory belongs to this work alone.
+Many callers use the same service as control, with a state file in DIR. The program prints one JSON
+object. It runs as a separate process, so that its peak memory belongs to this work alone.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ async def allocate_all(store: StateStore, range_text: str = DEFAULT_RANGE) -> Fu
     """Allocate addresses until none is left.
 
     Raises:
-        AssertionError: an address was given out twice, or never.
+        AssertionError: an address was allocated twice, or never.
     """
     settings = parse_ipam(range_text, "", "consensus=1")
     assert settings is not None
@@ -67,7 +67,7 @@ async def allocate_all(store: StateStore, range_text: str = DEFAULT_RANGE) -> Fu
             for _ in range(CALLERS):
                 callers.start_soon(call)
         seconds = time.perf_counter() - start
-        assert all(seen), "an address was never handed out"
+        assert all(seen), "an address was never allocated"
         try:
             await service.allocate("one too many", timeout_s=0.01)
         except NoAddressError:

@@ -59,23 +59,23 @@ class IpamResult(msgspec.Struct):
 
 
 def run(build: Path, rounds: int = 5, seconds: float = 2.0, *, full: bool = True) -> IpamResult:
-    """Run the whole benchmark, with state files in a temporary folder of ``build``.
+    """Run the whole benchmark, with state files in a temporary directory of ``build``.
 
     Raises:
         WeftError: something could not be measured.
     """
     tool = build_tool("http_load", build)
-    with tempfile.TemporaryDirectory(dir=build) as folder:
+    with tempfile.TemporaryDirectory(dir=build) as directory:
         result = IpamResult([], {callers: [] for callers in CALLERS}, 0.0, _merging())
-        with _control(Path(folder)) as (process, api):
+        with _control(Path(directory)) as (process, api):
             for number in range(rounds):
-                result.disk.append(measure_disk(Path(folder), seconds / 2))
+                result.disk.append(measure_disk(Path(directory), seconds / 2))
                 for callers in CALLERS:
                     name = f"/ip/round{number}-{callers}-"
                     result.loads[callers].append(_load(tool, api, callers, seconds, name))
             result.control_rss_mb = usage.rss_peak_mb(process.pid)
         if full:
-            result.full_range = _full_range(Path(folder))
+            result.full_range = _full_range(Path(directory))
     return result
 
 
@@ -94,8 +94,8 @@ def _merging() -> Merging:
     return msgspec.json.decode(_output(command, 120), type=Merging)
 
 
-def _full_range(folder: Path) -> FullRange:
-    command = [sys.executable, "-P", "-m", "bench.ipam.full_range", str(folder)]
+def _full_range(directory: Path) -> FullRange:
+    command = [sys.executable, "-P", "-m", "bench.ipam.full_range", str(directory)]
     found = msgspec.json.decode(_output(command, 600), type=FullRange)
     print(f"  a whole /12: {found.seconds:.1f} s, {found.rss_mb:.0f} MB", flush=True)
     return found
@@ -118,13 +118,13 @@ def _output(command: list[str], timeout_s: float) -> bytes:
 
 
 @contextmanager
-def _control(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
+def _control(directory: Path) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
     """Run a control process that is alone in its mesh and has its ring."""
-    api = folder / "api.sock"
+    api = directory / "api.sock"
     command = [sys.executable, "-P", "-m", "weftnet.cli", "control", "--nickname", "bench"]
-    command += ["--db-prefix", f"{folder}/weft-", "--ipalloc-init", "consensus=1"]
+    command += ["--db-prefix", f"{directory}/weft-", "--ipalloc-init", "consensus=1"]
     command += ["--host", _HOST, "--port", str(_free_port()), "--http-addr", str(api)]
-    command += ["--control-socket", str(folder / "router.sock"), "--log-level", "warning"]
+    command += ["--control-socket", str(directory / "router.sock"), "--log-level", "warning"]
     command += [
         "--no-packet-filter",
         "--weave-bridge",
@@ -162,7 +162,7 @@ def _prime(process: subprocess.Popen[bytes], api: Path) -> None:
                 time.sleep(0.05)
             else:
                 return
-    raise WeftError("control did not answer in time")
+    raise WeftError("control did not respond in time")
 
 
 def _free_port() -> int:

@@ -42,7 +42,7 @@ class Collection:
         self.revision += 1
 
     def serve(self, request: Request) -> Response:
-        """Answer a list or a watch."""
+        """Serve a list or a watch."""
         query = request.query_params
         if query.get("watch") == "true":
             stream = self._stream(int(query["resourceVersion"]), self.generation)

@@ -1,7 +1,7 @@
-"""An API server as small as can be: Nodes, one ConfigMap, Events, watches; and its faults.
+"""A minimal API server: Nodes, one ConfigMap, Events and watches, with fault injection.
 
 It speaks HTTPS with a certificate of its own, on a socket that the caller has opened, which may be
-in another network namespace. It runs in a thread; all methods are for the test's.
+in another network namespace. It runs in a thread; all methods are for the test's thread.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class _Server(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         await super().shutdown(sockets)
-        # uvicorn does not know of connections that were just accepted, or are not through with TLS
+        # uvicorn does not know of connections that were just accepted, or have not finished the TLS
+        # handshake
         loop: Any = asyncio.get_running_loop()
         for _ in range(3):
             await asyncio.sleep(_POLL_S)
@@ -84,7 +85,7 @@ class ApiServer:
         self.collections = {
             path: Collection() for path in (PODS, NAMESPACES, POLICIES, CLUSTER_POLICIES)
         }
-        #: Answer everything with this status, or nothing at all.
+        #: Respond to everything with this status, or not at all.
         self.refuses = 0
         self.is_silent = False
         self.bookmarks_s = 0.5
@@ -187,7 +188,7 @@ class ApiServer:
             self._change(kind, self.nodes[name])
 
     def beat(self, name: str) -> None:
-        """Change a Node as its kubelet does all the time: nothing that matters."""
+        """Update a Node as its kubelet's heartbeat does, in fields that do not matter."""
         with self._lock:
             self.nodes[name]["metadata"]["annotations"] = {"beat": str(self.revision)}
             self._change("MODIFIED", self.nodes[name])
@@ -204,19 +205,19 @@ class ApiServer:
             return next((str(one["status"]) for one in found if one["type"] == kind), "")
 
     def forget_changes(self) -> None:
-        """Forget what was, as a server does after some minutes."""
+        """Compact the history of changes, as a server does after some minutes."""
         with self._lock:
             self.oldest = self.revision + 1
             self._changes.clear()
 
     def cut(self) -> None:
-        """End all watches without a word."""
+        """Abort all watches without an error event."""
         self._generation += 1
         for each in self.collections.values():
             each.generation += 1
 
     def restore(self, nodes: dict[str, Object], revision: int) -> None:
-        """Begin again from a backup."""
+        """Restart from a backup."""
         with self._lock:
             self.nodes, self.revision = copy.deepcopy(nodes), revision
             self._changes.clear()
@@ -237,12 +238,12 @@ class ApiServer:
     # --- what is served --------------------------------------------------------------------------
 
     async def _check(self, request: Request) -> Response | None:
-        """Refuse what is to be refused."""
+        """Return the injected or the authentication error, if any."""
         self.requests.append((request.method, request.url.path))
         while self.is_silent:  # noqa: ASYNC110  it is another thread's
             await asyncio.sleep(_POLL_S)
         if self.refuses:
-            return _status(self.refuses, "it was told to refuse")
+            return _status(self.refuses, "injected failure")
         if request.headers.get("authorization") != f"Bearer {self.token}":
             return _status(401, "Unauthorized")
         return None

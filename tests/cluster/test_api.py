@@ -1,4 +1,4 @@
-"""The API client and a copy of the nodes against a server over TLS."""
+"""The API client and the Node cache against a server over TLS."""
 
 from __future__ import annotations
 
@@ -37,23 +37,23 @@ def node_cache(server: ApiServer) -> NodeCache:
     return NodeCache(Api(Server.of(server.environ)), "n1", random.Random(1))
 
 
-async def test_refusals_say_why(server: ApiServer) -> None:
+async def test_errors_give_the_reason_and_a_remedy(server: ApiServer) -> None:
     api = Api(Server.of(server.environ))
     server.refuses = 403
-    with pytest.raises(ApiError, match=r"told to refuse \(403\); apply the manifest's") as caught:
+    with pytest.raises(ApiError, match=r"injected failure \(403\); apply the manifest's") as caught:
         await api.request("GET", "/api/v1/nodes")
     assert caught.value.status == 403
 
 
-async def test_no_answer(server: ApiServer) -> None:
+async def test_request_times_out(server: ApiServer) -> None:
     api = Api(Server.of(server.environ))
     server.is_silent = True
-    with pytest.raises(ApiError, match=r"no answer in 0\.3 s"):
+    with pytest.raises(ApiError, match=r"no response in 0\.3 s"):
         await api.request("GET", "/api/v1/nodes", timeout_s=0.3)
     server.is_silent = False
 
 
-async def test_nobody_there(tmp_path: Path) -> None:
+async def test_connection_refused(tmp_path: Path) -> None:
     with ApiServer(tmp_path, listen()) as gone:
         environ = gone.environ
     with pytest.raises(ApiError, match="API server 127") as caught:
@@ -81,7 +81,7 @@ def test_not_in_a_pod(environ: dict[str, str], message: str) -> None:
         Server.of(environ)
 
 
-async def test_the_copy_follows_and_outlives_the_server(server: ApiServer) -> None:
+async def test_cache_tracks_changes_and_survives_an_outage(server: ApiServer) -> None:
     for number in range(1, 251):
         server.add_node(f"n{number}", f"192.0.2.{number}")
     copy = node_cache(server)
@@ -96,7 +96,7 @@ async def test_the_copy_follows_and_outlives_the_server(server: ApiServer) -> No
         await until(lambda: copy.nodes["n8"].address == "192.0.2.250", "a change")
         server.cut()
         server.add_node("n300")
-        await until(lambda: "n300" in copy.nodes, "what came after a cut")
+        await until(lambda: "n300" in copy.nodes, "a change after the watch was aborted")
         server.refuses = 500
         server.cut()
         await until(lambda: "(500)" in copy.problem(), "the problem is named")
@@ -134,7 +134,7 @@ async def test_a_server_restored_from_a_backup(server: ApiServer) -> None:
         tasks.cancel_scope.cancel()
 
 
-async def test_the_wrong_name_is_named(server: ApiServer) -> None:
+async def test_wrong_node_name_is_reported(server: ApiServer) -> None:
     server.add_node("n2")
     copy = node_cache(server)
     async with anyio.create_task_group() as tasks:

@@ -1,4 +1,4 @@
-"""Division of the range and take-over of addresses, by the ConfigMap and the nodes."""
+"""Seeding the ring and taking over addresses, decided from the ConfigMap and the Nodes."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def step(
     return one.next_step(shared.peer_list, here, now, knows_division=at.get("knows", False))
 
 
-def test_the_first_to_write_divides() -> None:
+def test_first_writer_seeds() -> None:
     here, shared = nodes("n1", "n2"), Map()
     one, other = Planner(A, "n1"), Planner(B, "n2")
     shared.write(step(one, shared, here))
@@ -73,7 +73,7 @@ def test_the_first_to_write_divides() -> None:
         "also after a crash in between"
     )
     shared.write(step(other, shared, here))
-    assert step(other, shared, here) is None, "it waits for the division"
+    assert step(other, shared, here) is None, "it waits for the ring"
     again = Planner(A, "n1")
     assert step(again, shared, here) is None, "the other may know what it has lost"
     assert again.wait_s(0, 60) == GONE_S
@@ -85,27 +85,27 @@ def test_the_first_to_write_divides() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_many_start_at_once_and_one_divides(seed: int) -> None:
+def test_one_of_many_simultaneous_nodes_seeds(seed: int) -> None:
     """Every write is based on what was read; the server refuses those that come second."""
     rng = random.Random(seed)
     names = [f"n{number}" for number in range(6)]
     here, shared = nodes(*names), Map()
     peers = [Planner(f"ce:00:00:00:00:{number:02x}", name) for number, name in enumerate(names)]
     read = {one: (shared.version, step(one, shared, here)) for one in peers}
-    dividers = set()
+    seeders = set()
     for _ in range(400):
         one = rng.choice(peers)
         version, wanted = read[one]
         if isinstance(wanted, SeedRing):
-            dividers.add(one)
+            seeders.add(one)
         elif wanted is not None and version == shared.version:
             shared.write(wanted)
-        read[one] = (shared.version, step(one, shared, here, knows=one in dividers))
-    assert len(dividers) == 1
+        read[one] = (shared.version, step(one, shared, here, knows=one in seeders))
+    assert len(seeders) == 1
     assert len(shared.peer_list.entries) == 6
 
 
-def test_the_name_of_who_knows_outlives_its_node() -> None:
+def test_seed_annotation_passes_to_a_peer_with_the_ring() -> None:
     shared, before = Map(), nodes("n1", "n2")
     one, other, new = Planner(A, "n1"), Planner(B, "n2"), Planner(C, "n3")
     shared.write(step(one, shared, before))
@@ -119,7 +119,7 @@ def test_the_name_of_who_knows_outlives_its_node() -> None:
     assert step(new, shared, after, 60 + UNKNOWN_S) != SeedRing()
 
 
-def test_somebody_divides_if_nobody_knows() -> None:
+def test_a_peer_seeds_if_none_has_a_ring() -> None:
     shared = Map()
     shared.write(step(Planner(A, "n1"), shared, nodes("n1", "n2", "n3")))
     left = nodes("n2", "n3")
@@ -134,7 +134,7 @@ def test_somebody_divides_if_nobody_knows() -> None:
     assert isinstance(step(two, shared, left, later + UNKNOWN_S), SeedRing)
 
 
-def test_beside_weave_net_nobody_divides() -> None:
+def test_nobody_seeds_beside_weave_net() -> None:
     listed = json.dumps({"Peers": [{"PeerName": A, "NodeName": "n1"}]})
     shared, here, new = Map(**{PEERS: listed}), nodes("n1", "n2"), Planner(B, "n2")
     shared.write(step(new, shared, here))
@@ -142,7 +142,7 @@ def test_beside_weave_net_nobody_divides() -> None:
         assert step(new, shared, here, now) is None
 
 
-def test_who_is_told_how_does_not_ask_the_api() -> None:
+def test_no_seeding_if_ipalloc_init_is_set() -> None:
     shared, here = Map(), nodes("n1")
     one = Planner(A, "n1", divides=False)
     shared.write(step(one, shared, here))
@@ -154,7 +154,7 @@ def test_who_is_told_how_does_not_ask_the_api() -> None:
 
 @pytest.fixture
 def shared() -> Map:
-    """Two nodes that know the division, and a third."""
+    """Two nodes that have the ring, and a third."""
     made, here = Map(), nodes("n1", "n2", "n3")
     for peer, name in ((A, "n1"), (B, "n2"), (C, "n3")):
         made.write(step(Planner(peer, name), made, here, knows=True))
@@ -178,7 +178,7 @@ def test_a_removed_node_is_taken_over_by_one(shared: Map) -> None:
     assert not shared.peer_list.locks
 
 
-def test_who_removes_may_be_removed(shared: Map) -> None:
+def test_lock_of_a_removed_peer_is_taken_over(shared: Map) -> None:
     left = nodes("n1")
     one = Planner(A, "n1")
     shared.write(Write(shared.peer_list.lock(C, B)))
@@ -192,7 +192,7 @@ def test_who_removes_may_be_removed(shared: Map) -> None:
     assert not shared.peer_list.locks
 
 
-def test_a_node_replaced_under_its_name_is_another(shared: Map) -> None:
+def test_recreated_node_is_distinguished_by_uid(shared: Map) -> None:
     here = nodes("n1", "n2", n3="u-new")
     one = Planner(A, "n1")
     step(one, shared, here, knows=True)
@@ -212,7 +212,7 @@ def test_an_earlier_peer_of_this_host(shared: Map) -> None:
     assert found.entry.peer == C
 
 
-def test_a_peer_that_can_be_reached_is_left_alone(shared: Map) -> None:
+def test_reachable_peer_is_not_taken_over(shared: Map) -> None:
     left, one = nodes("n1", "n2"), Planner(A, "n1")
     step(one, shared, left, knows=True)
     shared.write(step(one, shared, left, GONE_S, knows=True))
@@ -221,7 +221,7 @@ def test_a_peer_that_can_be_reached_is_left_alone(shared: Map) -> None:
     assert isinstance(step(one, shared, left, GONE_S + RETRY_TAKE_OVER_S, knows=True), Write)
 
 
-def test_a_list_without_this_node_is_not_believed(shared: Map) -> None:
+def test_node_list_without_this_node_is_ignored(shared: Map) -> None:
     one = Planner(A, "n1")
     assert step(one, shared, {}, knows=True) is None
     assert step(one, shared, nodes("other"), 10 * GONE_S, knows=True) is None

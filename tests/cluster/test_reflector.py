@@ -1,4 +1,4 @@
-"""The copy of a collection: pages, changes, versions, and what it asks after each failure."""
+"""The reflector: pages, events, versions, and its next request after each failure."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def watched(copy: Reflector[ClusterNode]) -> Reflector[ClusterNode]:
     return copy
 
 
-def test_pages_count_when_all_are_there(copy: Reflector[ClusterNode]) -> None:
+def test_list_is_applied_after_its_last_page(copy: Reflector[ClusterNode]) -> None:
     assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
     assert not copy.page(page(10, "a", token="next"), 0)
     assert copy.items == {}
@@ -52,7 +52,7 @@ def test_pages_count_when_all_are_there(copy: Reflector[ClusterNode]) -> None:
     assert request.query["resourceVersion"] == "10"
 
 
-def test_a_token_that_expired_begins_again_in_one_piece(copy: Reflector[ClusterNode]) -> None:
+def test_expired_continue_token_relists_without_pages(copy: Reflector[ClusterNode]) -> None:
     copy.page(page(10, "a", token="next"), 0)
     copy.failed("expired", 410, 0)
     assert copy.wait_s(0) == 0
@@ -83,22 +83,22 @@ def test_a_version_that_is_too_old_costs_one_list(watched: Reflector[ClusterNode
     assert set(watched.items) == {"a", "b"}, "the copy holds meanwhile"
     watched.page(page(30, "a"), 0)
     watched.failed("too old", 410, 0)
-    assert watched.wait_s(0) > 0, "again at once: the server is in trouble"
+    assert watched.wait_s(0) > 0, "again at once: the server is failing"
 
 
-def test_a_server_that_went_back(watched: Reflector[ClusterNode]) -> None:
+def test_lower_resource_version_forces_a_list(watched: Reflector[ClusterNode]) -> None:
     watched.line(change("MODIFIED", node("a", 3)), 0)
     assert not watched.is_watching
     assert not watched.next_request().watch
 
 
-def test_a_watch_that_brings_nothing_is_not_trusted(watched: Reflector[ClusterNode]) -> None:
+def test_empty_watch_forces_a_list(watched: Reflector[ClusterNode]) -> None:
     watched.ended(400)
     assert not watched.next_request().watch
     assert watched.wait_s(400) == 0
 
 
-def test_a_watch_that_ends_at_once_is_not_hammered(copy: Reflector[ClusterNode]) -> None:
+def test_watch_that_ends_at_once_backs_off(copy: Reflector[ClusterNode]) -> None:
     waits = []
     for _ in range(8):
         copy.page(page(10, "a"), 0)
@@ -122,15 +122,15 @@ def test_failures_of_the_server_keep_the_version(
 @pytest.mark.parametrize(
     "line", [b"", b"{", b"[]", b'{"type":"ADDED"}', b'{"type":"ADDED","object":{}}', b"\xff"]
 )
-def test_what_is_no_change_means_a_list(watched: Reflector[ClusterNode], line: bytes) -> None:
+def test_malformed_event_forces_a_list(watched: Reflector[ClusterNode], line: bytes) -> None:
     watched.line(line, 0)
-    assert "cannot be read" in watched.problem
+    assert "cannot be parsed" in watched.problem
     assert not watched.next_request().watch
     assert set(watched.items) == {"a", "b"}
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b'{"metadata":{}}', b'{"items":3}', b"<html>"])
-def test_what_is_no_list(copy: Reflector[ClusterNode], body: bytes) -> None:
+def test_malformed_list(copy: Reflector[ClusterNode], body: bytes) -> None:
     assert not copy.page(body, 0)
     assert copy.problem
     assert copy.wait_s(0) > 0
@@ -158,8 +158,8 @@ def test_addresses_of_peers() -> None:
 
 
 @pytest.mark.parametrize("count", [2, 65, 66, 1000])
-def test_a_large_cluster_holds_together(count: int) -> None:
-    """Also with every second node down, all others are joined by those that they dial."""
+def test_large_cluster_stays_connected(count: int) -> None:
+    """With every second node down, the others stay connected through their targets."""
     nodes = [
         ClusterNode(f"n{at:04}", str(at), f"10.0.{at // 250}.{at % 250}", None)
         for at in range(count)

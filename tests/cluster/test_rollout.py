@@ -41,9 +41,9 @@ def reason(*pods: dict[str, Any]) -> str:
         pytest.param([pod("a", 1, ends=9), pod("a", 2)], "", id="a dead node"),
     ],
 )
-def test_in_an_update(others: list[dict[str, Any]], expected: str) -> None:
+def test_new_pod_waits_during_an_update(others: list[dict[str, Any]], expected: str) -> None:
     assert reason(pod("here", 2), pod("here", 1), *others) == expected
 
 
-def test_a_container_that_comes_back_waits_for_nobody() -> None:
+def test_restarted_container_does_not_wait() -> None:
     assert reason(pod("here", 2), pod("a", 2, **FAILS)) == ""

@@ -1,4 +1,4 @@
-"""A node's part in the cluster against a server with faults; the node itself is a few lines."""
+"""The cluster service against an API server with faults, with a fake local node."""
 
 from __future__ import annotations
 
@@ -81,11 +81,11 @@ async def part(
         tasks.cancel_scope.cancel()
 
 
-async def test_peers_condition_and_division(server: ApiServer) -> None:
+async def test_peers_condition_and_ring(server: ApiServer) -> None:
     node = FakeNode()
     async with part(server, node):
         await until(lambda: node.peers == ["192.0.2.2", "192.0.2.3"], "peers")
-        await until(lambda: node.is_divided, "the only one divides")
+        await until(lambda: node.is_divided, "the only node seeds the ring")
         await until(lambda: server.condition("n1") == "False", "the network is said to work")
         server.add_node(
             "n1", "192.0.2.1", conditions=[{"type": "NetworkUnavailable", "status": "True"}]
@@ -103,12 +103,12 @@ async def test_peers_condition_and_division(server: ApiServer) -> None:
     }, "what the manifest has to allow"
 
 
-async def test_two_start_and_one_divides(server: ApiServer) -> None:
+async def test_only_one_of_two_nodes_seeds(server: ApiServer) -> None:
     one, other = FakeNode(), FakeNode(OTHER)
     async with part(server, one), part(server, other, "n2"):
         await until(lambda: OTHER in str(server.annotations()), "both are listed")
         await until(lambda: OWN in str(server.annotations()), "both are listed")
-        await until(lambda: one.is_divided or other.is_divided, "a division")
+        await until(lambda: one.is_divided or other.is_divided, "a ring")
         await anyio.sleep(0.5)
     assert one.is_divided != other.is_divided
 
@@ -124,7 +124,7 @@ async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
         await until(lambda: OWN in str(server.annotations()), "it is listed")
         server.refuses = 500
         server.cut()
-        await until(lambda: "(500)" in made.problem(), "the problem is told")
+        await until(lambda: "(500)" in made.problem(), "the problem is reported")
         server.delete_node("n2")
         server.forget_changes()
         await anyio.sleep(0.3)
@@ -138,7 +138,7 @@ async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
     assert event["involvedObject"]["uid"] == "uid-of-n1"
 
 
-async def test_a_removed_node_that_can_be_reached_keeps_its_addresses(server: ApiServer) -> None:
+async def test_reachable_removed_node_keeps_its_addresses(server: ApiServer) -> None:
     one, other = FakeNode(), FakeNode(OTHER)
     async with part(server, other, "n2"):
         await until(lambda: OTHER in str(server.annotations()), "it is listed")
@@ -159,7 +159,7 @@ async def test_a_removed_node_that_can_be_reached_keeps_its_addresses(server: Ap
 _MAP = "/api/v1/namespaces/kube-system/configmaps/weave-net"
 
 
-async def test_peers_that_the_user_named_stay(server: ApiServer) -> None:
+async def test_configured_peers_stay(server: ApiServer) -> None:
     node = FakeNode()
     async with part(server, node, follows=False):
         await until(lambda: node.is_divided, "the rest goes on")

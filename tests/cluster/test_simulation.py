@@ -1,7 +1,7 @@
-"""Lives of clusters: nodes come, go, restart and lose their state, and the server is away.
+"""Simulated clusters: nodes join, leave, restart and lose their state, and the API server fails.
 
-Whatever happens, the range is divided only while no living node knows a division, nobody alive is
-taken over, and in the end nobody gone is left in the list.
+Whatever happens, a ring is seeded only while no live node has one, no live peer is taken over, and
+in the end no removed peer is left in the list.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Life:
             self.uids[old.name] = f"uid{self.count}"
 
     def step(self, one: Peer) -> None:
-        """Carry out what was decided, perhaps long ago, and decide again."""
+        """Execute what was decided, perhaps long ago, and decide again."""
         match one.step:
             case Write() if one.seen == self.shared.version:
                 self.shared.write(one.step)
@@ -88,11 +88,11 @@ class Life:
             self.shared.peer_list, nodes(**self.uids), self.now, knows_division=one.knows
         )
         if isinstance(one.step, SeedRing):  # which takes no time
-            assert not any(each.knows for each in self.peers), "a second division"
+            assert not any(each.knows for each in self.peers), "a second ring"
             one.knows = True
 
     def gossip(self) -> None:
-        """Tell all peers about the division if one of them knows it."""
+        """Give all peers the ring if one of them has it."""
         if any(one.knows for one in self.peers):
             for one in self.peers:
                 one.knows = True
@@ -105,14 +105,14 @@ class Life:
             if events and self.rng.random() < 0.15:
                 what = [self.join, *([self.leave, self.restart] if len(self.peers) > 1 else [])]
                 self.rng.choice(what)()
-            is_away = events and self.rng.random() < 0.3
-            for _ in range(0 if is_away else 4 * len(self.peers)):
+            is_down = events and self.rng.random() < 0.3
+            for _ in range(0 if is_down else 4 * len(self.peers)):
                 self.step(self.rng.choice(self.peers))
             self.gossip()
 
 
 @pytest.mark.parametrize("seed", range(LIVES))
-def test_one_division_and_nobody_left(seed: int) -> None:
+def test_one_ring_and_no_stale_peer(seed: int) -> None:
     life = Life(seed)
     for _ in range(life.rng.randint(1, 4)):
         life.join()

@@ -34,7 +34,7 @@ class Host:
         self.name = name_of(number)
         self.options = options
         self.store = MemoryStore()
-        self.answers: dict[int, Answered] = {}
+        self.results: dict[int, Answered] = {}
         self.notices: list[str] = []
         self.sent: list[Event] = []
         self.changes: list[Change] = []
@@ -55,30 +55,30 @@ class Host:
         self.cluster.settle()
 
     def ask(self, kind: str, *arguments: Any, **options: Any) -> Answered | None:
-        """A request; its answer if it was given at once."""
+        """Make a request; return its result if it completes at once."""
         request = next(self.cluster.requests)
         getattr(self.core, kind)(request, *arguments, self.cluster.now, **options)
         self.cluster.settle()
-        return self.answers.get(request)
+        return self.results.get(request)
 
     def leave(self) -> str:
-        """It is reset: the answer, after some time."""
+        """Reset the host; return the result, after some time."""
         self.ask("shutdown")
         request = self.last()
         self.cluster.pass_time(LEAVING_S)
-        return said(self.answers[request])
+        return text_of(self.results[request])
 
     def last(self) -> int:
         """The number of the last request."""
         return self.cluster.last_request
 
     def allocate(self, ident: str, subnet: str | None = None, **options: Any) -> str:
-        """An address's text, the error's, or "" while pending."""
+        """Allocate; return the address or the error as text, or "" while pending."""
         cidr = None if subnet is None else Cidr.parse_subnet(subnet)
-        return said(self.ask("allocate", ident, cidr, **options))
+        return text_of(self.ask("allocate", ident, cidr, **options))
 
     def claim(self, ident: str, cidr: str, **options: Any) -> str:
-        return said(self.ask("claim", ident, Cidr.parse(cidr), **options))
+        return text_of(self.ask("claim", ident, Cidr.parse(cidr), **options))
 
     def step(self) -> list[Event]:
         change = self.core.take_change()
@@ -89,7 +89,7 @@ class Host:
         return self.core.take_events()
 
 
-def said(answer: Answered | None) -> str:
+def text_of(answer: Answered | None) -> str:
     if answer is None:
         return ""
     if answer.error is not None:
@@ -98,7 +98,7 @@ def said(answer: Answered | None) -> str:
 
 
 class Cluster:
-    """Hosts, all connected unless ``cut``."""
+    """Hosts, all connected unless ``disconnected``."""
 
     def __init__(self, count: int, universe: str = "10.32.0.0/26", **options: Any) -> None:
         self.universe = Cidr.parse(universe)
@@ -106,9 +106,9 @@ class Cluster:
         self.uids = 1000
         self.last_request = 0
         self.requests = self._numbers()
-        self.cut: set[int] = set()
+        self.disconnected: set[int] = set()
         #: Deliver lists of addresses outside the range; tests of these do it themselves.
-        self.tells_outside = False
+        self.announces_outside = False
         self.queue: deque[tuple[Host, Host, str, bytes]] = deque()
         self.messages: list[tuple[int, int, str]] = []
         options.setdefault("expected", count)
@@ -126,22 +126,22 @@ class Cluster:
             yield number
 
     def up(self) -> list[Host]:
-        return [host for host in self.hosts if host.number not in self.cut]
+        return [host for host in self.hosts if host.number not in self.disconnected]
 
     def topology(self) -> None:
         for host in self.hosts:
-            seen = self.up() if host.number not in self.cut else [host]
+            seen = self.up() if host.number not in self.disconnected else [host]
             known = [KnownPeer(one.name, f"host{one.number}", one.uid) for one in seen]
             host.core.set_topology(known, self.now)
             host.core.set_targets(len(self.hosts) - 1, self.now)
 
     def lose(self, *numbers: int) -> None:
-        self.cut = set(numbers)
+        self.disconnected = set(numbers)
         self.topology()
         self.settle()
 
     def settle(self) -> None:
-        """Until nothing is left to do."""
+        """Run until nothing is left to do."""
         busy = True
         while busy:
             busy = False
@@ -164,7 +164,7 @@ class Cluster:
 
     def _act(self, host: Host, event: Event) -> None:
         if isinstance(event, Answered):
-            host.answers[event.request] = event
+            host.results[event.request] = event
         elif isinstance(event, Notice):
             host.notices.append(event.text)
         elif isinstance(event, SendUnicast):
@@ -174,7 +174,7 @@ class Cluster:
                     self.queue.append((host, other, "unicast", event.data))
         elif isinstance(event, TellOutside):
             host.sent.append(event)
-            for other in self.up() if self.tells_outside else ():
+            for other in self.up() if self.announces_outside else ():
                 if other is not host and host in self.up():
                     self.queue.append((host, other, "outside", host.core.outside.encode()))
         elif isinstance(event, Broadcast) and event.source is None:
@@ -184,7 +184,7 @@ class Cluster:
                     self.queue.append((host, other, "broadcast", host.core.encode_state()))
 
     def gossip(self) -> None:
-        """Everybody tells everybody."""
+        """Send every host's state to every other host."""
         for host in self.up():
             for other in self.up():
                 if other is not host:

@@ -54,7 +54,7 @@ def test_bad_addresses(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["::g/64", "1:2:3:4:5:6:7:8:9/24", "::1/129", "fe80::1%eth0/64", "10.0.0.1:80/8", "::/"]
 )
-def test_what_only_looks_like_v6_is_no_cidr(text: str) -> None:
+def test_malformed_ipv6_is_no_cidr(text: str) -> None:
     with pytest.raises(AddressError, match=r"^invalid CIDR address: "):
         Cidr.parse(text)
 
@@ -70,12 +70,12 @@ def test_zeros_may_lead_a_prefix_length() -> None:
         Cidr.parse_subnet("10.0.0.1/024")
 
 
-def test_size_comes_before_bits() -> None:
+def test_size_is_checked_before_host_bits() -> None:
     with pytest.raises(AddressError, match="smaller than minimum"):
         Cidr.parse_subnet("10.0.0.1/31")
 
 
-def test_the_end_of_all_addresses() -> None:
+def test_range_with_the_last_ipv4_address() -> None:
     with pytest.raises(AddressError, match=r"255\.255\.255\.255"):
         parse_universe("255.255.255.0/24")
     assert parse_universe("10.32.0.0/12").size == 1_048_576
@@ -129,7 +129,7 @@ def test_helpers() -> None:
     assert not one.overlaps(two)
     assert str(one) == "0.0.0.0-0.0.0.127"
     assert Range(1, 4).as_cidr_text() == "0.0.0.1-0.0.0.3"
-    assert Range(0, 0).as_cidr_text() == "0.0.0.0/32"  # of a ring that tells no range
+    assert Range(0, 0).as_cidr_text() == "0.0.0.0/32"  # as in a ring without a range
 
 
 @settings(max_examples=300, deadline=None)

@@ -73,7 +73,7 @@ def _messages(stream: bytes) -> list[tuple[int, bytes]]:
 
 
 @pytest.mark.parametrize("case", VECTORS["gossip"], ids=lambda case: case["name"])
-def test_our_definitions_are_theirs(case: dict[str, Any]) -> None:
+def test_type_definitions_match_weave_nets(case: dict[str, Any]) -> None:
     """Byte for byte, but for the numbers of the types."""
     theirs = _messages(bytes.fromhex(case["bytes"]))
     ours = _messages(wire.encode_state(wire.decode_state(bytes.fromhex(case["bytes"]))))
@@ -136,7 +136,7 @@ def _struct_of(*fields: str) -> bytes:
     return kind + gob.message(gob.FIRST_TYPE_ID, gob.encode_fields([b"\1"]))
 
 
-def test_fields_beside_the_known_ones_may_be_all_that_is_sent() -> None:
+def test_unknown_fields_are_skipped() -> None:
     assert wire.decode_state(_struct_of("Future", "Now")) == GossipState()
     assert wire.decode_range(_struct_of("Future", "End")) == Range(0, 0)
 
@@ -153,7 +153,7 @@ def test_an_empty_map_of_claims_is_sent() -> None:
     assert wire.decode_state(wire.encode_state(GossipState(1, {1: "one"}))).paxos is None
 
 
-def test_extremes_survive() -> None:
+def test_extreme_values_round_trip() -> None:
     top = NodeId((1 << 48) - 1, (1 << 64) - 1)
     state = GossipState(
         -5,
@@ -193,7 +193,7 @@ BAD_STATES = {
 
 
 @pytest.mark.parametrize("name", BAD_STATES)
-def test_what_cannot_be_is_refused(name: str) -> None:
+def test_out_of_range_values_are_refused(name: str) -> None:
     with pytest.raises(gob.GobError):
         wire.decode_state(wire.encode_state(BAD_STATES[name]))
 

@@ -1,4 +1,4 @@
-"""Clusters by seeded chance: pods, namespaces and policies of both kinds, and how they change."""
+"""Seeded random clusters: pods, namespaces and policies of both kinds, and how they change."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def test_admin_comes_before_network_policy() -> None:
     assert World(accept + policy("podSelector: {}")).reaching("x/a") == "ya yb yc"
 
 
-def test_pass_leaves_the_rest_of_its_tier_out() -> None:
+def test_pass_skips_the_rest_of_its_tier() -> None:
     first = cluster_policy(f"{X}ingress: [{{action: Pass, {FROM_Y}}}]", "first", priority=1)
     deny = cluster_policy(f"{X}ingress: [{{action: Deny, {FROM_ALL}}}]", "second", priority=2)
     assert World(first + deny).reaching("x/a") == "ya yb yc"
@@ -65,7 +65,7 @@ def test_accepted_egress_still_needs_the_destination() -> None:
     assert World(accept + policy("podSelector: {}")).reaching("x/a") == ""
 
 
-def test_networks_are_everything_in_them() -> None:
+def test_networks_match_every_address_in_them() -> None:
     deny = cluster_policy(f"{X}egress: [{{action: Deny, to: [{{networks: [0.0.0.0/0, '::/0']}}]}}]")
     world = World(deny)
     assert world.reached("x/a") == ""
@@ -93,14 +93,14 @@ def test_protocols() -> None:
     assert world.allows("y/a", "x/a", 0, "ICMP")
 
 
-def test_pods_without_a_namespace_selector_are_those_of_all() -> None:
+def test_missing_namespace_selector_matches_all_namespaces() -> None:
     peers = "[{pods: {podSelector: {matchLabels: {pod: b}}}}]"
     world = World(cluster_policy(f"{X}ingress: [{{action: Deny, from: {peers}}}]"))
     assert world.reaching("x/a") == "xc ya yc za zc"
 
 
-def test_a_pod_is_judged_on_its_way_to_itself() -> None:
-    """By a Service; what it sends to its own address never leaves it."""
+def test_hairpin_traffic_is_filtered() -> None:
+    """This happens through a Service; packets to its own address never leave the pod."""
     world = World(cluster_policy(f"{X}ingress: [{{action: Deny, {FROM_ALL}}}]"))
     assert not world.allows("x/a", "x/a")
 
@@ -118,7 +118,7 @@ def test_a_pod_is_judged_on_its_way_to_itself() -> None:
         ),
     ],
 )
-def test_what_a_later_version_says_fails_closed(rule: object, expected: Reason) -> None:
+def test_unknown_fields_fail_closed(rule: object, expected: Reason) -> None:
     spec = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": [rule]}
     found = read_cluster_policy(json.dumps({"metadata": {"name": "c"}, "spec": spec}).encode())
     assert found.problem.startswith("spec.ingress[0]")
@@ -128,7 +128,7 @@ def test_what_a_later_version_says_fails_closed(rule: object, expected: Reason) 
     assert decision.allowed is (expected is Reason.NO_POLICY)
 
 
-def test_a_specification_of_another_shape() -> None:
+def test_malformed_spec() -> None:
     found = read_cluster_policy(b'{"metadata": {"name": "c"}, "spec": {"tier": 7}}')
     assert (found.name, found.tier, found.rules) == ("c", Tier.ADMIN, {})
     assert "spec.tier" in found.problem

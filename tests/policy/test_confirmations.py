@@ -27,7 +27,7 @@ def test_a_silent_peer_delays_one_pod() -> None:
     missed = awaited.begin([ONE])
     awaited.end(missed)
     assert awaited.is_complete(awaited.begin([ONE]))
-    assert not awaited.confirmed(ONE, missed)  # late, but it lives
+    assert not awaited.confirmed(ONE, missed)  # late, but alive
     assert not awaited.is_complete(awaited.begin([ONE]))
 
 
@@ -46,7 +46,7 @@ def test_a_silent_peer_that_left_and_came_back_is_waited_for() -> None:
     assert not awaited.is_complete(awaited.begin([ONE]))
 
 
-def test_a_request_is_due_when_the_news_before_it_are_in_force() -> None:
+def test_request_is_due_when_earlier_updates_are_enforced() -> None:
     owed = Owed()
     early, late = Request(ONE, 1, ()), Request(ONE, 2, ())
     owed.add(early)

@@ -1,4 +1,4 @@
-"""The tables in a real kernel: changed, damaged by others, mended; and what is not a damage."""
+"""The tables in a real kernel: updated, damaged by other programs, and repaired."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def watched(enforcer: Enforcer) -> AsyncIterator[None]:
 
 
 @in_netns
-async def test_what_others_change_is_put_back() -> None:
+async def test_external_changes_are_repaired() -> None:
     enforcer = Enforcer()
     await enforcer.apply(tables(CLOSED))
     before = ruleset()

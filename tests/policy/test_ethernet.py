@@ -1,4 +1,4 @@
-"""The ways past an IPv4 filter that pods on one Ethernet have: closed for pods under a policy."""
+"""The paths that bypass an IPv4 filter on one Ethernet are closed for pods under a policy."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def receivers(wire: Wire, sent: tuple[str, bytes]) -> list[int]:
 
 
 @in_new_netns
-def test_a_group_reaches_a_pod_only_from_whom_its_policies_let_in() -> None:
+def test_multicast_reaches_a_pod_only_from_allowed_senders() -> None:
     spec = """
     podSelector: {matchLabels: {pod: p0}}
     ingress:
@@ -84,7 +84,7 @@ def test_a_group_reaches_a_pod_only_from_whom_its_policies_let_in() -> None:
 
 
 @in_new_netns
-def test_who_may_send_to_groups() -> None:
+def test_multicast_egress() -> None:
     spec = "podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Egress]"
     with Wire(PORTS) as wire:
         transact(tables(spec).replace())
@@ -113,7 +113,7 @@ def test_pods_under_a_policy_exchange_only_arp_and_ipv4(types: str) -> None:
 
 
 @in_new_netns
-def test_nothing_passes_unjudged_without_br_netfilter() -> None:
+def test_nothing_passes_unfiltered_without_br_netfilter() -> None:
     everything = "podSelector: {matchLabels: {pod: p0}}\ningress: [{}]"
     with Wire(PORTS) as wire:
         transact(tables(everything, filtered=False).replace())
@@ -125,7 +125,7 @@ def test_nothing_passes_unjudged_without_br_netfilter() -> None:
 
 
 @in_new_netns
-def test_packets_that_the_host_sends_for_others_are_judged() -> None:
+def test_packets_that_the_host_sends_for_pods_are_filtered() -> None:
     """IPVS sends the packets of a Service's clients as if they were the host's own."""
     spec = """
     podSelector: {matchExpressions: [{key: pod, operator: In, values: [p0, p1]}]}

@@ -37,7 +37,7 @@ def refusal(content: str | bytes) -> str:
         ("---\nkind: Service\nmetadata: {name: s}\n" + GOOD).encode(),
     ],
 )
-def test_forms_in_which_files_are_saved(content: bytes) -> None:
+def test_file_encodings_and_formats(content: bytes) -> None:
     assert read_manifests({"f.yaml": content}).policies[0].name == "good"
 
 
@@ -142,14 +142,14 @@ def test_a_refusal_names_cause_and_place(content: str | bytes, reason: str) -> N
     assert refusal(content) == reason
 
 
-def test_a_short_file_for_a_huge_object() -> None:
+def test_alias_expansion_is_limited() -> None:
     lines = ["a0: &a0 [1, 1, 1, 1, 1, 1, 1, 1, 1]"]
     lines += [f"a{at}: &a{at} [{', '.join([f'*a{at - 1}'] * 9)}]" for at in range(1, 12)]
     assert refusal("\n".join(lines)) == "it is too large, or refers to itself"
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_is_in_a_file(seed: int) -> None:
+def test_mutated_files_are_parsed_or_refused(seed: int) -> None:
     """Files with some changed characters are read or refused in one line."""
     rng = random.Random(seed)
     text = GOOD + "  ingress:\n  - from:\n    - podSelector: {}\n    ports: [{port: 80}]\n" + POD

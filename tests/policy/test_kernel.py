@@ -34,7 +34,7 @@ STEPS = 8
 
 
 def transact(commands: list[Command]) -> None:
-    """Carry out a transaction in the namespace of this thread."""
+    """Run a transaction in the namespace of this thread."""
     if commands:
         text = json.dumps({"nftables": commands})
         done = subprocess.run(
@@ -96,7 +96,7 @@ class Round:
                     self.connections.append(Connection(source, target, protocol, port))
 
     def expected(self) -> list[bool]:
-        """Return which packets pass: only the ends on this host are asked."""
+        """Return which packets pass: only the ends on this host are evaluated."""
         found = []
         for probe, connection in zip(self.probes, self.connections, strict=True):
             decision = decide(self.rules, connection)

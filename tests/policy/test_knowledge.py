@@ -1,4 +1,4 @@
-"""The holders of addresses: by the API, by what peers tell, and by this node's own records."""
+"""Which pod has an address: by the API, by announcements, and by this node's own records."""
 
 from __future__ import annotations
 
@@ -48,20 +48,20 @@ def test_the_address_of_a_pod_that_has_ended_is_free() -> None:
     assert addresses(assign(over, known("new", "10.32.0.1"))) == {"x/new": ("10.32.0.1",)}
 
 
-def test_of_two_living_pods_the_newer_one_has_the_address() -> None:
+def test_newer_of_two_running_pods_has_the_address() -> None:
     old = known("old", "10.32.0.1", made_at="2026-01-01T00:00:00Z")
     new = known("new", "10.32.0.1", made_at="2026-01-02T00:00:00Z")
     for pods in ((old, new), (new, old)):
         assert addresses(assign(*pods)) == {"x/old": (), "x/new": ("10.32.0.1",)}
 
 
-def test_what_a_node_tells_counts_more_than_the_api() -> None:
+def test_announcements_override_the_api() -> None:
     announced = {"10.32.0.1": PodRef("x/new", "2")}
     found = assign(known("old", "10.32.0.1"), known("new", uid="2"), announced=announced)
     assert addresses(found) == {"x/old": (), "x/new": ("10.32.0.1",)}
 
 
-def test_own_records_count_most() -> None:
+def test_own_records_override_all() -> None:
     attached = (Attached("v1", ("10.32.0.1",), "x/mine", "3"),)
     announced = {"10.32.0.1": PodRef("x/theirs", "2")}
     found = assign(
@@ -130,45 +130,45 @@ def arrived(messages: list[bytes]) -> list[Announcement]:
     return [found for found in map(decode, messages) if found is not None]
 
 
-def test_announcements_count_for_a_while() -> None:
-    heard = Announcements()
+def test_announcements_expire() -> None:
+    received = Announcements()
     (message,) = arrived(encode([POD], "192.0.2.1", ["10.32.0.9"]))
-    assert heard.hear(message, 0.0)
-    assert not heard.hear(message, 1.0)
-    assert heard.pods == {"10.32.0.1": PodRef("x/a", "uid")}
-    assert heard.hosts == {"10.32.0.9": "192.0.2.1"}
-    assert not heard.forget_old(KEEP_S)
-    assert heard.forget_old(KEEP_S + 2 * REPEAT_S)
-    assert not heard.pods
-    assert not heard.hosts
+    assert received.hear(message, 0.0)
+    assert not received.hear(message, 1.0)
+    assert received.pods == {"10.32.0.1": PodRef("x/a", "uid")}
+    assert received.hosts == {"10.32.0.9": "192.0.2.1"}
+    assert not received.forget_old(KEEP_S)
+    assert received.forget_old(KEEP_S + 2 * REPEAT_S)
+    assert not received.pods
+    assert not received.hosts
 
 
-def test_pods_count_as_long_as_the_api_is_away() -> None:
-    heard = Announcements()
-    heard.hear(arrived(encode([POD]))[0], 0.0)
-    heard.keep_pods(KEEP_S - 1)
-    assert not heard.forget_old(KEEP_S + 1)
-    assert heard.forget_old(2 * KEEP_S)
+def test_announcements_do_not_expire_while_the_api_is_down() -> None:
+    received = Announcements()
+    received.hear(arrived(encode([POD]))[0], 0.0)
+    received.keep_pods(KEEP_S - 1)
+    assert not received.forget_old(KEEP_S + 1)
+    assert received.forget_old(2 * KEEP_S)
 
 
 def test_a_pod_with_a_former_address_of_a_host_is_not_that_host() -> None:
-    heard = Announcements()
+    received = Announcements()
     for message in arrived(encode([], "192.0.2.1", POD.addresses) + encode([POD])):
-        heard.hear(message, 0.0)
-    assert not heard.hosts
+        received.hear(message, 0.0)
+    assert not received.hosts
 
 
 def test_many_pods_need_several_messages() -> None:
     pods = [Attached("v", (f"10.32.{at >> 8}.{at & 255}",), f"x/p{at}", "") for at in range(5000)]
-    heard = Announcements()
+    received = Announcements()
     messages = arrived(encode(pods, request=7))
     assert [each.request for each in messages] == [0, 7]
     for message in messages:
-        heard.hear(message, 0.0)
-    assert len(heard.pods) == 5000
+        received.hear(message, 0.0)
+    assert len(received.pods) == 5000
 
 
-def test_a_later_form_is_left_alone() -> None:
+def test_later_message_version_is_ignored() -> None:
     assert decode(msgspec.msgpack.encode([2, [], "", [], 0, "more"])) is None
     assert decode(msgspec.msgpack.encode([1, [], "", [], 0, "more"])) is not None
     assert decode(msgspec.msgpack.encode([1, [], "", []])) is not None  # the form before requests
@@ -186,7 +186,7 @@ def test_a_later_form_is_left_alone() -> None:
         [1, [["x/a", "u", ["10.32.0.1"] * 9000]]],
     ],
 )
-def test_damaged_announcements(shape: object) -> None:
+def test_malformed_announcements(shape: object) -> None:
     with pytest.raises(RemoteProtocolError):
         decode(msgspec.msgpack.encode(shape))
 
@@ -209,7 +209,7 @@ def test_any_bytes() -> None:
 # ---- memory ----
 
 
-def test_the_last_state_is_remembered(tmp_path: Path) -> None:
+def test_last_state_is_persisted(tmp_path: Path) -> None:
     file = tmp_path / memory.FILE
     assert memory.load(file) is None
     state = ClusterSnapshot({"x/a": known("a", "10.32.0.1")}, {"x": {"team": "a"}}, {}, {})

@@ -1,4 +1,4 @@
-"""The meaning of a NetworkPolicy, question by question."""
+"""The meaning of a NetworkPolicy, case by case."""
 
 from __future__ import annotations
 
@@ -105,12 +105,12 @@ def test_an_empty_rule_allows_everything(rule: str) -> None:
         ),
     ],
 )
-def test_who_is_meant(peers: str, expected: str) -> None:
+def test_peer_selectors(peers: str, expected: str) -> None:
     world = World(policy(f"podSelector: {{}}\ningress: [{{from: {peers}}}]"))
     assert world.reaching("x/a") == expected
 
 
-def test_a_block_without_some_parts() -> None:
+def test_ip_block_with_except() -> None:
     block = "ipBlock: {cidr: 10.32.0.0/24, except: [10.32.0.11/32]}"
     one = policy(f"podSelector: {{}}\ningress: [{{from: [{{{block}}}]}}]")
     world = World(one)
@@ -158,7 +158,7 @@ def test_a_name_is_looked_up_in_the_receiving_pod() -> None:
     assert not world.allows("x/a", "192.0.2.1", 81)
 
 
-def test_one_protocol_is_not_the_other() -> None:
+def test_protocols_are_matched_separately() -> None:
     world = World(policy("podSelector: {}\ningress: [{ports: [{port: 80, protocol: SCTP}]}]"))
     assert world.reaching("x/a", 80, SCTP) == OTHERS
     assert world.reaching("x/a", 80, TCP) == world.reaching("x/a", 80, UDP) == ""
@@ -184,14 +184,14 @@ def test_a_pod_reaches_itself() -> None:
     assert world.allows("x/a", "x/a")
 
 
-def test_pods_in_the_hosts_network_are_the_nodes() -> None:
+def test_host_network_pods_count_as_the_node() -> None:
     host = "---\n{kind: Pod, metadata: {name: h, namespace: x}, spec: {hostNetwork: true}}"
     world = World(policy("podSelector: {}\ningress: [{from: [{podSelector: {}}]}]") + host)
     assert "x/h" not in world.pods
 
 
 @pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
-def test_a_pod_that_has_ended_is_nobody(phase: str) -> None:
+def test_finished_pod_matches_no_selector(phase: str) -> None:
     status = f"{{phase: {phase}, podIP: 10.32.0.2}}"
     over = f"---\n{{kind: Pod, metadata: {{name: o, namespace: x}}, status: {status}}}"
     world = World(policy("podSelector: {}") + over)

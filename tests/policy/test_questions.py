@@ -1,4 +1,4 @@
-"""Answers to operators' questions, as the command prints them."""
+"""The results of policy queries, as the command prints them."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def shop() -> Cluster:
     return Cluster(Rules.of(found.policies, found.namespaces), found.pods, "shop.yaml")
 
 
-def test_a_refusal_shows_what_would_have_been_allowed(shop: Cluster) -> None:
+def test_denial_shows_what_would_have_been_allowed(shop: Cluster) -> None:
     answer = shop.ask("shop/web", "shop/db", "5432")
     assert (
         answer.text()
@@ -83,7 +83,7 @@ shop/web → shop/db, TCP 5432: denied
         (("shop/db", "shop/web"), "shop/db → shop/web: allowed: everything"),
         (("shop/db", "169.254.169.254"), "shop/db → 169.254.169.254: denied"),
         (("192.0.2.1", "shop/db", "icmp"), "192.0.2.1 → shop/db, ICMP: denied"),
-        (("shop/db",), "shop/db: 2 policies are about it"),
+        (("shop/db",), "shop/db: 2 policies select it"),
     ],
 )
 def test_results(shop: Cluster, asked: tuple[str, ...], result: str) -> None:
@@ -102,10 +102,10 @@ def test_the_rule_that_decides_is_named(shop: Cluster) -> None:
         (("shop/web", "shop/db", "http"), "http: the receiving pod has no port of this name; it h"),
         (("shop/web", "shop/db", "70000"), "70000: ports are numbers from 1 to 65535"),
         (("shop/web", "shop/db", "80/quic"), "80/quic: the protocol is none of TCP, UDP, SCTP"),
-        (("192.0.2.1",), "192.0.2.1: no pod has this address, so no policy is about it"),
+        (("192.0.2.1",), "192.0.2.1: no pod has this address, so no policy selects it"),
     ],
 )
-def test_questions_without_an_answer(shop: Cluster, asked: tuple[str, ...], reason: str) -> None:
+def test_invalid_queries(shop: Cluster, asked: tuple[str, ...], reason: str) -> None:
     with pytest.raises(ConfigError) as caught:
         shop.ask(*asked)
     assert str(caught.value).startswith(reason)

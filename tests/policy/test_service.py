@@ -38,7 +38,7 @@ OTHER = "10.32.9.9"
 
 @dataclass
 class Node:
-    """A node's enforcement, with the API server that it follows."""
+    """A node's enforcement, with the API server that it watches."""
 
     api: ApiServer
     service: PolicyService
@@ -56,7 +56,7 @@ class Node:
         self.api.collections[POLICIES].put({"metadata": meta, "spec": spec})
 
     def announce(self, pod: Attached, *hosts: str) -> None:
-        """Receive what another node tells."""
+        """Receive another node's announcement."""
         for message in encode([pod], "192.0.2.1", hosts):
             channel = self.service._channel
             channel.on_broadcast(PeerName.from_int(2), message, self.mesh.now())
@@ -68,7 +68,9 @@ async def running(api: ApiServer) -> AsyncIterator[Node]:
     mesh = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1))
     settings = PolicySettings(Api(Server.of(api.environ)), "weave", api.account.parent)
     service = PolicyService(
-        settings, lambda on_news: PodChannel(mesh, on_news), lambda: ("192.0.2.9", ["10.32.0.9"])
+        settings,
+        lambda on_update: PodChannel(mesh, on_update),
+        lambda: ("192.0.2.9", ["10.32.0.9"]),
     )
     async with anyio.create_task_group() as tasks:
         await tasks.start(service.run)
@@ -79,7 +81,7 @@ async def running(api: ApiServer) -> AsyncIterator[Node]:
 
 @contextmanager
 def serving() -> Iterator[ApiServer]:
-    """Run an API server with the namespace x, in a folder of its own."""
+    """Run an API server with the namespace x, in a directory of its own."""
     with (
         tempfile.TemporaryDirectory() as directory,
         ApiServer(Path(directory) / "account", listen()) as api,
@@ -97,7 +99,7 @@ ONLY_WEB = {"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}
 
 
 @in_netns
-async def test_what_the_api_tells_is_enforced() -> None:
+async def test_policies_from_the_api_are_enforced() -> None:
     with serving() as api:
         async with running(api) as node:
             node.pod("a", app="db")
@@ -116,7 +118,7 @@ async def test_what_the_api_tells_is_enforced() -> None:
 
 
 @in_netns
-async def test_peers_tell_sooner_than_the_api() -> None:
+async def test_announcements_apply_before_the_api_reports() -> None:
     with serving() as api:
         async with running(api) as node:
             node.pod("a", app="db")
@@ -134,14 +136,14 @@ async def test_peers_tell_sooner_than_the_api() -> None:
 
 
 @in_netns
-async def test_pods_are_closed_until_their_labels_are_known() -> None:
+async def test_pods_are_isolated_until_their_labels_are_known() -> None:
     with serving() as api:
         async with running(api) as node:
             selector = {"matchLabels": {"app": "db"}}
             node.policy("p", podSelector=selector, policyTypes=["Ingress"], ingress=[{}])
             await until(lambda: "pod not known yet" in ruleset(), "closed")
             node.pod("a", app="web")
-            await until(lambda: "weave_npc" not in ruleset(), "the policy is not about it")
+            await until(lambda: "weave_npc" not in ruleset(), "the policy does not select it")
 
 
 @in_netns
@@ -157,7 +159,7 @@ async def test_no_pod_starts_before_the_policies_are_known() -> None:
             (warning,) = (await node.service.view()).warnings
             assert "no pod starts" in warning.text
             api.refuses = 0
-            await until(node.service.established.is_set, "the API answers")
+            await until(node.service.established.is_set, "the API responds")
             await node.service.in_force()
 
 
@@ -201,7 +203,7 @@ async def test_cluster_policies_get_a_condition() -> None:
 
 
 @in_netns
-async def test_nodes_are_followed_and_remembered_once_a_policy_names_them() -> None:
+async def test_nodes_are_watched_and_saved_once_a_policy_selects_them() -> None:
     rule = {"action": "Deny", "to": [{"nodes": {}}]}
     spec = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": [rule]}
     with serving() as api:
@@ -224,7 +226,7 @@ async def test_nodes_are_followed_and_remembered_once_a_policy_names_them() -> N
 
 
 @in_netns
-async def test_bridged_packets_that_nobody_judges() -> None:
+async def test_pods_are_isolated_without_br_netfilter() -> None:
     sh("ip link add weave type bridge nf_call_iptables 1; ip link set weave up")
     sh("sysctl -qw net.bridge.bridge-nf-call-iptables=0")
     with serving() as api, pytest.MonkeyPatch.context() as patch:

@@ -127,7 +127,7 @@ class Wire:
             self._sockets[name] = link
 
     def know(self, places: Iterable[Place]) -> None:
-        """Tell host and bridge where the addresses are, so that nobody has to ask."""
+        """Add neighbour and FDB entries for the addresses, so that no ARP is needed."""
         for each in places:
             device = WORLD if each.port == WORLD else "weave"
             sh(f"ip neigh replace {each.address} lladdr {each.mac.hex(':')} dev {device}")

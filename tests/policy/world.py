@@ -1,4 +1,4 @@
-"""A small cluster in text: pods a, b, c in the namespaces x, y, z, and questions about them."""
+"""A small cluster in text: pods a, b, c in the namespaces x, y, z, and queries about them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PORTS = (ContainerPort("web", TCP, 80), ContainerPort("admin", TCP, 81))
 
 
 def pod(name: str, ports: tuple[ContainerPort, ...] = PORTS, **labels: str) -> Pod:
-    """Make the pod NAMESPACE/NAME with the label ``pod``; its address tells it from others."""
+    """Make the pod NAMESPACE/NAME with the label ``pod``; its address is unique."""
     namespace, _, own = name.partition("/")
     number = "xyz".index(namespace) * 10 + ord(own) - ord("a") + 1
     return Pod(namespace, own, {"pod": own} | labels, ports, (f"10.32.0.{number}",))

@@ -31,7 +31,7 @@ def test_a_value_longer_than_a_page() -> None:
     assert read_bucket(bolt_file(values, split=True), b"top", values) == values
 
 
-def test_what_was_committed_last_counts() -> None:
+def test_last_commit_wins() -> None:
     file = bytearray(bolt_file(VALUES))
     high = len(file) // PAGE_SIZE
     file += page(high, LEAF, 1, leaf_body({b"top": (1, bytes(16) + leaf_page({b"k": b"new"}))}))
@@ -46,7 +46,7 @@ def leaf_page(values: dict[bytes, bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("size", [512, 4096, 65536])
-def test_a_commit_that_was_cut_short_leaves_the_one_before(size: int) -> None:
+def test_torn_commit_leaves_the_previous_one(size: int) -> None:
     file = bytearray(bolt_file(VALUES, size=size))
     file[16 + 20] ^= 1  # in the first meta
     assert read_bucket(bytes(file), b"top", VALUES) == VALUES
@@ -55,7 +55,7 @@ def test_a_commit_that_was_cut_short_leaves_the_one_before(size: int) -> None:
         read_bucket(bytes(file), b"top", VALUES)
 
 
-def test_what_is_not_there() -> None:
+def test_missing_bucket_and_keys() -> None:
     assert read_bucket(bolt_file(VALUES), b"other", VALUES) == {}
     assert read_bucket(bolt_file(VALUES), b"top", [b"other"]) == {}
 

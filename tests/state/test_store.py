@@ -28,7 +28,7 @@ def _prefix(directory: Path) -> str:
     return f"{directory}/sub/weft-"
 
 
-def test_a_new_file_is_for_its_owner_alone_and_remembers(tmp_path: Path) -> None:
+def test_new_file_is_private_and_persistent(tmp_path: Path) -> None:
     with StateStore.open(_prefix(tmp_path)) as store:
         assert (store.name(), store.peers(), store.crashed()) == (None, [], False)
         store.set_name(NAME)
@@ -42,7 +42,7 @@ def test_a_new_file_is_for_its_owner_alone_and_remembers(tmp_path: Path) -> None
         assert store.peers() == []
 
 
-def test_a_run_that_does_not_end_in_order_is_known_afterwards(tmp_path: Path) -> None:
+def test_unclean_shutdown_is_detected(tmp_path: Path) -> None:
     for ends, crashed in ((True, False), (False, False), (True, True), (True, False)):
         with StateStore.open(_prefix(tmp_path)) as store:
             assert store.crashed() is crashed
@@ -58,7 +58,7 @@ def test_two_processes_never_share_a_file(tmp_path: Path) -> None:
         store.set_name(NAME)
 
 
-def test_whoever_needs_a_disk_that_hangs_is_told_so(
+def test_callers_get_an_error_while_the_disk_is_stalled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(disk_watch, "STALL_S", 0.2)
@@ -75,16 +75,16 @@ def test_whoever_needs_a_disk_that_hangs_is_told_so(
         waiting = threading.Thread(target=change)
         waiting.start()
         begun.wait(30)
-        with pytest.raises(StateWriteError, match=r"cannot write .*the disk has not answered for"):
+        with pytest.raises(StateWriteError, match=r"cannot write .*the disk has not responded for"):
             store.set_peers(["a"])
-        with pytest.raises(ConfigError, match=r"cannot read .*the disk has not answered for"):
+        with pytest.raises(ConfigError, match=r"cannot read .*the disk has not responded for"):
             store.peers()
-        assert "the disk has not answered" in str(store.trouble())
+        assert "the disk has not responded" in str(store.trouble())
         answers.set()
         waiting.join()
         assert store.trouble() is None
         store.set_peers(["a"])
-    assert caplog.messages == ["disk does not answer", "disk answers again"]
+    assert caplog.messages == ["disk not responding", "disk responds again"]
 
 
 def test_a_start_that_waits_for_the_disk_says_so(
@@ -100,7 +100,7 @@ def test_a_start_that_waits_for_the_disk_says_so(
 
     monkeypatch.setattr(state, "make_private", slow)
     StateStore.open(_prefix(tmp_path)).close()
-    assert caplog.messages == ["disk does not answer"]
+    assert caplog.messages == ["disk not responding"]
 
 
 def test_the_process_that_has_the_file_is_named(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ while True:
 """
 
 
-def test_what_was_promised_survives_a_kill(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_kill(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", _WRITER, _prefix(tmp_path)],
         stdout=subprocess.PIPE,
@@ -144,7 +144,7 @@ def test_what_was_promised_survives_a_kill(tmp_path: Path) -> None:
         promised = [line, *writer.stdout][-1]
     with StateStore.open(_prefix(tmp_path)) as store:
         (kept,) = store.peers()
-        # one more may have been written than could be told
+        # one more may have been written than was acknowledged
         assert int(promised) <= int(kept.removeprefix("host")) <= int(promised) + 1
 
 
@@ -188,7 +188,7 @@ def test_damage_in_the_middle_is_found(tmp_path: Path) -> None:
     assert path.read_bytes() == data
 
 
-def test_others_shall_not_write(tmp_path: Path) -> None:
+def test_write_permission_of_others_is_removed(tmp_path: Path) -> None:
     with StateStore.open(_prefix(tmp_path)) as store:
         path = store.path
     path.chmod(0o666)
@@ -198,7 +198,7 @@ def test_others_shall_not_write(tmp_path: Path) -> None:
             assert each.stat().st_mode & 0o777 == 0o644
 
 
-def test_an_emptied_file_is_no_new_one(tmp_path: Path) -> None:
+def test_emptied_file_is_refused(tmp_path: Path) -> None:
     with StateStore.open(_prefix(tmp_path)) as store:
         store.set_peers(["host1"])
         path, log = store.path, Path(f"{store.path}-wal")
@@ -215,7 +215,7 @@ def test_an_emptied_file_is_no_new_one(tmp_path: Path) -> None:
 def test_a_start_that_is_killed_leaves_no_empty_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the next one would take it for a node's that has lost everything."""
+    """Otherwise the next start would take the file for one that has lost its content."""
 
     def die(_: Path) -> None:
         raise KeyboardInterrupt
@@ -290,7 +290,7 @@ def _add_and_fail(store: StateStore) -> None:
         raise ZeroDivisionError
 
 
-def test_a_change_is_made_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_change_is_atomic(tmp_path: Path) -> None:
     with StateStore.open(_prefix(tmp_path)) as store:
         with pytest.raises(ConfigError, match="cannot write"):
             _add(store, 0, 0)
@@ -301,7 +301,7 @@ def test_a_change_is_made_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
         assert store.peers() == ["c"]
 
 
-def test_nothing_is_promised_by_a_file_that_is_gone(tmp_path: Path) -> None:
+def test_writes_to_a_removed_file_fail(tmp_path: Path) -> None:
     path = Path(f"{_prefix(tmp_path)}data.db")
     aside = tmp_path / "aside"
     with StateStore.open(_prefix(tmp_path)) as store:
@@ -318,11 +318,11 @@ def test_nothing_is_promised_by_a_file_that_is_gone(tmp_path: Path) -> None:
         assert store.peers() == ["c"]
 
 
-def test_a_prefix_that_leads_nowhere(tmp_path: Path) -> None:
+def test_invalid_prefix(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="cannot open"):
         StateStore.open(f"{tmp_path}/file/weft-")
-    with pytest.raises(ConfigError, match=r"there is no folder .*/typo; correct the path"):
+    with pytest.raises(ConfigError, match=r"there is no directory .*/typo; correct the path"):
         StateStore.open(f"{tmp_path}/typo/node1/weft-")
     with pytest.raises(ConfigError, match="is not an absolute path"):
         StateStore.open("weft-")

@@ -1,4 +1,4 @@
-"""The compact table of holders against a plain dict, with undoing."""
+"""The compact allocation table against a plain dict, with rollback."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ steps = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(steps)
-def test_is_a_dict_with_undo(script: list[tuple[str, int, str, bool]]) -> None:
+def test_behaves_like_a_dict_with_rollback(script: list[tuple[str, int, str, bool]]) -> None:
     journal = Journal()
     table = AllocationTable(journal)
     model: dict[int, Holding] = {}
@@ -55,7 +55,7 @@ def test_is_a_dict_with_undo(script: list[tuple[str, int, str, bool]]) -> None:
     assert sum(len(items) for _, items in table.by_ident()) == len(model)
 
 
-def test_order_is_kept_through_growth_and_clearance() -> None:
+def test_order_survives_growth_and_compaction() -> None:
     table = AllocationTable(Journal())
     for number in range(1000):
         table.add(Holding(number, 12, f"{number % 7}", False))

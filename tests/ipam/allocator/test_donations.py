@@ -1,4 +1,4 @@
-"""Space between peers, and what peers should not send."""
+"""Donations between peers, and invalid messages."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.golden import load
-from tests.ipam.cluster import Cluster, alone, gossip, name_of, said
+from tests.ipam.cluster import Cluster, alone, gossip, name_of, text_of
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
@@ -23,7 +23,7 @@ from weftnet.ipam.store import Entry, Holding, Identity, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
 
-def test_half_of_an_unused_range() -> None:
+def test_donor_gives_half_of_an_unused_range() -> None:
     cluster = Cluster(2, "10.32.0.0/12", expected=1)
     one, two = cluster.hosts
     one.core.set_targets(0, 0)
@@ -56,7 +56,7 @@ def test_one_request_in_flight_for_a_subnet() -> None:
     two.allocate("b")
     two.sent.clear()
     cluster.lose(1)
-    cluster.cut = set()
+    cluster.disconnected = set()
     two.core.set_topology([KnownPeer(one.name, "host1", one.uid)], cluster.now)
     for number in range(20):
         request = 900 + number
@@ -65,11 +65,11 @@ def test_one_request_in_flight_for_a_subnet() -> None:
     requests = [e for e in two.sent if getattr(e, "data", b"")[:1] == b"\0"]
     # each grant is the half of what is left, so a few follow each other
     assert len(requests) <= 5
-    assert sum(said(two.answers.get(900 + n)) != "" for n in range(20)) >= 15
+    assert sum(text_of(two.results.get(900 + n)) != "" for n in range(20)) >= 15
 
 
-def test_who_has_no_ring_is_told_ours_unless_it_only_gossips() -> None:
-    """docs/protocol/addresses.md#reactions: whose gossip it is is not known."""
+def test_peer_without_a_ring_gets_ours_except_on_periodic_gossip() -> None:
+    """docs/protocol/addresses.md#reactions: the source of periodic gossip is unknown."""
     host = alone()
     host.allocate("a")
     host.sent.clear()
@@ -83,13 +83,13 @@ def test_who_has_no_ring_is_told_ours_unless_it_only_gossips() -> None:
         host.cluster.settle()
         host.core.on_unicast(name_of(2), wire.encode_ring_update(state), 1.0)
         host.cluster.settle()
-        told = SendUnicast(name_of(2), wire.encode_ring_update(host.core.encode_state()))
-        assert host.sent == [told, told]
+        announced = SendUnicast(name_of(2), wire.encode_ring_update(host.core.encode_state()))
+        assert host.sent == [announced, announced]
         host.sent.clear()
 
 
-def test_a_refusal_comes_before_the_ring() -> None:
-    """docs/protocol/addresses.md#donation, 2b; the other way round the asker would ask again."""
+def test_denial_is_sent_before_the_ring() -> None:
+    """docs/protocol/addresses.md#donation, 2b; in the other order the peer would ask again."""
     host = alone("10.32.0.0/30")
     for number in range(2):
         host.claim(f"c{number}", f"10.32.0.{2 * number}/30")
@@ -104,7 +104,7 @@ def test_a_refusal_comes_before_the_ring() -> None:
     ]
 
 
-def test_greed_is_bounded() -> None:
+def test_requests_are_rate_limited() -> None:
     host = alone("10.32.0.0/12")
     host.allocate("a")
     request = wire.encode_space_request(Range(*host.cluster.universe.range))
@@ -113,7 +113,7 @@ def test_greed_is_bounded() -> None:
     assert host.core.counters["space requests beyond the rate"] > 400
 
 
-def test_made_up_askers_share_what_one_may_ask() -> None:
+def test_unreachable_peers_share_one_rate_limit() -> None:
     cluster = Cluster(2, "10.32.0.0/12")
     one, two = cluster.hosts
     one.allocate("a")
@@ -126,7 +126,7 @@ def test_made_up_askers_share_what_one_may_ask() -> None:
     assert one.core.counters["space requests beyond the rate"] == refused
 
 
-def test_what_nobody_should_send_is_counted() -> None:
+def test_invalid_unicasts_are_counted() -> None:
     host = alone()
     before = host.core.encode_state()
     host.core.on_unicast(name_of(2), b"", 1.0)
@@ -146,8 +146,8 @@ def test_hostile_versions_are_refused(version: int) -> None:
         gossip(host, [Entry(0x0A200000, us, version, 3)])
 
 
-def test_a_gift_of_the_last_version_poisons_nobody() -> None:
-    """The next word of ours on it would be of a version that everybody refuses."""
+def test_donation_at_the_highest_version_keeps_our_ring_valid() -> None:
+    """Our next update of that entry would have a version that every peer refuses."""
     cluster = Cluster(3)
     one, two, three = cluster.hosts
     three.allocate("a")
@@ -166,9 +166,9 @@ def test_a_gift_of_the_last_version_poisons_nobody() -> None:
     assert {host.core.counters["rings refused"] for host in cluster.hosts} == {0}
 
 
-def test_holes_of_the_merge() -> None:
-    """H1 and H2: a foreign token behind one that names us, in a piece that is in use. The ring is
-    accepted; the container keeps its address, which is asked from the new owner.
+def test_merge_hazards_h1_and_h2() -> None:
+    """H1 and H2: another peer's token behind one that names us, in a piece that is in use. The ring is
+    accepted; the container keeps its address, which is claimed from the new owner.
     """
     us, other, start = int(name_of(1)), int(name_of(2)), 0x0A200000
     for entries in (
@@ -184,7 +184,7 @@ def test_holes_of_the_merge() -> None:
         assert host.core.status().pending_claims == (("a", Cidr(start + 50, 26)),)
 
 
-def test_seeds_without_entries_poison_nobody() -> None:
+def test_seeds_without_entries_are_ignored() -> None:
     cluster = Cluster(2)
     host = cluster.hosts[0]
     gossip(host, [], (5, 6))
@@ -223,7 +223,7 @@ def _last_octets(chunk: Range | None) -> tuple[int, int]:
     return chunk.start & 0xFF, chunk.end & 0xFF
 
 
-def test_grants_to_new_peers_are_weaves() -> None:
+def test_grants_to_new_peers_match_weave_net() -> None:
     """docs/protocol/addresses.md#donation."""
     state = _owner_of("10.0.0.0/24", (0, 1))
     state.hold(Holding(state.universe.start + 1, 24, "a", False))
@@ -235,7 +235,7 @@ def test_grants_to_new_peers_are_weaves() -> None:
 
 
 @pytest.mark.parametrize(("peer", "where"), [(2, (64, 96)), (3, (160, 192)), (4, (160, 192))])
-def test_a_grant_is_beside_what_the_asker_owns_if_it_can_be(
+def test_grant_is_adjacent_to_the_requesters_range_if_possible(
     peer: int, where: tuple[int, int]
 ) -> None:
     state = _owner_of("10.0.0.0/24", (0, 2), (64, 1), (128, 3), (160, 1), (224, 3))

@@ -1,17 +1,17 @@
-"""Nothing is told before it is stored; what cannot be stored is undone."""
+"""Nothing is sent before it is stored; what cannot be stored is rolled back."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import Cluster, alone, name_of, said
+from tests.ipam.cluster import Cluster, alone, name_of, text_of
 from weftnet.base.errors import LocalProtocolError, NotStoredError
 from weftnet.ipam.address import Cidr, Range, parse_address
 from weftnet.ipam.events import Answered
 from weftnet.ipam.store import Change, Holding, Identity
 
 
-def test_answers_wait_for_the_commit() -> None:
+def test_results_wait_for_the_commit() -> None:
     host = alone()
     host.allocate("z")
     host.core.allocate(1000, "a", None, 1.0)
@@ -27,10 +27,10 @@ def test_answers_wait_for_the_commit() -> None:
     assert [getattr(event, "request", 0) for event in host.core.take_events()] == [1000]
     assert host.core.encode_state() != before
     host.cluster.settle()
-    assert said(host.answers[1001]) == "10.32.0.3/26"
+    assert text_of(host.results[1001]) == "10.32.0.3/26"
 
 
-def test_a_full_disk_undoes_and_service_goes_on() -> None:
+def test_full_disk_rolls_back_and_the_allocator_continues() -> None:
     host = alone()
     host.allocate("z")
     state = host.core._context.state
@@ -42,13 +42,13 @@ def test_a_full_disk_undoes_and_service_goes_on() -> None:
     assert host.core.take_change() is not None
     host.core.delete(1004, "z", 1.0)
     host.core.rollback("disk full")
-    answers = {one.request: one for one in host.core.take_events() if isinstance(one, Answered)}
-    assert isinstance(answers[1000].error, NotStoredError)
-    assert str(answers[1000].error) == "allocations cannot be stored: disk full"
-    assert answers[1001].value == (Cidr.parse("10.32.0.1/26"),)
-    assert answers[1002].value == Cidr.parse("10.32.0.1/26")
-    assert "out of bounds" in said(answers[1003])
-    assert isinstance(answers[1004].error, NotStoredError)
+    results = {one.request: one for one in host.core.take_events() if isinstance(one, Answered)}
+    assert isinstance(results[1000].error, NotStoredError)
+    assert str(results[1000].error) == "allocations cannot be stored: disk full"
+    assert results[1001].value == (Cidr.parse("10.32.0.1/26"),)
+    assert results[1002].value == Cidr.parse("10.32.0.1/26")
+    assert "out of bounds" in text_of(results[1003])
+    assert isinstance(results[1004].error, NotStoredError)
     assert (list(state.ring.entries), state.space.free_boundaries, list(state.holdings)) == before
     assert host.core.take_change() is None
     assert host.allocate("a") == "10.32.0.2/26"
@@ -95,7 +95,7 @@ def test_another_range_or_name_starts_afresh() -> None:
         assert host.store.load().holdings == ()
 
 
-def test_an_address_that_another_holder_uses_is_named() -> None:
+def test_address_in_use_by_another_ident_is_logged() -> None:
     host = Cluster(1).hosts[0]
     host.allocate("a")
     (held,) = host.store.load().holdings
@@ -103,7 +103,7 @@ def test_an_address_that_another_holder_uses_is_named() -> None:
     assert host.notices[-1] == "10.32.0.1, recorded for a, is in use by b"
 
 
-def test_a_lost_database_does_not_give_away_what_is_in_use() -> None:
+def test_addresses_in_use_survive_a_lost_database() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     one.allocate("a")
@@ -116,5 +116,5 @@ def test_a_lost_database_does_not_give_away_what_is_in_use() -> None:
     cluster.lose()
     cluster.gossip()
     cluster.pass_time(10)
-    assert said(two.answers[waiting]) == "10.32.0.33/26"
+    assert text_of(two.results[waiting]) == "10.32.0.33/26"
     assert dict(two.core.owned())["b"] == (Cidr.parse("10.32.0.32/26"),)

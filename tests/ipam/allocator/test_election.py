@@ -1,10 +1,10 @@
-"""The first division: who decides, when, and by how many messages."""
+"""The election of the seeds: who decides, when, and with how many messages."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import Cluster, name_of, said
+from tests.ipam.cluster import Cluster, name_of, text_of
 from weftnet.ipam import wire
 from weftnet.ipam.events import Broadcast
 from weftnet.ipam.options import KnownPeer, Mode
@@ -61,14 +61,17 @@ def test_the_second_node_of_kubernetes_does_not_elect_alone() -> None:
 
 
 def test_the_first_node_does_not_decide_alone_beside_others() -> None:
-    """It has no targets, and guesses; the others are in sight."""
+    """It has no targets, and guesses; the others are reachable."""
     cluster = Cluster(3, expected=0)
     first, *others = cluster.hosts
     first.core.set_targets(0, cluster.now)
     for host in others:
         host.core.set_targets(1, cluster.now)
     cluster.gossip()
-    messages, cluster.cut = cluster.messages, {1}  # its words are lost, nobody knows yet
+    messages, cluster.disconnected = (
+        cluster.messages,
+        {1},
+    )  # its messages are lost, nobody knows yet
     assert first.allocate("a") == ""
     assert "quorum: 2" in first.core.status().text
     assert others[0].allocate("b") != ""
@@ -79,7 +82,7 @@ def test_the_first_node_does_not_decide_alone_beside_others() -> None:
     assert len({host.core._context.state.ring.seeds for host in cluster.hosts}) == 1
 
 
-def test_a_guess_among_observers_is_made_again() -> None:
+def test_guessed_quorum_is_recomputed_among_observers() -> None:
     cluster = Cluster(3, expected=0)
     for host in cluster.hosts[1:]:
         host.restart(mode=Mode.OBSERVER)
@@ -91,7 +94,7 @@ def test_a_guess_among_observers_is_made_again() -> None:
     assert cluster.hosts[0].core.status().state is State.RUNNING
 
 
-def test_alone_after_a_grace_time() -> None:
+def test_node_seeds_alone_after_the_grace_time() -> None:
     cluster = Cluster(2, expected=1)
     cluster.lose(2)
     host = cluster.hosts[0]
@@ -102,7 +105,7 @@ def test_alone_after_a_grace_time() -> None:
     assert host.core.status().state is State.RUNNING
 
 
-def test_one_that_decides_alone_does_not_wait_for_an_observer() -> None:
+def test_quorum_of_one_does_not_wait_for_an_observer() -> None:
     cluster = Cluster(2, expected=1)
     elector, observer = cluster.hosts
     observer.restart(mode=Mode.OBSERVER)
@@ -111,17 +114,17 @@ def test_one_that_decides_alone_does_not_wait_for_an_observer() -> None:
     waiting = observer.last()
     cluster.pass_time(60)
     assert elector.core.status().state is State.RUNNING
-    assert said(observer.answers[waiting]) != ""
+    assert text_of(observer.results[waiting]) != ""
 
 
-def test_one_that_decides_alone_waits_for_a_vote_of_whoever_comes() -> None:
+def test_quorum_of_one_waits_for_the_vote_of_a_new_peer() -> None:
     cluster = Cluster(2, expected=1)
     cluster.lose(2)
     one, two = cluster.hosts
     assert one.allocate("a") == ""
     cluster.pass_time(25)
     known = [KnownPeer(two.name, "host2", two.uid)]
-    one.core.set_topology(known, cluster.now)  # but nothing is heard of it yet
+    one.core.set_topology(known, cluster.now)  # but nothing is received from it yet
     cluster.pass_time(9)
     assert one.core.status().state is State.ELECTING
     cluster.lose()
@@ -130,7 +133,7 @@ def test_one_that_decides_alone_waits_for_a_vote_of_whoever_comes() -> None:
     assert one.core._context.state.ring.seeds == (int(one.name), int(two.name))
 
 
-def test_who_comes_is_asked_for_its_vote_at_once() -> None:
+def test_new_peer_is_asked_for_its_vote_at_once() -> None:
     cluster = Cluster(2, expected=1)
     cluster.lose(2)
     one = cluster.hosts[0]
@@ -141,7 +144,7 @@ def test_who_comes_is_asked_for_its_vote_at_once() -> None:
     assert len(one.core._context.state.ring.seeds) == 2
 
 
-def test_claims_that_come_before_their_node_are_answered_when_it_comes() -> None:
+def test_early_claims_count_once_their_node_is_in_the_topology() -> None:
     """A new neighbour's state and its place in the topology arrive in any order."""
     cluster = Cluster(2)
     cluster.lose(2)
@@ -152,10 +155,10 @@ def test_claims_that_come_before_their_node_are_answered_when_it_comes() -> None
     cluster.settle()
     assert first.core.status().state is not State.RUNNING
     cluster.lose()
-    assert said(first.answers[first.last()]) == "10.32.0.1/26"
+    assert text_of(first.results[first.last()]) == "10.32.0.1/26"
 
 
-def test_some_in_sight_do_not_decide_for_all_targets() -> None:
+def test_reachable_minority_does_not_decide_for_all_targets() -> None:
     """With consensus=1 beside five targets, of which one has voted, and one observes."""
     cluster = Cluster(6, expected=1)
     cluster.hosts[2].restart(mode=Mode.OBSERVER)
@@ -183,7 +186,7 @@ def test_a_target_that_is_forgotten_is_not_counted() -> None:
     assert one.core.status().state is State.RUNNING
 
 
-def test_retry_without_news_is_silent() -> None:
+def test_retry_without_updates_is_silent() -> None:
     cluster = Cluster(2)
     cluster.hosts[0].allocate("a")
     cluster.messages.clear()
@@ -215,7 +218,7 @@ def test_an_observer_makes_electors_start() -> None:
     assert observer.core.status().state is State.RUNNING
 
 
-def test_votes_of_others_are_passed_on_though_ours_is_cast() -> None:
+def test_votes_of_others_are_relayed_after_ours_is_cast() -> None:
     """Also as the broadcast of whoever cast them: behind us there may be peers that count them."""
     cluster = Cluster(3, expected=4)
     one, two, three = cluster.hosts
@@ -224,9 +227,9 @@ def test_votes_of_others_are_passed_on_though_ours_is_cast() -> None:
         vote = {NodeId(int(voter.name), voter.uid): Claims(proposal)}
         one.core.on_broadcast(voter.name, wire.encode_state(GossipState(1, {}, vote)), cluster.now)
         assert Broadcast(voter.name) in one.step()
-        told = wire.decode_state(one.core.encode_state()).paxos
-        assert told is not None
-        assert told.items() >= vote.items()
+        announced = wire.decode_state(one.core.encode_state()).paxos
+        assert announced is not None
+        assert announced.items() >= vote.items()
 
 
 def test_an_empty_map_of_claims_is_gossip() -> None:
@@ -234,7 +237,7 @@ def test_an_empty_map_of_claims_is_gossip() -> None:
     assert wire.decode_state(cluster.hosts[0].core.encode_state()).paxos == {}
 
 
-def test_status_tells_who_has_voted_and_who_is_missing() -> None:
+def test_status_shows_who_has_voted_and_who_is_missing() -> None:
     """#2767: "awaiting consensus" for ever, and no hint."""
     cluster = Cluster(4, expected=7)
     host = cluster.hosts[0]
@@ -247,7 +250,7 @@ def test_status_tells_who_has_voted_and_who_is_missing() -> None:
     assert paxos is not None
     assert (paxos.voters, paxos.missing) == ((name_of(1), name_of(3)), (name_of(4),))
     assert paxos.text == (
-        f"by {name_of(1)}(host1), {name_of(3)}(host3); none by {name_of(4)}(host4); "
+        f"from {name_of(1)}(host1), {name_of(3)}(host3); none from {name_of(4)}(host4); "
         "4 more peers expected, not connected"
     )
 

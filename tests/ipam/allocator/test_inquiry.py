@@ -1,8 +1,8 @@
-"""Before a dead peer is taken over, those in sight are asked what they know (#3190, #3632)."""
+"""Before a take-over, the reachable peers are queried for their rings (#3190, #3632)."""
 
 from __future__ import annotations
 
-from tests.ipam.cluster import Cluster, name_of, said
+from tests.ipam.cluster import Cluster, name_of, text_of
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import Faults, Node
 from tests.sim.ipam.node import name_of as node_name
@@ -26,7 +26,7 @@ def _net(count: int) -> tuple[Net, list[Node]]:
 
 
 def _third_dead() -> tuple[Net, list[Node]]:
-    """Three of them, the last of which crashed a second ago."""
+    """Return three nodes, the last of which crashed a second ago."""
     net, nodes = _net(3)
     nodes[2].crash()
     net.run(1.0)
@@ -34,7 +34,7 @@ def _third_dead() -> tuple[Net, list[Node]]:
 
 
 def _secretly(net: Net, *groups: set[int]) -> None:
-    """Nodes see each other again, and do not tell what has happened."""
+    """Reconnect nodes without exchanging their states."""
     net.part(*groups)
 
 
@@ -45,17 +45,17 @@ def test_what_was_taken_over_already_is_not_taken_again() -> None:
     net.part({1}, {2})
     first = two.ask("take_over", str(three.name))
     net.run(1.0)
-    assert two.answers[first].value == 16
+    assert two.results[first].value == 16
     _secretly(net)
     assert int(three.name) in {entry.peer for entry in one.entries()}
     second = one.ask("take_over", str(three.name))
     net.run(1.0)
-    assert one.answers[second].value == 0
+    assert one.results[second].value == 0
     assert net.converged()
     assert {entry.peer for entry in one.entries()} == {int(one.name), int(two.name)}
 
 
-def test_what_it_had_given_away_before_is_not_taken() -> None:
+def test_space_donated_before_the_crash_is_not_taken() -> None:
     net, (one, two, three) = _net(3)
     net.part({1}, {2, 3})
     for number in range(20):  # more than it owns itself
@@ -67,7 +67,7 @@ def test_what_it_had_given_away_before_is_not_taken() -> None:
     _secretly(net)
     request = one.ask("take_over", "host3")
     net.run(1.0)
-    gained = one.answers[request].value
+    gained = one.results[request].value
     assert isinstance(gained, int)
     assert 0 < gained < 16
     net.run(1.0)
@@ -76,49 +76,49 @@ def test_what_it_had_given_away_before_is_not_taken() -> None:
     assert not two.refused
 
 
-def test_one_that_comes_back_meanwhile_is_left_alone() -> None:
+def test_peer_that_returns_meanwhile_is_not_taken_over() -> None:
     net, (one, two, three) = _third_dead()
     net.faults = Faults(loss=1.0)
     request = one.ask("take_over", str(three.name))
     net.run(INQUIRY_S / 2)
-    assert request not in one.answers
+    assert request not in one.results
     three.start()
     net.run(INQUIRY_S)
-    assert isinstance(one.answers[request].error, TakeOverRefusedError)
+    assert isinstance(one.results[request].error, TakeOverRefusedError)
     assert two.has_ring
 
 
-def test_who_is_silent_is_not_waited_for_long() -> None:
+def test_silent_peer_times_out() -> None:
     net, (one, _, three) = _third_dead()
     net.faults = Faults(loss=1.0)
     request = one.ask("take_over", str(three.name))
     net.run(INQUIRY_S - 0.1)
-    assert request not in one.answers
+    assert request not in one.results
     net.run(0.2)
-    assert one.answers[request].value == 16
+    assert one.results[request].value == 16
 
 
-def test_who_goes_is_not_waited_for() -> None:
+def test_unreachable_peer_is_not_waited_for() -> None:
     net, (one, two, three) = _third_dead()
     net.faults = Faults(loss=1.0)
     request = one.ask("take_over", str(three.name))
     two.crash()
     net.run(0.1)
-    assert one.answers[request].value == 16
+    assert one.results[request].value == 16
 
 
-def test_the_caller_may_leave() -> None:
+def test_take_over_can_be_cancelled() -> None:
     net, (one, _, three) = _third_dead()
     net.faults = Faults(loss=1.0)
     request = one.ask("take_over", str(three.name))
     one.core.cancel(request, net.now)
     one.step()
-    assert isinstance(one.answers[request].error, RequestCancelledError)
+    assert isinstance(one.results[request].error, RequestCancelledError)
     net.run(2 * INQUIRY_S)
     assert int(three.name) in {entry.peer for entry in one.entries()}
 
 
-def test_leaving_ends_it() -> None:
+def test_shutdown_cancels_a_take_over() -> None:
     net, (one, _, three) = _third_dead()
     net.faults = Faults(loss=1.0)
     request = one.ask("take_over", str(three.name))
@@ -126,12 +126,12 @@ def test_leaving_ends_it() -> None:
     late = one.ask("take_over", str(three.name))
     nobody = one.ask("take_over", "host9")
     net.run(1.0)
-    assert one.answers[nobody].value == 0  # of whom there is nothing to take, as ever
+    assert one.results[nobody].value == 0  # it owns nothing, so the result is 0
     for number in (request, late):
-        assert isinstance(one.answers[number].error, TakeOverRefusedError)
+        assert isinstance(one.results[number].error, TakeOverRefusedError)
 
 
-def test_not_everybody_is_asked_and_the_question_starts_no_election() -> None:
+def test_inquiry_is_limited_and_starts_no_election() -> None:
     count = INQUIRY_PEERS + 10
     seeds = tuple(map(name_of, range(1, count + 1)))
     cluster = Cluster(count, "10.32.0.0/20", mode=Mode.SEED, seeds=seeds)
@@ -141,7 +141,7 @@ def test_not_everybody_is_asked_and_the_question_starts_no_election() -> None:
     cluster.lose(last.number)
     one.sent.clear()
     answer = one.ask("take_over", str(last.name))
-    assert int(said(answer)) > 0
+    assert int(text_of(answer)) > 0
     asked = [event for event in one.sent if isinstance(event, SendUnicast)]
     assert len({event.peer for event in asked}) == INQUIRY_PEERS
     assert name_of(last.number) not in {event.peer for event in asked}

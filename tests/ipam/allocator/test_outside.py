@@ -23,13 +23,13 @@ from weftnet.ipam.events import TellOutside
 X = parse_address("10.9.0.1")
 
 
-def told(host: Host, since: int = 0) -> int:
-    """How often it was told to tell."""
+def announced(host: Host, since: int = 0) -> int:
+    """Return how often the host announced its list."""
     return sum(isinstance(event, TellOutside) for event in host.sent[since:])
 
 
-def tell(cluster: Cluster, host: Host) -> None:
-    """Give the host's list to all hosts that it reaches."""
+def announce(cluster: Cluster, host: Host) -> None:
+    """Deliver the host's list to all hosts that it reaches."""
     for other in cluster.up():
         if other is not host and host in cluster.up():
             other.core.outside.on_broadcast(host.name, host.core.outside.encode(), cluster.now)
@@ -47,18 +47,18 @@ def test_bytes() -> None:
     assert decode(b"\2anything") is None
 
 
-def test_a_long_list_is_cut_and_a_longer_one_refused() -> None:
-    cut = decode(encode(Listed(1, 1, frozenset(range(ADDRS_MAX + 9)))))
-    assert cut is not None
-    assert cut.addrs == frozenset(range(ADDRS_MAX))
+def test_long_list_is_truncated_and_an_oversized_one_refused() -> None:
+    disconnected = decode(encode(Listed(1, 1, frozenset(range(ADDRS_MAX + 9)))))
+    assert disconnected is not None
+    assert disconnected.addrs == frozenset(range(ADDRS_MAX))
     with pytest.raises(RemoteProtocolError):
-        decode(encode(cut) + b"\xff\xff\xff\xff")
+        decode(encode(disconnected) + b"\xff\xff\xff\xff")
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"\1", b"\1" + bytes(15), b"\1" + bytes(19), b"\1" + bytes(24)]
 )
-def test_damaged(data: bytes) -> None:
+def test_malformed_lists(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         decode(data)
 
@@ -75,30 +75,30 @@ def test_any_bytes(data: bytes) -> None:
 # --- who says what -------------------------------------------------------------------------------
 
 
-def test_who_has_none_says_nothing() -> None:
+def test_empty_list_is_not_announced() -> None:
     cluster = Cluster(2)
     for host in cluster.hosts:
         host.allocate("a")
     cluster.pass_time(10 * ANNOUNCE_S)
-    assert [told(host) for host in cluster.hosts] == [0, 0]
+    assert [announced(host) for host in cluster.hosts] == [0, 0]
 
 
-def test_it_is_told_at_once_now_and_then_and_when_it_ends() -> None:
+def test_list_is_announced_on_change_and_periodically() -> None:
     cluster = Cluster(2)
     one = cluster.hosts[0]
     assert one.claim("a", "10.9.0.1/24") == "ok"
-    assert told(one) == 1
+    assert announced(one) == 1
     cluster.pass_time(5 * ANNOUNCE_S)
-    assert 5 <= told(one) <= 6
+    assert 5 <= announced(one) <= 6
     before = len(one.sent)
     one.ask("delete", "a")
-    assert told(one, before) == 1
-    assert decode(one.core.outside.encode()) == Listed(one.uid, told(one), frozenset())
+    assert announced(one, before) == 1
+    assert decode(one.core.outside.encode()) == Listed(one.uid, announced(one), frozenset())
     cluster.pass_time(5 * ANNOUNCE_S)
-    assert told(one, before) == 1
+    assert announced(one, before) == 1
 
 
-def test_who_comes_hears_it_soon() -> None:
+def test_new_peer_receives_the_list_soon() -> None:
     cluster = Cluster(2)
     cluster.lose(2)
     one = cluster.hosts[0]
@@ -107,17 +107,17 @@ def test_who_comes_hears_it_soon() -> None:
     cluster.pass_time(SPACING_S)
     cluster.lose()
     cluster.pass_time(4)
-    assert told(one, before) == 1
+    assert announced(one, before) == 1
     for _ in range(5):  # it comes and goes
         cluster.lose(2)
         cluster.lose()
         cluster.pass_time(1)
-    assert told(one, before) == 1
+    assert announced(one, before) == 1
     cluster.pass_time(SPACING_S)
-    assert told(one, before) == 2
+    assert announced(one, before) == 2
 
 
-def test_what_could_not_be_stored_is_not_told() -> None:
+def test_rolled_back_address_is_not_announced() -> None:
     host = Cluster(1).hosts[0]
     host.allocate("z")
     host.core.claim(500, "a", host.cluster.universe._replace(addr=X), 1.0)
@@ -126,16 +126,16 @@ def test_what_could_not_be_stored_is_not_told() -> None:
     assert not any(isinstance(event, TellOutside) for event in host.core.take_events())
     assert not host.core._context.state.outside
     assert host.claim("a", "10.9.0.1/24") == "ok"
-    assert told(host)
+    assert announced(host)
 
 
-def test_a_restart_knows_its_own() -> None:
+def test_list_survives_a_restart() -> None:
     cluster = Cluster(2)
     one = cluster.hosts[0]
     one.claim("a", "10.9.0.1/24")
     one.sent.clear()
     one.restart()
-    assert told(one) == 1
+    assert announced(one) == 1
 
 
 # --- doubles -------------------------------------------------------------------------------------
@@ -145,28 +145,28 @@ def test_both_are_warned_and_neither_is_refused() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     assert one.claim("a", "10.9.0.1/24") == "ok"
-    tell(cluster, one)
+    announce(cluster, one)
     assert two.core.status().conflicts == ()
     assert two.claim("b", "10.9.0.1/24") == "ok"
-    tell(cluster, two)
+    announce(cluster, two)
     lines = (
         f"10.9.0.1 of a is in use at {two.name}(host2), too; detach one of the two",
         f"10.9.0.1 of b is in use at {one.name}(host1), too; detach one of the two",
     )
     for host, line in zip(cluster.hosts, lines, strict=True):
         assert host.core.status().conflicts == (line,)
-        tell(cluster, host)
+        announce(cluster, host)
         assert host.notices.count(line) == 1
     one.ask("delete", "a")
-    tell(cluster, one)
+    announce(cluster, one)
     assert [host.core.status().conflicts for host in cluster.hosts] == [(), ()]
 
 
-def test_a_host_that_is_gone_uses_nothing() -> None:
+def test_list_of_an_unreachable_host_is_ignored() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     one.claim("a", "10.9.0.1/24")
-    tell(cluster, one)
+    announce(cluster, one)
     two.claim("b", "10.9.0.1/24")
     assert two.core.status().conflicts
     cluster.lose(1)
@@ -175,11 +175,11 @@ def test_a_host_that_is_gone_uses_nothing() -> None:
     assert two.core.status().conflicts
 
 
-def test_who_is_silent_is_forgotten() -> None:
+def test_lists_expire() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     one.claim("a", "10.9.0.1/24")
-    tell(cluster, one)
+    announce(cluster, one)
     two.claim("b", "10.9.0.1/24")
     cluster.pass_time(KEEP_S - 2)
     assert two.core.status().conflicts
@@ -187,11 +187,11 @@ def test_who_is_silent_is_forgotten() -> None:
     assert two.core.status().conflicts == ()
 
 
-def test_an_older_list_is_none() -> None:
+def test_older_list_is_ignored() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     two.claim("b", "10.9.0.1/24")
-    heard = two.core.outside
+    received = two.core.outside
     for run, number, addrs, conflict in (
         (7, 2, {X}, True),
         (7, 1, set(), True),  # came late
@@ -199,11 +199,11 @@ def test_an_older_list_is_none() -> None:
         (8, 1, {X}, True),  # it has restarted
     ):
         data = encode(Listed(run, number, frozenset(addrs)))
-        heard.on_broadcast(one.name, data, cluster.now)
+        received.on_broadcast(one.name, data, cluster.now)
         assert bool(two.core.status().conflicts) is conflict
 
 
-def test_what_cannot_be_read_is_counted_and_our_own_words_ignored() -> None:
+def test_malformed_lists_are_counted_and_our_own_ignored() -> None:
     cluster = Cluster(2)
     one = cluster.hosts[0]
     one.claim("a", "10.9.0.1/24")
@@ -215,7 +215,7 @@ def test_what_cannot_be_read_is_counted_and_our_own_words_ignored() -> None:
 
 
 @pytest.mark.parametrize("limit", ["PEERS_MAX", "ADDRS_TOTAL_MAX"])
-def test_lists_are_kept_of_so_many_only(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+def test_stored_lists_are_limited(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     monkeypatch.setattr(f"weftnet.ipam.allocator.outside.{limit}", 3)
     host = Cluster(1).hosts[0]
     for number in range(10, 20):

@@ -1,4 +1,4 @@
-"""A holder that comes back gets the address that it had."""
+"""An ident that comes back gets its previous address."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from weftnet.ipam.allocator import previous_addresses
 from weftnet.ipam.store import Holding
 
 
-def test_a_holder_gets_its_last_address_again_while_that_is_free() -> None:
+def test_ident_gets_its_last_address_again_if_free() -> None:
     host = alone("10.32.0.0/29", reuse_delay_s=60.0)
     assert host.allocate("a") == "10.32.0.1/29"
     assert host.allocate("b") == "10.32.0.2/29"
@@ -25,7 +25,7 @@ def test_a_holder_gets_its_last_address_again_while_that_is_free() -> None:
     assert host.allocate("a") == "10.32.0.4/29"
 
 
-def test_of_several_that_go_together_it_gets_the_oldest() -> None:
+def test_oldest_of_addresses_released_together_is_preferred() -> None:
     host = alone("10.32.0.0/28")
     for last in (5, 3, 7):
         host.claim("a", f"10.32.0.{last}/28")
@@ -35,7 +35,7 @@ def test_of_several_that_go_together_it_gets_the_oldest() -> None:
     assert host.allocate("a", "10.32.0.8/29") == "10.32.0.9/29"  # there it had none
 
 
-def test_of_several_that_go_one_by_one_it_gets_the_last() -> None:
+def test_last_of_addresses_released_separately_is_preferred() -> None:
     host = alone("10.32.0.0/28")
     for last in (5, 3):
         host.claim("a", f"10.32.0.{last}/28")
@@ -44,7 +44,7 @@ def test_of_several_that_go_one_by_one_it_gets_the_last() -> None:
     assert host.allocate("a") == "10.32.0.3/28"
 
 
-def test_holders_are_forgotten_in_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_ident_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(previous_addresses, "IDENTS_MAX", 2)
     known = previous_addresses.PreviousAddresses()
     for addr, ident in enumerate(("a", "b", "a", "c")):

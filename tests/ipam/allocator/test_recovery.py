@@ -1,4 +1,4 @@
-"""Meetings with a real Weave Net peer: refusals, silence, a space that was taken meanwhile."""
+"""Cases seen with a real Weave Net peer: denials, timeouts, space taken over meanwhile."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WHOLE = Range(0x0A000000, 0x0A000100)
 
 
 def _net(count: int = 2, universe: str = "10.32.0.0/26") -> tuple[Net, list[Node]]:
-    """Nodes that divided the range and know each other."""
+    """Return nodes that share a ring and know each other."""
     net = Net(1, universe)
     numbers = range(1, count + 1)
     nodes = net.add(*numbers, mode=Mode.SEED, seeds=tuple(map(name_of, numbers)))
@@ -41,12 +41,12 @@ def _allocate(net: Net, node: Node, ident: str) -> int:
 # --- claims that may not fail --------------------------------------------------------------------
 
 
-def test_an_owner_that_answers_decides_even_for_the_impatient() -> None:
+def test_owner_can_deny_a_claim_with_no_error_on_unknown() -> None:
     net, (one, two) = _net()
     addr = _allocate(net, one, "c")
     request = two.ask("claim", "k", Cidr(addr, 26), no_error_on_unknown=True)
     net.run(1.0)
-    answer = two.answers[request]
+    answer = two.results[request]
     assert isinstance(answer.error, ClaimConflictError)
     assert str(answer.error) == (
         f"address {Cidr(addr, 26)} is owned by other peer {one.name} (host1) - it is in use there"
@@ -54,18 +54,18 @@ def test_an_owner_that_answers_decides_even_for_the_impatient() -> None:
     assert not list(two.core.owned())
     free = two.ask("claim", "k", Cidr(addr + 1, 26), no_error_on_unknown=True)
     net.run(1.0)
-    assert two.answers[free].error is None
+    assert two.results[free].error is None
     assert not two.core._context.state.unconfirmed
 
 
-def test_an_owner_that_is_away_does_not_keep_the_impatient() -> None:
+def test_no_error_on_unknown_skips_an_unreachable_owner() -> None:
     net, (one, two) = _net()
     addr = _allocate(net, one, "c")
     one.crash()
     net.run(1.0)
     request = two.ask("claim", "k", Cidr(addr, 26), no_error_on_unknown=True)
     net.run(1.0)
-    assert two.answers[request].error is None
+    assert two.results[request].error is None
     assert list(two.core._context.state.unconfirmed) == [addr]
     one.start()
     net.run(40.0)
@@ -73,29 +73,29 @@ def test_an_owner_that_is_away_does_not_keep_the_impatient() -> None:
     assert line.startswith(f"10.32.0.1 of k is in use at {one.name}(host1), too; ")
 
 
-def test_an_owner_that_is_silent_does_not_keep_the_impatient_for_long() -> None:
+def test_no_error_on_unknown_times_out_on_a_silent_owner() -> None:
     net, (one, two) = _net()
     addr = _allocate(net, one, "c")
     net.faults = Faults(loss=1.0)
     request = two.ask("claim", "k", Cidr(addr, 26), no_error_on_unknown=True)
     net.run(1.0)
-    assert request not in two.answers
+    assert request not in two.results
     net.run(12.0)
-    assert two.answers[request].error is None
+    assert two.results[request].error is None
     assert list(two.core._context.state.unconfirmed) == [addr]
 
 
-def test_there_need_not_be_a_ring_for_the_impatient() -> None:
+def test_no_error_on_unknown_needs_no_ring() -> None:
     net = Net(1)
     (one,) = net.add(1, expected=3)
     net.start()
     request = one.ask("claim", "k", Cidr.parse("10.32.0.7/26"), no_error_on_unknown=True)
     net.run(1.0)
-    assert one.answers[request].error is None
+    assert one.results[request].error is None
     assert one.core.status().text.startswith("awaiting consensus")
 
 
-def test_who_asks_before_there_is_a_ring_gets_the_address_it_uses() -> None:
+def test_claim_before_the_ring_gets_the_address() -> None:
     net = Net(1, "10.32.0.0/26")
     one, two = net.add(1, 2, expected=2)
     net.start()
@@ -119,10 +119,10 @@ def test_who_asks_before_there_is_a_ring_gets_the_address_it_uses() -> None:
 # --- coming back ---------------------------------------------------------------------------------
 
 
-def test_who_was_taken_over_before_its_news_were_heard_comes_back() -> None:
+def test_peer_taken_over_before_its_updates_arrived_rejoins() -> None:
     net, (one, two, _) = _net(3)
     net.faults = Faults(loss=1.0)
-    for number in range(3):  # raises versions that nobody hears of
+    for number in range(3):  # raises versions that no peer receives
         _allocate(net, two, f"c{number}")
     two.crash()
     net.faults = Faults()
@@ -136,7 +136,7 @@ def test_who_was_taken_over_before_its_news_were_heard_comes_back() -> None:
     assert not two.refused
 
 
-def test_who_raised_its_versions_beyond_a_take_over_unheard_gets_it_back() -> None:
+def test_peer_with_versions_above_the_take_over_keeps_its_space() -> None:
     net, (one, two, _) = _net(3, "10.32.0.0/24")
     net.faults = Faults(loss=1.0)
     for number in range(TAKEOVER_STEP + 20):
@@ -157,14 +157,14 @@ def test_who_raised_its_versions_beyond_a_take_over_unheard_gets_it_back() -> No
     assert len(kept) == 150
 
 
-def test_what_was_taken_over_may_have_been_divided_meanwhile() -> None:
+def test_taken_over_space_may_have_been_split() -> None:
     net, (one, two, three) = _net(3, "10.32.0.0/28")
     held = {_allocate(net, two, f"c{number}") for number in range(3)}
     two.crash()
     net.run(1.0)
     one.ask("take_over", str(two.name))
     net.run(1.0)
-    # of whom three is given parts
+    # three is granted parts of it
     for addr in sorted(held)[1:]:
         three.ask("claim", f"k{addr}", Cidr(addr, 28))
     net.run(10.0)
@@ -177,7 +177,7 @@ def test_what_was_taken_over_may_have_been_divided_meanwhile() -> None:
     assert not two.refused
 
 
-def test_one_with_an_old_state_file_accepts_what_it_gave_away() -> None:
+def test_node_with_an_old_state_file_accepts_its_donations() -> None:
     """It used the space meanwhile; its containers keep their addresses, except for new ones."""
     net, (one, two, _) = _net(3, "10.32.0.0/28")
     old = one.copy_disk()
@@ -199,14 +199,14 @@ def test_one_with_an_old_state_file_accepts_what_it_gave_away() -> None:
     assert not one.refused
     assert not two.refused
     doubles = set(one.promised.values()) & set(two.promised.values())
-    assert doubles  # given out while nobody could contradict
+    assert doubles  # allocated while no peer could object
     for node, other in ((one, two), (two, one)):
         lines = node.core.status().conflicts
         assert len(lines) == len(doubles)
         assert all(f"in use at {other.name}(host{other.number})" in line for line in lines)
 
 
-def test_an_owner_that_is_gone_goes_by_the_name_that_only_the_topology_told() -> None:
+def test_dead_owner_keeps_its_nickname_from_the_topology() -> None:
     net, (one, two) = _net()
     one.core._context.peers._told.clear()
     two.crash()
@@ -214,7 +214,7 @@ def test_an_owner_that_is_gone_goes_by_the_name_that_only_the_topology_told() ->
     one.core.peers_gone([two.name], net.now)
     request = one.ask("take_over", "host2")
     net.run(1.0)
-    assert one.answers[request].value == 32
+    assert one.results[request].value == 32
 
 
 # --- what the operator hears ---------------------------------------------------------------------
@@ -232,13 +232,13 @@ def _two_clusters(net: Net) -> list[Node]:
     return nodes
 
 
-def test_a_refused_ring_is_told_once_and_shown_until_the_cause_has_gone() -> None:
+def test_refused_ring_is_logged_once_and_shown_until_fixed() -> None:
     net = Net(1)
     one, two, three, four = _two_clusters(net)
-    told: list[str] = []
+    announced: list[str] = []
     act = one._act
     one._act = lambda event: (  # type: ignore[method-assign]
-        told.append(event.text) if isinstance(event, Notice) else act(event)
+        announced.append(event.text) if isinstance(event, Notice) else act(event)
     )
     net.heal()
     net.run(3 * REFUSAL_S)
@@ -247,8 +247,8 @@ def test_a_refused_ring_is_told_once_and_shown_until_the_cause_has_gone() -> Non
     assert "(host3)" in line
     assert "'weft launch' with a host of the other side" in line
     assert one.refused > 10
-    assert told == [line]
-    for node in (three, four):  # the cure: these two start afresh, with their containers
+    assert announced == [line]
+    for node in (three, four):  # the remedy: these two start afresh, with their containers
         node.crash()
         node.store = MemoryStore()
         node.forget()
@@ -261,7 +261,7 @@ def test_a_refused_ring_is_told_once_and_shown_until_the_cause_has_gone() -> Non
     assert two.promised
 
 
-def test_hosts_that_divided_the_range_alone_become_one_cluster() -> None:
+def test_hosts_that_seeded_alone_become_one_cluster() -> None:
     """Their containers keep their addresses; both name the one that both use."""
     net = Net(1)
     for number in (1, 2, 3):
@@ -285,12 +285,12 @@ def test_hosts_that_divided_the_range_alone_become_one_cluster() -> None:
     assert len(late - {addr for held in before for addr in held.values()}) == 3
 
 
-def test_that_nobody_has_an_address_is_told_now_and_then() -> None:
+def test_exhaustion_is_logged_periodically() -> None:
     net, (one, two) = _net(2, "10.32.0.0/29")
-    told: list[float] = []
+    announced: list[float] = []
     act = one._act
     one._act = lambda event: (  # type: ignore[method-assign]
-        told.append(net.now) if isinstance(event, Notice) else act(event)
+        announced.append(net.now) if isinstance(event, Notice) else act(event)
     )
     for number in range(6):
         _allocate(net, (one, two)[number % 2], f"c{number}")
@@ -299,4 +299,4 @@ def test_that_nobody_has_an_address_is_told_now_and_then() -> None:
         two.delete(min(two.promised))
         two.allocate(f"d{number}")
         net.run(4.0)
-    assert 1 <= len(told) <= 1 + 120 / LOG_INTERVAL_S
+    assert 1 <= len(announced) <= 1 + 120 / LOG_INTERVAL_S

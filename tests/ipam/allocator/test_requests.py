@@ -7,7 +7,7 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ipam.cluster import CANCELLED, Cluster, alone, gossip, name_of, said
+from tests.ipam.cluster import CANCELLED, Cluster, alone, gossip, name_of, text_of
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range, parse_address
 from weftnet.ipam.events import SendUnicast
@@ -25,9 +25,9 @@ def test_two_subnets_and_reuse() -> None:
     assert host.allocate("a", two) == "10.32.0.33/28"
     assert host.allocate("a", one) == "10.32.0.1/28"
     assert host.allocate("b", one) == "10.32.0.2/28"
-    assert said(host.ask("delete", "a")) == "ok"
+    assert text_of(host.ask("delete", "a")) == "ok"
     assert host.allocate("c", one) == "10.32.0.1/28"
-    assert said(host.ask("lookup", "a", None)) == "()"
+    assert text_of(host.ask("lookup", "a", None)) == "()"
 
 
 def test_edges_of_the_asked_subnet_only() -> None:
@@ -45,12 +45,12 @@ def test_a_full_subnet_waits_for_an_address() -> None:
     assert host.allocate("c", "10.32.0.0/30") == ""
     waiting = host.last()
     assert host.core.status().state is State.WAITING
-    assert said(host.ask("free", "a", parse_address("10.32.0.1"))) == "ok"
-    assert said(host.answers[waiting]) == "10.32.0.1/30"
+    assert text_of(host.ask("free", "a", parse_address("10.32.0.1"))) == "ok"
+    assert text_of(host.results[waiting]) == "10.32.0.1/30"
 
 
-def test_who_asked_twice_is_answered_twice_though_others_wait() -> None:
-    """The caller gave up, say, and asked again: the address is there, whoever stands before."""
+def test_repeated_request_succeeds_although_others_wait() -> None:
+    """A caller that retries gets its address, although other requests are queued before it."""
     host = alone("10.32.0.0/29")
     for number in range(6):
         assert host.allocate(f"c{number}") != ""
@@ -59,15 +59,15 @@ def test_who_asked_twice_is_answered_twice_though_others_wait() -> None:
         assert host.allocate(ident) == ""
         asked.append(host.last())
     host.ask("delete", "c3")
-    assert [said(host.answers.get(one)) for one in asked] == ["10.32.0.4/29", "", "10.32.0.4/29"]
+    assert [text_of(host.results.get(one)) for one in asked] == ["10.32.0.4/29", "", "10.32.0.4/29"]
 
 
-def test_anonymous_ones() -> None:
+def test_anonymous_allocations() -> None:
     host = alone()
     assert host.allocate("_") == "10.32.0.1/26"
     assert host.allocate("_") == "10.32.0.2/26"
     assert dict(host.core.owned())["10.32.0.2"] == (Cidr.parse("10.32.0.2/26"),)
-    assert said(host.ask("delete", "10.32.0.1")) == "ok"
+    assert text_of(host.ask("delete", "10.32.0.1")) == "ok"
 
 
 def test_texts_of_errors() -> None:
@@ -76,14 +76,14 @@ def test_texts_of_errors() -> None:
         "OutOfBoundsError: range 10.40.0.0/24 out of bounds: 10.32.0.0/16"
     )
     addr = parse_address("10.32.7.0")
-    assert said(host.ask("free", "abc", addr)) == (
+    assert text_of(host.ask("free", "abc", addr)) == (
         "NotHeldError: Free: address 10.32.7.0 not found for abc"
     )
-    assert said(host.ask("delete", "none")) == "NotHeldError: Delete: no addresses for none"
+    assert text_of(host.ask("delete", "none")) == "NotHeldError: Delete: no addresses for none"
     assert host.allocate("x" * 70_000).startswith("AllocationError")
 
 
-def test_a_freed_address_rests() -> None:
+def test_freed_address_is_quarantined() -> None:
     cluster = Cluster(1, "10.32.0.0/29", reuse_delay_s=60.0)
     (host,) = cluster.hosts
     assert host.allocate("a") == "10.32.0.1/29"
@@ -100,8 +100,8 @@ def test_a_deadline() -> None:
     assert host.allocate("a", deadline=cluster.now + 3) == ""
     waiting = host.last()
     cluster.pass_time(4)
-    assert said(host.answers[waiting]) == (
-        "NoAddressError: gave up waiting for the first division of the range"
+    assert text_of(host.results[waiting]) == (
+        "NoAddressError: gave up waiting for the ring to be initialised"
     )
     assert host.core.status().pending_allocates == ()
 
@@ -109,7 +109,7 @@ def test_a_deadline() -> None:
 # --- claims --------------------------------------------------------------------------------------
 
 
-def test_claims_here() -> None:
+def test_claims_of_own_addresses() -> None:
     host = alone("10.32.0.0/16")
     assert host.claim("claimer", "10.32.0.77/16") == "ok"
     assert host.claim("claimer", "10.32.0.77/16") == "ok"
@@ -122,7 +122,7 @@ def test_claims_here() -> None:
     assert host.claim("other", "10.32.0.0/16") == "ok"
 
 
-def test_claims_outside() -> None:
+def test_claims_outside_the_range() -> None:
     host = alone("10.32.0.0/16")
     assert host.claim("other", "192.168.9.9/24") == "ok"
     assert host.claim("other", "192.168.9.9/24") == "ok"
@@ -146,16 +146,16 @@ def test_a_claim_before_there_is_a_ring() -> None:
     cluster.lose()
     cluster.pass_time(20)
     assert dict(host.core.owned())["a"] == (Cidr.parse("10.32.0.5/26"),)
-    # it was the other peer's, and has been asked from it
+    # it was the other peer's, and has been claimed from it
     ring = host.core._context.state.ring
     assert ring.owner(parse_address("10.32.0.40")) == int(host.name)
     assert not host.core._context.state.unconfirmed
 
 
 def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
-    """Whoever owns it keeps it; the other is told, and both refuse anybody else."""
+    """The owner keeps the address; the other host is warned, and both refuse other idents."""
     cluster = Cluster(2)
-    cluster.tells_outside = True
+    cluster.announces_outside = True
     one, two = cluster.hosts
     cluster.lose(2)
     for host in cluster.hosts:
@@ -175,17 +175,17 @@ def test_an_address_claimed_on_two_hosts_before_they_met() -> None:
     assert dict(one.core.owned()) == {"c1": (Cidr.parse("10.32.0.5/26"),)}
 
 
-def test_an_owner_of_whom_only_the_name_is_known_is_told_by_it() -> None:
+def test_owner_without_a_nickname_is_shown_by_name() -> None:
     host = alone()
     gossip(host, [Entry(0x0A200000, 9, 0, 64)])
     assert host.claim("a", "10.32.0.7/26") == ""
     request = host.last()
     host.cluster.pass_time(60)
     text = "address 10.32.0.7/26 is owned by other peer 00:00:00:00:00:09 - it cannot be reached"
-    assert said(host.answers[request]) == f"ClaimConflictError: {text}"
+    assert text_of(host.results[request]) == f"ClaimConflictError: {text}"
 
 
-def test_claims_elsewhere() -> None:
+def test_claims_of_other_peers_addresses() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     one.allocate("a")
@@ -198,10 +198,10 @@ def test_claims_elsewhere() -> None:
     assert one.claim("c", "10.32.0.50/26") == ""
     waiting = one.last()
     cluster.pass_time(60)
-    assert "cannot be reached" in said(one.answers[waiting])
+    assert "cannot be reached" in text_of(one.results[waiting])
 
 
-def test_a_claim_outlasts_whatever_happens_here_while_its_owner_is_away() -> None:
+def test_local_events_do_not_use_up_a_claims_attempts() -> None:
     cluster = Cluster(2)
     one = cluster.hosts[0]
     one.allocate("a")
@@ -210,13 +210,13 @@ def test_a_claim_outlasts_whatever_happens_here_while_its_owner_is_away() -> Non
     waiting = one.last()
     for _ in range(10):
         one.allocate("b")
-        assert said(one.ask("delete", "b")) == "ok"
-    assert waiting not in one.answers
+        assert text_of(one.ask("delete", "b")) == "ok"
+    assert waiting not in one.results
     cluster.lose()
-    assert said(one.answers[waiting]) == "ok"
+    assert text_of(one.results[waiting]) == "ok"
 
 
-def test_a_refusal_for_a_subnet_fails_no_claim() -> None:
+def test_denial_for_a_subnet_fails_no_claim() -> None:
     cluster = Cluster(3)
     one, two, _ = cluster.hosts
     one.allocate("a")
@@ -231,7 +231,7 @@ def test_a_refusal_for_a_subnet_fails_no_claim() -> None:
 # --- containers, cancelling ----------------------------------------------------------------------
 
 
-def test_death_and_resurrection() -> None:
+def test_container_death_and_restart() -> None:
     cluster = Cluster(1)
     (host,) = cluster.hosts
     assert host.allocate("a", is_container=True) == "10.32.0.1/26"
@@ -249,7 +249,7 @@ def test_death_and_resurrection() -> None:
 
 
 def test_the_last_of_several_deaths_counts() -> None:
-    """It was restarting, and nobody told that it had started."""
+    """The container was restarting, and its start was not reported."""
     host = alone()
     host.allocate("a", is_container=True)
     for _ in range(2):
@@ -260,7 +260,7 @@ def test_the_last_of_several_deaths_counts() -> None:
     assert not list(host.core.owned())
 
 
-def test_death_cancels_all_that_waits() -> None:
+def test_container_death_cancels_its_requests() -> None:
     cluster = Cluster(2)
     cluster.lose(2)
     host = cluster.hosts[0]
@@ -269,7 +269,7 @@ def test_death_cancels_all_that_waits() -> None:
     host.claim("a", "10.32.0.9/28")
     host.core.container_died("a", cluster.now)
     cluster.settle()
-    assert [said(one).partition(":")[0] for one in host.answers.values()] == [CANCELLED] * 3
+    assert [text_of(one).partition(":")[0] for one in host.results.values()] == [CANCELLED] * 3
 
 
 def test_a_cancelled_request_leaves_no_record() -> None:
@@ -277,7 +277,7 @@ def test_a_cancelled_request_leaves_no_record() -> None:
     host.core.allocate(77, "a", None, 1.0)
     host.core.cancel(77, 1.0)
     host.cluster.settle()
-    assert said(host.answers[77]).startswith(CANCELLED)
+    assert text_of(host.results[77]).startswith(CANCELLED)
     assert list(host.core.owned()) == []
     host.core.cancel(77, 1.0)
     host.core.cancel(78, 1.0)
@@ -288,15 +288,15 @@ def test_cancelling_while_the_donor_is_silent() -> None:
     one, two = cluster.hosts
     for number in range(7):
         one.allocate(f"c{number}")
-    cluster.hosts, cluster.cut = [one], {2}  # it hears nothing, and nobody says so
+    cluster.hosts, cluster.disconnected = [one], {2}  # it receives nothing, and no send fails
     assert one.allocate("late") == ""
     late = one.last()
     assert isinstance(one.sent[-1], SendUnicast)
     one.core.cancel(late, cluster.now)
     cluster.settle()
-    assert said(one.answers[late]).startswith(CANCELLED)
+    assert text_of(one.results[late]).startswith(CANCELLED)
     assert one.core.status().pending_allocates == ()
-    cluster.hosts, cluster.cut = [one, two], set()
+    cluster.hosts, cluster.disconnected = [one, two], set()
     cluster.topology()
     cluster.pass_time(20)
     assert "late" not in dict(one.core.owned())
@@ -310,15 +310,15 @@ def test_a_deadline_says_what_was_waited_for() -> None:
     assert one.allocate("late", deadline=cluster.now + 3) == ""
     late = one.last()
     cluster.pass_time(4)
-    assert said(one.answers[late]) == (
+    assert text_of(one.results[late]) == (
         "PoolExhaustedError: gave up waiting for a free address in 10.32.0.0/29"
     )
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.integers(0, 1 << 30))
-def test_edges_are_never_handed_out(seed: int) -> None:
-    """Property 14, with subnets inside each other and addresses that rest."""
+def test_edges_are_never_allocated(seed: int) -> None:
+    """Property 14, with subnets inside each other and quarantined addresses."""
     rng = random.Random(seed)
     host = alone("10.32.0.0/24", reuse_delay_s=rng.choice([0.0, 60.0]))
     for step in range(60):
@@ -342,7 +342,7 @@ def test_prune() -> None:
     assert [ident for ident, _ in host.core.owned()] == ["b", "weave:expose"]
 
 
-def test_status_where_every_owner_is_out_of_reach() -> None:
+def test_status_if_every_owner_is_unreachable() -> None:
     cluster = Cluster(3, mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
     third = cluster.hosts[2]
     cluster.hosts[0].allocate("a")
@@ -368,7 +368,7 @@ def test_status_records() -> None:
     assert one.core.status().unreachable_percentage == 50.0
 
 
-def test_many_random_requests_never_double() -> None:
+def test_random_requests_never_allocate_an_address_twice() -> None:
     rng = random.Random(5)
     cluster = Cluster(5, "10.32.0.0/22")
     held: dict[str, str] = {}

@@ -44,7 +44,7 @@ def has_state(space: Space, state: dict[str, Any]) -> bool:
 
 
 def donate(space: Space, where: Range) -> Range | None:
-    """Give space away in one step, as Weave does; its grants take two."""
+    """Donate space in one step, as Weave does; our grants take two."""
     chunk = space.biggest_to_donate(where)
     if chunk is not None:
         space.drop(chunk)
@@ -134,7 +134,7 @@ def test_empty_space_gives_nothing() -> None:
 
 
 @pytest.mark.parametrize("where", [Range(150, 150), Range(150, 120), Range(250, 150)], ids=str)
-def test_nothing_is_given_of_no_range(where: Range) -> None:
+def test_empty_range_donates_nothing(where: Range) -> None:
     space = Space(Journal())
     space.add(Range(100, 200))
     assert space.free_in(where) == 0
@@ -142,7 +142,7 @@ def test_nothing_is_given_of_no_range(where: Range) -> None:
     assert donate(space, where) is None
 
 
-def test_first_steps() -> None:
+def test_allocate_and_free() -> None:
     space = Space(Journal())
     space.add(Range(100, 200))
     assert space.allocate(Range(0, 1000), 0) == 100
@@ -155,14 +155,14 @@ def test_first_steps() -> None:
     assert donate(space, Range(0, 1000)) == Range(0xA0, 0xC0)
 
 
-def test_one_of_three() -> None:
+def test_small_range() -> None:
     space = Space(Journal())
     space.add(Range(1, 2))
     assert donate(space, Range(0, 3)) == Range(1, 2)
     assert donate(space, Range(0, 3)) is None
 
 
-def test_counting() -> None:
+def test_free_counts() -> None:
     base = parse_address("10.0.3.4")
     space = Space(Journal())
     space.add(Range(base, base + 20))
@@ -202,7 +202,7 @@ def _free(space: Space) -> list[Range]:
     return [Range(a, b) for a, b in zip(edges[::2], edges[1::2], strict=True)]
 
 
-def test_all_is_given_away_in_the_end() -> None:
+def test_repeated_donations_empty_the_space() -> None:
     base = parse_address("10.0.1.0")
     space = Space(Journal())
     whole = Range(base, base + 64)
@@ -224,7 +224,7 @@ def test_donation_beside_a_used_address() -> None:
     assert [run.size for run in _free(space)] == [16, 15]
 
 
-def test_freed_addresses_rest_while_there_are_others() -> None:
+def test_freed_addresses_are_quarantined_while_others_are_free() -> None:
     space = Space(Journal())
     where = Range(0, 4)
     space.add(where)
@@ -266,8 +266,8 @@ def test_range_sets_are_sets(script: list[tuple[bool, int, int]], start: int, si
 
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 1 << 30))
-def test_spaces(seed: int) -> None:
-    """Properties 7 and 13, and that undoing leads back."""
+def test_space_properties(seed: int) -> None:
+    """Properties 7 and 13, and that a rollback restores the state."""
     rng = random.Random(seed)
     journal = Journal()
     space = Space(journal)

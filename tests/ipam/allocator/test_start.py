@@ -1,4 +1,4 @@
-"""A start without a ring: who divides the range, and when, so that there is never a second one."""
+"""A start without a ring: who seeds it, and when, so that there is never a second one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tests.ipam.cluster import Cluster, said
+from tests.ipam.cluster import Cluster, text_of
 from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import name_of
@@ -34,44 +34,44 @@ def _settle(allocator: Allocator, now: float) -> None:
     allocator.take_events()
 
 
-def _divided(allocator: Allocator) -> bool:
+def _has_ring(allocator: Allocator) -> bool:
     return bool(allocator.status().entries)
 
 
 @pytest.mark.parametrize("in_use", [(), (FOUND,)], ids=["new", "lived"])
-def test_nobody_divides_before_the_number_of_targets_is_told(in_use: tuple[Holding, ...]) -> None:
+def test_no_seeding_before_the_targets_are_known(in_use: tuple[Holding, ...]) -> None:
     allocator = _alone(in_use)
     allocator.allocate(1, "d", None, 1001.0)
     _settle(allocator, 1020.0)
     allocator.set_topology([], 1021.0)
     _settle(allocator, 2000.0)
-    assert not _divided(allocator)
+    assert not _has_ring(allocator)
     allocator.set_targets(2, 2001.0)
     _settle(allocator, 2100.0)
-    assert not _divided(allocator)
+    assert not _has_ring(allocator)
     assert allocator.status().text.startswith("awaiting consensus (quorum: 2, known: 1)")
 
 
-def test_without_targets_a_new_node_divides_alone() -> None:
+def test_new_node_without_targets_seeds_alone() -> None:
     allocator = _alone()
     allocator.allocate(1, "d", None, 1001.0)
     _settle(allocator, 1001.0)
     allocator.set_targets(0, 1002.0)
     _settle(allocator, 1002.0)
-    assert _divided(allocator)
+    assert _has_ring(allocator)
 
 
-def test_without_targets_one_that_lived_before_waits_for_others_first() -> None:
+def test_node_with_addresses_in_use_waits_for_peers() -> None:
     allocator = _alone((FOUND,))
     allocator.set_targets(0, 1001.0)
     _settle(allocator, 1029.0)
-    assert not _divided(allocator)
+    assert not _has_ring(allocator)
     _settle(allocator, 1031.0)
-    assert _divided(allocator)
+    assert _has_ring(allocator)
     assert not allocator._context.state.unconfirmed
 
 
-def test_one_that_lived_before_divides_with_whoever_comes() -> None:
+def test_node_with_addresses_in_use_seeds_with_a_new_peer() -> None:
     net = Net(1)
     one, two = net.add(1, 2)
     one.promised["c"] = 0x0A200005
@@ -103,8 +103,8 @@ def test_addresses_of_the_bridge_yield_to_the_store() -> None:
     ]
 
 
-def test_a_clone_gives_out_nothing_while_it_is_refused() -> None:
-    """It has the name of another host, and so believes to own the same space."""
+def test_clone_allocates_nothing_while_it_is_refused() -> None:
+    """A clone has another host's name, and so believes that it owns the same space."""
     cluster = Cluster(2)
     one, two = cluster.hosts
     assert one.allocate("a") == "10.32.0.1/26"
@@ -113,11 +113,11 @@ def test_a_clone_gives_out_nothing_while_it_is_refused() -> None:
     request = one.last()
     (waiting,) = one.core.waiting()
     assert "--name" in waiting.cause
-    assert one.allocate("a") == "10.32.0.1/26"  # what it has, it keeps
+    assert one.allocate("a") == "10.32.0.1/26"  # existing allocations stay
     asked = wire.encode_space_request(cluster.universe.range)
     one.core.on_unicast(two.name, asked, cluster.now)
     cluster.settle()
     assert one.core._context.state.ring.owner(0x0A200002) == int(one.name)
     one.core.set_duplicate_name(cluster.now, exists=False)
     cluster.settle()
-    assert said(one.answers[request]) == "10.32.0.2/26"
+    assert text_of(one.results[request]) == "10.32.0.2/26"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import CANCELLED, Cluster, alone, name_of, said
+from tests.ipam.cluster import CANCELLED, Cluster, alone, name_of, text_of
 from tests.ipam.memory_store import MemoryStore
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import Faults
@@ -30,27 +30,27 @@ def test_takeover_frees_space_everywhere() -> None:
     one.ask("delete", "a")
     assert one.ask("take_over", "host2") is None
     cluster.pass_time(DEPARTURE_S)
-    assert "host2 is reachable" in said(one.answers[one.last()])
+    assert "host2 is reachable" in text_of(one.results[one.last()])
     cluster.lose(2, 3)
     assert cluster.hosts[0].core.status().unreachable_count == 2
     before = one.core._context.state.space.free_in(cluster.universe.range)
     gained = [one.ask("take_over", name) for name in ("host2", "host3")]
     total = sum(int(answer.value) for answer in gained if answer and isinstance(answer.value, int))
     assert total == 1024 - before
-    assert said(one.ask("take_over", "host9")) == "0"
-    assert said(one.ask("take_over", "host1")) == "0"
+    assert text_of(one.ask("take_over", "host9")) == "0"
+    assert text_of(one.ask("take_over", "host1")) == "0"
     assert one.core._context.state.space.free_in(cluster.universe.range) == 1024
 
 
-def test_a_peer_that_has_just_died_is_taken_over_once_the_mesh_tells() -> None:
-    """Operators remove a dead host at once, and the mesh tells of it a second later."""
+def test_take_over_waits_for_a_dead_peer_to_leave_the_topology() -> None:
+    """Operators remove a dead host at once, and it leaves the topology a second later."""
     cluster = Cluster(3)
     one = cluster.hosts[0]
     for host in cluster.hosts:
         host.allocate("a")
     assert one.ask("take_over", "host2") is None
     cluster.lose(2)
-    gained = one.answers[one.last()].value
+    gained = one.results[one.last()].value
     assert isinstance(gained, int)
     assert gained > 0
 
@@ -61,10 +61,10 @@ def test_an_ambiguous_nickname_is_refused() -> None:
     one.allocate("a")
     nicks = {int(name_of(8)): "host9", int(name_of(9)): "host9"}
     one.core.on_gossip(wire.encode_state(GossipState(1, nicks, {})), 1.0)
-    assert "several peers" in said(one.ask("take_over", "host9"))
+    assert "several peers" in text_of(one.ask("take_over", "host9"))
 
 
-def test_nobody_is_renamed_after_its_death() -> None:
+def test_gossip_cannot_rename_a_dead_peer() -> None:
     cluster = Cluster(3, mode=Mode.SEED, seeds=tuple(map(name_of, (1, 2, 3))))
     one = cluster.hosts[0]
     one.allocate("a")
@@ -73,14 +73,14 @@ def test_nobody_is_renamed_after_its_death() -> None:
     one.core.on_gossip(wire.encode_state(GossipState(1, swapped, {})), 1.0)
     nicks = {share.peer: share.nick for share in one.core.status().shares}
     assert nicks == {name_of(number): f"host{number}" for number in (1, 2, 3)}
-    assert said(one.ask("take_over", "host3")) == "16"
+    assert text_of(one.ask("take_over", "host3")) == "16"
     owners = {entry.peer for entry in one.core._context.state.ring.entries}
     assert owners == {int(name_of(1)), int(name_of(2))}
 
 
 @pytest.mark.parametrize("order", ["gone empty", "empty gone", "empty gone empty"])
 def test_a_dead_owner_is_removed_by_its_nickname(order: str) -> None:
-    """Whatever a peer that knows no more than its name says of it meanwhile."""
+    """This works even if a peer that knows only its name gossips an empty nickname meanwhile."""
     cluster = Cluster(2, mode=Mode.SEED, seeds=(name_of(1), name_of(2)))
     one = cluster.hosts[0]
     for step in order.split():
@@ -89,7 +89,7 @@ def test_a_dead_owner_is_removed_by_its_nickname(order: str) -> None:
         else:
             unnamed = GossipState(1, {int(name_of(2)): ""}, {})
             one.core.on_gossip(wire.encode_state(unnamed), cluster.now)
-    assert said(one.ask("take_over", "host2")) == "32"
+    assert text_of(one.ask("take_over", "host2")) == "32"
 
 
 def test_nicknames_of_the_topology_win() -> None:
@@ -101,8 +101,8 @@ def test_nicknames_of_the_topology_win() -> None:
     assert {share.nick for share in one.core.status().shares} == {"host1", "host2"}
 
 
-def test_who_inherits() -> None:
-    """docs/protocol/addresses.md#leaving: owners in sight, others in sight that take part, owners,
+def test_choice_of_the_heir() -> None:
+    """docs/protocol/addresses.md#leaving: reachable owners, reachable participants, owners,
     anybody.
     """
     us, owner, second, other = (int(name_of(number)) for number in range(1, 5))
@@ -129,11 +129,11 @@ def test_shutdown_leaves_everything_to_an_heir() -> None:
     assert one.leave() == "ok"
     assert two.core._context.state.space.free_in(cluster.universe.range) == 64
     assert one.allocate("b").startswith(CANCELLED)
-    assert said(one.ask("prime")) == "ok"
+    assert text_of(one.ask("prime")) == "ok"
     assert one.core.status().state is State.STOPPED
 
 
-def test_a_drained_node_stays_so_until_told_otherwise() -> None:
+def test_drained_node_stays_drained_until_resumed() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     one.allocate("a")
@@ -145,24 +145,24 @@ def test_a_drained_node_stays_so_until_told_otherwise() -> None:
         cluster.gossip()
         assert one.allocate("b").startswith(CANCELLED)
         assert two.core._context.state.space.free_in(cluster.universe.range) == 64
-    assert said(one.ask("resume")) == "ok"
+    assert text_of(one.ask("resume")) == "ok"
     assert one.allocate("b").startswith("10.")
     one.restart()
     cluster.topology()
     assert one.core.status().state is not State.STOPPED
 
 
-def test_a_living_one_that_was_taken_over_may_inherit() -> None:
+def test_live_peer_that_was_taken_over_may_inherit() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     one.allocate("a")
-    assert said(one.ask("take_over", "host2", force=True)) == "32"
+    assert text_of(one.ask("take_over", "host2", force=True)) == "32"
     one.leave()
     assert two.core._context.state.space.free_in(cluster.universe.range) == 64
 
 
-def test_who_asks_one_that_has_left_is_told_its_heir() -> None:
-    """It may not have heard yet: the broadcast was lost, or crossed its request."""
+def test_request_to_a_departed_node_reveals_its_heir() -> None:
+    """The peer may not know yet: the broadcast was lost, or crossed its request."""
     cluster = Cluster(3)
     one, two, three = cluster.hosts
     one.allocate("a")
@@ -180,7 +180,7 @@ def test_who_asks_one_that_has_left_is_told_its_heir() -> None:
     assert ring.entries[0][:2] == (asked.start, int(two.name))
 
 
-def test_what_crossed_the_word_of_leaving_is_given_on() -> None:
+def test_space_received_after_leaving_is_handed_on() -> None:
     cluster = Cluster(3)
     one, two, three = cluster.hosts
     one.allocate("a")
@@ -211,7 +211,7 @@ def test_a_reset_of_all_in_turn_loses_no_space() -> None:
         assert owned == cluster.universe.size
 
 
-def test_those_that_leave_together_leave_nothing_to_each_other() -> None:
+def test_nodes_that_leave_together_do_not_inherit_from_each_other() -> None:
     net = Net(1)
     numbers = range(1, 6)
     nodes = net.add(*numbers, mode=Mode.SEED, seeds=tuple(map(node_name, numbers)))
@@ -224,7 +224,7 @@ def test_those_that_leave_together_leave_nothing_to_each_other() -> None:
     assert {entry.peer for entry in nodes[4].entries()} == {int(nodes[4].name)}
 
 
-def test_who_does_not_hear_that_others_leave_passes_on_what_they_leave_to_it() -> None:
+def test_space_is_handed_on_if_a_leave_announcement_is_lost() -> None:
     cluster = Cluster(3)
     one, two, three = cluster.hosts
     one.allocate("a")
@@ -248,7 +248,7 @@ def test_shutdown_without_an_heir_is_silent() -> None:
 # --- conflicts -----------------------------------------------------------------------------------
 
 
-def test_a_living_peer_that_was_taken_over_yields_and_asks_back() -> None:
+def test_live_peer_that_was_taken_over_yields_and_claims_back() -> None:
     """#1962, #3310: in Weave it refuses every connection until its store is deleted."""
     cluster = Cluster(2)
     one, two = cluster.hosts

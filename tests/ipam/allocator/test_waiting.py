@@ -1,4 +1,4 @@
-"""The reasons for which requests wait, with names, and the ways to end the wait."""
+"""The reasons for which requests wait, with names, and the remedies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def causes(cluster: Cluster) -> list[str]:
 
 
 def full(count: int, *dead: int) -> Cluster:
-    """A range that is divided and used up as far as the living hosts have it."""
+    """Return a cluster whose live hosts have allocated all of their space."""
     names = tuple(name_of(number) for number in range(1, count + 1))
     cluster = Cluster(count, "10.32.0.0/28", mode=Mode.SEED, seeds=names)
     one = cluster.hosts[0]
@@ -27,27 +27,27 @@ def full(count: int, *dead: int) -> Cluster:
     return cluster
 
 
-def test_owners_out_of_reach_are_named_with_the_command() -> None:
+def test_unreachable_owners_are_named_with_the_command() -> None:
     cluster = full(4, 3, 4)
     status = cluster.hosts[0].core.status()
     three, four = name_of(3), name_of(4)
     text = (
         f"a free address in 10.32.0.0/28; 7 of them belong to {three}(host3), {four}(host4), "
-        "which cannot be reached; if they never come back: weft rmpeer host3 host4"
+        "which are unreachable; if they never come back: weft rmpeer host3 host4"
     )
     assert set(causes(cluster)) == {text}
     waiting = len(status.pending_allocates)
     assert status.stuck == [f"{status.waiting[0].ident} and {waiting - 1} more wait for {text}"]
 
 
-def test_a_nickname_that_two_have_is_no_word_for_rmpeer() -> None:
+def test_ambiguous_nickname_is_not_suggested_for_rmpeer() -> None:
     cluster = full(3, 3)
     peers = cluster.hosts[0].core._context.peers
     peers.learn({77: "host3"})
     assert causes(cluster)[0].endswith(f"if it never comes back: weft rmpeer {name_of(3)}")
 
 
-def test_where_all_are_in_use() -> None:
+def test_exhausted_subnet() -> None:
     cluster = full(1)
     (line,) = cluster.hosts[0].core.status().stuck
     assert line.endswith(
@@ -74,14 +74,14 @@ def test_missing_votes() -> None:
     one.allocate("c")
     assert [waiting.ident for waiting in one.core.waiting()] == ["", "c"]
     text = (
-        "the first division of the range; 2 more peers expected, not connected: start them, or "
+        "the ring to be initialised; 2 more peers expected, not connected: start them, or "
         "launch all nodes with a smaller --ipalloc-init consensus=N"
     )
     assert set(causes(cluster)) == {text}
     assert one.core.status().stuck == []
 
 
-def test_an_observer_says_who_has_to_begin() -> None:
+def test_observer_says_where_to_start_the_election() -> None:
     cluster = Cluster(1, mode=Mode.OBSERVER)
     cluster.hosts[0].allocate("c")
     assert "run 'weft prime' there" in causes(cluster)[0]
@@ -92,10 +92,10 @@ def test_an_observer_says_who_has_to_begin() -> None:
     [(1, (), Code.POOL_EXHAUSTED), (3, (3,), Code.TRY_AGAIN)],
     ids=["all in use", "owner unreachable"],
 )
-def test_a_runtime_is_told_to_give_up_only_if_all_are_in_use(hosts, dead, code) -> None:
+def test_runtime_gets_pool_exhausted_only_if_all_are_in_use(hosts, dead, code) -> None:
     cluster = full(hosts, *dead)
     one = cluster.hosts[0]
     one.allocate("late", deadline=cluster.now + 3)
     late = one.last()
     cluster.pass_time(4)
-    assert translate(one.answers[late].error).code == code
+    assert translate(one.results[late].error).code == code

@@ -1,1 +1,1 @@
-"""Tests of the ring and of its first division."""
+"""Tests of the ring and of Paxos."""

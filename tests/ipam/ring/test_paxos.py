@@ -1,4 +1,4 @@
-"""Agreement of many: one value, and nobody changes its mind."""
+"""Paxos safety: one value is decided, and it never changes."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 from weftnet.ipam.ring.paxos import Claims, NodeId, Paxos, ProposalId, seeds_of
 
 
-def test_one_alone_agrees_with_itself() -> None:
+def test_single_node_reaches_consensus() -> None:
     one = Paxos(NodeId(7, 1), 1)
     assert one.consensus() is None
     one.propose()
     assert one.consensus() == (ProposalId(1, one.node), (7,))
 
 
-def test_nothing_is_decided_before_it_is_known_by_how_many() -> None:
+def test_no_consensus_before_the_quorum_is_known() -> None:
     one = Paxos(NodeId(7, 1))
     one.propose()
     accepted = ProposalId(1, NodeId(8, 1))
@@ -25,8 +25,8 @@ def test_nothing_is_decided_before_it_is_known_by_how_many() -> None:
     assert one.consensus() is None
 
 
-def test_who_has_nothing_to_say_is_no_voter() -> None:
-    """Claims that claim nothing are known; thinking about them makes none of our own."""
+def test_node_without_claims_is_no_voter() -> None:
+    """Empty claims are recorded, but do not create claims of our own."""
     one = Paxos(NodeId(7, 1), 2)
     assert not one.think()
     assert one.update({NodeId(8, 1): Claims()})
@@ -39,20 +39,20 @@ def test_a_peer_that_restarted_is_a_seed_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_ten_reach_one_value(seed: int) -> None:
-    """Property 17, as Weave's own test: random links, repeated proposals, some cut off a while."""
+def test_ten_nodes_agree_on_one_value(seed: int) -> None:
+    """Property 17, as Weave's own test: random links, repeated proposals, some nodes isolated for a while."""
     rng = random.Random(seed)
     nodes = [Paxos(NodeId(number, rng.getrandbits(63) + 1), 6) for number in range(1, 11)]
     decided: dict[NodeId, tuple[ProposalId, tuple[int, ...]]] = {}
-    cut: dict[NodeId, int] = {}
+    disconnected: dict[NodeId, int] = {}
     nodes[rng.randrange(10)].propose()
     for turn in range(20_000):
         one, other = rng.sample(nodes, 2)
         if rng.random() < 0.01:
             one.propose()
         if rng.random() < 0.01:
-            cut[one.node] = turn + rng.randrange(200)
-        if max(cut.get(one.node, 0), cut.get(other.node, 0)) > turn:
+            disconnected[one.node] = turn + rng.randrange(200)
+        if max(disconnected.get(one.node, 0), disconnected.get(other.node, 0)) > turn:
             continue
         if other.update(dict(one.known)):
             other.think()

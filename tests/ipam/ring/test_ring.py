@@ -92,7 +92,7 @@ def test_worked_grants(
     assert rows(mine) == after
 
 
-def test_a_grant_between_tokens_of_others_cuts_no_free_count_of_theirs() -> None:
+def test_grant_keeps_the_free_counts_of_other_peers() -> None:
     mine = ring(B, (0, B, 0, 250), (250, B, 0, 5))
     mine.grant(Range(at(10), at(245)), A)
     assert rows(mine) == [(0, B, 1, 10), (10, A, 0, 235), (245, B, 0, 5), (250, B, 0, 5)]
@@ -137,7 +137,7 @@ def test_merge_properties(seed: int) -> None:
     lost = {addr for piece in outcome.lost for addr in range(*piece)}
     gained = {addr for piece in outcome.gained for addr in range(*piece)}
     assert after == set(owned) - lost | gained
-    # a tie is broken by free counts, and those may have been cut in the first round
+    # a tie is broken by free counts, and those may have been clamped in the first round
     take(mine, theirs)
     again = take(mine, theirs)
     assert (again.updated, again.lost, again.gained) == (False, [], [])
@@ -154,7 +154,7 @@ def test_two_rings_converge_where_nothing_is_in_use(seed: int) -> None:
     assert [e[:3] for e in one.entries] == [e[:3] for e in two.entries]
 
 
-def test_a_ring_comes_into_empty_ones() -> None:
+def test_empty_ring_adopts_a_received_one() -> None:
     mine = ring(A, (0, A, 2, 60), (128, B, 0, 128))
     mine.seeds = (A, B)
     for peer in (B, C):
@@ -167,7 +167,7 @@ def test_a_ring_comes_into_empty_ones() -> None:
 
 
 @pytest.mark.parametrize("grant", [(0, 64), (32, 200), (128, 256), (64, 130)])
-def test_the_other_side_follows_a_split(grant: tuple[int, int]) -> None:
+def test_merge_propagates_a_split(grant: tuple[int, int]) -> None:
     """At the beginning, in the middle, at the end, over a token."""
     for before in ([(0, A, 0, 256)], [(0, A, 3, 9), (130, A, 0, 126)]):
         mine, other = ring(A, *before), ring(B, *before)
@@ -187,7 +187,7 @@ def test_newer_versions_of_our_token() -> None:
     assert take(mine, ring(B, (0, B, 4, 256))).lost == [WHOLE]
 
 
-def test_cross_grants_meet() -> None:
+def test_crossing_grants_converge() -> None:
     one = ring(A, (0, A, 0, 128), (128, B, 0, 128))
     two = ring(B, (0, A, 0, 128), (128, B, 0, 128))
     one.grant(Range(at(0), at(64)), B)
@@ -197,7 +197,7 @@ def test_cross_grants_meet() -> None:
     assert rows(one) == rows(two)
 
 
-def test_conflicts_and_their_words() -> None:
+def test_conflict_messages() -> None:
     mine = ring(B, (0, B, 3, 256))
     for other, words in (
         (ring(A, (0, A, 3, 256)), "Inconsistent entries for 10.0.0.0"),
@@ -246,7 +246,7 @@ def test_malformed(entries: list[tuple[int, int, int, int]], words: str) -> None
         ring(A, *entries).check()
 
 
-def test_where_an_address_lies() -> None:
+def test_owner_of_an_address() -> None:
     one = ring(A, (10, B, 0, 256))
     assert one.index_of(at(9)) == one.index_of(at(255)) == one.index_of(at(10)) == 0
     assert one.pieces(0) == [Range(at(0), at(10)), Range(at(10), at(256))]
@@ -255,7 +255,7 @@ def test_where_an_address_lies() -> None:
     assert found == [0, 0, 1, 1, 1, 1]
 
 
-def test_what_was_owned_through_grants() -> None:
+def test_owned_ranges_after_grants() -> None:
     mine = ring(A, (0, A, 0, 256))
     assert mine.owned(A) == [WHOLE]
     mine.grant(WHOLE, B)
@@ -287,7 +287,7 @@ def test_queries() -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(seeds)
-def test_any_ring_of_others(seed: int) -> None:
+def test_any_received_ring_is_merged_or_refused(seed: int) -> None:
     """Weave's fuzz test: whatever comes is merged or refused, and what we have stays sound."""
     rng = random.Random(seed)
     mine = random_ring(rng, A, 25)
@@ -319,7 +319,7 @@ def test_transfer_leaves_nothing(seed: int, gone: int) -> None:
 
 @pytest.mark.parametrize("size", [8, 9, 13])
 @pytest.mark.parametrize("count", range(1, 13))
-def test_division(size: int, count: int) -> None:
+def test_initial_split(size: int, count: int) -> None:
     where = Range(WHOLE.start, WHOLE.start + size)
     mine = Ring(where, A)
     mine.claim_for_peers(range(1, count + 1))
@@ -330,7 +330,7 @@ def test_division(size: int, count: int) -> None:
         assert max(sizes) <= 2 * min(sizes)
 
 
-def test_a_hundred_peers_trade() -> None:
+def test_hundred_peers_with_random_grants() -> None:
     """Weave's fuzz test: grants of tails and gossip at random, a peer removed now and then."""
     rng = random.Random(11)
     whole = Range(0x0A000000, 0x0A010000)
@@ -371,13 +371,13 @@ def test_a_hundred_peers_trade() -> None:
         ((7, 256), "Token is out of range"),
     ],
 )
-def test_of_several_faults_the_same_is_told_as_by_weave(tokens: tuple[int, ...], text: str) -> None:
+def test_invariants_are_checked_in_weave_nets_order(tokens: tuple[int, ...], text: str) -> None:
     """It is what operators compare between the two ends: order, then repetition, then range."""
     with pytest.raises(RingError, match=f"^{text}$"):
         ring(A, *((token, B, 0, 0) for token in tokens)).check()
 
 
-def test_odd_ranges_are_divided_as_weave_does() -> None:
+def test_odd_ranges_are_split_as_weave_does() -> None:
     """Subnets never are odd; a ring alone does not know that its range is one."""
     mine = Ring(Range(at(0), at(7)), A)
     mine.claim_for_peers([A, B, C])
@@ -385,7 +385,7 @@ def test_odd_ranges_are_divided_as_weave_does() -> None:
     mine.check()
 
 
-def test_a_transfer_tells_ranges_in_order() -> None:
+def test_transfer_returns_ranges_in_order() -> None:
     """Also when the last piece wraps: its beginning is the first of all."""
     mine = ring(A, (16, B, 0, 0), (32, A, 0, 0), (64, B, 0, 0))
     assert mine.transfer(B, A) == [

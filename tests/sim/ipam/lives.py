@@ -17,7 +17,7 @@ from weftnet.ipam.ring.ring import TAKEOVER_STEP
 from weftnet.ipam.store import Entry
 from weftnet.ipam.wire import GossipState, RingState
 
-#: A peer that nobody has ever seen; its name is lower than all, so it wins what is undecided.
+#: A peer that nobody has ever seen; its name is lower than all, so it wins ties.
 PHANTOM = PeerName.from_int(1)
 
 
@@ -86,14 +86,14 @@ class _Life:
         chance = self.rng.random()
         if not node.is_up:
             node.start()
-        elif chance < 0.1 and self._trouble(node, chance):
+        elif chance < 0.1 and self._inject_fault(node, chance):
             return
         elif chance < 0.85:
             self._use(node, chance, number)
         elif chance < 0.98:
             self._rare(node, chance)
 
-    def _trouble(self, node: Node, chance: float) -> bool:
+    def _inject_fault(self, node: Node, chance: float) -> bool:
         """Give a node a wrong state, or a wrong ring; return False if the plan allows neither."""
         plan = self.plan
         if chance < 0.02 and plan.wipes and self._all_have_rings():
@@ -142,7 +142,7 @@ class _Life:
             node.reconcile()
 
     def end(self) -> None:
-        """Take over the space that false rings gave to a peer that does not exist."""
+        """Take over the space that forged rings gave to a peer that does not exist."""
         if self.plan.lies:
             self.net.faults = Faults()
             self.net.heal()
@@ -209,7 +209,7 @@ class _Life:
         net.run(60.0)
 
     def _steal(self, node: Node) -> None:
-        """Take over the space of a node that is out of reach but still runs, then reconnect it."""
+        """Take over the space of a node that is unreachable but still runs, then reconnect it."""
         net = self.net
         others = [one for one in net.alive() if one is not node]
         if isinstance(node, WeaveNode) or not others or not self._all_have_rings():

@@ -1,6 +1,6 @@
 """Clusters of allocators with a simulated clock, network and disk, repeatable by a seed.
 
-Messages may be lost, repeated or reordered; a partition loses those under way. The nodes are in
+Messages may be lost, repeated or reordered; a partition loses those in flight. The nodes are in
 :mod:`tests.sim.ipam.node`, those of Weave Net in :mod:`tests.sim.ipam.weave_peer`.
 """
 
@@ -19,7 +19,7 @@ from weftnet.ipam.options import KnownPeer
 
 
 class Net:
-    """The nodes, the messages under way, the time, and the rules that always hold."""
+    """The nodes, the messages in flight, the time, and the rules that always hold."""
 
     def __init__(
         self, seed: int, universe: str = "10.32.0.0/26", faults: Faults | None = None
@@ -80,11 +80,11 @@ class Net:
 
     @property
     def parted(self) -> bool:
-        """Whether the network is divided now."""
+        """Whether the network is partitioned."""
         return bool(self._parts)
 
     def part(self, *groups: set[int]) -> None:
-        """Divide the network: nodes of different groups no longer see each other."""
+        """Partition the network: nodes of different groups no longer see each other."""
         self._parts = {number: index for index, group in enumerate(groups) for number in group}
         self.topology_changed()
 
@@ -137,7 +137,7 @@ class Net:
 
     def check(self) -> None:
         """Check that no address is promised to two containers, or stored for two."""
-        holders: dict[int, tuple[int, str]] = {}
+        idents: dict[int, tuple[int, str]] = {}
         for node in self.nodes.values():
             if node.gone:
                 continue
@@ -147,8 +147,8 @@ class Net:
                     continue
                 assert stored.get(addr) == ident, f"{ident} on {node.number} lost its address"
             for addr, ident in stored.items():
-                other = holders.setdefault(addr, (node.number, ident))
-                assert other == (node.number, ident), f"{addr:x} has two holders"
+                other = idents.setdefault(addr, (node.number, ident))
+                assert other == (node.number, ident), f"{addr:x} is allocated twice"
 
     def converged(self) -> bool:
         """Return True if all rings are equal, apart from the numbers of free addresses."""

@@ -1,8 +1,8 @@
 """A host of a simulated cluster: its disk, its containers and, while it runs, its allocator.
 
 The store survives crashes. As in a real node, inputs are handled, then the change is committed,
-then messages and answers are released. A crash happens before or after a commit, so every message
-and answer is based on stored state; an answer may still be lost. Containers outlive the process of
+then messages and results are released. A crash happens before or after a commit, so every message
+and result is based on stored state; a result may still be lost. Containers outlive the process of
 their node: an address that was promised to a client is in use until it is freed.
 """
 
@@ -72,11 +72,11 @@ class Node:
         self.promised: dict[str, int] = {}
         self.asked: dict[int, tuple[str, str]] = {}
         self.claimed: dict[int, Cidr] = {}
-        self.answers: dict[int, Answered] = {}
+        self.results: dict[int, Answered] = {}
         self.refused = 0
         self.log: list[str] = []
-        #: The highest version of each token that others have heard from us.
-        self.told: dict[int, int] = {}
+        #: The highest version of each token that others have received from us.
+        self.announced: dict[int, int] = {}
         self._division: tuple[int, ...] = ()
         self._wake_at: float | None = None
         self._committing = False
@@ -111,7 +111,7 @@ class Node:
         return self.core._context.state.space.owned_ranges()
 
     def held(self) -> dict[int, str]:
-        """Return the holder of each address in use."""
+        """Return the ident of each address in use."""
         return {one.addr: one.ident for one in self.core._context.state.holdings}
 
     def unconfirmed(self) -> list[int]:
@@ -119,7 +119,7 @@ class Node:
         return list(self.core._context.state.unconfirmed)
 
     def stored(self) -> dict[int, str]:
-        """Return the holder of each address in use, as stored on the disk."""
+        """Return the ident of each address in use, as stored on the disk."""
         return {one.addr: one.ident for one in self.store.load().holdings}
 
     def state(self) -> bytes:
@@ -127,13 +127,13 @@ class Node:
         seeds = self.core._context.state.shown.seeds
         if seeds != self._division:  # another ring, whose versions say nothing about those before
             self._division = seeds
-            self.told.clear()
+            self.announced.clear()
         for entry in self.core._context.state.shown.entries:
-            self.told[entry.token] = max(entry.version, self.told.get(entry.token, 0))
+            self.announced[entry.token] = max(entry.version, self.announced.get(entry.token, 0))
         return self.core.encode_state()
 
     def check(self) -> None:
-        """Check that ring, free addresses and holders do not contradict each other."""
+        """Check that ring, free addresses and allocations do not contradict each other."""
         state = self.core._context.state
         state.ring.check()
         assert state.ring.owned_joined(state.peer) == state.space.owned_ranges()
@@ -141,7 +141,9 @@ class Node:
         for index, entry in enumerate(state.ring.entries):
             if entry.peer == state.peer:
                 same = state.ring.seeds == self._division
-                assert not same or entry.version >= self.told.get(entry.token, 0), "a version fell"
+                assert not same or entry.version >= self.announced.get(entry.token, 0), (
+                    "a version fell"
+                )
                 if not state._touched and not state._touched_all:
                     pieces = state.ring.pieces(index)
                     assert entry.free == sum(map(state.space.free_in, pieces))
@@ -204,7 +206,7 @@ class Node:
     def forget(self) -> None:
         """Forget what earlier checks know of this node, because its disk was replaced."""
         self.wiped = True
-        self.told.clear()
+        self.announced.clear()
 
     def copy_disk(self) -> MemoryStore:
         """Return a copy of the disk."""
@@ -217,7 +219,7 @@ class Node:
     # --- the shell -------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Commit the next change unless a commit is under way, and release what may leave."""
+        """Commit the next change unless a commit is in progress, and release what may leave."""
         while self.allocator is not None:
             if not self._committing:
                 change = self.allocator.take_change()
@@ -268,7 +270,7 @@ class Node:
                 self.net.send(self, other, "outside", self.core.outside.encode())
         elif isinstance(event, Answered):
             kind, ident = self.asked.pop(event.request, ("", ""))
-            self.answers[event.request] = event
+            self.results[event.request] = event
             if kind == "allocate" and isinstance(event.value, Cidr):
                 self.promised[ident] = event.value.addr
             elif kind == "claim" and event.error is None:

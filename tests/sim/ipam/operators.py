@@ -25,8 +25,8 @@ DIAL_S = 6.0
 AFTER_LEAVING_S = 0.5
 #: With more containers that wait for an address, those who started them give up.
 WAITING_MAX = 8
-#: Within this time all hosts of a healed cluster agree. Each tells its ring to two others, by
-#: chance, every half minute; so now and then it takes a host some minutes to hear of a change.
+#: Within this time all hosts of a healed cluster agree. Each gossips its ring to two random others
+#: every 30 s, so occasionally a host needs some minutes to receive a change.
 WHOLE_S = 300.0
 
 
@@ -35,11 +35,11 @@ class OperatedNet(Net):
 
     def check(self) -> None:
         """Check that each running container has its own address, and that its node knows it."""
-        holders: dict[int, str] = {}
+        idents: dict[int, str] = {}
         for node in self.nodes.values():
             held = node.held() if node.is_up and not node.leaving else None
             for ident, addr in node.promised.items():
-                other = holders.setdefault(addr, ident)
+                other = idents.setdefault(addr, ident)
                 assert other == ident, f"{addr:x} is that of {other} and of {ident}"
                 assert held is None or held.get(addr) == ident, f"{ident} has lost its address"
 
@@ -183,7 +183,7 @@ class _Operators:
         self._boot(node)
 
     def found(self) -> None:
-        """Install a host that was not told of any other host."""
+        """Install a host that has no targets."""
         lost = [node for node in self.net.nodes.values() if node.gone]
         node = self.rng.choice(lost or self._working())
         self._lose(node)
@@ -233,7 +233,7 @@ class _Operators:
         for node in net.nodes.values():
             if node.gone and not (
                 node.left and self._kind == "leave"
-            ):  # removed for good, by whoever remembers
+            ):  # removed for good, by any host that still knows it
                 self._working()[0].ask("take_over", str(node.name))
                 net.run(1.0)
         for node in net.alive():  # as by weft forget, of those that are gone

@@ -43,7 +43,7 @@ class _Shell:
         )
         self.allocator = Allocator(made, self.now(), random.Random(host.number))
         self.allocator.restore(self.store.load(), (), self.now())
-        self.answers: list[Answered] = []
+        self.results: list[Answered] = []
         #: While set, the disk is busy, so nothing goes out.
         self.held = False
         self._due: float | None = None
@@ -74,7 +74,7 @@ class _Shell:
                 case TellOutside():
                     self.channel.tell_outside()
                 case Answered():
-                    self.answers.append(event)
+                    self.results.append(event)
         self.channel.flush()
         deadline = self.allocator.next_deadline()
         if deadline is not None and deadline != self._due:
@@ -93,13 +93,13 @@ class _Ear:
 
     def __init__(self, owner: Gossiper) -> None:
         self._owner = owner
-        self.heard: list[tuple[PeerName, bytes]] = []
+        self.received: list[tuple[PeerName, bytes]] = []
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
         self._owner.on_unicast(source, data, now)
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> GossipData | None:
-        self.heard.append((source, data))
+        self.received.append((source, data))
         return self._owner.on_broadcast(source, data, now)
 
     def on_gossip(self, data: bytes, now: float) -> GossipData | None:
@@ -137,7 +137,7 @@ def _listen(shell: _Shell, channel: str = CHANNEL) -> _Ear:
     return ear
 
 
-def test_a_broadcast_is_passed_on_as_ones_own_state_in_the_name_of_its_source(
+def test_broadcast_is_relayed_as_own_state_under_its_source(
     line: tuple[Net, list[Host]],
 ) -> None:
     net, hosts = line
@@ -147,31 +147,31 @@ def test_a_broadcast_is_passed_on_as_ones_own_state_in_the_name_of_its_source(
         shell.allocator.prime(1, net.now)
         shell.wake()
     net.run(1.0)
-    two.allocator.allocate(2, "b", None, net.now)  # told to nobody yet
+    two.allocator.allocate(2, "b", None, net.now)  # not sent to any peer yet
     two.wake()
     net.run(1.0)
     ears = [_listen(shell) for shell in (one, two, three)]
     two.held = True
-    one.allocator.on_unicast(  # as if the third had asked: one gives and tells all
+    one.allocator.on_unicast(  # as if the third had asked: one donates and broadcasts
         three.host.name, wire.encode_space_request(UNIVERSE.range), net.now
     )
     one.wake()
     net.run(1.0)
-    assert [source for source, _ in ears[1].heard] == [one.host.name]
-    assert ears[2].heard == []  # its outcome is not durable at the second yet
+    assert [source for source, _ in ears[1].received] == [one.host.name]
+    assert ears[2].received == []  # its outcome is not durable at the second yet
     two.held = False
     two.wake()
     net.run(1.0)
-    ((source, data),) = ears[2].heard
+    ((source, data),) = ears[2].received
     assert source == one.host.name
     state = wire.decode_state(data)
     assert state.ring is not None
     assert state.ring.peer == int(two.host.name)
-    assert data == two.allocator.encode_state() != ears[1].heard[0][1]
+    assert data == two.allocator.encode_state() != ears[1].received[0][1]
     assert [e.free for e in state.ring.entries if e.peer == int(two.host.name)] == [63]
-    assert ears[0].heard == []  # nor does it go back
+    assert ears[0].received == []  # nor does it go back
     rings = [shell.allocator._context.state.ring.entries for shell in (one, two, three)]
-    assert rings[0] != rings[1] == rings[2]  # only the free count that nobody had told
+    assert rings[0] != rings[1] == rings[2]  # only the free count that was never sent
     assert [e[:2] for e in rings[0]] == [e[:2] for e in rings[1]]
 
 
@@ -181,26 +181,26 @@ def test_an_election_over_two_hops(line: tuple[Net, list[Host]]) -> None:
     shells[0].allocator.allocate(1, "a", None, net.now)
     shells[0].wake()
     net.run(2.0)
-    (answer,) = shells[0].answers
+    (answer,) = shells[0].results
     assert isinstance(answer.value, Cidr)
     rings = [shell.allocator._context.state.ring for shell in shells]
     assert {ring.seeds for ring in rings} == {rings[0].seeds}
     assert len(rings[0].seeds) >= 2
 
 
-def test_unicasts_find_their_way_over_two_hops(line: tuple[Net, list[Host]]) -> None:
+def test_unicasts_are_routed_over_two_hops(line: tuple[Net, list[Host]]) -> None:
     net, hosts = line
     seeds = (hosts[0].name, hosts[2].name)
     one, _, three = _shells(net, hosts, mode=Mode.SEED, seeds=seeds)
     three.allocator.claim(7, "k", Cidr(UNIVERSE.addr + 5, 24), net.now)
     three.wake()
     net.run(2.0)
-    assert [(each.request, each.error) for each in three.answers] == [(7, None)]
+    assert [(each.request, each.error) for each in three.results] == [(7, None)]
     assert one.allocator._context.state.ring.owner(UNIVERSE.addr + 5) == int(three.host.name)
 
 
 @pytest.mark.parametrize("stranger", [False, True])
-def test_doubles_outside_the_range_are_noticed_also_across_a_stranger(
+def test_duplicates_are_detected_across_a_peer_without_the_channel(
     line: tuple[Net, list[Host]], stranger: bool
 ) -> None:
     """This works even if the node between them does not know the channel, as Weave Net's."""
@@ -222,7 +222,7 @@ def test_doubles_outside_the_range_are_noticed_also_across_a_stranger(
     assert warned[1] == ()
 
 
-def test_lists_live_as_long_as_they_are_told(line: tuple[Net, list[Host]]) -> None:
+def test_lists_stay_valid_while_they_are_announced(line: tuple[Net, list[Host]]) -> None:
     net, hosts = line
     shells = _shells(net, hosts)
     for shell in (shells[0], shells[2]):

@@ -1,4 +1,4 @@
-"""Tests of the simulations: each fails if a rule of the merge is taken away.
+"""Tests of the simulations: each fails if a rule of the merge is disabled.
 
 Others show that the simulations contain what their plans say: Weave Net nodes that end themselves,
 nodes of ours that refuse messages and lose ranges.
@@ -25,7 +25,7 @@ from weftnet.ipam.store import Entry
 
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
 
-#: Few, so that what bites does so soon.
+#: Few, so that a missing rule shows early.
 LIVES = 12
 
 Disable = Callable[[pytest.MonkeyPatch], None]
@@ -37,12 +37,12 @@ def _without_claims(patch: pytest.MonkeyPatch) -> None:
 
 
 def _without_hold_down(patch: pytest.MonkeyPatch) -> None:
-    """Give out addresses from a taken-over space at once, without asking other nodes."""
+    """Allocate from taken-over space at once, without a hold-down."""
     patch.setattr(HoldDown, "begin", lambda *_, **__: None)
 
 
 def _without_announcements(patch: pytest.MonkeyPatch) -> None:
-    """Keep nodes from telling which addresses of others are in use on their hosts."""
+    """Keep nodes from announcing which addresses of others are in use on their hosts."""
     patch.setattr(Outside, "on_broadcast", lambda *_: None)
 
 
@@ -82,7 +82,7 @@ def _without_clamping(patch: pytest.MonkeyPatch) -> None:
         (_without_clamping, "restores"),
     ],
 )
-def test_without_a_rule_some_life_fails(
+def test_simulation_fails_without_a_merge_rule(
     monkeypatch: pytest.MonkeyPatch, disable: Disable, kind: str
 ) -> None:
     disable(monkeypatch)
@@ -94,7 +94,7 @@ def test_without_a_rule_some_life_fails(
     ("disable", "kind"),
     [(_without_hold_down, "seize"), (_without_announcements, "seize")],
 )
-def test_without_a_precaution_some_history_fails(
+def test_operator_simulation_fails_without_a_precaution(
     monkeypatch: pytest.MonkeyPatch, disable: Disable, kind: str
 ) -> None:
     disable(monkeypatch)
@@ -111,7 +111,7 @@ def _lives(kind: str) -> list[Net]:
     return [live(Plan(seed, **KINDS[kind])) for seed in range(LIVES)]  # type: ignore[arg-type]
 
 
-def test_what_the_lives_reach() -> None:
+def test_simulations_cover_the_planned_faults() -> None:
     refused = panics = 0
     for kind in ("lies", "weave_twice"):
         for net in _lives(kind):

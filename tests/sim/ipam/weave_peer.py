@@ -1,12 +1,12 @@
-"""Nodes of Weave Net in a simulated cluster, as far as the division of the range is concerned.
+"""Nodes of Weave Net in a simulated cluster, as far as IPAM is concerned.
 
 The model follows docs/protocol/addresses.md#how-weave-net-merges and
 docs/protocol/addresses.md#donation.
 
 Unlike our nodes, it merges by Weave Net's table, saves at once and before it sends, and leaves lost
-ranges among its free addresses, so that its process ends at the next check (hazard H6). It gives
-out the lowest address, and asks a donor for each request that waits. It has no elections (it gets
-seeds), no claims and no names.
+ranges among its free addresses, so that its process ends at the next check (hazard H6). It
+allocates the lowest address, and asks a donor for each request that waits. It has no elections (it
+gets seeds), no claims and no names.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class WeavePeer:
         self.ring = Ring(universe.range, self.peer, stored.entries, tuple(map(int, stored.seeds)))
         if not self.ring:
             self.ring.claim_for_peers(seeds)
-            self._tell()
+            self._send_ring()
         self.held = {one.addr: one for one in stored.holdings}
         self._journal = Journal()
         self.space = Space(self._journal)
@@ -96,7 +96,7 @@ class WeavePeer:
         self._journal.commit()
         self.save()
 
-    def _tell(self, peer: int | None = None) -> None:
+    def _send_ring(self, peer: int | None = None) -> None:
         """Send the ring to one peer, or to all."""
         if peer is None:
             self.events.append(Broadcast())
@@ -156,7 +156,7 @@ class WeavePeer:
     def take_over(self, request: int, peer: str, _now: float, **_: object) -> None:
         self.ring.transfer(int(PeerName.parse(peer)), self.peer)
         self._own()
-        self._tell()
+        self._send_ring()
         self.events.append(Answered(request, 0))
         self._retry()
 
@@ -178,10 +178,10 @@ class WeavePeer:
                 self.space.drop(chunk)
                 self.ring.grant(chunk, int(source))
                 self.save()
-                self._tell()
+                self._send_ring()
             else:
                 self.events.append(SendUnicast(source, wire.encode_denial(asked)))
-            self._tell(int(source))
+            self._send_ring(int(source))
 
     def on_broadcast(self, source: PeerName, data: bytes, _now: float) -> None:
         self._on_state(data, source)
@@ -193,7 +193,7 @@ class WeavePeer:
         theirs = wire.decode_state(data).ring
         if theirs is None:
             if source is not None:
-                self._tell(int(source))
+                self._send_ring(int(source))
             return
 
         def allocated(ranges: list[Range]) -> bool:
