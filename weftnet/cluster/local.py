@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Protocol
 
 from weftnet.base.warnings import NodeWarning
@@ -41,5 +42,5 @@ class LocalNode(Protocol):
             AllocationError: the addresses cannot be taken over now.
         """
 
-    async def warnings(self) -> list[NodeWarning]:
+    def warnings(self) -> Awaitable[list[NodeWarning]]:
         """Return the warnings that are worth an Event."""
