@@ -211,7 +211,7 @@ async def test_nodes_are_watched_and_saved_once_a_policy_selects_them() -> None:
         async with running(api) as node:
             node.pod("a")
             await node.service.in_force()
-            assert not node.service._cache.take().nodes
+            assert not node.service._cache.snapshot().nodes
             api.collections[CLUSTER_POLICIES].put({"metadata": {"name": "c"}, "spec": spec})
             await until(lambda: "hook input" in ruleset(), "the own node is closed")
             assert allows("192.0.2.9")

@@ -167,8 +167,9 @@ def test_donation_at_the_highest_version_keeps_our_ring_valid() -> None:
 
 
 def test_merge_hazards_h1_and_h2() -> None:
-    """H1 and H2: another peer's token behind one that names us, in a piece that is in use. The ring is
-    accepted; the container keeps its address, which is claimed from the new owner.
+    """H1 and H2: another peer's token behind one that names us, in a piece that is in use.
+
+    The ring is accepted; the container keeps its address, which is claimed from the new owner.
     """
     us, other, start = int(name_of(1)), int(name_of(2)), 0x0A200000
     for entries in (

@@ -208,7 +208,7 @@ def test_node_with_an_old_state_file_accepts_its_donations() -> None:
 
 def test_dead_owner_keeps_its_nickname_from_the_topology() -> None:
     net, (one, two) = _net()
-    one.core._context.peers._told.clear()
+    one.core._context.peers._gossiped.clear()
     two.crash()
     net.run(1.0)
     one.core.peers_gone([two.name], net.now)
@@ -217,7 +217,7 @@ def test_dead_owner_keeps_its_nickname_from_the_topology() -> None:
     assert one.results[request].value == 32
 
 
-# --- what the operator hears ---------------------------------------------------------------------
+# --- what the operator sees ----------------------------------------------------------------------
 
 
 def _two_clusters(net: Net) -> list[Node]:

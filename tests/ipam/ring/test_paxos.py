@@ -40,7 +40,7 @@ def test_a_peer_that_restarted_is_a_seed_once() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_ten_nodes_agree_on_one_value(seed: int) -> None:
-    """Property 17, as Weave's own test: random links, repeated proposals, some nodes isolated for a while."""
+    """Property 17, as Weave's own test: random links, repeated proposals, some isolation."""
     rng = random.Random(seed)
     nodes = [Paxos(NodeId(number, rng.getrandbits(63) + 1), 6) for number in range(1, 11)]
     decided: dict[NodeId, tuple[ProposalId, tuple[int, ...]]] = {}
