@@ -321,7 +321,7 @@ class HostService:
             if self._owned is None:
                 self._owned = tuple(sorted(nft.networks(listing, ruleset.LOCAL_SET)))
         except PlatformError as err:
-            log.warning("state of the previous process not adopted", extra=kv(err=str(err)))
+            log.warning("state of the previous process not taken over", extra=kv(err=str(err)))
 
     async def _watch_bridge(self, links: LinkEvents) -> None:
         started = False
