@@ -106,6 +106,15 @@ def report(http_addr: str) -> tuple[str, dict[str, Any]]:
     return response.text, _decode(response)
 
 
+def check_access(http_addr: str) -> None:
+    """Raise NodeUnreachableError if a node runs whose socket this user may not open."""
+    try:
+        get(http_addr, "/attach")
+    except NodeUnreachableError as err:
+        if err.denied:
+            raise
+
+
 def check(response: Response) -> Response:
     """Return a successful response; raise ApiError with the node's message for any other."""
     if response.is_success:
@@ -180,10 +189,9 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
             if (pid := lock.holder()) is not None:
                 launcher = f"process {pid}" if pid > 0 else "in another pid namespace"
                 return NodeUnreachableError(
-                    f"{OPTION}: the node ({launcher}) does not answer at {where}: it is starting, "
+                    f"the node ({launcher}) does not answer at {where}: it is starting, "
                     "or its socket was removed; wait, or run 'weft stop' and 'weft launch'",
                     EXIT_NOT_RUNNING,
                 )
-    return NodeUnreachableError(
-        f"{OPTION}: the node at {where} is not running; run 'weft launch'", EXIT_NOT_RUNNING
-    )
+    text = f"the node at {where} is not running; run 'weft launch'"
+    return NodeUnreachableError(text, EXIT_NOT_RUNNING)

@@ -10,15 +10,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import shlex
 import signal
 import sys
 from typing import Annotated, Final
 
 import typer
 
-from weftnet.base.errors import WeftError
-from weftnet.cli.tree import Root
+from weftnet.base.errors import AccessDeniedError, WeftError
+from weftnet.cli.hints import command_first, command_line
+from weftnet.cli.tree import COMMANDS, Root
 
 EXIT_USER_ERROR: Final = 1
 NOT_ROOT: Final = "weft must be run as 'root' when run locally"
@@ -72,11 +72,16 @@ def main(arguments: list[str] | None = None) -> int:
         if sys.stdout is not None:
             sys.stdout.flush()  # report a full disk here, before Python does so at exit
     except typer.TyperException as err:
-        print(_usage_error(err, words), file=sys.stderr)
+        if message := _usage_error(err, words):
+            print(f"weft: {message}", file=sys.stderr)
     except WeftError as err:
         return complain(err)
     except (KeyboardInterrupt, typer.Abort):
         return 128 + signal.SIGINT
+    except PermissionError as err:
+        subject = f" for {err.filename}" if err.filename else ""
+        remedy = "; run as root" if os.geteuid() != 0 else ""
+        return complain(AccessDeniedError(f"permission denied{subject}{remedy}"))
     except BrokenPipeError:
         _forget_output()
     except OSError as err:
@@ -89,20 +94,16 @@ def main(arguments: list[str] | None = None) -> int:
     return EXIT_USER_ERROR
 
 
-def complain(err: Exception) -> int:
-    """Print an error as ``weft`` does, in one line; return its exit code."""
+def complain(err: WeftError) -> int:
+    """Print an error in one line, with the command to repeat if sudo was missing.
+
+    Returns the exit code.
+    """
     line = " ".join(str(err).split())
-    if getattr(err, "denied", False) and os.geteuid() != 0:
-        line += f" ({_with_sudo(sys.argv[1:])})"
+    if (err.denied or isinstance(err.__cause__, PermissionError)) and os.geteuid() != 0:
+        line += f" ({command_line('sudo', 'weft', *sys.argv[1:]) or 'repeat it with sudo'})"
     print(f"weft: {line}", file=sys.stderr)
     return int(getattr(err, "exit_code", EXIT_USER_ERROR))
-
-
-def _with_sudo(words: list[str]) -> str:
-    """Return the command to repeat; without its arguments if one may be a password."""
-    if any("password" in word or not word.isprintable() for word in words):
-        return "repeat it with sudo"
-    return shlex.join(["sudo", "weft", *words])
 
 
 def _forget_output() -> None:
@@ -115,22 +116,18 @@ def _forget_output() -> None:
 def _usage_error(err: typer.TyperException, words: list[str]) -> str:
     """Turn typer's usage error into one line, with the option first and the remedy last.
 
-    For an option without its value, typer does not name the command. The first word is the command
-    then.
+    Returns "" if typer has printed the help instead.
     """
     context = getattr(err, "ctx", None)
     param = getattr(err, "param", None)
-    command = "weft"
-    if context is not None:
+    if context is None:  # an option without its value
+        command = f"weft {words[0]}" if words and words[0] in COMMANDS else "weft"
+    elif context.parent is None and (hint := command_first(words, COMMANDS)):
+        return hint
+    else:
         command = context.command_path
-    elif words and not words[0].startswith("-"):
-        command = f"weft {words[0]}"
-    message = _one_line(err.message if param is not None and err.message else err.format_message())
-    message = message.rstrip(".")
-    if param is not None and getattr(param, "opts", None):
+    message = err.message if param is not None and err.message else err.format_message()
+    message = " ".join(message.split()).rstrip(".")
+    if param is not None and param.param_type_name == "option":
         message = f"{param.opts[-1]}: {message}"
-    return f"weft: {message}; see '{command} --help'"
-
-
-def _one_line(text: str) -> str:
-    return " ".join(text.split())
+    return f"{message}; see '{command} --help'" if message else ""

@@ -18,6 +18,7 @@ from typer.core import TyperGroup
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
+from weftnet.cli.hints import command_first
 
 _NODE: Final = "Node"
 _CONTAINERS: Final = "Containers"
@@ -74,6 +75,8 @@ class Root(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
         """Find the command. Raises ConfigError, with similar names, if it does not exist."""
         if args[0] not in self.commands and not ctx.resilient_parsing:
+            if hint := command_first(args, COMMANDS):
+                raise ConfigError(hint)
             similar = " or ".join(f"'weft {name}'" for name in get_close_matches(args[0], COMMANDS))
             hint = f"; did you mean {similar}?" if similar else ""
             raise ConfigError(f"No such command '{args[0]}'{hint}; see 'weft --help'")

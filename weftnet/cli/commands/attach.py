@@ -7,6 +7,7 @@ host themselves. Source of truth: docs/protocol/node.md#attaching-a-container, #
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from collections.abc import Iterable
@@ -18,9 +19,11 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
 from weftnet.cli.commands.own_bridge import own_bridge
+from weftnet.cli.hints import ADDRESS, command_line
 from weftnet.cli.patience import telling
 from weftnet.cli.terminal import is_terminal, table
 from weftnet.control.options import common as opt
+from weftnet.host.address_spec import FixedAddress, parse_specs
 
 EXIT_LEAKS: Final = 1
 EXPOSE_ID: Final = "weave:expose"
@@ -189,7 +192,7 @@ def attach(
         body["bridge"] = bridge
     if mtu is not None:
         body["mtu"] = mtu
-    container, where, names = _locate(container, netns, pid)
+    container, where, names = _locate(http_addr, container, netns, pid)
     with telling(http_addr, container):
         made = client.call_json(http_addr, "POST", _path(container), body | where, timeout_s=None)
     if without_dns or hostname or names:
@@ -307,23 +310,23 @@ def bridge_type(
 
 def _split(words: list[str] | None, command: str) -> tuple[list[str], str]:
     """Split arguments into addresses and the container, which comes last as in Weave Net."""
-    from weftnet.host.address_spec import parse_specs
-
-    if not words:
-        raise ConfigError(f"{command}: no container; see 'weft {command} --help'")
-    *addresses, container = words
-    if names := [each for each in addresses if each[:1].isalpha() and ":" not in each]:
+    addresses = [word for word in words or () if ADDRESS.fullmatch(word)]
+    names = [word for word in words or () if word not in addresses]
+    if not words or not names:
+        raise ConfigError(f"{command}: no container given; see 'weft {command} --help'")
+    if len(names) > 1:
         raise ConfigError(
             f'{command}: "{names[0]}" is not an address; give one container, after its addresses'
         )
+    if names[0] != words[-1]:
+        example = command_line("weft", command, *addresses, *names)
+        raise ConfigError(f"{command}: the container comes last: {example}")
     parse_specs(addresses)
-    return addresses, container
+    return addresses, names[0]
 
 
 def _warn_of_overlap(addresses: list[str], bridge: str) -> None:
     """Warn of fixed addresses that another route of this host covers."""
-    from weftnet.host.address_spec import FixedAddress, parse_specs
-
     specs = parse_specs(addresses)
     if not (fixed := [spec.address for spec in specs if isinstance(spec, FixedAddress)]):
         return
@@ -348,10 +351,10 @@ def _name(http_addr: str, container: str, names: Iterable[str]) -> None:
 
 
 def _locate(
-    container: str, netns: str | None, pid: int | None
+    http_addr: str, container: str, netns: str | None, pid: int | None
 ) -> tuple[str, dict[str, Any], tuple[str, ...]]:
     """Return a container's id, its part of the request, and the names that it has by itself."""
-    from weftnet.containers.runtimes.names import find
+    from weftnet.containers.runtimes.names import UnknownContainerError, find
     from weftnet.linux.interface_names import check_container_id
 
     if netns is not None and pid is not None:
@@ -360,7 +363,12 @@ def _locate(
         return check_container_id(container), {"netns": _absolute(netns)}, (container,)
     if pid is not None:
         return check_container_id(container), {"pid": pid}, (container,)
-    found = find(container)
+    try:
+        found = find(container)
+    except UnknownContainerError:
+        if os.geteuid() != 0:  # other users do not see root's containers
+            client.check_access(http_addr)
+        raise
     return found.ident, {"netns": found.netns, "label": found.label}, found.names
 
 

@@ -114,9 +114,7 @@ def setup_cni(
     from weftnet.base.version import VERSION
     from weftnet.cni import install
 
-    folder = install.plugin_folder(plugin_dir)
-    if plugin_dir is None and os.geteuid() != 0:
-        raise AccessDeniedError(f"setup-cni: only root may write to {folder}; run as root")
+    folder = writable_plugin_dir("setup-cni", plugin_dir)
     into = install.Installed()
     if uninstall:
         install.uninstall(folder, config_dir, into)
@@ -149,6 +147,16 @@ def setup_cni(
             )
     install.write_conflist(config_dir, network(), into)
     _tell(into.done, into.warnings)
+
+
+def writable_plugin_dir(command: str, given: Path | None) -> Path:
+    """Return the directory of CNI plugins. Raises AccessDeniedError if the default needs root."""
+    from weftnet.cni import install
+
+    folder = install.plugin_folder(given)
+    if given is None and os.geteuid() != 0:
+        raise AccessDeniedError(f"{command}: only root may write to {folder}; run as root")
+    return folder
 
 
 def _tell(done: list[str], warnings: list[str]) -> None:

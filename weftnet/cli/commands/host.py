@@ -13,11 +13,14 @@ from typing import Annotated, Any, Final
 import typer
 from msgspec.structs import replace
 
+from weftnet.base.errors import ConfigError
 from weftnet.cli import client
 from weftnet.cli.commands.own_bridge import own_bridge
+from weftnet.cli.hints import ADDRESS
 from weftnet.cli.patience import telling
 from weftnet.cli.terminal import marked
 from weftnet.control.options import common as opt
+from weftnet.host.address_spec import parse_specs
 
 EXIT_UNWELL: Final = 1
 
@@ -98,7 +101,7 @@ def expose(
     from weftnet.cli.commands.names import NamesOffError, check_domain
     from weftnet.ipam.addresses import EXPOSE_IDENT
 
-    form = _form(addresses)
+    form = _form("expose", addresses)
     if without_masquerade:
         form.append(("skipNAT", "true"))
     if fqdn is not None:
@@ -125,7 +128,7 @@ def hide(
     """Undo expose."""
     from weftnet.cli.commands.names import forget_address
 
-    answer = client.call(http_addr, "DELETE", "/expose", _form(addresses))
+    answer = client.call(http_addr, "DELETE", "/expose", _form("hide", addresses))
     for cidr in answer.split():
         forget_address(http_addr, cidr.partition("/")[0])
     _print(answer, as_json=as_json)
@@ -184,10 +187,14 @@ def _report(http_addr: str) -> dict[str, Any] | None:
     return found if isinstance(found, dict) else None
 
 
-def _form(addresses: list[str] | None) -> list[tuple[str, str]]:
-    """Return the form for the node; refuse an invalid address as a fault of the command line."""
-    from weftnet.host.address_spec import parse_specs
-
+def _form(command: str, addresses: list[str] | None) -> list[tuple[str, str]]:
+    """Return the form for the node. Raises ConfigError for an invalid address."""
+    for word in addresses or ():
+        if not ADDRESS.fullmatch(word):
+            raise ConfigError(
+                f'{command}: "{word}" is not an address, such as 10.2.1.1/24; weft {command} is for '
+                "this host, weft attach and weft detach are for containers"
+            )
     parse_specs(addresses or [])
     return [("addr", address) for address in addresses or []]
 

@@ -18,7 +18,7 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
-from weftnet.cli.commands.cni import PluginDir
+from weftnet.cli.commands.cni import PluginDir, writable_plugin_dir
 from weftnet.cli.launch import spare
 from weftnet.control.kube.variables import OPTIONS
 from weftnet.control.options import common as opt
@@ -154,7 +154,7 @@ def kube_init(
     from weftnet.host.files import PROC, HostFiles
     from weftnet.host.prepare import prepare
 
-    folder = install.plugin_folder(plugin_dir)
+    folder = writable_plugin_dir("kube-init", plugin_dir)
     into = install.Installed()
     with failures_told():
         install.install_plugins(folder, VERSION, into)

@@ -299,6 +299,8 @@ def _hand_over(http_addr: str, force: bool) -> bool:
     try:
         client.call(http_addr, "DELETE", "/peer", timeout_s=_HAND_OVER_TIMEOUT_S)
     except client.NodeUnreachableError as err:
+        if err.denied:
+            raise
         if not force:
             raise ConfigError(
                 f"reset: {err}; or reset --force, which hands no addresses over"

@@ -15,11 +15,12 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
+from weftnet.cli.hints import ADDRESS, command_line
 from weftnet.control.options import common as opt
 
 #: The holder of names for addresses that are not of a container.
 _EXTERN: Final = "weave:extern"
-_ADDRESS: Final = re.compile(r"[0-9]+(?:\.[0-9]+){3}")
+_IPV4: Final = re.compile(r"[0-9]+(?:\.[0-9]+){3}")
 _TIMEOUT_S: Final = 6.0
 
 app = typer.Typer()
@@ -160,10 +161,12 @@ def dns_args(http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
 def _split(command: str, words: list[str] | None, name: str | None) -> tuple[list[str], str | None]:
     """Split the arguments into addresses and the container, which comes last."""
     given = list(words or ())
-    container = given.pop() if given and not _ADDRESS.fullmatch(given[-1]) else None
-    if wrong := [word for word in given if not _ADDRESS.fullmatch(word)]:
+    container = given.pop() if given and not _IPV4.fullmatch(given[-1]) else None
+    if wrong := [word for word in given if not _IPV4.fullmatch(word)]:
+        if ADDRESS.fullmatch(wrong[0]):
+            raise ConfigError(f'{command}: "{wrong[0]}": give a plain IPv4 address, as 192.0.2.7')
         if container is not None and name is None and wrong == given[-1:]:
-            example = f"weft {command} {' '.join(given)} -h {container}"
+            example = command_line("weft", command, *given, "-h", container)
             raise ConfigError(f"{command}: give the name with -h: {example}")
         raise ConfigError(f'{command}: "{wrong[0]}" is not an address; the container comes last')
     if container is None and (not given or name is None):

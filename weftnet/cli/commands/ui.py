@@ -36,6 +36,7 @@ def ui(http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
     address = next((one for one in parse_http_addrs(http_addr) if isinstance(one, TcpAddr)), None)
     if address is None:
         raise ConfigError("--http-addr: a browser needs an IP address and a port: 127.0.0.1:6784")
+    client.get(http_addr, "/status")  # fails as other commands do if no node runs
     client.check(client.get(str(address), "/ui"))
     page = f"http://{address}/ui"
     print(page, flush=True)

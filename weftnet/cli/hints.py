@@ -1,0 +1,27 @@
+"""Corrected command lines, for errors about misplaced arguments."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection, Sequence
+from typing import Final
+
+#: An argument that is meant as an address, valid or not, rather than as a container.
+ADDRESS: Final = re.compile(r".*:.*|[0-9]+(\.[0-9]+){3}(/.*)?|[0-9]+(\.[0-9]+)+/.*")
+
+
+def command_line(*words: str) -> str:
+    """Return a command line to copy; "" if it may contain a password or cannot be printed."""
+    if any("password" in word or not word.isprintable() for word in words):
+        return ""
+    return shlex.join(words)
+
+
+def command_first(words: Sequence[str], commands: Collection[str]) -> str:
+    """Return the error for a command that follows its arguments; "" if there is no such command."""
+    for at, word in enumerate(words):
+        if word in commands:
+            line = command_line("weft", word, *words[:at], *words[at + 1 :]) or f"weft {word} ..."
+            return f"the command comes first: {line}" if at else ""
+    return ""
