@@ -41,7 +41,7 @@ from weftnet.control.run_lock import RunLock
             ["control", "--static"],
             "Option '--static' requires an argument; see 'weft control --help'",
         ),
-        (["status", "nonsense"], "status: no part 'nonsense'; use targets"),
+        (["status", "nonsense"], "status: no section 'nonsense'; use targets"),
         (["status", "--http-addr", "/nonexistent/sock"], "no node is running on this host"),
         (["report", "--http-addr", "not an address"], "--http-addr: "),
         (["fly"], "No such command 'fly'"),
@@ -78,7 +78,7 @@ def test_output_that_cannot_be_written(unbuffered: str) -> None:
         done = subprocess.run(
             argv, env=environ, stdout=full, stderr=subprocess.PIPE, text=True, check=False
         )
-    complaint = "weft: the output cannot be written: No space left on device\n"
+    complaint = "weft: cannot write to standard output: No space left on device\n"
     assert (done.returncode, done.stderr) == (1, complaint)
     reading, writing = os.pipe()
     os.close(reading)
@@ -93,7 +93,7 @@ def test_a_node_that_runs_and_does_not_answer(tmp_path: Path) -> None:
     with RunLock(tmp_path / "router.sock"):
         done = weft("status", "--http-addr", str(tmp_path / "weave.sock"))
     assert done.returncode == 2
-    assert f"the node (process {os.getpid()}) does not answer at {tmp_path}" in done.stderr
+    assert f"the node (process {os.getpid()}) does not respond at {tmp_path}" in done.stderr
 
 
 @pytest.mark.parametrize("command", ["launch", "control", "router", "status", "report"])

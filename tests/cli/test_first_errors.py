@@ -10,7 +10,7 @@ import pytest
 from weftnet.base.errors import AccessDeniedError, ConfigError, NetlinkError
 from weftnet.cli import client, removal
 from weftnet.cli.commands import about
-from weftnet.cli.main import complain, main
+from weftnet.cli.main import main, print_error
 from weftnet.containers.runtimes import names
 from weftnet.containers.runtimes.docker import SocketDeniedError
 
@@ -27,7 +27,7 @@ from weftnet.containers.runtimes.docker import SocketDeniedError
 def test_a_forgotten_sudo_is_named(error, words, end, monkeypatch, capsys) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(sys, "argv", ["weft", *words])
-    complain(error)
+    print_error(error)
     assert capsys.readouterr().err.endswith(f"{end}\n")
 
 

@@ -28,7 +28,7 @@ def test_hints(tmp_path: Path) -> None:
         assert said.startswith("10.32.")
         assert hint == "weft: c1 keeps 10.99.0.5/24: weft detach --all c1"
         assert node.hints("forget", "192.0.2.9")[1] == "weft: not among the targets: 192.0.2.9"
-        assert "no router h9 owns addresses" in node.hints("rmpeer", "h9")[1]
+        assert "no peer h9 owns addresses" in node.hints("rmpeer", "h9")[1]
         assert "did you mean 'weft status'?" in node.refuses("stauts")
 
         code, screen = on_a_terminal("n", "reset", "--http-addr", str(node.api))

@@ -54,7 +54,7 @@ def test_switches_may_say_what_they_are() -> None:
     assert strip_legacy(given, {"--no-discovery", "--resume"}) == (kept, [])
     done = weft("launch", "--no-discovery=no", "--version=true")
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr == ("weft: --no-discovery: 'no' is neither true nor false; leave it out\n")
+    assert done.stderr == ("weft: --no-discovery: 'no' is neither true nor false; omit the value\n")
     assert weft("launch", "--no-discovery=false", "--version=true").returncode == 0
 
 
@@ -94,7 +94,9 @@ def test_on_the_command_line(tmp_path: object) -> None:
     prefix = ("--db-prefix", f"{tmp_path}/weft-")
     done = weft("launch", "--print-peer-name", "--no-fastdp", "--datapath=datapath", *prefix)
     assert done.returncode == 0
-    assert done.stderr.startswith("weft: --datapath has no effect: there is no Open vSwitch here")
+    assert done.stderr.startswith(
+        "weft: --datapath has no effect: Weftnet does not use Open vSwitch"
+    )
     assert done.stderr.count("\n") == 1
     again = weft("control", "--print-peer-name", *prefix)
     assert again.stdout == done.stdout

@@ -17,10 +17,10 @@ WEB = "10.32.1.1"
 
 
 @contextmanager
-def node_with_web(folder: Path, *options: str) -> Iterator[Daemon]:
+def node_with_web(directory: Path, *options: str) -> Iterator[Daemon]:
     """Run a node with one container, attached by hand as web."""
     make_bridge("weave", BRIDGE_ADDRESS)
-    with new_netns() as one, Daemon(folder, *ALLOCATE, *options) as node:
+    with new_netns() as one, Daemon(directory, *ALLOCATE, *options) as node:
         process = one.run(lambda: holder(one.fileno()))
         try:
             assert node.says("attach", "--pid", str(process.pid), "web") == f"{WEB}\n"
@@ -38,9 +38,9 @@ def addresses(node: Daemon, name: str) -> list[str]:
 
 @in_new_netns
 @pytest.mark.timeout(180)
-def test_names_by_hand(tmp_path: Path) -> None:
+def test_add_look_up_and_remove_names(tmp_path: Path) -> None:
     with node_with_web(tmp_path) as node:
-        until(lambda: addresses(node, "web") == [WEB], "the name that it has by itself")
+        until(lambda: addresses(node, "web") == [WEB], "its default name")
         assert node.says("dns-add", "web", "-h", "shop") == ""
         assert addresses(node, "Shop.weave.local") == [WEB]
         assert node.says("dns-remove", "web", "-h", "shop") == ""
@@ -71,7 +71,7 @@ def test_names_by_hand(tmp_path: Path) -> None:
             ((), "give a container, or addresses and -h NAME"),
             (("192.0.2.7",), "give a container, or addresses and -h NAME"),
             (("web", "192.0.2.7"), '"web" is not an address; the container comes last'),
-            (("nobody", "-h", "x"), 'container "nobody" is not on the network'),
+            (("nobody", "-h", "x"), 'container "nobody" is not attached'),
             (("web", "-h", "x.example.org"), "not in the domain of this network"),
             (("web", "-h", "a b"), "letters, digits"),
         ):
@@ -80,7 +80,7 @@ def test_names_by_hand(tmp_path: Path) -> None:
 
 @in_new_netns
 @pytest.mark.timeout(180)
-def test_names_are_off(tmp_path: Path) -> None:
+def test_commands_with_dns_turned_off(tmp_path: Path) -> None:
     with node_with_web(tmp_path, "--no-dns") as node:
         assert node.says("dns-args") == "\n"
         assert "names are switched off" in node.refuses("dns-add", "web", "-h", "shop")

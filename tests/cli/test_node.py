@@ -156,7 +156,7 @@ def test_a_node_that_does_not_know_the_request(served: Served) -> None:
     """As an older one, or another program's; 404 is exit code 4, but 1 of status."""
     from weftnet.cli.client import ApiError, call
 
-    with pytest.raises(ApiError, match="the node does not know /nothing") as caught:
+    with pytest.raises(ApiError, match="the node has no endpoint /nothing") as caught:
         call(str(served.unix), "POST", "/nothing")
     assert caught.value.exit_code == 4
 

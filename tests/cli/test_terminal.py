@@ -25,19 +25,19 @@ def _terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_scripts_get_plain_lines() -> None:
-    assert terminal.marked(_PAGE) == _PAGE
-    assert attach.listed(_ROWS).splitlines()[1] == "c1 02:00:00:00:00:02 10.32.0.2/12"
+    assert terminal.highlight(_PAGE) == _PAGE
+    assert attach.format_rows(_ROWS).splitlines()[1] == "c1 02:00:00:00:00:02 10.32.0.2/12"
 
 
 @pytest.mark.usefixtures("_terminal")
 def test_people_get_colours_and_a_heading(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert terminal.marked(_PAGE) == (
+    assert terminal.highlight(_PAGE) == (
         "    Router: \x1b[32mready\x1b[0m (pid 1)\n\x1b[33m   Warning: no password\x1b[0m\n"
     )
-    assert terminal.marked("fail  nft  missing") == "\x1b[31mfail\x1b[0m  nft  missing"
+    assert terminal.highlight("fail  nft  missing") == "\x1b[31mfail\x1b[0m  nft  missing"
     monkeypatch.setenv("NO_COLOR", "1")
-    assert terminal.marked(_PAGE) == _PAGE
-    assert attach.listed(_ROWS).splitlines() == [
+    assert terminal.highlight(_PAGE) == _PAGE
+    assert attach.format_rows(_ROWS).splitlines() == [
         "CONTAINER     NAME        MAC                ADDRESSES",
         "abababababab  shop/web-0  02:00:00:00:00:01",
         "c1                        02:00:00:00:00:02  10.32.0.2/12",
@@ -52,7 +52,7 @@ def test_attachments_as_lines() -> None:
             {"Container": "web1", "Mac": "02:00:00:00:00:02", "Addresses": []},
         ],
     }
-    assert attach.listed(attach.rows_of(attached)).splitlines() == [
+    assert attach.format_rows(attach.rows_of(attached)).splitlines() == [
         "weave:expose ce:01:00:00:00:01 10.32.0.1/12",
         "abababababab 02:00:00:00:00:01 10.32.0.2/12",
         "web1 02:00:00:00:00:02",

@@ -15,7 +15,7 @@ def importing() -> Iterator[None]:
 
     SIGINT is held back until the end of the block: a C module whose initialisation is interrupted
     may hide the interrupt and crash when it is used. Imported objects stay for the life of the
-    process, so the garbage collector ignores them, now and later.
+    process, so the garbage collector ignores them from here on.
     """
     collecting = gc.isenabled()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
@@ -30,5 +30,5 @@ def importing() -> Iterator[None]:
 
 
 def code_folder() -> str:
-    """Return the folder of this program's packages, for the import path of its child processes."""
+    """Return the directory that contains the package, for the import path of child processes."""
     return str(Path(__file__).absolute().parents[2])

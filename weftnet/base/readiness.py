@@ -1,10 +1,10 @@
 """Readiness of descriptors that may report errors.
 
-An event loop on libuv (uvloop) silently stops watching a descriptor for good when that descriptor
+An event loop on libuv (uvloop) silently stops watching a descriptor when that descriptor
 reports an error: a socket whose interface was down for a moment, or that was aborted from outside,
 is then never read again. An epoll descriptor in between reports no errors of its own. It is
 readable when the watched one has data or an error, so that the reader fetches the error like any
-other result. This costs one more descriptor for each, and no measurable time for an event.
+other result. The cost is one more descriptor for each.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def _socket_address(text: str) -> str:
 
 
 class Notifier:
-    """The sender. It ignores errors, since the process can go on without its service manager."""
+    """The sender. It ignores errors, since the process can run without its service manager."""
 
     def __init__(self, environ: Mapping[str, str] | None = None) -> None:
         self._address = (os.environ if environ is None else environ).get("NOTIFY_SOCKET", "")
@@ -39,7 +39,7 @@ class Notifier:
         return self._address[:1] in ("/", "@")
 
     def send(self, **variables: str | int) -> bool:
-        """Send the variables as one datagram; return True if the kernel took it."""
+        """Send the variables as one datagram; return True if the kernel accepted it."""
         if not self.enabled:
             return False
         body = "\n".join(f"{key}={value}" for key, value in variables.items()).encode()
@@ -73,7 +73,7 @@ class Notifier:
 
 
 def watchdog_interval_s(environ: Mapping[str, str] | None = None) -> float | None:
-    """Return the watchdog's time-out in seconds; None if it does not watch this process."""
+    """Return the watchdog's timeout in seconds; None if it does not watch this process."""
     env = os.environ if environ is None else environ
     if env.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
         return None

@@ -1,7 +1,7 @@
-"""The client of a node's HTTP API, which uses the first address of ``--http-addr`` that answers.
+"""The client of a node's HTTP API, at the first reachable address of ``--http-addr``.
 
 Addresses are tried in order. An address is skipped if nothing listens there, or if the user may not
-open it. The first answer counts, even if it is an error.
+open it. The first response counts, even if it is an error.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ EXIT_NOT_RUNNING: Final = 2
 EXIT_REFUSED: Final = 1
 EXIT_NOT_FOUND: Final = 4
 TIMEOUT_S: Final = 10.0
-#: Longest wait for a change, for which the node may have to look up the names of many peers.
+#: Timeout of a request that changes the node, which may have to resolve many host names.
 _CALL_TIMEOUT_S: Final = 60.0
 
 #: The fields of a query string or a form.
@@ -39,7 +39,7 @@ Fields = Sequence[tuple[str, str]]
 
 
 class NodeUnreachableError(WeftError):
-    """The error of a node that does not answer: ``exit_code`` 1 if never launched, 2 if stopped."""
+    """A node that does not respond: ``exit_code`` 1 if never launched, 2 if stopped."""
 
     def __init__(self, message: str, exit_code: int, *, denied: bool = False) -> None:
         super().__init__(message)
@@ -48,7 +48,7 @@ class NodeUnreachableError(WeftError):
 
 
 class ApiError(WeftError):
-    """The error of a refused request: ``exit_code`` 4 if the node does not know it, else 1."""
+    """An error response: ``exit_code`` 4 for status 404, else 1."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -121,15 +121,15 @@ def check(response: Response) -> Response:
         return response
     message = "; ".join(line for line in response.text.splitlines() if line.strip())
     if response.status == HTTPStatus.NOT_FOUND and message != NO_CONTAINERS:
-        message = f"the node does not know {response.path}"
-    raise ApiError(message or f"the node answered {response.status}", response.status)
+        message = f"the node has no endpoint {response.path}"
+    raise ApiError(message or f"the node returned HTTP status {response.status}", response.status)
 
 
 def _decode(response: Response) -> Any:
     try:
         return check(response).json()
     except ValueError as err:
-        raise ApiError(f"{OPTION}: the answer is not JSON; is this a weft node?", 200) from err
+        raise ApiError(f"{OPTION}: the response is not JSON; is this a weft node?", 200) from err
 
 
 def _request(
@@ -160,7 +160,7 @@ def _request(
             continue
         except RequestError as err:
             raise NodeUnreachableError(
-                f"{OPTION}: no answer from {address} ({err}); is this a weft node?",
+                f"{OPTION}: no valid response from {address} ({err}); is this a weft node?",
                 EXIT_NOT_LAUNCHED,
             ) from err
         if response.status != HTTPStatus.FORBIDDEN or not denied:
@@ -189,7 +189,7 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
             if (pid := lock.holder()) is not None:
                 launcher = f"process {pid}" if pid > 0 else "in another pid namespace"
                 return NodeUnreachableError(
-                    f"the node ({launcher}) does not answer at {where}: it is starting, "
+                    f"the node ({launcher}) does not respond at {where}: it is starting, "
                     "or its socket was removed; wait, or run 'weft stop' and 'weft launch'",
                     EXIT_NOT_RUNNING,
                 )

@@ -1,6 +1,6 @@
-"""Values that a shell offers on Tab, beyond the names of commands and options.
+"""Shell completion for the values of arguments.
 
-The functions ask the running node, podman and Docker. Whatever does not answer has no values.
+The functions query the running node, podman and Docker, and ignore those that do not respond.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _TIMEOUT_S: Final = 2.0
 
 def attached() -> list[str]:
     """Return the containers attached here, pods by their names."""
-    rows = _ask("/attach").get("Attachments", [])
+    rows = _get("/attach").get("Attachments", [])
     return sorted({str(row["Label"] or row["Container"]) for row in rows})
 
 
@@ -44,17 +44,17 @@ def running() -> list[str]:
 
 
 def targets() -> list[str]:
-    """Return the peers that this node was told to connect to."""
-    return list(_ask("/report").get("Router", {}).get("Targets") or ())
+    """Return the node's connection targets."""
+    return list(_get("/report").get("Router", {}).get("Targets") or ())
 
 
-def lost_owners() -> list[str]:
-    """Return the routers that own addresses and cannot be reached."""
-    entries = _ask("/report").get("IPAM", {}).get("Entries") or ()
+def unreachable_peers() -> list[str]:
+    """Return the unreachable peers that own addresses."""
+    entries = _get("/report").get("IPAM", {}).get("Entries") or ()
     return sorted({str(each["Nickname"]) for each in entries if not each["IsKnownPeer"]})
 
 
-def _ask(path: str) -> dict[str, Any]:
+def _get(path: str) -> dict[str, Any]:
 
     where = os.environ.get("WEAVE_HTTP_ADDR", DEFAULT_HTTP_ADDR)
     with suppress(WeftError):

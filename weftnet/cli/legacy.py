@@ -1,7 +1,7 @@
 """Options of Weave Net that have no effect here, accepted for old scripts.
 
 An option that changes nothing here is dropped with a warning. An option whose effect users rely on
-ends the command with a hint, unless it is switched off, as in ``--proxy=false``. Switches may have
+ends the command with a hint, unless it is turned off, as in ``--proxy=false``. Flags may have
 a value after "=", true or false, as in Weave Net. Source of truth: docs/protocol/node.md#options.
 """
 
@@ -25,14 +25,14 @@ class _Ignored(msgspec.Struct, frozen=True):
     takes_value: bool = True
 
 
-_OVS: Final = "there is no Open vSwitch here: one bridge with a TAP port"
-_DOCKER: Final = "containers are attached by weft attach or CNI; Docker is not asked"
+_OVS: Final = "Weftnet does not use Open vSwitch"
+_DOCKER: Final = "containers are attached with weft attach or CNI"
 _PLUGIN: Final = "there is no Docker network plugin; attach containers with weft attach"
 _PROXY: Final = "there is no Docker proxy; attach containers with weft attach or CNI"
 _CLOUD: Final = "there is no hosted discovery; name a peer to connect to"
 
 IGNORED: Final[dict[str, _Ignored]] = {
-    "--profile": _Ignored("profiles are taken from outside, such as by perf or py-spy"),
+    "--profile": _Ignored("use an external profiler, such as perf or py-spy"),
     "--datapath": _Ignored(_OVS),
     "--no-bridged-fastdp": _Ignored(_OVS, takes_value=False),
     "--docker-api": _Ignored(_DOCKER),
@@ -40,7 +40,7 @@ IGNORED: Final[dict[str, _Ignored]] = {
 }
 
 REJECTED: Final[dict[str, str]] = {
-    "--awsvpc": "routes of a cloud are not written here; leave it out for an overlay",
+    "--awsvpc": "VPC routing is not supported; omit it to use the overlay",
     **dict.fromkeys(("--peer-discovery-url", "--token", "--advertise-address"), _CLOUD),
     **dict.fromkeys(
         (
@@ -62,16 +62,16 @@ REJECTED: Final[dict[str, str]] = {
 
 
 def strip_legacy(
-    arguments: Sequence[str], switches: Collection[str] = (), valued: Collection[str] = ()
+    arguments: Sequence[str], flags: Collection[str] = (), valued: Collection[str] = ()
 ) -> tuple[list[str], list[str]]:
     """Return the arguments without ignored options, and a warning for each of those.
 
-    ``switches`` are options without a value; a switch with "=false" is dropped as well. The
+    ``flags`` are options without a value; a flag with "=false" is dropped as well. The
     argument after one of the ``valued`` options is always its value and stays, even if it looks
     like an ignored option.
 
     Raises:
-        ConfigError: an option is rejected, or a switch has an invalid value.
+        ConfigError: an option is rejected, or a flag has an invalid value.
     """
     kept: list[str] = []
     warnings: list[str] = []
@@ -89,9 +89,9 @@ def strip_legacy(
             if equals and (not value or parse_bool(value) is False):
                 continue
             raise ConfigError(f"{name}: {hint}")
-        if equals and name in switches:
+        if equals and name in flags:
             if (on := parse_bool(value)) is None:
-                raise ConfigError(f"{name}: {value!r} is neither true nor false; leave it out")
+                raise ConfigError(f"{name}: {value!r} is neither true nor false; omit the value")
             kept += [name] if on else []
             continue
         if (ignored := IGNORED.get(name)) is None:
@@ -108,13 +108,13 @@ class LegacyCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments that are left, as the base class does."""
-        switches = {name for each in self.params if _is_switch(each) for name in each.opts}
+        flags = {name for each in self.params if _is_flag(each) for name in each.opts}
         valued = {name for each in self.params for name in each.opts if name.startswith("-")}
-        kept, warnings = strip_legacy(args, switches, valued - switches)
+        kept, warnings = strip_legacy(args, flags, valued - flags)
         for warning in warnings:
             print(f"weft: {warning}", file=sys.stderr)
         return super().parse_args(ctx, kept)
 
 
-def _is_switch(param: Any) -> bool:
+def _is_flag(param: Any) -> bool:
     return bool(getattr(param, "is_flag", False))

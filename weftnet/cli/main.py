@@ -24,12 +24,14 @@ EXIT_USER_ERROR: Final = 1
 NOT_ROOT: Final = "weft must be run as 'root' when run locally"
 
 _HELP = """
-A flat Ethernet for containers across hosts, compatible with Weave Net. To begin, as root:
+Connect containers across hosts, compatibly with Weave Net. To get started, run as root:
 
 \b
-  weft launch --detach [PEER]    on each host; PEER is any host that runs already
+  weft launch --detach [PEER]    on each host; PEER is any host already in the network
   weft attach CONTAINER          connect a running container
-  weft status                    see the node and its peers
+  weft status                    show this node and its peers
+
+A node is Weftnet running on one host. Its peers are the other nodes of the network.
 """
 
 app = typer.Typer(
@@ -75,26 +77,26 @@ def main(arguments: list[str] | None = None) -> int:
         if message := _usage_error(err, words):
             print(f"weft: {message}", file=sys.stderr)
     except WeftError as err:
-        return complain(err)
+        return print_error(err)
     except (KeyboardInterrupt, typer.Abort):
         return 128 + signal.SIGINT
     except PermissionError as err:
         subject = f" for {err.filename}" if err.filename else ""
         remedy = "; run as root" if os.geteuid() != 0 else ""
-        return complain(AccessDeniedError(f"permission denied{subject}{remedy}"))
+        return print_error(AccessDeniedError(f"permission denied{subject}{remedy}"))
     except BrokenPipeError:
-        _forget_output()
+        _discard_output()
     except OSError as err:
         if err.errno != errno.ENOSPC or err.filename is not None:
             raise
-        _forget_output()
-        print(f"weft: the output cannot be written: {err.strerror}", file=sys.stderr)
+        _discard_output()
+        print(f"weft: cannot write to standard output: {err.strerror}", file=sys.stderr)
     else:
         return result if isinstance(result, int) else 0
     return EXIT_USER_ERROR
 
 
-def complain(err: WeftError) -> int:
+def print_error(err: WeftError) -> int:
     """Print an error in one line, with the command to repeat if sudo was missing.
 
     Returns the exit code.
@@ -106,7 +108,7 @@ def complain(err: WeftError) -> int:
     return int(getattr(err, "exit_code", EXIT_USER_ERROR))
 
 
-def _forget_output() -> None:
+def _discard_output() -> None:
     """Discard the rest of standard output, so that Python prints no error at exit."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, sys.stdout.fileno())

@@ -1,7 +1,7 @@
-"""The command lines of control and router, none of which has a secret.
+"""The command lines of control and router, which never contain a secret.
 
-``-P`` keeps the working directory out of the import path: a folder named ``router`` in it must not
-run instead of the router.
+``-P`` keeps the working directory out of the import path: a directory named ``router`` in it must
+not run instead of the router.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from weftnet.base.importing import code_folder
-from weftnet.cli.record import arguments
+from weftnet.cli.dataclass_options import arguments
 from weftnet.control.options.node import ControlOptions, RouterOptions
 
 
@@ -30,7 +30,7 @@ def control_argv(options: ControlOptions) -> list[str]:
 
 
 def replace_process(argv: Sequence[str]) -> NoReturn:
-    """Replace this process by ``argv``, with this program's code on the import path."""
+    """Replace this process with ``argv``, with this program's code on the import path."""
     others = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
     os.environ["PYTHONPATH"] = os.pathsep.join([code_folder(), *others])
     sys.stdout.flush()

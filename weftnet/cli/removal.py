@@ -1,4 +1,4 @@
-"""The steps by which ``weft reset`` and ``weft hand-back`` take a node off its host."""
+"""The steps by which ``weft reset`` and ``weft hand-back`` remove a node from its host."""
 
 from __future__ import annotations
 
@@ -38,27 +38,27 @@ class Removal(msgspec.Struct, frozen=True):
         """The directory of the node's state."""
         return Path(self.db_prefix).parent
 
-    def say(self, line: str) -> None:
+    def warn(self, line: str) -> None:
         """Print a warning."""
         print(f"weft: {self.command}: {line}", file=sys.stderr)
 
     def remove_plugins(self, plugin_dir: Path, config_dir: Path) -> None:
-        """Remove the CNI plugins and their network list. Raises ConfigError."""
+        """Remove the CNI plugins and their configuration. Raises ConfigError."""
         into = install.Installed()
         install.uninstall(plugin_dir, config_dir, into)
         for line in into.warnings:
-            self.say(line)
+            self.warn(line)
 
     def stop(self) -> None:
         """Stop the node, and keep it from starting at the next boot. Raises ConfigError."""
         if self.control_socket == DEFAULT_CONTROL_SOCKET:
-            service.end()
+            service.disable()
         stop(self.control_socket, lambda line: print(line, file=sys.stderr))
         RunLock(self.control_socket).forget()
         Served(self.control_socket.with_name(CNI_SOCKET)).forget()
 
     def remove_state(self, bridge: str) -> None:
-        """Remove the node's files, and the links on other bridges that only these identify.
+        """Remove the node's files, and the veth pairs on other bridges that only they record.
 
         Raises:
             StateInUseError: a process of the node still runs.

@@ -1,4 +1,4 @@
-"""The report as tables on standard output. Text that comes from other routers is escaped."""
+"""The report as tables on standard output. Text that comes from peers is escaped."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
     _print_table(
         out,
         "Connections",
-        ("address", "state", "peer, or why there is none"),
+        ("address", "state", "peer or error"),
         (
             (
                 f"{'->' if each['Outbound'] else '<-'} {each['Address']}",
@@ -83,21 +83,25 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
     )
 
 
-def print_ways(report: dict[str, Any]) -> None:
-    """Print for each neighbour which frames the kernel and the router carry, and how many."""
+def print_paths(report: dict[str, Any]) -> None:
+    """Print for each neighbour which frames the kernel and the router forward, and how many."""
     out = Console(width=None if sys.stdout.isatty() else _WIDE)
     rows: list[tuple[object, ...]] = []
     for each in report["Forwarders"]:
         sent, received = each.get("KernelTxFrames", 0), each.get("KernelRxFrames", 0)
         by_router = (each["TxFrames"] - sent, each["RxFrames"] - received)
-        kernel, router = "between known MAC addresses", "first, flooded, long and packed ones"
+        kernel, router = "between known MAC addresses", "first, flooded, oversized and GSO frames"
         if reason := each["NotFast"]:
             kernel, router = f"none: {reason}", "all"
         rows.append((_peer(each), "kernel (fastdp)", sent, received, kernel))
         rows.append(("", "router (sleeve)", *by_router, router))
-    _print_table(out, "Ways of frames", ("peer", "way", "sent", "received", "which frames"), rows)
+    _print_table(
+        out, "Forwarding paths", ("peer", "path", "sent", "received", "which frames"), rows
+    )
     if not rows:
-        _print_line(out, "No frames travel, since the router has no neighbour; see weft status.")
+        _print_line(
+            out, "No frames are forwarded: the node has no connected peer; see weft status."
+        )
 
 
 def _print_ranges(out: Console, ipam: dict[str, Any] | None) -> None:

@@ -1,6 +1,6 @@
-"""Colours and headings for people. Scripts, whose output is no terminal, get the plain lines.
+"""Colours and table headings on a terminal. Redirected output stays plain.
 
-Nothing is imported that would delay a short command.
+The module does not use rich, whose import would slow down short commands.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 _GREEN, _YELLOW, _RED, _BOLD = "32", "33", "31", "1"
-#: Words and lines of status pages, and of ``weft doctor``, with their colours.
+#: Words and lines of ``weft status`` and ``weft doctor``, with their colours.
 _MARKS: Final = (
     (re.compile(r"^ *Warning: .*$", re.MULTILINE), _YELLOW),
     (re.compile(r"(?<=Router: )ready\b|\bestablished\b|^ok\b", re.MULTILINE), _GREEN),
@@ -22,14 +22,14 @@ _MARKS: Final = (
 
 
 def is_terminal() -> bool:
-    """Return whether a person reads the output."""
+    """Return whether standard output is a terminal."""
     return sys.stdout is not None and sys.stdout.isatty()
 
 
-def marked(text: str) -> str:
-    """Return a status page with colours, if a person reads it."""
+def highlight(text: str) -> str:
+    """Return status text with colours, on a terminal."""
     for pattern, colour in _MARKS:
-        text = pattern.sub(_in(colour, r"\g<0>"), text)
+        text = pattern.sub(_colour(colour, r"\g<0>"), text)
     return text
 
 
@@ -40,10 +40,10 @@ def table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
         "  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()
         for row in (titles, *rows)
     ]
-    return "\n".join([_in(_BOLD, lines[0]), *lines[1:], ""])
+    return "\n".join([_colour(_BOLD, lines[0]), *lines[1:], ""])
 
 
-def _in(colour: str, text: str) -> str:
+def _colour(colour: str, text: str) -> str:
     if not is_terminal() or "NO_COLOR" in os.environ or os.environ.get("TERM") == "dumb":
         return text
     return f"\x1b[{colour}m{text}\x1b[0m"

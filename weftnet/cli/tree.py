@@ -22,11 +22,11 @@ from weftnet.cli.hints import command_first
 
 _NODE: Final = "Node"
 _CONTAINERS: Final = "Containers"
-_ADDRESSES: Final = "Addresses"
-_DNS: Final = "Names of containers"
+_ADDRESSES: Final = "IP address management"
+_DNS: Final = "DNS"
 _HOST: Final = "Host"
-_DIAGNOSIS: Final = "Diagnosis"
-_SERVICES: Final = "Parts of a node, for service managers and Kubernetes"
+_DIAGNOSIS: Final = "Diagnostics"
+_SERVICES: Final = "For service managers and Kubernetes"
 
 #: Command → its module and its panel in ``weft --help``, in the order shown there.
 COMMANDS: Final = {

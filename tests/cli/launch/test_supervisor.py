@@ -209,7 +209,7 @@ def test_keep_alives_go_on_while_control_refuses_to_start(tmp_path: Path) -> Non
 def test_a_router_that_cannot_be_executed_is_tried_again(tmp_path: Path) -> None:
     control = _python(CONTROL, tmp_path / "notes", 0)
     with Supervised(tmp_path, control, ["/nonexistent"]) as weft:
-        until(lambda: weft.stderr.count("child cannot be started") == 4, "several attempts")
+        until(lambda: weft.stderr.count("cannot start child") == 4, "several attempts")
 
 
 def test_nobody_else_can_speak_for_control(tmp_path: Path) -> None:

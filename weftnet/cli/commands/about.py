@@ -25,7 +25,7 @@ def help_(
     context: typer.Context,
     command: Annotated[str, typer.Argument(metavar="[COMMAND]", show_default=False)] = "",
 ) -> None:
-    """Show how weft, or one of its commands, is used."""
+    """Show the help for weft or for one command."""
     shown = context.find_root()
     if command:
         found = shown.command.get_command(shown, command)  # type: ignore[attr-defined]

@@ -1,6 +1,6 @@
-"""The command ``weft setup-cni``, which installs the files by which runtimes find this node.
+"""The command ``weft setup-cni``, which installs the CNI plugins and their configuration.
 
-:mod:`cni.install` writes them. Source of truth: docs/protocol/cni.md#installed-files.
+:mod:`weftnet.cni.install` writes them. Source of truth: docs/protocol/cni.md#installed-files.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ DEFAULT_CONFIG_DIR: Final = Path("/etc/cni/net.d")
 app = typer.Typer()
 
 _SETUP = """
-Install the CNI plugins weave-net, weave-ipam and weft-host-local, and the configuration by which
-kubelet, containerd and podman 4 find them. The configuration is written last, once the node is
-ready, because runtimes use the network as soon as the file exists.
+Install the CNI plugins and their network configuration. The plugins are weave-net, weave-ipam and
+weft-host-local, for kubelet, containerd and podman 4. The configuration is written last, once the
+node is ready, because runtimes use the network as soon as the file exists.
 
-An installation of Weave Net is taken over in place. A configuration that you wrote yourself stays.
+Weave Net's plugins are replaced in place. A configuration that you wrote yourself is kept.
 
 Examples:
 
@@ -50,20 +50,20 @@ PluginDir = Annotated[
         "--plugin-dir",
         metavar="DIR",
         envvar="WEAVE_CNI_PLUGIN_DIR",
-        show_default="/opt/cni/bin, or /home/kubernetes/bin if only that is there",
-        help="Folder in which runtimes look for plugins.",
+        show_default="/opt/cni/bin, or /home/kubernetes/bin if only that exists",
+        help="Directory of CNI plugins.",
     ),
 ]
 ConfigDir = Annotated[
     Path,
-    typer.Option("--config-dir", metavar="DIR", help="Folder in which runtimes look for networks."),
+    typer.Option("--config-dir", metavar="DIR", help="Directory of CNI network configurations."),
 ]
 Hairpin = Annotated[
     bool,
     typer.Option(
         "--hairpin/--no-hairpin",
         envvar="HAIRPIN_MODE",
-        help="Let a container reach itself by its service's address.",
+        help="Let a container reach itself through its service's address.",
     ),
 ]
 Extra = Annotated[
@@ -73,13 +73,16 @@ Extra = Annotated[
         metavar="JSON",
         envvar="CNI_EXTRA_PLUGINS",
         show_default="none",
-        help='Plugins to run after ours: a JSON list, such as [{"type": "bandwidth"}].',
+        help='CNI plugins to chain after weave-net, as a JSON list: [{"type": "bandwidth"}].',
     ),
 ]
 Wait = Annotated[
     float,
     typer.Option(
-        "--wait", metavar="SECONDS", min=0, help="Longest time to wait until the node is ready."
+        "--wait",
+        metavar="SECONDS",
+        min=0,
+        help="Maximum time to wait for the node to become ready.",
     ),
 ]
 
@@ -96,7 +99,7 @@ def setup_cni(
         bool, typer.Option("--now", help="Write the configuration even if the node is not ready.")
     ] = False,
     uninstall: Annotated[
-        bool, typer.Option("--uninstall", help="Remove plugins and configuration.")
+        bool, typer.Option("--uninstall", help="Remove the plugins and the configuration.")
     ] = False,
     weave_bridge: Annotated[
         str,
@@ -104,7 +107,7 @@ def setup_cni(
             "--weave-bridge",
             metavar="NAME",
             show_default="the node's",
-            help="Bridge that the network is on.",
+            help="Bridge that containers attach to.",
         ),
     ] = "",
     control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET,
@@ -114,52 +117,52 @@ def setup_cni(
     from weftnet.base.version import VERSION
     from weftnet.cni import install
 
-    folder = writable_plugin_dir("setup-cni", plugin_dir)
+    directory = writable_plugin_dir("setup-cni", plugin_dir)
     into = install.Installed()
     if uninstall:
-        install.uninstall(folder, config_dir, into)
-        _tell(into.done, into.warnings)
+        install.uninstall(directory, config_dir, into)
+        _print_result(into.done, into.warnings)
         return
     extra = install.parse_plugins(extra_plugins, "--extra-plugins")
-    wishes = install.Wishes(
+    settings = install.Wishes(
         hairpin=hairpin,
         extra=extra,
         router_socket=control_socket.with_name("cni.sock"),
         pending=Path(db_prefix).parent / "pending-del",
     )
-    install.install_plugins(folder, VERSION, into)
-    versions = install.portmap_versions(folder, os.environ.get("CNI_PATH", ""))
+    install.install_plugins(directory, VERSION, into)
+    versions = install.portmap_versions(directory, os.environ.get("CNI_PATH", ""))
     if not versions:
-        into.warnings.append(f"there is no portmap plugin in {folder}: no host ports")
+        into.warnings.append(f"there is no portmap plugin in {directory}: no host ports")
     api = control_socket.absolute().with_name(_API_SOCKET)
 
     def network() -> dict[str, Any]:
         bridge = weave_bridge or running_bridge(str(api))
-        return install.conflist(replace(wishes, bridge=bridge), versions)
+        return install.conflist(replace(settings, bridge=bridge), versions)
 
     if not now:
-        problem = _until_ready(folder / "weave-net", network, wait)
+        problem = _until_ready(directory / "weave-net", network, wait)
         if problem:
-            _tell(into.done, into.warnings)
+            _print_result(into.done, into.warnings)
             raise ConfigError(
                 f"setup-cni: the node is not ready ({problem}), so no network was written; start "
-                "it with weft launch and give --wait, or give --now"
+                "it with weft launch and use --wait, or use --now"
             )
     install.write_conflist(config_dir, network(), into)
-    _tell(into.done, into.warnings)
+    _print_result(into.done, into.warnings)
 
 
 def writable_plugin_dir(command: str, given: Path | None) -> Path:
     """Return the directory of CNI plugins. Raises AccessDeniedError if the default needs root."""
     from weftnet.cni import install
 
-    folder = install.plugin_folder(given)
+    directory = install.plugin_folder(given)
     if given is None and os.geteuid() != 0:
-        raise AccessDeniedError(f"{command}: only root may write to {folder}; run as root")
-    return folder
+        raise AccessDeniedError(f"{command}: only root may write to {directory}; run as root")
+    return directory
 
 
-def _tell(done: list[str], warnings: list[str]) -> None:
+def _print_result(done: list[str], warnings: list[str]) -> None:
     for line in done:
         print(line)
     for line in warnings:
@@ -167,7 +170,7 @@ def _tell(done: list[str], warnings: list[str]) -> None:
 
 
 def _until_ready(stub: Path, network: Callable[[], dict[str, Any]], wait_s: float) -> str:
-    """Ask the plugin for STATUS until the node is ready; return the problem left at the end, or "".
+    """Poll the plugin's STATUS until the node is ready; return the last problem, or "".
 
     ``network`` returns the configuration to be installed. It is called each time, since the node
     may report its bridge late.
@@ -180,11 +183,11 @@ def _until_ready(stub: Path, network: Callable[[], dict[str, Any]], wait_s: floa
         time.sleep(_POLL_S)
 
 
-def _problem(stub: Path, shape: dict[str, Any]) -> str:
+def _problem(stub: Path, conflist: dict[str, Any]) -> str:
     config = {
-        **shape["plugins"][0],
+        **conflist["plugins"][0],
         "cniVersion": "1.1.0",
-        "name": shape["name"],
+        "name": conflist["name"],
         "timeout": _STATUS_TIMEOUT_S,
         "statusGrace": 0,  # the present state, without tolerance for a short outage
     }

@@ -14,9 +14,7 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.cni import setup_cni
 
-_ATTACH: Final = (
-    "start the container by its runtime and put it on the network by weft attach or CNI"
-)
+_ATTACH: Final = "start the container with its runtime, and connect it with weft attach or CNI"
 _NO_PROXY: Final = f"there is no Docker proxy; {_ATTACH}"
 _NO_PLUGIN: Final = f"there is no Docker plugin; {_ATTACH}"
 

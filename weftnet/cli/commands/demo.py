@@ -1,4 +1,4 @@
-"""The command ``weft demo``, whose work is done by :mod:`lab.demo` in this process's place."""
+"""The command ``weft demo``, which replaces its process with :mod:`weftnet.lab.demo`."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import typer
 from weftnet.cli.processes import replace_process
 from weftnet.control.options import common as opt
 
-#: The values of lab.plan, whose import would delay the help; tested.
+#: Same as in weftnet.lab.plan, which the command line must not import; a test compares.
 TOPOLOGIES: Final = ("mesh", "line", "ring")
 
 app = typer.Typer()
 
 _DEMO = """
-Show a cluster on this machine, and remove everything again. Routers in network namespaces find each
-other by one address; their containers send real traffic, and the output shows how fast and by which
-way. Needs root.
+Run a temporary network on this machine, and measure it. Nodes in network namespaces discover each
+other from one address, and their containers send real traffic. The output shows the throughput and
+the path of a packet. Everything is removed afterwards. Needs root.
 
 Examples:
 
@@ -30,25 +30,25 @@ Examples:
 
 @app.command(help=_DEMO)
 def demo(
-    nodes: Annotated[int, typer.Option("--nodes", metavar="N", help="Number of hosts.")] = 3,
+    nodes: Annotated[int, typer.Option("--nodes", metavar="N", help="Number of nodes.")] = 3,
     topology: Annotated[
         str,
         typer.Option(
             "--topology",
             metavar="|".join(TOPOLOGIES),
-            help="mesh: all are connected; line, ring: routers between them relay.",
+            help="mesh connects all nodes directly; in a line or ring, the nodes in between relay.",
             autocompletion=lambda: list(TOPOLOGIES),
         ),
     ] = "mesh",
     seconds: Annotated[
-        int, typer.Option("--seconds", metavar="S", help="Length of each test.")
+        int, typer.Option("--seconds", metavar="S", help="Duration of each test.")
     ] = 1,
     encrypted: Annotated[
-        bool, typer.Option("--encrypted", help="Encrypt, with a random password.")
+        bool, typer.Option("--encrypted", help="Encrypt traffic, with a random password.")
     ] = False,
     as_json: opt.AsJson = False,
 ) -> None:
-    """Show a cluster on this machine."""
-    switches = [*(["--encrypted"] if encrypted else []), *(["--json"] if as_json else [])]
+    """Run a temporary network on this machine."""
+    flags = [*(["--encrypted"] if encrypted else []), *(["--json"] if as_json else [])]
     argv = [sys.executable, "-P", "-m", "weftnet.lab.demo", f"--nodes={nodes}"]
-    replace_process([*argv, f"--topology={topology}", f"--seconds={seconds}", *switches])
+    replace_process([*argv, f"--topology={topology}", f"--seconds={seconds}", *flags])

@@ -1,6 +1,6 @@
 """Commands about this host: expose, hide, doctor.
 
-The running node carries out expose and hide; doctor examines the host itself. Source of truth:
+expose and hide are requests to the node's API; doctor examines the host directly. Source of truth:
 docs/protocol/node.md#exposed-addresses, #commands.
 """
 
@@ -17,21 +17,22 @@ from weftnet.base.errors import ConfigError
 from weftnet.cli import client
 from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.cli.hints import ADDRESS
-from weftnet.cli.patience import telling
-from weftnet.cli.terminal import marked
+from weftnet.cli.terminal import highlight
+from weftnet.cli.waiting import reporting_waits
 from weftnet.control.options import common as opt
 from weftnet.host.address_spec import parse_specs
 
-EXIT_UNWELL: Final = 1
+EXIT_FAILED: Final = 1
 
 app = typer.Typer()
 
 _EXPOSE = """
-Give this host an address on the overlay. Then the host reaches the containers, and they reach
-everything that the host reaches. Prints the addresses.
+Give this host an address on the network. The host can then reach containers, and they can reach
+whatever the host reaches. Prints the addresses.
 
-ADDRESS is 10.2.1.1/24, or net:10.2.1.0/24 for any free address of a subnet, or net:default for one
-of the default subnet. Without ADDRESS, net:default is used. Running it again changes nothing.
+ADDRESS is a fixed address such as 10.2.1.1/24, net:10.2.1.0/24 for any free address in a subnet, or
+net:default for one in the default subnet. Without ADDRESS, net:default is used. Running it again
+changes nothing.
 
 Examples:
 
@@ -43,8 +44,8 @@ Examples:
 """
 
 _HIDE = """
-Undo weft expose: remove address, rules and record. Never waits for other hosts. Prints the
-addresses.
+Remove this host's address from the network. This undoes weft expose, including its firewall rules.
+Prints the removed addresses, and never waits for peers.
 
 Examples:
 
@@ -54,9 +55,8 @@ Examples:
 """
 
 _DOCTOR = """
-Check everything on this host that a node depends on, and print a remedy for each problem. Works
-without a running node, but a running one adds what it knows of loops. Exit code 1 if something is
-broken.
+Check this host for problems, and print a remedy for each. Works without a running node; with one,
+its warnings are included. Exits with 1 if a check fails.
 
 Examples:
 
@@ -70,7 +70,6 @@ Examples:
 _Addresses = Annotated[
     list[str] | None, typer.Argument(metavar="[ADDRESS]...", show_default="net:default")
 ]
-_Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 @app.command(help=_EXPOSE, context_settings={"help_option_names": ["--help"]})
@@ -81,7 +80,7 @@ def expose(
         bool,
         typer.Option(
             "--without-masquerade",
-            help="Keep source addresses. Other networks then need a route to the overlay.",
+            help="Do not masquerade. Other networks then need a route to the containers.",
         ),
     ] = False,
     fqdn: Annotated[
@@ -91,14 +90,14 @@ def expose(
             "--hostname",
             metavar="NAME",
             show_default="none",
-            help="DNS name of these addresses.",
+            help="DNS name for these addresses.",
         ),
     ] = None,
-    as_json: _Json = False,
+    as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Give this host an address on the overlay."""
-    from weftnet.cli.commands.names import NamesOffError, check_domain
+    """Give this host an address on the network."""
+    from weftnet.cli.commands.names import DnsDisabledError, check_domain
     from weftnet.ipam.addresses import EXPOSE_IDENT
 
     form = _form("expose", addresses)
@@ -107,31 +106,31 @@ def expose(
     if fqdn is not None:
         try:
             check_domain(http_addr, fqdn)
-        except NamesOffError as err:
+        except DnsDisabledError as err:
             print(f"weft: {err}", file=sys.stderr)
             fqdn = None
-    with telling(http_addr, EXPOSE_IDENT):
-        answer = client.call(http_addr, "POST", "/expose", form, timeout_s=None)
-    for cidr in answer.split() if fqdn is not None else ():
+    with reporting_waits(http_addr, EXPOSE_IDENT):
+        response = client.call(http_addr, "POST", "/expose", form, timeout_s=None)
+    for cidr in response.split() if fqdn is not None else ():
         path = f"/name/{EXPOSE_IDENT}/{cidr.partition('/')[0]}"
         client.call(http_addr, "PUT", path, [("fqdn", str(fqdn))])
-    _print(answer, as_json=as_json)
+    _print(response, as_json=as_json)
 
 
 @app.command(help=_HIDE)
 def hide(
     addresses: _Addresses = None,
     *,
-    as_json: _Json = False,
+    as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Undo expose."""
-    from weftnet.cli.commands.names import forget_address
+    from weftnet.cli.commands.names import remove_host_names
 
-    answer = client.call(http_addr, "DELETE", "/expose", _form("hide", addresses))
-    for cidr in answer.split():
-        forget_address(http_addr, cidr.partition("/")[0])
-    _print(answer, as_json=as_json)
+    response = client.call(http_addr, "DELETE", "/expose", _form("hide", addresses))
+    for cidr in response.split():
+        remove_host_names(http_addr, cidr.partition("/")[0])
+    _print(response, as_json=as_json)
 
 
 @app.command(help=_DOCTOR)
@@ -144,7 +143,7 @@ def doctor(
             metavar="CIDR",
             envvar="IPALLOC_RANGE",
             show_default="10.32.0.0/12",
-            help="Address range to compare with the host's routes.",
+            help="Address range to check against the host's routes.",
         ),
     ] = None,
     allow_overlap: Annotated[
@@ -153,14 +152,14 @@ def doctor(
             "--allow-overlap",
             metavar="CIDR",
             show_default="none",
-            help="Route that may overlap the range; may be repeated.",
+            help="Host route that may overlap the address range. Repeatable.",
         ),
     ] = None,
     host_root: opt.HostRoot = "",
-    as_json: _Json = False,
+    as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Check everything on this host that a node depends on."""
+    """Check this host for problems."""
     from weftnet.doctor.check import FAIL, WARN
     from weftnet.doctor.examination import DoctorOptions, examine
 
@@ -171,9 +170,9 @@ def doctor(
         sys.stdout.write(json.dumps([check.record() for check in checks], indent=4) + "\n")
     else:
         for check in checks:
-            print(marked(check.line()))
+            print(highlight(check.line()))
     if any(check.state == FAIL for check in checks):
-        raise typer.Exit(EXIT_UNWELL)
+        raise typer.Exit(EXIT_FAILED)
     if not as_json and not any(check.state == WARN for check in checks):
         print("all is well")
 
@@ -192,15 +191,15 @@ def _form(command: str, addresses: list[str] | None) -> list[tuple[str, str]]:
     for word in addresses or ():
         if not ADDRESS.fullmatch(word):
             raise ConfigError(
-                f'{command}: "{word}" is not an address, such as 10.2.1.1/24; weft {command} is for '
-                "this host, weft attach and weft detach are for containers"
+                f'{command}: "{word}" is not an address, such as 10.2.1.1/24; weft {command} is '
+                "for this host, weft attach and weft detach are for containers"
             )
     parse_specs(addresses or [])
     return [("addr", address) for address in addresses or []]
 
 
-def _print(answer: str, *, as_json: bool) -> None:
-    cidrs = answer.split()
+def _print(response: str, *, as_json: bool) -> None:
+    cidrs = response.split()
     if as_json:
         print(json.dumps(cidrs))
     elif cidrs:

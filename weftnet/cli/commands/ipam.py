@@ -1,4 +1,4 @@
-"""Commands about the address range that routers divide among them: prime, rmpeer.
+"""Commands about IP address management: prime, rmpeer.
 
 Source of truth: docs/protocol/node.md#commands, docs/protocol/addresses.md#take-over.
 """
@@ -14,16 +14,16 @@ import typer
 
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client, completion
-from weftnet.cli.patience import telling
+from weftnet.cli.waiting import reporting_waits
 from weftnet.control.options import common as opt
 
 app = typer.Typer()
 
 _PRIME = """
-Wait until the address range is divided among the routers. If no router has started the division,
-start it.
+Wait until IP address allocation is ready. If the address ring is not initialised yet, this starts
+the consensus among the peers.
 
-Afterwards containers get addresses without waiting. Exit code 1 if --timeout passes before.
+Afterwards containers get addresses without waiting. Exits with 1 if --timeout expires first.
 
 Examples:
 
@@ -33,10 +33,10 @@ Examples:
 """
 
 _RMPEER = """
-Take over the addresses of routers that never come back, named as in weft status ipam.
+Reclaim the addresses of peers that are gone for good. Name them as weft status ipam does.
 
-Run it on one host, once per router. A router that can be reached is refused without --force, since
-addresses that it still uses would be given out twice. To remove a running router, run weft reset on
+Run it on one host only, once for each peer. A reachable peer is refused without --force, because
+addresses that it still uses would be allocated twice. To remove a running node, run weft reset on
 its host.
 
 Examples:
@@ -48,13 +48,13 @@ Examples:
   weft rmpeer host3 --json
 """
 
-#: States of a connection whose peer does not answer.
-_SILENT = ("connecting", "failed", "retrying")
+#: States of a connection whose peer is unreachable.
+_UNREACHABLE = ("connecting", "failed", "retrying")
 
 Timeout = Annotated[
     float | None,
     typer.Option(
-        "--timeout", metavar="SECONDS", min=0, show_default="no limit", help="Longest time to wait."
+        "--timeout", metavar="SECONDS", min=0, show_default="no limit", help="Maximum time to wait."
     ),
 ]
 
@@ -64,14 +64,14 @@ def prime(
     timeout: Timeout = None,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Wait until the range is divided."""
+    """Wait until the address ring is initialised."""
     query = [] if timeout is None else [("timeout", f"{timeout:g}")]
     limit_s = None if timeout is None else timeout + client.TIMEOUT_S
     try:
-        with telling(http_addr, ""):
+        with reporting_waits(http_addr, ""):
             client.call(http_addr, "GET", "/ring", query=query, timeout_s=limit_s)
     except client.ApiError as err:
-        raise explained("prime", err) from err
+        raise ipam_error("prime", err) from err
 
 
 @app.command(help=_RMPEER)
@@ -79,17 +79,17 @@ def rmpeer(
     peers: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="NAME|NICK...", show_default=False, autocompletion=completion.lost_owners
+            metavar="NAME|NICK...", show_default=False, autocompletion=completion.unreachable_peers
         ),
     ] = None,
     *,
     force: Annotated[
-        bool, typer.Option("--force", help="Take over even from a router that can be reached.")
+        bool, typer.Option("--force", help="Reclaim the addresses even if the peer is reachable.")
     ] = False,
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Take over dead routers' addresses."""
+    """Reclaim the addresses of dead peers."""
     if not peers:
         raise ConfigError("rmpeer: no peer; name those that weft status ipam calls unreachable")
     for peer in peers:
@@ -100,25 +100,23 @@ def rmpeer(
     failed = False
     for peer in peers:
         error = None
-        said = ""
+        text = ""
         try:
             query = [("force", "true")] if force else []
-            said = client.call(http_addr, "DELETE", f"/peer/{quote(peer, safe=':')}", query=query)
+            text = client.call(http_addr, "DELETE", f"/peer/{quote(peer, safe=':')}", query=query)
         except client.ApiError as err:
             failed = True
-            error = str(explained(f"rmpeer: {peer}", err))
+            error = str(ipam_error(f"rmpeer: {peer}", err))
         if as_json:
-            gained = int(said.split()[0]) if said else 0
+            gained = int(text.split()[0]) if text else 0
             print(json.dumps({"Peer": peer, "TakenOver": gained, "Error": error}))
         elif error is None:
-            sys.stdout.write(said)
-            if said.startswith("0 "):
+            sys.stdout.write(text)
+            if text.startswith("0 "):
+                print(f"weft: no peer {peer} owns addresses; see weft status ipam", file=sys.stderr)
+            for target in _failing_targets(http_addr):
                 print(
-                    f"weft: no router {peer} owns addresses; see weft status ipam", file=sys.stderr
-                )
-            for target in _still_dialled(http_addr):
-                print(
-                    f"{target} does not answer, but this node keeps dialling; if that was {peer}, "
+                    f"{target} is unreachable, but this node keeps retrying; if that was {peer}, "
                     f"run on every host: weft forget {target}",
                     file=sys.stderr,
                 )
@@ -128,8 +126,8 @@ def rmpeer(
         raise typer.Exit(1)
 
 
-def _still_dialled(http_addr: str) -> list[str]:
-    """Return the peers that this node was told to connect to and that do not answer."""
+def _failing_targets(http_addr: str) -> list[str]:
+    """Return the node's connection targets that are unreachable."""
     try:
         return silent_targets(client.report(http_addr)[1]["Router"])
     except WeftError:
@@ -137,22 +135,22 @@ def _still_dialled(http_addr: str) -> list[str]:
 
 
 def silent_targets(router: dict[str, Any]) -> list[str]:
-    """Return a report's targets that do not answer, without the node itself."""
+    """Return the unreachable targets in a report, except the node's own address."""
     from weftnet.mesh.connection.close_reason import CloseReason
 
-    silent = {
+    down = {
         each["Address"]
         for each in router["Connections"] or ()
-        if each["State"] in _SILENT and each["Error"] != CloseReason.OURSELF
+        if each["State"] in _UNREACHABLE and each["Error"] != CloseReason.OURSELF
     }
-    silent |= {address.rpartition(":")[0] for address in silent}
-    return [target for target in router["Targets"] or () if target in silent]
+    down |= {address.rpartition(":")[0] for address in down}
+    return [target for target in router["Targets"] or () if target in down]
 
 
-def explained(what: str, err: WeftError) -> WeftError:
-    """Return the node's refusal as an error of a command.
+def ipam_error(what: str, err: WeftError) -> WeftError:
+    """Convert an error response of an IPAM endpoint into the error of a command.
 
-    A request that the node does not know means that it runs without IPAM.
+    A 404 means that the node runs without IPAM.
     """
     if getattr(err, "exit_code", 1) == client.EXIT_NOT_FOUND:
         return ConfigError(

@@ -1,8 +1,8 @@
 """The commands of the DaemonSet's pods: ``weft kube-init``, ``kube-node`` and ``kube-spare``.
 
-A pod is set up by its environment, with Weave Net's variable names, so that existing manifests go
-on working. This module turns the variables into options of ``weft launch``. Control reads some of
-them itself (cluster.settings).
+A pod is configured by its environment, with Weave Net's variable names, so that existing manifests
+keep working. This module turns the variables into options of ``weft launch``. Control reads some of
+them itself (:mod:`weftnet.cluster.settings`).
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from weftnet.control.options import common as opt
 app = typer.Typer()
 
 _NODE = """
-Run this host's node of a Kubernetes cluster, in a pod on the host's network.
+Run the node in a Kubernetes pod on the host's network. It starts the same processes as weft launch,
+and takes the same options.
 
-Runs the same processes as weft launch and takes its options. Peers, the division of the address
-range and the removal of deleted nodes come from the cluster's API. While the API is away, the node
-goes on with what it knows. The network list for the container runtime is written when the node can
-serve pods. The place and the addresses of a Weave Net router that ran here are taken over
-(--adopt).
+Peers, the initialisation of the address ring and the removal of deleted nodes come from the
+Kubernetes API. While the API server is unreachable, the node continues with its last known state.
+The CNI configuration is written once the node can serve pods. If Weave Net ran on this host, its
+bridge and addresses are taken over (--adopt).
 
-Environment, all optional: NODE_NAME, IPALLOC_RANGE, IPALLOC_INIT, KUBE_PEERS, WEAVE_PASSWORD,
-WEAVE_MTU, WEAVE_PORT, CONN_LIMIT, NO_MASQ_LOCAL, EXPECT_NPC, HAIRPIN_MODE, PORT_SECURITY,
-CNI_EXTRA_PLUGINS, WEAVE_EXPOSE_IP, WEAVE_STATUS_ADDR, WEAVE_METRICS_ADDR, IPTABLES_BACKEND,
-EXTRA_ARGS.
+Environment variables, all optional: NODE_NAME, IPALLOC_RANGE, IPALLOC_INIT, KUBE_PEERS,
+WEAVE_PASSWORD, WEAVE_MTU, WEAVE_PORT, CONN_LIMIT, NO_MASQ_LOCAL, EXPECT_NPC, HAIRPIN_MODE,
+PORT_SECURITY, CNI_EXTRA_PLUGINS, WEAVE_EXPOSE_IP, WEAVE_STATUS_ADDR, WEAVE_METRICS_ADDR,
+IPTABLES_BACKEND, EXTRA_ARGS.
 
 Examples:
 
@@ -47,10 +47,11 @@ Examples:
 """
 
 _INIT = """
-Prepare a host for the node's pod: the CNI plugins, the kernel module br_netfilter, forwarding.
+Prepare a Kubernetes host, from an init container. Installs the CNI plugins, loads br_netfilter and
+enables IP forwarding.
 
-The standard plugins portmap and loopback are copied if the host has none. The network list is not
-written here: the node writes it once it can serve pods.
+The standard plugins portmap and loopback are copied if the host lacks them. The CNI configuration
+is written later, by the node, once it can serve pods.
 
 Examples:
 
@@ -60,9 +61,9 @@ Examples:
 """
 
 _SPARE = """
-Wait in a second container of the node's pod, and run the node while its own container is down.
+Run the node from a sidecar while its own container is down. Otherwise the sidecar idles.
 
-The node passes its options and its environment by the socket that WEFT_SPARE_SOCKET names in both
+The node passes its options and environment over the socket that WEFT_SPARE_SOCKET names in both
 containers. It needs --standby to take over again.
 
 Examples:
@@ -70,13 +71,13 @@ Examples:
   WEFT_SPARE_SOCKET=/run/pod/spare.sock weft kube-spare
 """
 
-#: Variable → switch, and its value when the variable is not set.
-_SWITCHES: Final = {
+#: Variable → its flag, and the default.
+_FLAGS: Final = {
     "NO_MASQ_LOCAL": ("--no-masq-local", True),
     "EXPECT_NPC": ("--expect-npc", False),
     "PORT_SECURITY": ("--port-security", True),
 }
-_MORE: Final = "EXTRA_ARGS"
+_EXTRA_ARGS: Final = "EXTRA_ARGS"
 _PEERS: Final = "KUBE_PEERS"
 
 
@@ -86,7 +87,7 @@ _PEERS: Final = "KUBE_PEERS"
     context_settings={"allow_extra_args": True, "ignore_unknown_options": True},
 )
 def kube_node(context: typer.Context) -> None:
-    """Run this host's node of a Kubernetes cluster."""
+    """Run the node in a Kubernetes pod."""
     spare.give_head_start()
     from weftnet.control.adopt.in_the_way import has_weave_net
     from weftnet.host.files import PROC, HostFiles
@@ -104,16 +105,21 @@ def launch_arguments(environ: Mapping[str, str]) -> list[str]:
     Raises:
         ConfigError: a variable has an invalid value.
     """
-    return ["--kubernetes", *_options(environ), *_words(environ, _MORE), *_words(environ, _PEERS)]
+    return [
+        "--kubernetes",
+        *_options(environ),
+        *_words(environ, _EXTRA_ARGS),
+        *_words(environ, _PEERS),
+    ]
 
 
 def _options(environ: Mapping[str, str]) -> Iterator[str]:
     for variable, option in OPTIONS.items():
         if value := environ.get(variable, "").strip():
             yield f"{option}={value}"
-    for variable, (option, usual) in _SWITCHES.items():
+    for variable, (option, default) in _FLAGS.items():
         text = environ.get(variable, "").strip()
-        wanted = parse_bool(text) if text else usual
+        wanted = parse_bool(text) if text else default
         if wanted is None:
             raise ConfigError(f"{variable}: {text!r} is neither true nor false; give 1 or 0")
         if wanted:
@@ -142,7 +148,7 @@ def kube_init(
         typer.Option(
             "--plugins-from",
             metavar="DIR",
-            help="Folder of this system's plugins portmap and loopback.",
+            help="Directory to copy the plugins portmap and loopback from.",
         ),
     ] = Path("/usr/lib/cni"),
     host_root: opt.HostRoot = "",
@@ -154,11 +160,11 @@ def kube_init(
     from weftnet.host.files import PROC, HostFiles
     from weftnet.host.prepare import prepare
 
-    folder = writable_plugin_dir("kube-init", plugin_dir)
+    directory = writable_plugin_dir("kube-init", plugin_dir)
     into = install.Installed()
     with failures_told():
-        install.install_plugins(folder, VERSION, into)
-        install.install_others(folder, plugins_from, into)
+        install.install_plugins(directory, VERSION, into)
+        install.install_others(directory, plugins_from, into)
         prepare(HostFiles.of(host_root, PROC), into)
     for line in into.done:
         print(line)

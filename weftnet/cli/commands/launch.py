@@ -20,9 +20,9 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
 from weftnet.base.standby import wait_for_turn
 from weftnet.cli.commands.about import print_version
+from weftnet.cli.dataclass_options import takes
 from weftnet.cli.legacy import LegacyCommand
 from weftnet.cli.processes import control_argv, replace_process, router_argv
-from weftnet.cli.record import takes
 from weftnet.control.options import common as opt
 from weftnet.control.options.node import ControlOptions, LaunchOptions, RouterOptions
 
@@ -31,11 +31,11 @@ logger = logging.getLogger(__name__)
 app = typer.Typer()
 
 _LAUNCH = """
-Start Weftnet on this host, and join the hosts that you name. With --detach it runs in the
-background, else until Ctrl-C.
+Start a node on this host, and connect it to the peers that you name. It runs in the background with
+--detach, otherwise until Ctrl-C.
 
-One host of a network is enough to join it; on the first host, name none. All hosts need the same
-password, or none. The node restarts its own processes if they fail, and ends on weft stop.
+One peer is enough to join a network; on the first host, name none. All nodes need the same
+password, or none. The node restarts its own processes if they fail, and runs until weft stop.
 
 Examples:
 
@@ -57,7 +57,8 @@ Examples:
 """
 
 _CONTROL = """
-Run control alone: membership and the HTTP API. The options are those of weft launch for these.
+Run only the control process: mesh, IPAM, DNS and HTTP API. weft launch starts it for you, and takes
+the same options.
 
 Examples:
 
@@ -67,7 +68,8 @@ Examples:
 """
 
 _ROUTER = """
-Run the router alone. It forwards frames by the tables that control sends.
+Run only the router process, which forwards frames. It gets its configuration from the control
+process. weft launch starts it for you, and takes the same options.
 
 Examples:
 
@@ -80,13 +82,13 @@ Examples:
 @app.command(help=_LAUNCH, cls=LegacyCommand)
 @takes(LaunchOptions, opt.PANELS)
 def launch(options: LaunchOptions) -> None:
-    """Start control and router and keep them alive."""
+    """Start and supervise control and router."""
     from weftnet.cli.launch.supervisor import Supervisor
     from weftnet.control.adopt.in_the_way import check_place
     from weftnet.control.place import Place
 
     log.setup(options.log_level, options.log_format)
-    if _printed(options):
+    if _print_only(options):
         return
     _take_password(options)
     if options.detach:
@@ -111,23 +113,23 @@ def launch(options: LaunchOptions) -> None:
 @app.command(help=_CONTROL, cls=LegacyCommand)
 @takes(ControlOptions, opt.PANELS)
 def control(options: ControlOptions) -> None:
-    """Run control, which joins the network and serves the router."""
+    """Run the control process."""
     with importing():
         from weftnet.cli.commands.ranges import settle_range
         from weftnet.control.daemon import run
 
-        obstacle: Callable[[], str] = str
-        if options.kubernetes:  # imported now, since a process that stands by has the time
+        blocker: Callable[[], str] = str
+        if options.kubernetes:  # import early, while the process is on standby
             import_module("weftnet.control.kube.policy")
             from weftnet.control.kube.updates import update_obstacle
 
-            obstacle = update_obstacle
+            blocker = update_obstacle
 
     log.setup(options.log_level, options.log_format)
-    if _printed(options):
+    if _print_only(options):
         return
     _check_static(options)
-    wait_for_turn(obstacle)
+    wait_for_turn(blocker)
     with contextlib.ExitStack() as held:
         if options.kubernetes:
             from weftnet.control.kube.failures import failures_told
@@ -135,20 +137,20 @@ def control(options: ControlOptions) -> None:
             held.enter_context(failures_told())
         if options.static is None:
             given, allowed = options.ipalloc_range, options.allow_overlap or ()
-            settled = settle_range(given, options.bridge, allowed, options.db_prefix)
-            options = replace(options, ipalloc_range=settled)
+            resolved = settle_range(given, options.bridge, allowed, options.db_prefix)
+            options = replace(options, ipalloc_range=resolved)
         anyio.run(run, options, backend_options={"use_uvloop": True})
 
 
 @app.command(help=_ROUTER)
 @takes(RouterOptions, opt.PANELS)
 def router(options: RouterOptions) -> None:
-    """Replace this process by the router."""
+    """Replace this process with the router."""
     replace_process(router_argv(options))
 
 
-def _printed(options: ControlOptions) -> bool:
-    """Print version or peer name, if an option asks for it instead of a node; return if so."""
+def _print_only(options: ControlOptions) -> bool:
+    """Handle --version and --print-peer-name; return whether one of them was given."""
     if options.version:
         print_version()
     elif options.print_peer_name:
@@ -161,11 +163,11 @@ def _printed(options: ControlOptions) -> bool:
 def _check_static(options: ControlOptions) -> None:
     if options.static is not None and options.peers:
         raise ConfigError(
-            "--static: the peers file names all peers; give no others on the command line"
+            "--static: the peers file lists all peers; give no others on the command line"
         )
     if options.static is not None and options.kubernetes:
         raise ConfigError(
-            "--static: nodes of Kubernetes are in a mesh; leave out --static or --kubernetes"
+            "--static: Kubernetes nodes always use the mesh; omit --static or --kubernetes"
         )
 
 
@@ -175,7 +177,7 @@ def _take_password(options: LaunchOptions) -> None:
         return
     if options.password_file is not None:
         raise ConfigError(
-            "--password: --password-file gives a password already; use only one of them"
+            "--password: cannot be combined with --password-file; use only one of them"
         )
     os.environ["WEAVE_PASSWORD"] = options.password
     logger.warning("--password shows in the process list; use --password-file")

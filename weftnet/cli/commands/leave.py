@@ -16,7 +16,7 @@ import typer
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir
-from weftnet.cli.commands.ipam import explained
+from weftnet.cli.commands.ipam import ipam_error
 from weftnet.cli.commands.own_bridge import running_bridge
 from weftnet.control.options import common as opt
 
@@ -25,22 +25,22 @@ app = typer.Typer()
 #: Time for the new ring to reach other peers before this node ends, the same as Weave Net's.
 GOSSIP_S: Final = 0.5
 _HAND_OVER_TIMEOUT_S: Final = 20.0
-#: Most containers named in the question before a reset.
+#: Maximum number of containers listed in the confirmation prompt.
 _NAMES_MAX: Final = 10
 _ID_SHOWN_LEN: Final = 12
-#: Holder of the bridge's own addresses, which do not prevent a drain.
+#: Owner of the bridge's own addresses, which do not prevent a drain.
 _EXPOSE: Final = "weave:expose"
-_USUAL: Final = "weave"
-#: Weave Net's state file on a node of Kubernetes, in the same folder as this node's.
+_DEFAULT_BRIDGE: Final = "weave"
+#: Weave Net's state file on a Kubernetes node, in the same directory as this node's.
 _WEAVE_NET_STATE: Final = "weave-netdata.db"
 _WEAVE_NET_PORT: Final = 6783
 
 _DRAIN = """
-Hand this host's addresses over to another router, and give out no more. The node keeps running.
+Hand this node's addresses over to a peer, and stop allocating. The node keeps running, and stays
+drained across restarts until weft drain --undo.
 
-Refused while containers have addresses here: detach them first. With --force their addresses are
-handed over as well, and may be given out a second time. This lasts, also after a restart, until
-weft drain --undo.
+Refused while containers on this host have addresses: detach them first. With --force their
+addresses are handed over too, and may be allocated a second time.
 
 Examples:
 
@@ -52,12 +52,12 @@ Examples:
 """
 
 _RESET = """
-Remove this host from the network for good: hand its addresses over, stop the node, remove its state
-and everything that it created on the host. Containers lose their connection, so on a terminal you
-are asked first.
+Remove this host from the network permanently. Hands its addresses over to a peer, stops the node,
+and removes its state and everything that it created on the host. Containers lose their connection,
+so on a terminal you are asked to confirm.
 
-If the node is not running, --force is needed. Its addresses then belong to its old name until
-weft rmpeer is run on another host. Without any trace of a node nothing happens.
+If the node is not running, --force is needed. Its addresses then stay reserved until you run weft
+rmpeer on another host. On a host without any trace of a node, nothing happens.
 
 Examples:
 
@@ -69,11 +69,12 @@ Examples:
 """
 
 _HAND_BACK = """
-Hand this host back to Weave Net: stop the node, and remove its state and all that it created.
-Its part of the address range stays under its name, for Weave Net to go on with.
+Roll this host back to Weave Net. Stops the node, and removes its state and everything that it
+created. Its part of the address range stays assigned to its peer name, for Weave Net to continue
+with.
 
-Containers stay attached, and the command prints how to start Weave Net. With --kubernetes the pods
-lose their network instead: drain the node and delete its pod of weave-net first.
+Containers stay attached, and the command prints how to start Weave Net. With --kubernetes, pods
+lose their network instead: drain the Kubernetes node and delete its weave-net pod first.
 
 Examples:
 
@@ -91,24 +92,24 @@ _Force = Annotated[
 def drain(
     *,
     force: _Force = False,
-    undo: Annotated[bool, typer.Option("--undo", help="Give out addresses again.")] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Allocate addresses again.")] = False,
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Hand over this host's addresses."""
+    """Hand this node's addresses over to a peer."""
     import json
 
     try:
         if undo:
             client.call(http_addr, "POST", "/peer", [])
             return
-        answer = client.check(client.get(http_addr, "/ip", client.JSON))
-        owned: list[dict[str, Any]] = answer.json()["owned"] or []
-        holders = [each["containerid"] for each in owned if each["containerid"] != _EXPOSE]
-        if holders and not force:
-            shown = ", ".join(holders[:3]) + (", ..." if len(holders) > 3 else "")
-            one = len(holders) == 1
-            counted = "1 container still has" if one else f"{len(holders)} containers still have"
+        response = client.check(client.get(http_addr, "/ip", client.JSON))
+        owned: list[dict[str, Any]] = response.json()["owned"] or []
+        owners = [each["containerid"] for each in owned if each["containerid"] != _EXPOSE]
+        if owners and not force:
+            shown = ", ".join(owners[:3]) + (", ..." if len(owners) > 3 else "")
+            one = len(owners) == 1
+            counted = "1 container still has" if one else f"{len(owners)} containers still have"
             them = "it" if one else "them"
             raise ConfigError(
                 f"drain: {counted} an address here ({shown}); detach {them} first, or give --force"
@@ -121,9 +122,9 @@ def drain(
             timeout_s=_HAND_OVER_TIMEOUT_S,
         )
     except client.ApiError as err:
-        raise explained("drain", err) from err
+        raise ipam_error("drain", err) from err
     if as_json:
-        print(json.dumps({"Drained": True, "Abandoned": holders}))
+        print(json.dumps({"Drained": True, "Abandoned": owners}))
 
 
 @app.command(help=_RESET)
@@ -135,7 +136,7 @@ def reset(
         bool,
         typer.Option(
             "--kubernetes",
-            help="Also remove CNI plugins, network list and Weave Net's state.",
+            help="Also remove the CNI plugins and configuration, and Weave Net's state.",
         ),
     ] = False,
     plugin_dir: PluginDir = None,
@@ -145,7 +146,7 @@ def reset(
     control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Remove this host from the network for good."""
+    """Remove this host from the network permanently."""
     from weftnet.cli.removal import Removal
     from weftnet.cni.install import plugin_folder
     from weftnet.control.adopt.take_over import aside_of
@@ -157,12 +158,12 @@ def reset(
 
     node = Removal("reset", db_prefix, control_socket)
     if not yes and sys.stdin is not None and sys.stdin.isatty():
-        _ask(http_addr)
+        _confirm(http_addr)
     bridge = weave_bridge or running_bridge(http_addr) or last_bridge(db_prefix)
-    handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or _USUAL))
-    if kubernetes:  # before all else, so that no new pods come
+    handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or _DEFAULT_BRIDGE))
+    if kubernetes:  # first, so that no new pods are added
         if count := len([*node.directory.glob("cni-pods/[!.]*@*")]):
-            node.say(
+            node.warn(
                 f"{count} pods of this host are still on the network and cannot be deleted without "
                 "it; run kubectl drain first, or delete their sandboxes"
             )
@@ -171,7 +172,7 @@ def reset(
         time.sleep(GOSSIP_S)
     node.stop()
     # a node without a router does not report its bridge
-    bridge = bridge or last_bridge(db_prefix) or _USUAL
+    bridge = bridge or last_bridge(db_prefix) or _DEFAULT_BRIDGE
     try:
         node.remove_state(bridge)
     except StateInUseError as err:
@@ -192,7 +193,7 @@ def reset(
 def hand_back(
     *,
     kubernetes: Annotated[
-        bool, typer.Option("--kubernetes", help="Also remove the bridge and the links of pods.")
+        bool, typer.Option("--kubernetes", help="Also remove the bridge and the pods' interfaces.")
     ] = False,
     no_fastdp: Annotated[
         bool,
@@ -216,7 +217,7 @@ def hand_back(
     weave_bridge: opt.NodeBridge = None,
     control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET,
 ) -> None:
-    """Hand this host back to Weave Net."""
+    """Roll this host back to Weave Net."""
     from weftnet.cli.removal import Removal
     from weftnet.cni.install import PLUGIN_FOLDERS
     from weftnet.containers.hand_back import fit_containers, make_datapath
@@ -235,22 +236,22 @@ def hand_back(
     if kubernetes and RunLock(node.control_socket).holder() is not None:
         raise ConfigError(
             "hand-back: the node runs, and the kubelet would start it again; apply Weave Net's "
-            "manifest and delete this node's pod of weave-net first"
+            "manifest and delete this node's weave-net pod first"
         )
     node.stop()
-    bridge = weave_bridge or last_bridge(node.db_prefix) or _USUAL
+    bridge = weave_bridge or last_bridge(node.db_prefix) or _DEFAULT_BRIDGE
     try:
         node.remove_state(bridge)
     except StateInUseError as err:
         raise ConfigError("hand-back: stop the node, which weft launch did not start") from err
-    for folder in PLUGIN_FOLDERS if plugin_dir is None else (plugin_dir,):
-        node.remove_plugins(Path(files.path(str(folder))), Path(files.path(str(config_dir))))
+    for directory in PLUGIN_FOLDERS if plugin_dir is None else (plugin_dir,):
+        node.remove_plugins(Path(files.path(str(directory))), Path(files.path(str(config_dir))))
     keep = Keep.WEAVE_NET if kubernetes else Keep.WEAVE_NET | Keep.CONTAINERS
     if kubernetes:
         aside_of(node.directory / _WEAVE_NET_STATE).unlink(missing_ok=True)
         remove_drop_ins(files)
     if is_port_taken(("", _WEAVE_NET_PORT)):
-        node.say(f"a router has TCP port {_WEAVE_NET_PORT} already, so all links stay as they are")
+        node.warn(f"TCP port {_WEAVE_NET_PORT} is already in use, so no interface is changed")
         keep |= Keep.LINKS
     node.clean_host(bridge, keep)
     if kubernetes or Keep.LINKS in keep:
@@ -259,12 +260,12 @@ def hand_back(
     if index_of(bridge):
         fast = fast and make_datapath()
         for line in fit_containers(bridge, files, mtu, fast=fast):
-            node.say(line)
+            node.warn(line)
     settings = ("" if fast else "WEAVE_NO_FASTDP=1 ") + (f"WEAVE_MTU={mtu} " if mtu else "")
-    print(f"Start Weave Net with its options of before: {settings}weave launch PEER...")
+    print(f"Start Weave Net with its previous options: {settings}weave launch PEER...")
 
 
-def _ask(http_addr: str) -> None:
+def _confirm(http_addr: str) -> None:
     """List the containers that would lose their connection, and ask the user to confirm.
 
     Raises:
@@ -278,12 +279,12 @@ def _ask(http_addr: str) -> None:
         return
     names = [row["Label"] or row["Container"][:_ID_SHOWN_LEN] for row in rows]
     more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    _say(f"These containers lose their connection: {', '.join(names[:_NAMES_MAX])}{more}")
-    if not typer.confirm("Take this host out of the network?", err=True):
+    _eprint(f"These containers will lose their connection: {', '.join(names[:_NAMES_MAX])}{more}")
+    if not typer.confirm("Remove this host from the network?", err=True):
         raise ConfigError("reset: nothing was done")
 
 
-def _say(line: str) -> None:
+def _eprint(line: str) -> None:
     print(line, file=sys.stderr)
 
 
@@ -308,7 +309,7 @@ def _hand_over(http_addr: str, force: bool) -> bool:
         return False
     except client.ApiError as err:
         if not force:
-            raise explained("reset", err) from err
-        _say(f"weft: addresses were not handed over: {err}")
+            raise ipam_error("reset", err) from err
+        _eprint(f"weft: addresses were not handed over: {err}")
         return False
     return True

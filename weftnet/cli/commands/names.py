@@ -1,7 +1,7 @@
-"""Commands about names of containers: dns-add, dns-remove, dns-lookup, dns-args.
+"""Commands about DNS: dns-add, dns-remove, dns-lookup, dns-args.
 
-The running node carries out the first two, and its DNS server the third. Source of truth:
-docs/dns.md, docs/protocol/node.md#commands.
+dns-lookup queries the node's DNS server; the others use its API. Source of truth:
+docs/protocol/node.md#commands.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from weftnet.cli import client
 from weftnet.cli.hints import ADDRESS, command_line
 from weftnet.control.options import common as opt
 
-#: The holder of names for addresses that are not of a container.
+#: The owner of records whose address does not belong to a container.
 _EXTERN: Final = "weave:extern"
 _IPV4: Final = re.compile(r"[0-9]+(?:\.[0-9]+){3}")
 _TIMEOUT_S: Final = 6.0
@@ -26,17 +26,17 @@ _TIMEOUT_S: Final = 6.0
 app = typer.Typer()
 
 
-class NamesOffError(ConfigError):
-    """The error of a node that does not serve names."""
+class DnsDisabledError(ConfigError):
+    """DNS is turned off on the node."""
 
 
 _ADD: Final = """
-Give a container, or an address, one more name. Containers have names by themselves, which 'weft
-status dns' shows.
+Add a DNS name for a container or an address. Attached containers already have default names, which
+weft status dns shows.
 
-Without ADDRESS the name resolves to the container's addresses, and is removed when the container
-stops. Without CONTAINER it stays until you remove it. Without -h the container gets its default
-names back.
+Without ADDRESS, the name resolves to the container's addresses, and is removed when the container
+stops. Without CONTAINER, it stays until you remove it. Without -h, the container's default names
+are restored.
 
 Examples:
 
@@ -46,9 +46,9 @@ Examples:
 """
 
 _REMOVE: Final = """
-Remove names of this host that match everything that is given.
+Remove DNS names registered on this host. Only records that match all arguments are removed.
 
-CONTAINER is named as for weft attach, or by the beginning of an id that weft status dns shows.
+CONTAINER is given as for weft attach, or as a prefix of an ID that weft status dns shows.
 
 Examples:
 
@@ -60,7 +60,7 @@ Examples:
 """
 
 _LOOKUP: Final = """
-Ask this node for the addresses of a name, as its containers do.
+Resolve a name with this node's DNS server, as containers do.
 
 Examples:
 
@@ -70,7 +70,7 @@ Examples:
 """
 
 _ARGS: Final = """
-Print the options with which podman and Docker let a container ask this node for names.
+Print the docker or podman options for using this node's DNS server.
 
 Examples:
 
@@ -80,7 +80,9 @@ Examples:
 _Words = Annotated[
     list[str] | None, typer.Argument(metavar="[ADDRESS]... [CONTAINER]", show_default=False)
 ]
-_Name = Annotated[str | None, typer.Option("-h", "--hostname", metavar="NAME", help="The name.")]
+_Name = Annotated[
+    str | None, typer.Option("-h", "--hostname", metavar="NAME", help="The DNS name.")
+]
 _HELP: Final = {"help_option_names": ["--help"]}
 
 
@@ -88,7 +90,7 @@ _HELP: Final = {"help_option_names": ["--help"]}
 def dns_add(
     words: _Words = None, *, name: _Name = None, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
 ) -> None:
-    """Give a container one more name."""
+    """Add a DNS name."""
     addresses, container = _split("dns-add", words, name)
     if name is not None:
         check_domain(http_addr, name)
@@ -99,7 +101,10 @@ def dns_add(
         addresses = addresses or [each.partition("/")[0] for each in row["Addresses"]]
         if name is None:
             client.call(
-                http_addr, "PUT", f"/name/{ident}", [("fqdn", one) for one in _own(container)]
+                http_addr,
+                "PUT",
+                f"/name/{ident}",
+                [("fqdn", one) for one in _default_names(container)],
             )
             return
     for address in addresses:
@@ -110,7 +115,7 @@ def dns_add(
 def dns_remove(
     words: _Words = None, *, name: _Name = None, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
 ) -> None:
-    """Remove names."""
+    """Remove DNS names."""
     addresses, container = _split("dns-remove", words, name)
     ident = _EXTERN if container is None else _named(http_addr, container)
     query = [] if name is None else [("fqdn", name)]
@@ -124,38 +129,38 @@ def dns_lookup(
     *,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Ask this node for the addresses of a name."""
+    """Resolve a name with this node's DNS server."""
     import dns.exception
     import dns.message
     import dns.query
     import dns.rdatatype
 
-    answer = client.get(http_addr, "/dns-address-port")
-    if answer.status == 503:
-        raise ConfigError(f"dns-lookup: the node's DNS address: {answer.text.strip()}")
-    client.check(answer)
-    host, _, port = answer.text.partition(":")
+    response = client.get(http_addr, "/dns-address-port")
+    if response.status == 503:
+        raise ConfigError(f"dns-lookup: the DNS server has no address: {response.text.strip()}")
+    client.check(response)
+    host, _, port = response.text.partition(":")
     try:
         query = dns.message.make_query(name.rstrip(".") + ".", "A")
         reply, _ = dns.query.udp_with_fallback(query, host, _TIMEOUT_S, int(port))
     except (dns.exception.DNSException, OSError) as err:
-        raise ConfigError(f"dns-lookup: {name}: no answer from {answer.text}: {err}") from err
+        raise ConfigError(f"dns-lookup: {name}: no response from {response.text}: {err}") from err
     found = [
         str(each) for rrset in reply.answer if rrset.rdtype == dns.rdatatype.A for each in rrset
     ]
     if not found:  # no error: scripts read the output
-        print(f"weft: no address is known for {name}", file=sys.stderr)
+        print(f"weft: no address record for {name}", file=sys.stderr)
     for address in found:
         print(address)
 
 
 @app.command("dns-args", help=_ARGS, context_settings={"allow_extra_args": True})
 def dns_args(http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
-    """Print a container's options for names."""
-    answer = client.get(http_addr, "/dns-args")
-    if answer.status == 503:
-        print(f"weft: no address answers DNS: {answer.text.strip()}", file=sys.stderr)
-    print(answer.text if answer.is_success else "")
+    """Print the DNS options for a container."""
+    response = client.get(http_addr, "/dns-args")
+    if response.status == 503:
+        print(f"weft: the DNS server has no address: {response.text.strip()}", file=sys.stderr)
+    print(response.text if response.is_success else "")
 
 
 def _split(command: str, words: list[str] | None, name: str | None) -> tuple[list[str], str | None]:
@@ -177,22 +182,22 @@ def _split(command: str, words: list[str] | None, name: str | None) -> tuple[lis
 
 
 def check_domain(http_addr: str, name: str) -> None:
-    """Check that this node would take a name.
+    """Check that the node would accept a DNS name.
 
     Raises:
-        NamesOffError: the node does not serve names.
+        DnsDisabledError: DNS is turned off on the node.
         ConfigError: the name is not valid, or in another domain.
     """
     from weftnet.mesh.gossip.dns_wire import HOSTNAME
 
-    answer = client.get(http_addr, "/domain")
-    if answer.status == HTTPStatus.NOT_FOUND:
-        raise NamesOffError(f'-h: "{name}" has no effect: names are switched off on this node')
-    client.check(answer)
-    domain, bare = answer.text.rstrip("."), name.rstrip(".")
+    response = client.get(http_addr, "/domain")
+    if response.status == HTTPStatus.NOT_FOUND:
+        raise DnsDisabledError(f'-h: "{name}" has no effect: names are switched off on this node')
+    client.check(response)
+    domain, bare = response.text.rstrip("."), name.rstrip(".")
     if HOSTNAME.fullmatch(f"{bare}.") is None:
         raise ConfigError(
-            f'-h: "{name}" is not a name; it may have letters, digits, "-", "_" and "."'
+            f'-h: "{name}" is not a valid name; use letters, digits, "-", "_" and "."'
         )
     if "." in bare and not f".{bare}".lower().endswith(f".{domain}".lower()):
         raise ConfigError(
@@ -200,8 +205,8 @@ def check_domain(http_addr: str, name: str) -> None:
         )
 
 
-def forget_address(http_addr: str, address: str) -> None:
-    """Remove the names of this host at one of its addresses; do nothing if names are off."""
+def remove_host_names(http_addr: str, address: str) -> None:
+    """Remove the DNS names of one of this host's exposed addresses, unless DNS is off."""
     from weftnet.ipam.addresses import EXPOSE_IDENT
 
     try:
@@ -213,25 +218,23 @@ def forget_address(http_addr: str, address: str) -> None:
 
 def _attached(http_addr: str, container: str) -> dict[str, Any]:
     """Return the record of an attached container."""
-    from weftnet.cli.commands.attach import meant
+    from weftnet.cli.commands.attach import matching_ids
 
     rows: list[dict[str, Any]] = client.call_json(http_addr, "GET", "/attach")["Attachments"]
-    idents = meant(container, rows)
+    idents = matching_ids(container, rows)
     found = [row for row in rows if row["Container"] in idents]
     if len(idents) > 1:
-        raise ConfigError(
-            f'dns-add: "{container}" is the beginning of {len(idents)} ids; give more'
-        )
+        raise ConfigError(f'dns-add: "{container}" matches {len(idents)} IDs; give a longer prefix')
     if not found:
         raise ConfigError(
-            f'dns-add: container "{container}" is not on the network; run "weft attach {container}"'
+            f'dns-add: container "{container}" is not attached; run "weft attach {container}"'
         )
     addresses = [address for row in found for address in row["Addresses"] if ":" not in address]
     return {"Container": found[0]["Container"], "Addresses": addresses}
 
 
-def _own(container: str) -> list[str]:
-    """Return the names that a container has by itself."""
+def _default_names(container: str) -> list[str]:
+    """Return the default DNS names of a container."""
     from weftnet.containers.runtimes.names import UnknownContainerError, look_up
 
     try:
@@ -241,14 +244,14 @@ def _own(container: str) -> list[str]:
 
 
 def _named(http_addr: str, container: str) -> str:
-    """Return the id of a container that has or had names, from its name or the id's beginning."""
-    from weftnet.cli.commands.attach import meant
+    """Return the ID of a container that has or had DNS names, given its name or an ID prefix."""
+    from weftnet.cli.commands.attach import matching_ids
 
     known = client.call_json(http_addr, "GET", "/name") or []
     idents = {each["ContainerID"] for each in known}
-    begins = {ident for ident in idents if ident.startswith(container)}
-    if container in idents or len(begins) == 1:
-        return container if container in idents else begins.pop()
+    matches = {ident for ident in idents if ident.startswith(container)}
+    if container in idents or len(matches) == 1:
+        return container if container in idents else matches.pop()
     rows = client.call_json(http_addr, "GET", "/attach")["Attachments"]
-    found = meant(container, rows)
+    found = matching_ids(container, rows)
     return found.pop() if len(found) == 1 else container

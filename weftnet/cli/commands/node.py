@@ -1,6 +1,6 @@
 """Commands that talk to a running node: status, report, connect, forget, stop.
 
-All but stop use the HTTP API. Heavy imports wait until a command needs them. Source of truth:
+All but stop use the HTTP API. Source of truth:
 docs/protocol/node.md#commands.
 """
 
@@ -13,7 +13,7 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
-from weftnet.cli.terminal import marked
+from weftnet.cli.terminal import highlight
 from weftnet.control.options import common as opt
 
 EXIT_NOT_READY: Final = 1
@@ -23,7 +23,7 @@ NOT_RUNNING: Final = "Weave is not running (ignore on Kubernetes)."
 app = typer.Typer()
 
 _STATUS = """
-Show the node's state. The exit code is 1 while the node is not ready.
+Show the status of the node. Exits with 1 while the node is not ready.
 
 Examples:
 
@@ -41,7 +41,8 @@ Examples:
 """
 
 _REPORT = """
-Show the whole report: connections, MAC addresses, counters. Prints tables on a terminal, else JSON.
+Show a detailed report: connections, MAC addresses, counters. Prints tables on a terminal, otherwise
+JSON.
 
 Examples:
 
@@ -53,7 +54,7 @@ Examples:
 """
 
 _CONNECT = """
-Connect to more routers, and stay connected. With --replace connect only to these.
+Connect to more peers. The node reconnects to them whenever a connection is lost.
 
 Examples:
 
@@ -65,7 +66,8 @@ Examples:
 """
 
 _FORGET = """
-Stop connecting to these routers, named as in weft status targets. Present connections stay open.
+Stop reconnecting to peers. Name them as weft status targets does. Established connections stay
+open.
 
 Examples:
 
@@ -73,7 +75,8 @@ Examples:
 """
 
 _STOP = """
-Stop the node that weft launch started here. Bridge and containers stay as they are.
+Stop the node on this host. The bridge stays and containers remain attached, but those that use the
+node's DNS server (weft dns-args) cannot resolve any name until it runs again.
 
 Examples:
 
@@ -93,38 +96,38 @@ def status(
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     as_svg: Annotated[
-        bool, typer.Option("--svg", help="Print a picture of the network, as weft ui shows it.")
+        bool, typer.Option("--svg", help="Print a diagram of the network as SVG.")
     ] = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Show the node's state."""
+    """Show the status of the node."""
     if as_svg:
         if part or as_json:
-            raise ConfigError("--svg: the picture shows everything; leave out --json and the part")
-        answer = client.check(client.get(http_addr, "/ui/picture.svg"))
-        sys.stdout.write(answer.text)
+            raise ConfigError("--svg: cannot be combined with --json or a section of the status")
+        response = client.check(client.get(http_addr, "/ui/picture.svg"))
+        sys.stdout.write(response.text)
         return
     if part not in ("", *PARTS):
-        raise ConfigError(f"status: no part {part!r}; use {', '.join(PARTS)} or nothing")
+        raise ConfigError(f"status: no section {part!r}; use {', '.join(PARTS)} or nothing")
     path = f"/status/{part}" if part else "/status"
-    answer = client.get(http_addr, path, client.JSON if as_json else "text/plain")
-    if answer.status != 503:
+    response = client.get(http_addr, path, client.JSON if as_json else "text/plain")
+    if response.status != 503:
         try:
-            client.check(answer)
+            client.check(response)
         except client.ApiError as err:
             raise ConfigError(f"status: {err}; see 'weft status --help'") from err
     if as_json:
-        print(answer.text)
+        print(response.text)
     else:
-        sys.stdout.write(marked(answer.text if part else f"\n{answer.text}\n"))
-    if not answer.is_success:
+        sys.stdout.write(highlight(response.text if part else f"\n{response.text}\n"))
+    if not response.is_success:
         raise typer.Exit(EXIT_NOT_READY)
 
 
 @app.command(help=_REPORT)
 def report(
     as_json: Annotated[
-        bool, typer.Option("--json", help="Print the whole report as JSON.")
+        bool, typer.Option("--json", help="Print JSON, also on a terminal.")
     ] = False,
     template: Annotated[
         str | None,
@@ -133,18 +136,23 @@ def report(
             "--format",
             metavar="TEMPLATE",
             show_default="none",
-            help="Print by this Go template, with the JSON's fields and len, json, range, if.",
+            help="Format the report with a Go template. It can use the JSON fields, and len, "
+            "json, range and if.",
         ),
     ] = None,
-    ways: Annotated[
+    pkt_debug: Annotated[
         bool,
-        typer.Option("--pkt-debug", help="Show which frames the kernel and the router carry."),
+        typer.Option(
+            "--pkt-debug", help="Show which frames the kernel forwards, and which the router."
+        ),
     ] = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Show the whole report."""
-    if ways and (as_json or template is not None):
-        raise ConfigError("--pkt-debug: prints a table; leave it out, and read .Forwarders")
+    """Show a detailed report."""
+    if pkt_debug and (as_json or template is not None):
+        raise ConfigError(
+            "--pkt-debug: only prints a table; for its data use .Forwarders of --json"
+        )
     if template is not None:
         if as_json:
             raise ConfigError(
@@ -155,23 +163,23 @@ def report(
         return
 
     text, decoded = client.report(http_addr)
-    if as_json or not (ways or sys.stdout.isatty()):  # scripts written for Weave Net read JSON
+    if as_json or not (pkt_debug or sys.stdout.isatty()):  # scripts written for Weave Net read JSON
         sys.stdout.write(text + "\n")
         return
-    from weftnet.cli.render import print_report, print_ways
+    from weftnet.cli.render import print_paths, print_report
 
-    (print_ways if ways else print_report)(decoded)
+    (print_paths if pkt_debug else print_report)(decoded)
 
 
 def _formatted(http_addr: str, template: str) -> str:
 
-    answer = client.get(http_addr, "/report", query=[("format", template)])
+    response = client.get(http_addr, "/report", query=[("format", template)])
     try:
-        client.check(answer)
+        client.check(response)
     except client.ApiError as err:
-        hint = "" if answer.status == 400 else "; field names are those of weft report --json"
+        hint = "" if response.status == 400 else "; field names are those of weft report --json"
         raise ConfigError(f"--format: {err}{hint}") from err
-    return answer.text
+    return response.text
 
 
 @app.command(help=_CONNECT)
@@ -180,11 +188,13 @@ def connect(
     *,
     replace: Annotated[
         bool,
-        typer.Option("--replace", help="Forget all other targets. Without a peer, forget all."),
+        typer.Option(
+            "--replace", help="Forget all other peers given so far. Without a peer, forget all."
+        ),
     ] = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Connect to more routers."""
+    """Connect to more peers."""
     if not peers and not replace:
         raise ConfigError("connect: no peer; name at least one, as in: weft connect 192.0.2.11")
     form = [("peer", peer) for peer in peers or ()]
@@ -202,7 +212,7 @@ def forget(
     *,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Stop connecting to routers."""
+    """Stop reconnecting to peers."""
     if not peers:
         raise ConfigError("forget: no peer; name one or more from weft status targets")
     targets = client.get(http_addr, "/status/targets").text.splitlines()
@@ -214,9 +224,9 @@ def forget(
 @app.command(help=_STOP)
 def stop(control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET) -> None:
     """Stop the node."""
-    from weftnet.cli.commands.stop import refuse_if_served
+    from weftnet.cli.commands.stop import refuse_if_unsupervised
     from weftnet.cli.commands.stop import stop as stop_launched
 
     if not stop_launched(control_socket, lambda line: print(line, file=sys.stderr)):
-        refuse_if_served(control_socket)
+        refuse_if_unsupervised(control_socket)
         print(NOT_RUNNING, file=sys.stderr)

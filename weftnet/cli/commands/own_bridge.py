@@ -1,4 +1,4 @@
-"""The node's bridge, for commands without ``--weave-bridge``."""
+"""Lookup of the node's bridge, for commands without ``--weave-bridge``."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The name that this host has or would get, for ``--print-peer-name``.
+"""The peer name that this node has or would get, for ``--print-peer-name``.
 
-Nothing of a Weave Net router is taken over for it.
+The lookup may read Weave Net's state, but does not take it over.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ def peer_name(options: ControlOptions) -> str:
     """
     given = None if options.name is None else parse_name(options.name)
     if not options.adopt:
-        return _settled(options, given)
+        return _stored_name(options, given)
     files = HostFiles.of(options.host_root, options.proc_path)
-    left = _left(options, files)
+    left = _weave_net_state(options, files)
     if left is None:
-        return _settled(options, given, files)
+        return _stored_name(options, given, files)
     fresh = partial(weave_name, files)
     return str(choose_name(given, bridge_mac(options.bridge), _name_in(left), fresh))
 
 
-def _left(options: ControlOptions, files: HostFiles) -> Path | None:
+def _weave_net_state(options: ControlOptions, files: HostFiles) -> Path | None:
     path = state_path(options.db_prefix)
     if options.adopt_db is None and is_left(path):
         return path
@@ -62,7 +62,7 @@ def _name_in(left: Path) -> PeerName | None:
         return opened.state.name
 
 
-def _settled(
+def _stored_name(
     options: ControlOptions, given: PeerName | None, adopted: HostFiles | None = None
 ) -> str:
     fresh = random_name if adopted is None else partial(weave_name, adopted)

@@ -1,7 +1,6 @@
 """Commands about network policy: explain, list, watch.
 
-The answers come from the node, or from files (:mod:`policy.questions`). Source of truth:
-docs/policy.md.
+Policies are evaluated by the node, or read from files (:mod:`weftnet.policy.questions`).
 """
 
 from __future__ import annotations
@@ -28,17 +27,18 @@ _RETRY_S: Final = 1.0
 
 policy = typer.Typer(
     name="policy",
-    help="Show which connections network policies allow, which they deny, and why.",
+    help="Show what network policies allow and deny, and why.",
     no_args_is_help=True,
 )
 app = typer.Typer()
 app.add_typer(policy)
 
 _EXPLAIN = """
-Say whether a pod reaches another one, by which rule, or which policies are about it.
+Explain whether a connection is allowed, and by which rule. With one pod only, list the policies
+that apply to it.
 
-A pod is NAMESPACE/NAME, or NAMESPACE/LABEL=VALUE for any pod with that label. Without a port, the
-open ones are listed. With --file no cluster is needed. The exit code is 1 if the connection is
+POD is NAMESPACE/NAME, or NAMESPACE/LABEL=VALUE for any pod with that label. Without PORT, the
+allowed ports are listed. With --file no cluster is needed. Exits with 1 if the connection is
 denied.
 
 Examples:
@@ -53,8 +53,8 @@ Examples:
 """
 
 _LIST = """
-List the network policies, with the new connections that they allowed on this host, and the packets
-that they stopped.
+List the network policies. For each, shows the connections allowed and the packets dropped on this
+host.
 
 Examples:
 
@@ -64,10 +64,10 @@ Examples:
 """
 
 _WATCH = """
-Show denied connections as they happen, each with its reason, until Ctrl-C.
+Show denied connections as they happen, with the reason. Runs until Ctrl-C.
 
-Each node shows the connections that it stopped: those from its own pods, and those to them. Earlier
-ones come first, up to a thousand.
+Each node shows what it dropped itself: connections from and to its own pods. Up to 1,000 earlier
+denials are shown first.
 
 Examples:
 
@@ -75,8 +75,6 @@ Examples:
 
   weft policy watch --json | jq .Reason
 """
-
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 @policy.command(help=_EXPLAIN)
@@ -92,36 +90,36 @@ def explain(
             "--file",
             "-f",
             metavar="FILE",
-            help="YAML with policies, pods and namespaces; - for standard input. Repeatable.",
+            help="YAML file with policies, pods and namespaces; - for standard input. Repeatable.",
         ),
     ] = None,
-    as_json: AsJson = False,
+    as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Say whether and why a connection is allowed."""
+    """Explain whether and why a connection is allowed."""
     import msgspec
 
     words = [word for word in more or () if word not in _ARROWS]
     if len(words) > 2:
-        raise ConfigError(f"explain: {words[2]!r} is too much; give a pod, its peer and a port")
-    asked = (pod, *words, "", "")[:3]
-    answer = _from_files(file, asked) if file else _from_node(http_addr, asked)
+        raise ConfigError(f"explain: unexpected {words[2]!r}; give source, destination and port")
+    query = (pod, *words, "", "")[:3]
+    verdict = _from_files(file, query) if file else _from_node(http_addr, query)
     if as_json:
-        sys.stdout.write(f"{msgspec.json.format(msgspec.json.encode(answer)).decode()}\n")
+        sys.stdout.write(f"{msgspec.json.format(msgspec.json.encode(verdict)).decode()}\n")
     else:
-        sys.stdout.write(f"{answer.text()}\n")
-    if not answer.allowed:
+        sys.stdout.write(f"{verdict.text()}\n")
+    if not verdict.allowed:
         raise typer.Exit(EXIT_DENIED)
 
 
-def _from_files(files: Sequence[Path], asked: Sequence[str]) -> Answer:
+def _from_files(files: Sequence[Path], query: Sequence[str]) -> Answer:
     from weftnet.policy.files.manifests import read_manifests
     from weftnet.policy.questions import Cluster
     from weftnet.policy.rules.evaluator import Rules
 
     found = read_manifests({str(path): _content(path) for path in files})
     rules = Rules.of(found.policies, found.namespaces, nodes=found.nodes)
-    return Cluster(rules, found.pods, ", ".join(map(str, files))).ask(*asked)
+    return Cluster(rules, found.pods, ", ".join(map(str, files))).ask(*query)
 
 
 def _content(path: Path) -> bytes:
@@ -133,33 +131,33 @@ def _content(path: Path) -> bytes:
         raise ConfigError(f"--file: {path}: {(err.strerror or str(err)).lower()}") from err
 
 
-def _from_node(http_addr: str, asked: Sequence[str]) -> Answer:
+def _from_node(http_addr: str, query: Sequence[str]) -> Answer:
     import msgspec
 
     from weftnet.policy.questions import Answer
 
     names = ("source", "destination", "port")
-    answer = client.get(
+    response = client.get(
         http_addr,
         "/policy/explain",
         client.JSON,
-        [(name, word) for name, word in zip(names, asked, strict=True) if word],
+        [(name, word) for name, word in zip(names, query, strict=True) if word],
     )
-    client.check(answer)
-    return msgspec.json.decode(answer.text, type=Answer)
+    client.check(response)
+    return msgspec.json.decode(response.text, type=Answer)
 
 
 @policy.command("list", help=_LIST)
 def list_policies(
-    *, as_json: AsJson = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
+    *, as_json: opt.AsJson = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
 ) -> None:
     """List the network policies."""
-    answer = client.check(client.get(http_addr, "/policy", client.JSON))
+    response = client.check(client.get(http_addr, "/policy", client.JSON))
     if as_json:
-        sys.stdout.write(f"{answer.text}\n")
+        sys.stdout.write(f"{response.text}\n")
         return
     rows = [("ALLOWED", "STOPPED", "POLICY")]
-    for each in answer.json():
+    for each in response.json():
         problem = f"  (not understood: {each['Problem']})" if each["Problem"] else ""
         rows.append((str(each["Accepted"]), str(each["Denied"]), f"{each['Policy']}{problem}"))
     widths = [max(len(row[at]) for row in rows) for at in range(2)]
@@ -168,7 +166,7 @@ def list_policies(
 
 
 @policy.command(help=_WATCH)
-def watch(*, as_json: AsJson = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
+def watch(*, as_json: opt.AsJson = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
     """Show denied connections as they happen."""
     import time
 

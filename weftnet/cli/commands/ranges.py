@@ -1,4 +1,4 @@
-"""The address range of a node, compared with the host's routes.
+"""The check of a node's address range against the host's routes.
 
 If the default range overlaps a route, the node does not start. A range that the user gave is used
 with a warning, as in Weave Net. Source of truth: docs/protocol/node.md#overlap-check.
@@ -26,9 +26,9 @@ def settle_range(
 ) -> str:
     """Return the address range after checking it; the default if ``given`` is None.
 
-    Routes of the node itself do not count (:mod:`host.foreign_routes`), and routes inside of
-    ``allowed`` are accepted. ``bridge`` is the node's own bridge, ``db_prefix`` the place of its
-    state. The call blocks and must not run on an event loop.
+    Routes of the node itself do not count (:mod:`weftnet.host.foreign_routes`), and routes inside
+    of ``allowed`` are accepted. ``bridge`` is the node's own bridge, ``db_prefix`` the prefix of
+    its state file. The call blocks and must not run on an event loop.
 
     Raises:
         ConfigError: the default overlaps a route, or one of ``allowed`` is not a network.
@@ -43,17 +43,15 @@ def settle_range(
         check_range(network, routes, [_network(each) for each in allowed])
     except OverlapError as err:
         if given is None:
-            _tell_other_bridge(network, routes, bridge, db_prefix)
+            _check_previous_bridge(network, routes, bridge, db_prefix)
             raise
         log.warning("address range overlaps a route of this host", extra=kv(reason=err))
     except PlatformError as err:
-        log.warning(
-            "address range not compared with routes: they cannot be read", extra=kv(err=err)
-        )
+        log.warning("cannot read routes; address range not checked for overlap", extra=kv(err=err))
     return text
 
 
-def _tell_other_bridge(
+def _check_previous_bridge(
     network: IPv4Network, routes: Sequence[HostRoute], bridge: str, db_prefix: str
 ) -> None:
     """Raise ConfigError if the overlapping route belongs to the bridge of the node's last run."""

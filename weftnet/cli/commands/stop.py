@@ -1,4 +1,4 @@
-"""The end of a running ``weft launch``, for ``weft stop``."""
+"""Stopping a running ``weft launch``."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.control.run_lock import RunLock
 
 QUIET_S: Final = 1.0
-PATIENCE_S: Final = 20.0
+TIMEOUT_S: Final = 20.0
 _CREDENTIALS: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
 
 
 def stop(
     control_socket: Path,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     quiet_s: float = QUIET_S,
-    patience_s: float = PATIENCE_S,
+    patience_s: float = TIMEOUT_S,
 ) -> bool:
-    """Send SIGTERM to the holder of the lock next to ``control_socket`` and wait for its end.
+    """Send SIGTERM to the holder of the lock next to ``control_socket`` and wait for its exit.
 
-    ``say`` gets a line if that takes longer than ``quiet_s``. Returns False if no process holds the
-    lock.
+    ``notify`` gets a line if that takes longer than ``quiet_s``. Returns False if no process holds
+    the lock.
 
     Raises:
-        ConfigError: the user may not stop the process, or it does not end within ``patience_s``.
+        ConfigError: the user may not stop the process, or it does not exit within ``patience_s``.
     """
     lock = RunLock(control_socket)
     while (pid := lock.holder()) is not None:
@@ -40,18 +40,18 @@ def stop(
         try:
             pidfd = os.pidfd_open(pid)
         except ProcessLookupError:
-            continue  # it ended just now
+            continue  # it has just exited
         try:
             if lock.holder() != pid:
-                continue  # the number may be another process by now
-            _end(pid, pidfd, say, quiet_s, patience_s)
+                continue  # the PID may have been reused
+            _terminate(pid, pidfd, notify, quiet_s, patience_s)
             return True
         finally:
             os.close(pidfd)
     return False
 
 
-def refuse_if_served(control_socket: Path) -> None:
+def refuse_if_unsupervised(control_socket: Path) -> None:
     """Refuse to stop a control process that ``weft launch`` did not start.
 
     Raises:
@@ -70,8 +70,8 @@ def refuse_if_served(control_socket: Path) -> None:
     )
 
 
-def _end(
-    pid: int, pidfd: int, say: Callable[[str], None], quiet_s: float, patience_s: float
+def _terminate(
+    pid: int, pidfd: int, notify: Callable[[str], None], quiet_s: float, patience_s: float
 ) -> None:
     try:
         signal.pidfd_send_signal(pidfd, signal.SIGTERM)
@@ -79,17 +79,17 @@ def _end(
         return
     except PermissionError as err:
         raise AccessDeniedError(f"stop: not allowed to stop process {pid}; run as root") from err
-    if _ended(pidfd, quiet_s):
+    if _exited(pidfd, quiet_s):
         return
-    say(f"weft: waiting for process {pid} to end")
-    if not _ended(pidfd, patience_s - quiet_s):
+    notify(f"weft: waiting for process {pid} to end")
+    if not _exited(pidfd, patience_s - quiet_s):
         raise ConfigError(
             f"stop: process {pid} has not ended in {patience_s:g} s; see its log, "
-            f"or end it with kill -9 {pid}"
+            f"or run kill -9 {pid}"
         )
 
 
-def _ended(pidfd: int, timeout_s: float) -> bool:
+def _exited(pidfd: int, timeout_s: float) -> bool:
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(timeout_s * 1000))

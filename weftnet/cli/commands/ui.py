@@ -1,4 +1,4 @@
-"""The command ``weft ui``, which opens the node's page in a browser."""
+"""The command ``weft ui``, which opens the web UI in a browser."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from weftnet.control.options import common as opt
 app = typer.Typer()
 
 _UI = """
-Open a page that shows the network: hosts, paths, addresses, containers. Prints its address.
+Open the web UI in a browser, and print its URL. It shows peers, paths, addresses and containers.
 
 On a host without a desktop, forward the port from your own machine: ssh -L 6784:127.0.0.1:6784 HOST
 
@@ -30,7 +30,7 @@ Examples:
 
 @app.command(help=_UI)
 def ui(http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
-    """Open the node's page."""
+    """Open the web UI."""
     from weftnet.control.http_addr import TcpAddr, parse_http_addrs
 
     address = next((one for one in parse_http_addrs(http_addr) if isinstance(one, TcpAddr)), None)
@@ -38,21 +38,21 @@ def ui(http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
         raise ConfigError("--http-addr: a browser needs an IP address and a port: 127.0.0.1:6784")
     client.get(http_addr, "/status")  # fails as other commands do if no node runs
     client.check(client.get(str(address), "/ui"))
-    page = f"http://{address}/ui"
-    print(page, flush=True)
-    if not open_page(page, os.environ):
+    url = f"http://{address}/ui"
+    print(url, flush=True)
+    if not open_page(url, os.environ):
         port = address.port
         print(
-            "weft: there is no desktop here; to see the page on your own machine, run there: "
+            "weft: there is no desktop here; to open the web UI on your own machine, run there: "
             f"ssh -L {port}:{address} {socket.gethostname()}",
             file=sys.stderr,
         )
 
 
-def open_page(page: str, environ: Mapping[str, str]) -> bool:
-    """Open a page in the browser of the user who ran this command, directly or by sudo.
+def open_page(url: str, environ: Mapping[str, str]) -> bool:
+    """Open a URL in the browser of the user who ran this command, directly or by sudo.
 
-    Returns False without a desktop, or if that user is root, whom browsers refuse.
+    Returns False without a desktop, or if that user is root, since browsers refuse to run as root.
     """
     from weftnet.containers.runtimes.docker import User
 
@@ -63,7 +63,7 @@ def open_page(page: str, environ: Mapping[str, str]) -> bool:
         return False
     by_sudo = user.uid != os.getuid()
     subprocess.Popen(
-        [opener, page],
+        [opener, url],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,

@@ -36,7 +36,7 @@ class Child:
         """Start ``argv``. Call from the main thread: the kernel ties the child to the thread.
 
         With ``standby`` the child prepares itself and waits for :meth:`begin`
-        (:mod:`base.standby`).
+        (:mod:`weftnet.base.standby`).
 
         Raises:
             OSError: the program cannot be executed.
@@ -65,16 +65,16 @@ class Child:
 
     @property
     def alive(self) -> bool:
-        """True until the end of the child was noticed."""
+        """True until the child's exit is noticed."""
         return self._process.returncode is None
 
     def begin(self) -> None:
-        """Let a child that stands by begin its work."""
+        """Activate a child that is on standby."""
         if self._process.stdin is not None:
             self._process.stdin.close()
 
     async def wait(self) -> int:
-        """Wait for the child's end; return its exit status, or minus the signal that killed it.
+        """Wait for the exit; return the exit status, or minus the signal that killed it.
 
         The call may be cancelled and repeated, but only one task may wait at a time.
         """
@@ -85,7 +85,7 @@ class Child:
         return self._process.returncode
 
     def signal(self, signum: signal.Signals) -> None:
-        """Send a signal, unless the child has ended."""
+        """Send a signal, unless the child has exited."""
         if self._process.returncode is None:
             signal.pidfd_send_signal(self._pidfd, signum)
 

@@ -1,7 +1,7 @@
-"""``weft launch --detach``: a node that goes on without a terminal.
+"""``weft launch --detach``: a node that runs in the background.
 
 Under systemd the node becomes the service ``weft``, which also starts at every boot. Elsewhere it
-is a process of its own until the next boot.
+is a plain background process.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from typing import Any, Final
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.sdnotify import NotifyReceiver
+from weftnet.cli.dataclass_options import arguments
 from weftnet.cli.launch import service
-from weftnet.cli.record import arguments
 from weftnet.control.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.control.options.node import LaunchOptions
 from weftnet.control.run_lock import RunLock
 
-#: The output of a node without systemd.
+#: The log of a node without systemd.
 LOG: Final = Path("/var/log/weft.log")
-_PATIENCE_S: Final = 3.0
+_QUIET_S: Final = 3.0
 
 
 def detach(options: LaunchOptions) -> None:
@@ -36,10 +36,10 @@ def detach(options: LaunchOptions) -> None:
         ConfigError: a node runs already, or this one does not start; the message has its reason.
     """
     if options.standby:
-        raise ConfigError("--detach: --standby needs a launch of its own; leave one of them out")
+        raise ConfigError("--detach: cannot be combined with --standby; omit one of them")
     if (pid := RunLock(options.control_socket).holder()) is not None:
         raise ConfigError(f"already running (pid {pid}); stop it with weft stop")
-    # a further node on this host has its own socket, and is no service
+    # an additional node on this host has its own socket, and is not the service
     if options.control_socket == DEFAULT_CONTROL_SOCKET and service.is_installed():
         if os.environ.get("WEAVE_PASSWORD"):
             raise ConfigError(
@@ -47,14 +47,14 @@ def detach(options: LaunchOptions) -> None:
                 "give --password-file"
             )
         service.start(given(options))
-        _say("the node runs, and starts again at every boot; see weft status")
+        _notify("the node is running, and starts at every boot; see weft status")
         return
     _start([sys.executable, "-P", "-m", "weftnet.cli", "launch", *given(options)])
-    _say(f"the node runs until weft stop or the next boot, and writes to {LOG}; see weft status")
+    _notify(f"the node runs until weft stop or the next boot, and logs to {LOG}; see weft status")
 
 
 def given(options: LaunchOptions) -> list[str]:
-    """Return the command line for these options, without a password and all default values.
+    """Return the command line for these options, without the password and default values.
 
     Paths become absolute, since a service has another working directory.
     """
@@ -62,8 +62,8 @@ def given(options: LaunchOptions) -> list[str]:
         name: value.absolute() for name, value in vars(options).items() if isinstance(value, Path)
     }
     wanted = replace(options, detach=False, password=None, **paths)
-    usual = LaunchOptions(log_level="info", nickname=socket.gethostname())
-    left_out = set(arguments(usual, LaunchOptions))
+    defaults = LaunchOptions(log_level="info", nickname=socket.gethostname())
+    left_out = set(arguments(defaults, LaunchOptions))
     return [word for word in arguments(wanted, LaunchOptions) if word not in left_out]
 
 
@@ -89,20 +89,20 @@ def _start(argv: Sequence[str]) -> None:
             return
         log.seek(begin)
         lines = log.read().decode(errors="replace").splitlines()
-        said = next((line for line in lines if line.startswith("weft: ")), f"see {LOG}")
-        raise ConfigError(said.removeprefix("weft: "))
+        reason = next((line for line in lines if line.startswith("weft: ")), f"see {LOG}")
+        raise ConfigError(reason.removeprefix("weft: "))
 
 
 def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver) -> bool:
     """Wait until the node is ready, or its process has ended; return whether it is ready."""
-    told = False
+    notified = False
     ended = os.pidfd_open(process.pid)
     try:
         while process.poll() is None:
-            patience_s = None if told else _PATIENCE_S
-            if not select.select([manager.fileno(), ended], [], [], patience_s)[0]:
-                _say(f"waiting for the node to become ready; see {LOG}")
-                told = True
+            timeout_s = None if notified else _QUIET_S
+            if not select.select([manager.fileno(), ended], [], [], timeout_s)[0]:
+                _notify(f"waiting for the node to become ready; see {LOG}")
+                notified = True
             while (message := manager.receive()) is not None:
                 if message[1].get("READY") == "1":
                     return True
@@ -111,5 +111,5 @@ def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver) -> b
         os.close(ended)
 
 
-def _say(text: str) -> None:
+def _notify(text: str) -> None:
     print(f"weft: {text}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""The systemd services of a node: started by ``weft launch --detach``, ended by ``weft reset``.
+"""The systemd services of a node: started by ``launch --detach``, disabled by ``reset``.
 
 Other network namespaces of the host, such as those of a lab, have nothing to do with its services.
 """
@@ -47,11 +47,11 @@ def start(arguments: Sequence[str]) -> None:
     raise ConfigError(reason or f"{UNIT} did not start; see journalctl --unit {UNIT}")
 
 
-def end() -> None:
+def disable() -> None:
     """Stop the services and keep them from starting at the next boot, if this host has any."""
     if not _manages_us():
         return
-    for unit in UNITS:  # a missing one does not keep the others
+    for unit in UNITS:  # one by one, so that a missing unit does not block the others
         _systemctl("disable", "--now", unit)
     if ARGUMENTS.exists():
         kept = _LINE.sub("", ARGUMENTS.read_text(encoding="utf-8"))
@@ -61,7 +61,7 @@ def end() -> None:
 
 
 def with_arguments(text: str, arguments: Sequence[str]) -> str:
-    """Return the content of an environment file with these options in place of the former ones."""
+    """Return the content of an environment file with these options in place of the old ones."""
     words = " ".join(re.sub(r"([\s\"'\\])", r"\\\1", word) or '""' for word in arguments)
     quoted = re.sub(r'(["\\$`])', r"\\\1", words)
     kept = _LINE.sub("", text)
@@ -80,9 +80,9 @@ def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def _reason(since_s: float) -> str:
-    """Return the line in which the node said why it ended; "" if there is none."""
+    """Return the error that the node logged before it exited; "" if there is none."""
     subprocess.run(["journalctl", "--sync"], capture_output=True, check=False)
     argv = ["journalctl", f"--unit={UNIT}", f"--since=@{since_s:.0f}", "--output=cat"]
-    said = subprocess.run(argv, capture_output=True, text=True, check=False).stdout
-    lines = [line for line in said.splitlines() if line.startswith("weft: ")]
+    journal = subprocess.run(argv, capture_output=True, text=True, check=False).stdout
+    lines = [line for line in journal.splitlines() if line.startswith("weft: ")]
     return lines[0].removeprefix("weft: ") if lines else ""

@@ -1,9 +1,10 @@
-"""The spare: a small process in a container of its own, which starts the node if that is killed.
+"""``weft kube-spare``: a small sidecar that runs the node if the node's container is killed.
 
-A kubelet takes seconds to start a container again, and up to five minutes after repeated deaths.
+A kubelet takes seconds to restart a container, and up to five minutes in CrashLoopBackOff.
 So the node's supervisor connects to the spare once it is ready, and sends its command line and
-environment. If the connection ends without a farewell, the spare runs that command. When the node's
-own container stands by again, the spare stops its node, which hands over as in an update.
+environment. If the connection ends without :data:`GOODBYE`, the spare runs that command. When the
+node's own container is on standby again, the spare stops its node, which hands over as in an
+update.
 
 The spare has no settings of its own, so it cannot differ from the node. The imports are few on
 purpose: it waits on every node, for months.
@@ -21,20 +22,21 @@ import time
 from contextlib import suppress
 from typing import Final
 
-#: Variable with the path of the spare's socket, in a folder that only the pod's containers have.
+#: Variable with the path of the spare's socket, in a directory that only the pod's containers
+#: share.
 VARIABLE: Final = "WEFT_SPARE_SOCKET"
 #: Variable that is set for a node which the spare starts.
 STANDS_IN: Final = "WEFT_STANDS_IN"
-FAREWELL: Final = b"bye\n"
-#: Pause before the spare starts its node again, if that has ended by itself.
-_AGAIN_S: Final = 1.0
+GOODBYE: Final = b"bye\n"
+#: Delay before the spare restarts its node, if that has exited by itself.
+_RESTART_S: Final = 1.0
 _HEAD_START_S: Final = 3.0
-#: Ending of a file next to the socket, whose time says when the spare began to stand in.
+#: Suffix of a file next to the socket, whose mtime says when the spare started the node.
 _BEGUN: Final = ".begun"
 
 
-def greeting() -> bytes:
-    """Return the line by which a spare can start this process again."""
+def hello_message() -> bytes:
+    """Return this process's command line and environment, for a spare to restart it."""
     environment = {name: value for name, value in os.environ.items() if name != VARIABLE}
     return json.dumps([[sys.executable, *sys.orig_argv[1:]], environment]).encode() + b"\n"
 
@@ -42,14 +44,14 @@ def greeting() -> bytes:
 def give_head_start() -> None:
     """Wait if the spare has only just begun to start its node.
 
-    After a first death the kubelet is quick. Two nodes that start together share the pod's
-    processor time, and each takes twice as long.
+    After a first crash the kubelet restarts the container at once. Two nodes that start together
+    share the pod's processor time, and each takes twice as long.
     """
     if path := os.environ.get(VARIABLE):
         with suppress(OSError):
             age_s = time.time() - os.stat(path + _BEGUN).st_mtime  # noqa: PTH116
             if 0 <= age_s < _HEAD_START_S:
-                _say("the spare is starting the node; this container follows in a moment")
+                _log("the spare is starting the node; this container follows in a moment")
                 time.sleep(_HEAD_START_S - age_s)
 
 
@@ -57,7 +59,7 @@ def main() -> int:
     """Serve as the spare until SIGTERM; return the exit code."""
     path = os.environ.get(VARIABLE, "")
     if not path:
-        _say(f"{VARIABLE} is not set; give the same path to this container and the node's")
+        _log(f"{VARIABLE} is not set; give the same path to this container and the node's")
         return 1
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     with socket.socket(socket.AF_UNIX) as listener:
@@ -67,16 +69,16 @@ def main() -> int:
             os.fchmod(listener.fileno(), 0o600)  # the mode of the file that bind makes
             listener.bind(path)
         except OSError as err:
-            _say(f"{VARIABLE}: cannot listen at {path}: {err}; mount an emptyDir there")
+            _log(f"{VARIABLE}: cannot listen at {path}: {err}; mount an emptyDir there")
             return 1
         listener.listen()
-        _say("waiting; this container runs the node only while the node's container is down")
+        _log("waiting; this container runs the node only while the node's container is down")
         while True:
             with listener.accept()[0] as link, link.makefile("rb") as lines:
                 first = lines.readline()
-                _say("the node is ready in its own container")
+                _log("the node is ready in its own container")
                 rest = lines.read()
-            if first.endswith(b"\n") and rest != FAREWELL:
+            if first.endswith(b"\n") and rest != GOODBYE:
                 with suppress(OSError):
                     os.close(os.open(path + _BEGUN, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
                 _stand_in(listener, *json.loads(first))
@@ -84,7 +86,7 @@ def main() -> int:
 
 def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, str]) -> None:
     """Keep a node running until another one connects."""
-    _say("the node's container was killed; starting the node here")
+    _log("the node's container was killed; starting the node here")
     while True:
         pid = os.posix_spawn(argv[0], argv, environment | {STANDS_IN: "1"})
         ended = os.pidfd_open(pid)
@@ -94,9 +96,9 @@ def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, s
             os.kill(pid, signal.SIGTERM)
             os.waitpid(pid, 0)
             os.close(ended)
-        if select.select([listener], [], [], _AGAIN_S)[0]:
+        if select.select([listener], [], [], _RESTART_S)[0]:
             return
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(f"weft: kube-spare: {text}", file=sys.stderr, flush=True)

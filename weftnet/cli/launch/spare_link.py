@@ -1,4 +1,4 @@
-"""The supervisor's connection to the spare of its pod (:mod:`cli.launch.spare`)."""
+"""The supervisor's connection to the spare of its pod (:mod:`weftnet.cli.launch.spare`)."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from typing import Final
 
 import anyio
 
-from weftnet.cli.launch.spare import FAREWELL, greeting
+from weftnet.cli.launch.spare import GOODBYE, hello_message
 
 _RETRY_S: Final = 0.5
 _LOST: Final = (OSError, anyio.EndOfStream, anyio.BrokenResourceError)
 
 
 async def keep_link(path: str) -> None:
-    """Stay connected to the spare, which may come and go; say farewell when cancelled."""
+    """Stay connected to the spare, which may restart; send the goodbye when cancelled."""
     while True:
         with suppress(*_LOST):
             async with await anyio.connect_unix(path) as link:
-                await link.send(greeting())
+                await link.send(hello_message())
                 try:
                     await link.receive()
                 finally:
                     with anyio.move_on_after(_RETRY_S, shield=True), suppress(*_LOST):
-                        await link.send(FAREWELL)
+                        await link.send(GOODBYE)
         await anyio.sleep(_RETRY_S)

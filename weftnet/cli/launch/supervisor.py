@@ -2,11 +2,12 @@
 
 Start: control comes first, and the router only when control is ready. So a wrong option or peers
 file ends everything before the host is changed. The service manager gets READY when control reports
-that the router forwards. The node of a spare starts both at once: its options have worked before.
+that the router forwards. A node that the spare runs starts both at once: its options have worked
+before.
 
-Deaths: if a child exits with status 1 before the node was ever ready, it has printed the reason.
-The supervisor then stops and exits with 1. After any other death the child is started again with
-growing delays (:class:`RestartDelay`). The other child goes on: a router without control keeps
+Crashes: if a child exits with status 1 before the node was ever ready, it has printed the reason.
+The supervisor then stops and exits with 1. After any other exit the child is restarted with
+back-off (:class:`RestartDelay`). The other child keeps running: a router without control keeps
 forwarding, and control without a router waits.
 
 Stop (SIGTERM, SIGINT): the router ends first, then control. So the router never sees its link
@@ -15,10 +16,10 @@ break, and control can report events up to the end. SIGHUP goes to control.
 Watchdog: a keep-alive says only that the supervisor works. It restarts children itself, since a
 restart by the service manager would end both.
 
-Stand-by: while another node runs here, both children are started, prepare themselves and wait. When
-the other node ends, control begins first, while the old router goes on forwarding. Then the new
-router begins, and the old one hands over to it (:mod:`router.handover`). The old node ends its
-processes in the same order, and waits for its router.
+Standby: while another node runs here, both children are started, prepare themselves and wait. When
+the other node ends, control begins first, while the old router keeps forwarding. Then the new
+router begins, and the old one hands over to it (:mod:`weftnet.router.handover`). The old node ends
+its processes in the same order, and waits for its router.
 
 Children report by sd_notify on the supervisor's own socket. A message counts only if the kernel
 confirms the child's pid. The supervisor sends signals only to processes that it has started.
@@ -48,10 +49,10 @@ from weftnet.cli.launch.spare_link import keep_link
 
 EXIT_USER_ERROR: Final = 1
 STOP_GRACE_S: Final = 5.0
-#: Longest time between the end of control and of the router when another node takes over. In that
+#: Maximum time between the exit of control and of the router when another node takes over. In that
 #: time the other control has to start, and neighbours have to connect.
 HANDOVER_S: Final = 40.0
-_LOOK_S: Final = 0.1
+_POLL_S: Final = 0.1
 _FIRST_DELAY_S: Final = 0.1
 _DELAY_MAX_S: Final = 10.0
 _STABLE_AFTER_S: Final = 30.0
@@ -82,13 +83,13 @@ class _Slot(msgspec.Struct):
     name: str
     argv: Sequence[str]
     child: Child | None = None
-    prepared: Child | None = None  # stands by
+    prepared: Child | None = None  # on standby
     listens: bool = False  # the child has reported READY, so it handles signals
     delay: RestartDelay = msgspec.field(default_factory=RestartDelay)
 
 
 class Place(Protocol):
-    """The right to run a node on this host; see :class:`control.place.Place`."""
+    """The right to run a node on this host; see :class:`weftnet.control.place.Place`."""
 
     async def wait(self) -> None:
         """Wait until this node may run."""
@@ -97,7 +98,7 @@ class Place(Protocol):
         """Return True while another node runs here."""
 
     def is_wanted(self) -> bool:
-        """Return True if another node stands by to take over."""
+        """Return True if another node is on standby to take over."""
 
     def is_held(self) -> bool:
         """Return True if, after :meth:`leave`, another node has the right."""
@@ -110,7 +111,7 @@ class Supervisor:
     """The parent of control and router, which keeps both running. One use per object.
 
     With ``place`` the children begin once this node may run. ``ready_file`` exists while the node
-    forwards or stands by.
+    forwards or is on standby.
     """
 
     def __init__(
@@ -154,7 +155,7 @@ class Supervisor:
                     async with anyio.create_task_group() as tasks:
                         tasks.start_soon(self._listen, receiver)
                         tasks.start_soon(self._keep_alive)
-                        tasks.start_soon(self._tell_spare)
+                        tasks.start_soon(self._register_with_spare)
                         tasks.start_soon(self._run_children, environ)
                         async for signum in signals:
                             if signum != signal.SIGHUP:
@@ -177,20 +178,20 @@ class Supervisor:
         if self._place is not None:
             await self._place.wait()
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._keep, self._control, environ)
+            tasks.start_soon(self._supervise, self._control, environ)
             if spare.STANDS_IN not in environ or self._router.prepared is not None:
                 await self._control_ready.wait()
-            await self._keep(self._router, public)
+            await self._supervise(self._router, public)
 
-    async def _keep(self, slot: _Slot, environ: Mapping[str, str]) -> None:
-        """Run a child, again after each death, until cancelled or until it refuses to start."""
+    async def _supervise(self, slot: _Slot, environ: Mapping[str, str]) -> None:
+        """Run and restart a child, until cancelled or until it refuses to start."""
         while True:
             started_s = self._clock.now()
             slot.listens = False
             try:
                 slot.child = slot.prepared or Child.start(slot.argv, environ)
             except OSError as err:
-                log.error("child cannot be started", extra=kv(child=slot.name, err=err))
+                log.error("cannot start child", extra=kv(child=slot.name, err=err))
                 await anyio.sleep(max(slot.delay.after(0), _FIRST_DELAY_S))
                 continue
             if slot.prepared is not None:
@@ -198,19 +199,19 @@ class Supervisor:
                 slot.prepared = None
             log.debug("child started", extra=kv(child=slot.name, pid=slot.child.pid))
             status = await slot.child.wait()
-            lived_s = self._clock.now() - started_s
+            uptime_s = self._clock.now() - started_s
             if status == EXIT_USER_ERROR and not self._node_was_ready:
                 self._exit_code = EXIT_USER_ERROR
                 self._scope.cancel()
                 return
-            delay_s = slot.delay.after(lived_s)
+            delay_s = slot.delay.after(uptime_s)
             log.warning(
                 "child died; starting it again",
                 extra=kv(
                     child=slot.name,
                     pid=slot.child.pid,
                     reason=_describe(status),
-                    age_s=round(lived_s, 1),
+                    age_s=round(uptime_s, 1),
                     delay_s=delay_s,
                 ),
             )
@@ -220,7 +221,7 @@ class Supervisor:
     async def _stop_children(self) -> None:
         self._mark_ready(False)
         if self._place is not None and self._place.is_wanted():
-            await self._make_way(self._place)
+            await self._hand_over(self._place)
         for slot in (self._router, self._control):
             if slot.prepared is not None:
                 await slot.prepared.stop(STOP_GRACE_S)
@@ -229,7 +230,7 @@ class Supervisor:
                 if status == -signal.SIGKILL:
                     log.warning("child had to be killed", extra=kv(child=slot.name))
 
-    async def _make_way(self, place: Place) -> None:
+    async def _hand_over(self, place: Place) -> None:
         """Let another node take over, and wait until its router has replaced ours."""
         control, router = self._control.child, self._router.child
         if control is None or router is None or not (control.alive and router.alive):
@@ -240,12 +241,12 @@ class Supervisor:
         with anyio.move_on_after(HANDOVER_S) as waiting:
             # the other node may be killed meanwhile; it releases one lock after it has the other
             while router.alive and (place.is_wanted() or place.is_held()):
-                with anyio.move_on_after(_LOOK_S):
+                with anyio.move_on_after(_POLL_S):
                     await router.wait()
         if waiting.cancelled_caught:
             log.warning("the other node did not take over in time")
 
-    async def _tell_spare(self) -> None:
+    async def _register_with_spare(self) -> None:
         if path := self._environ.get(spare.VARIABLE):
             await self._first_ready.wait()
             await keep_link(path)
@@ -275,7 +276,7 @@ class Supervisor:
                         self._prepared(slot, variables)
 
     def _prepared(self, slot: _Slot, variables: Mapping[str, str]) -> None:
-        """Handle a message from a child that stands by."""
+        """Handle a message from a child on standby."""
         if PREPARED in variables:
             self._unprepared.discard(slot.name)
         if not self._unprepared:
@@ -324,7 +325,7 @@ def _describe(status: int) -> str:
 
 
 def _with_our_code(python_path: str) -> str:
-    """Return a PYTHONPATH by which children find this program's code from any folder."""
+    """Return a PYTHONPATH by which children find this program's code from any directory."""
     return os.pathsep.join(
         [code_folder(), *(part for part in python_path.split(os.pathsep) if part)]
     )

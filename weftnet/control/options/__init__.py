@@ -1,1 +1,1 @@
-"""The options of a node, from which the command line is made."""
+"""The options of a node, from which the command line is generated."""

@@ -1,6 +1,6 @@
 """Options that several commands share, spelled as in Weave Net where it has them.
 
-The options of a node are in :mod:`control.options.node`.
+The options of a node are in :mod:`weftnet.control.options.node`.
 """
 
 from __future__ import annotations
@@ -10,17 +10,19 @@ from typing import Annotated, Final
 
 import typer
 
+from weftnet.base.errors import ConfigError
+
 DEFAULT_CONTROL_SOCKET: Final = Path("/run/weave/router.sock")
 DEFAULT_HTTP_ADDR: Final = "/run/weave/weave.sock,127.0.0.1:6784"
-#: The value of state.store, whose import would delay short commands; tested.
+#: Same as in weftnet.state.store, whose import would slow down short commands; a test compares.
 DEFAULT_PREFIX: Final = "/var/lib/weave/weft-"
 
 COMMON: Final = "Common options"
 IDENTITY: Final = "Peers and identity"
 SECURITY: Final = "Encryption"
-ADDRESSES: Final = "Addresses"
-NAMES: Final = "Names of containers"
-HOST: Final = "Host"
+ADDRESSES: Final = "IP address management"
+NAMES: Final = "DNS"
+HOST: Final = "Host and firewall"
 DATA_PATH: Final = "Data path"
 SERVICE: Final = "Service"
 #: All panels, in the order in which the help shows them.
@@ -28,7 +30,6 @@ PANELS: Final = (COMMON, IDENTITY, SECURITY, ADDRESSES, NAMES, HOST, DATA_PATH, 
 
 
 def _bridge_name(name: str) -> str:
-    from weftnet.base.errors import ConfigError
     from weftnet.linux.interface_names import check_ifname
 
     try:
@@ -42,7 +43,7 @@ DbPrefix = Annotated[
     typer.Option(
         "--db-prefix",
         metavar="PATH",
-        help="Start of the state file's path; data.db is added.",
+        help="Path prefix of the state file; data.db is appended.",
         rich_help_panel=SERVICE,
     ),
 ]
@@ -51,12 +52,12 @@ Bridge = Annotated[
     typer.Option(
         "--weave-bridge",
         metavar="NAME",
-        help="Bridge that containers attach to; made if missing.",
+        help="Bridge that containers attach to; created if missing.",
         rich_help_panel=DATA_PATH,
         callback=_bridge_name,
     ),
 ]
-#: The same option for commands that can find out the node's bridge by themselves.
+#: The same option for commands that can look up the node's bridge.
 NodeBridge = Annotated[
     str | None,
     typer.Option(
@@ -64,7 +65,7 @@ NodeBridge = Annotated[
         metavar="NAME",
         show_default="the node's",
         help="Bridge that containers attach to.",
-        rich_help_panel=DATA_PATH,
+        rich_help_panel=SERVICE,
         callback=lambda name: None if name is None else _bridge_name(name),
     ),
 ]
@@ -75,8 +76,8 @@ HostRoot = Annotated[
         metavar="PATH",
         envvar="HOST_ROOT",
         show_default="none",
-        help="In a container: where the host's root is mounted. Paths in options are then "
-        "paths of the host; its machine-id, CNI plugins and their files are used.",
+        help="In a container: mount point of the host's root file system. Paths in other "
+        "options then refer to the host, and its machine-id and CNI files are used.",
         rich_help_panel=HOST,
     ),
 ]
@@ -86,7 +87,7 @@ ControlSocket = Annotated[
         "--control-socket",
         metavar="PATH",
         readable=False,  # or a forgotten sudo is reported as a wrong option
-        help="Unix socket between control and router.",
+        help="Unix socket between the control and router processes.",
         rich_help_panel=SERVICE,
     ),
 ]

@@ -1,6 +1,6 @@
-"""The options of ``weft launch`` and ``weft control`` for the names of containers.
+"""The DNS options of ``weft launch`` and ``weft control``.
 
-Source of truth: docs/dns.md, docs/protocol/node.md#options.
+Source of truth: docs/protocol/node.md#options.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import typer
 
 from weftnet.control.options import common as opt
 
-#: The value of nameserver.domain, whose import would delay the help; tested.
+#: Same as in weftnet.nameserver, whose import would slow down the help; a test compares.
 DOMAIN: Final = "weave.local."
 
 _names = partial(typer.Option, rich_help_panel=opt.NAMES)
@@ -21,7 +21,7 @@ _names = partial(typer.Option, rich_help_panel=opt.NAMES)
 
 @dataclass(frozen=True, kw_only=True)
 class NameOptions:
-    """Options for names; with a peers file and in Kubernetes they do not apply."""
+    """The DNS options. They have no effect with a peers file or on Kubernetes."""
 
     no_dns: Annotated[
         bool,
@@ -29,15 +29,15 @@ class NameOptions:
     ] = False
     dns_domain: Annotated[
         str,
-        _names("--dns-domain", metavar="DOMAIN", help="Domain of the containers' names."),
+        _names("--dns-domain", metavar="DOMAIN", help="DNS domain of the containers."),
     ] = DOMAIN
     dns_listen_address: Annotated[
         str,
         _names(
             "--dns-listen-address",
             metavar="IP[:PORT],...",
-            show_default="port 53 of the bridge and of Docker's",
-            help="Where to answer DNS.",
+            show_default="port 53 of the bridge and of Docker's bridge",
+            help="Addresses that the DNS server listens on.",
         ),
     ] = ""
     dns_ttl: Annotated[
@@ -47,7 +47,7 @@ class NameOptions:
             metavar="SECONDS",
             min=0,
             max=2**31 - 1,
-            help="How long others may keep an answer.",
+            help="TTL of the records in DNS responses.",
         ),
     ] = 1
     dns_fallback_timeout: Annotated[
@@ -55,14 +55,15 @@ class NameOptions:
         _names(
             "--dns-fallback-timeout",
             metavar="DURATION",
-            help="Time for the host's resolvers to answer, as in 500ms; most clients wait for 5s.",
+            help="Timeout of queries forwarded to the host's resolvers, such as 500ms. Most "
+            "clients give up after 5s.",
         ),
     ] = "4s"
     dns_prefer_local: Annotated[
         bool,
         _names(
             "--dns-prefer-local",
-            help="If several containers have a name, answer with those of this host first.",
+            help="If several containers share a name, list those of this host first.",
         ),
     ] = False
     resolv_conf: Annotated[
@@ -70,6 +71,6 @@ class NameOptions:
         _names(
             "--resolv-conf",
             metavar="FILE",
-            help="File with the resolvers that know all other names.",
+            help="File with the upstream resolvers, for names outside the domain.",
         ),
     ] = "/etc/resolv.conf"

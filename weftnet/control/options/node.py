@@ -1,8 +1,8 @@
 """The options of a node: of ``weft launch``, ``weft control`` and ``weft router``.
 
-Each option is defined here once. :mod:`cli.record` makes the commands' parameters from it, and the
-command lines with which launch starts the two others. The router interprets its options' text in
-its own settings. To add an option, add a field here and use it.
+Each option is defined here once. :mod:`weftnet.cli.dataclass_options` derives the commands'
+parameters from these fields, and the command lines with which launch starts control and router. The
+router parses its options again in its own settings. To add an option, add a field here and use it.
 
 Source of truth: docs/protocol/node.md#options.
 """
@@ -23,7 +23,7 @@ from weftnet.base.log import FORMATS, LEVELS
 from weftnet.control.options import common as opt
 from weftnet.control.options.names import NameOptions
 
-#: The values of mesh.core and ipam.settings, whose imports would delay the help; tested.
+#: Same as in weftnet.mesh and weftnet.ipam, whose imports would slow down the help; tests compare.
 DEFAULT_PORT: Final = 6783
 CONN_LIMIT: Final = 200
 DEFAULT_RANGE: Final = "10.32.0.0/12"
@@ -45,7 +45,7 @@ def _one_of(choices: Sequence[str]) -> Callable[[str], str]:
 
 
 def _offer(choices: Sequence[str]) -> Callable[[], list[str]]:
-    """Return a function by which a shell completes one of ``choices``."""
+    """Return a shell completion function that offers ``choices``."""
     return lambda: list(choices)
 
 
@@ -66,7 +66,12 @@ class NodeOptions:
     bridge: opt.Bridge = "weave"
     host: Annotated[
         str,
-        _data_path("--host", metavar="IP", show_default="all", help="Local address to bind."),
+        _data_path(
+            "--host",
+            metavar="IP",
+            show_default="all",
+            help="Local IP address to listen on for peers.",
+        ),
     ] = ""
     port: Annotated[
         int,
@@ -75,17 +80,17 @@ class NodeOptions:
             envvar="WEAVE_PORT",
             min=1,
             max=65534,
-            help="TCP port of the mesh and UDP port of the data path.",
+            help="TCP and UDP port for peers. The fast path uses the next UDP port.",
         ),
     ] = DEFAULT_PORT
     adopt: Annotated[
         bool,
         _common(
             "--adopt",
-            help="Take the place of a Weave Net router that has stopped: its port on the bridge is "
-            "replaced and its packet filter removed; bridge, containers and addresses stay. "
-            "Its state file is taken over, too. If neither bridge nor state file gives a name, the "
-            "host gets the one that Weave Net makes of its machine-id.",
+            help="Take over from a stopped Weave Net router. Its bridge port and firewall rules "
+            "are replaced; the bridge, containers and addresses stay, and its state file is "
+            "imported. If neither bridge nor state file has a peer name, it is derived from "
+            "the machine-id, as in Weave Net.",
         ),
     ] = False
     control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET
@@ -97,8 +102,8 @@ class NodeOptions:
             callback=_one_of(LEVELS),
             autocompletion=_offer(LEVELS),
             default_factory=level_from_environment,
-            show_default="info; with WEAVE_DEBUG set debug",
-            help="Least important records to print.",
+            show_default="info, or debug if WEAVE_DEBUG is set",
+            help="Lowest severity to log.",
         ),
     ]
     log_format: Annotated[
@@ -108,7 +113,7 @@ class NodeOptions:
             metavar="|".join(FORMATS),
             callback=_one_of(FORMATS),
             autocompletion=_offer(FORMATS),
-            help="key=value lines or JSON.",
+            help="Log format: key=value lines or JSON.",
         ),
     ] = "kv"
 
@@ -124,7 +129,7 @@ class RouterOptions(NodeOptions):
             envvar="WEAVE_MTU",
             show_default="auto",
             metavar="BYTES|auto",
-            help="MTU of the bridge; auto: what the underlay carries.",
+            help="MTU of the overlay; auto derives it from the underlay's MTU.",
         ),
     ] = None
     capture: Annotated[
@@ -134,7 +139,8 @@ class RouterOptions(NodeOptions):
             show_default="tap",
             metavar="tap|packet",
             autocompletion=_offer(["tap", "packet"]),
-            help="How frames leave the bridge: a TAP port, or a packet socket.",
+            help="How the router captures frames from the bridge: by a TAP port or a packet "
+            "socket.",
         ),
     ] = None
     loops: Annotated[
@@ -144,21 +150,25 @@ class RouterOptions(NodeOptions):
             show_default="auto",
             metavar="auto|one|two|none",
             autocompletion=_offer(["auto", "one", "two", "none"]),
-            help="Threads for frames: one for both directions (latency) or one each (throughput). "
-            "none: the anyio pipeline forwards every frame, without the fast path; slower.",
+            help="Forwarding threads: one for both directions (lower latency) or two (higher "
+            "throughput). With none, the anyio pipeline forwards every frame, without the "
+            "fast path; this is slower.",
         ),
     ] = None
     bufsz: Annotated[
         str | None,
         _data_path(
-            "--bufsz", metavar="MB", show_default="8", help="Size of socket and capture buffers."
+            "--bufsz",
+            metavar="MB",
+            show_default="8",
+            help="Size of the socket and capture buffers.",
         ),
     ] = None
     pkt_debug: Annotated[
         bool,
         _data_path(
             "--pkt-debug",
-            help="Log each frame with its peer, at most 500 a second; slows the data path down.",
+            help="Log each frame with its peer, at most 500 per second. Slows down forwarding.",
         ),
     ] = False
 
@@ -172,7 +182,7 @@ class ControlOptions(NodeOptions, NameOptions):
         typer.Argument(
             metavar="[HOST[:PORT]]...",
             show_default=False,
-            help="Routers to connect to; one is enough, the others are found.",
+            help="Peers to connect to. One is enough; the others are discovered.",
         ),
     ] = None
     static: Annotated[
@@ -180,7 +190,8 @@ class ControlOptions(NodeOptions, NameOptions):
         _identity(
             "--static",
             metavar="FILE",
-            help="Use no mesh but a peers file, a fixed table of all routers, equal on every host.",
+            help="Read a fixed list of peers from this file instead of joining a mesh. The file "
+            "must be the same on every host.",
         ),
     ] = None
     name: Annotated[
@@ -188,8 +199,9 @@ class ControlOptions(NodeOptions, NameOptions):
         _identity(
             "--name",
             metavar="NAME",
-            show_default="the bridge's MAC, else remembered, else random; see --adopt",
-            help="This host's peer name, such as ce:01:00:00:00:01; unique in the network.",
+            show_default="the bridge's MAC, else the stored name, else random; see --adopt",
+            help="Peer name of this node, such as ce:01:00:00:00:01. It must be unique in the "
+            "network.",
         ),
     ] = None
     nickname: Annotated[
@@ -199,18 +211,22 @@ class ControlOptions(NodeOptions, NameOptions):
             metavar="NICK",
             default_factory=socket.gethostname,
             show_default="host name",
-            help="This host's name in listings; with a peers file also its entry there.",
+            help="Name of this node in listings. With --static it also selects the node's entry "
+            "in the peers file.",
         ),
     ]
     resume: Annotated[
         bool,
-        _identity("--resume", help="Connect to the peers of the last run; name no others then."),
+        _identity(
+            "--resume",
+            help="Reconnect to the peers of the previous run. Give no peers with this option.",
+        ),
     ] = False
     no_discovery: Annotated[
         bool,
         _identity(
             "--no-discovery",
-            help="Connect only to the peers given, not to others that these know.",
+            help="Connect only to the given peers, not to others learned from them.",
         ),
     ] = False
     conn_limit: Annotated[
@@ -219,7 +235,7 @@ class ControlOptions(NodeOptions, NameOptions):
             "--conn-limit",
             min=0,
             metavar="N",
-            help="Most connections to other routers; 0: no limit.",
+            help="Maximum number of connections to peers; 0 for no limit.",
         ),
     ] = CONN_LIMIT
     adopt_db: Annotated[
@@ -227,17 +243,15 @@ class ControlOptions(NodeOptions, NameOptions):
         _identity(
             "--adopt-db",
             metavar="FILE",
-            show_default="where Weave Net keeps it",
-            help="With --adopt: the state file of the Weave Net router, weavedata.db or "
-            "weave-netdata.db.",
+            show_default="Weave Net's default path",
+            help="With --adopt: Weave Net's state file, weavedata.db or weave-netdata.db.",
         ),
     ] = None
     kubernetes: Annotated[
         bool,
         _identity(
             "--kubernetes",
-            help="Run in a pod of a Kubernetes cluster; see 'weft kube-node --help', which gives "
-            "this option.",
+            help="Run in a pod of a Kubernetes cluster. weft kube-node sets this option.",
         ),
     ] = False
     version: Annotated[bool, _service("--version", help="Print the version and exit.")] = False
@@ -245,7 +259,7 @@ class ControlOptions(NodeOptions, NameOptions):
         bool,
         _identity(
             "--print-peer-name",
-            help="Print the name that this host has or would get, and exit.",
+            help="Print the peer name that this node has or would get, and exit.",
         ),
     ] = False
     password_file: Annotated[
@@ -253,8 +267,8 @@ class ControlOptions(NodeOptions, NameOptions):
         _common(
             "--password-file",
             metavar="FILE",
-            help="Encrypt: the file's one line is the password of all routers. "
-            "Else WEAVE_PASSWORD or the systemd credential weave-password.",
+            help="Encrypt traffic with the password in this one-line file, which all nodes must "
+            "share. Alternatives: WEAVE_PASSWORD, or the systemd credential weave-password.",
         ),
     ] = None
     old_password_file: Annotated[
@@ -262,7 +276,7 @@ class ControlOptions(NodeOptions, NameOptions):
         _security(
             "--old-password-file",
             metavar="FILE",
-            help="While the password is being changed: also accept the previous one, in this file.",
+            help="During a password change, also accept the previous password from this file.",
         ),
     ] = None
     trusted_subnets: Annotated[
@@ -271,7 +285,8 @@ class ControlOptions(NodeOptions, NameOptions):
             "--trusted-subnets",
             metavar="CIDR,...",
             show_default="none",
-            help="Do not encrypt datagrams to routers in these networks that trust this one, too.",
+            help="Do not encrypt data traffic to peers in these subnets, if they also trust this "
+            "node.",
         ),
     ] = ""
     min_protocol_version: Annotated[
@@ -281,16 +296,16 @@ class ControlOptions(NodeOptions, NameOptions):
             metavar="1|2",
             min=1,
             max=2,
-            show_default="1; with a password 2",
-            help="Lowest version of the mesh protocol to speak; Weave Net has 2 since release "
-            "1.2. In version 1 introductions are not encrypted.",
+            show_default="1, or 2 with a password",
+            help="Lowest mesh protocol version to accept. Weave Net has used 2 since release "
+            "1.2. Version 1 does not encrypt the handshake.",
         ),
     ] = None
     no_fastdp: Annotated[
         bool,
         _data_path(
             "--no-fastdp",
-            help="Let the router carry every frame itself, even where the kernel could over VXLAN.",
+            help="Turn off the kernel fast path (VXLAN); the router forwards every frame itself.",
         ),
     ] = False
     ipalloc_range: Annotated[
@@ -299,7 +314,8 @@ class ControlOptions(NodeOptions, NameOptions):
             "--ipalloc-range",
             metavar="CIDR",
             show_default=DEFAULT_RANGE,
-            help='Addresses that all routers divide among them, the same on every host; "": none.',
+            help="Range from which containers get their addresses. It must be the same on every "
+            'host; "" turns allocation off.',
         ),
     ] = None
     allow_overlap: Annotated[
@@ -308,7 +324,7 @@ class ControlOptions(NodeOptions, NameOptions):
             "--allow-overlap",
             metavar="CIDR",
             show_default="none",
-            help="A route of this host that the range may cover; may be given several times.",
+            help="Host route that may overlap the address range. Repeatable.",
         ),
     ] = None
     ipalloc_default_subnet: Annotated[
@@ -317,7 +333,7 @@ class ControlOptions(NodeOptions, NameOptions):
             "--ipalloc-default-subnet",
             metavar="CIDR",
             show_default="the whole range",
-            help="Where a container's address comes from when it asks for no other subnet.",
+            help="Subnet for containers that do not request a specific one.",
         ),
     ] = ""
     ipalloc_init: Annotated[
@@ -326,22 +342,22 @@ class ControlOptions(NodeOptions, NameOptions):
             "--ipalloc-init",
             metavar="consensus[=N]|seed=NAME,...|observer",
             show_default="consensus",
-            help="How the range is first divided: by vote (of N routers, this one included), "
-            "among those named, or by the others.",
+            help="How the address ring is initialised: by consensus (of N nodes, including this "
+            "one), by a seed list of peer names, or by other nodes (observer).",
         ),
     ] = ""
     no_masq_local: Annotated[
         bool,
         _host(
             "--no-masq-local",
-            help="Keep the source address of packets that come to containers of this host.",
+            help="Preserve the source address of traffic to containers on this host.",
         ),
     ] = False
     expect_npc: Annotated[
         bool,
         _host(
             "--expect-npc",
-            help="A network policy controller decides what containers may reach.",
+            help="Leave network policy to an external controller, such as weave-npc.",
         ),
     ] = False
     docker_bridge: Annotated[
@@ -351,38 +367,38 @@ class ControlOptions(NodeOptions, NameOptions):
             metavar="NAME",
             envvar="DOCKER_BRIDGE",
             show_default="none",
-            help="Another bridge on this host, whose containers are kept from this router's ports.",
+            help="Another bridge on this host, whose containers are blocked from the node's ports.",
         ),
     ] = ""
     allow_pods_to_router: Annotated[
         bool,
         _host(
             "--allow-pods-to-router",
-            help="Let containers of this host reach the router's and the API's ports.",
+            help="Let containers on this host reach the node's peer and API ports.",
         ),
     ] = False
     no_packet_filter: Annotated[
         bool,
         _host(
             "--no-packet-filter",
-            help="Leave the host's packet filter alone: masquerade, forwarding and the protection "
-            "of ports are then yours to set up.",
+            help="Do not change the host's firewall. You must then set up masquerading, "
+            "forwarding and the protection of the node's ports yourself.",
         ),
     ] = False
     port_security: Annotated[
         bool,
         _host(
             "--port-security",
-            help="Let containers send only from their own MAC and IP addresses; not for containers "
-            "that share an address or bridge for others.",
+            help="Let containers send only from their own MAC and IP addresses. Not for "
+            "containers that share an address or act as a bridge.",
         ),
     ] = False
     legacy_veth_names: Annotated[
         bool,
         _host(
             "--legacy-veth-names",
-            help="Name the host's ends of containers' links after the first 7 characters of their "
-            "ids, as old scripts expect: no two ids may begin with the same 7.",
+            help="Name host-side veth interfaces after the first 7 characters of the container "
+            "ID, as old scripts expect. These 7 must then be unique.",
         ),
     ] = False
     proc_path: Annotated[
@@ -390,8 +406,7 @@ class ControlOptions(NodeOptions, NameOptions):
         _host(
             "--proc-path",
             metavar="PATH",
-            help="In a container: where the host's /proc is mounted. Containers named by a process "
-            "are looked up there.",
+            help="In a container: mount point of the host's /proc, for containers given by PID.",
         ),
     ] = PROC
     host_root: opt.HostRoot = ""
@@ -403,8 +418,8 @@ class ControlOptions(NodeOptions, NameOptions):
             "--http-group",
             metavar="GROUP",
             show_default="none",
-            help="Members of this group may change the node, as root may; other users of this host "
-            "may read its status over TCP.",
+            help="Group whose members may control the node, as root may. Other local users may "
+            "only read its status over TCP.",
         ),
     ] = ""
     status_addr: Annotated[
@@ -414,7 +429,7 @@ class ControlOptions(NodeOptions, NameOptions):
             metavar="PATH|IP:PORT,...",
             envvar="WEAVE_STATUS_ADDR",
             show_default="none",
-            help="Also serve status, report and metrics here, but nothing that changes the node.",
+            help="Also serve status, report and metrics here, read-only.",
         ),
     ] = ""
     metrics_addr: Annotated[
@@ -441,7 +456,8 @@ class LaunchOptions(RouterOptions, ControlOptions):
         _security(
             "--password",
             metavar="TEXT",
-            help="For old scripts: shows in the process list; use --password-file.",
+            help="The password itself, for old scripts. It shows in the process list, so prefer "
+            "--password-file.",
         ),
     ] = None
     detach: Annotated[
@@ -449,16 +465,16 @@ class LaunchOptions(RouterOptions, ControlOptions):
         _common(
             "--detach",
             "-d",
-            help="Return when the node is ready. With the systemd unit weft installed, the node "
-            "also starts at every boot.",
+            help="Run in the background, and return when the node is ready. If weft.service is "
+            "installed, the node also starts at every boot.",
         ),
     ] = False
     standby: Annotated[
         bool,
         _service(
             "--standby",
-            help="If a node runs here already, wait, and take its place without a gap "
-            "when it is stopped.",
+            help="If a node already runs on this host, wait, and take over without interrupting "
+            "traffic when it stops.",
         ),
     ] = False
     ready_file: Annotated[
@@ -467,6 +483,6 @@ class LaunchOptions(RouterOptions, ControlOptions):
             "--ready-file",
             metavar="PATH",
             show_default="none",
-            help="Keep an empty file here while this node forwards, or stands by.",
+            help="Keep an empty file at this path while the node is ready or on standby.",
         ),
     ] = None

@@ -1,4 +1,4 @@
-"""The wait for the running node's loop test of a bridge that was just joined."""
+"""Waiting for the node's loop test of a newly attached bridge."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from weftnet.host.lans.loop_guard import TEST_LONGEST_S, TEST_S
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 
-_STEP_S: Final = 0.25
+_POLL_S: Final = 0.25
 #: Time for the node to notice the connection and to act on the result of its test.
-_MORE_S: Final = 1.0
+_MARGIN_S: Final = 1.0
 
 
-def await_verdict(port: str, http_addr: str) -> None:
+def wait_for_loop_test(port: str, http_addr: str) -> None:
     """Wait about 3 s until the bridge port ``port`` forwards. Without a node there is no test.
 
     Raises:
-        ConfigError: the port stays closed; the message is the node's warning.
+        ConfigError: the port stays blocked; the message is the node's warning.
     """
-    begun_s = time.monotonic()
-    while (waited_s := time.monotonic() - begun_s) < TEST_LONGEST_S + _MORE_S:
+    start_s = time.monotonic()
+    while (waited_s := time.monotonic() - start_s) < TEST_LONGEST_S + _MARGIN_S:
         try:
-            _, told = client.report(http_addr)
+            _, report = client.report(http_addr)
         except client.NodeUnreachableError:
             return
-        for warning in from_report(told):
+        for warning in from_report(report):
             if (warning.code, warning.subject) == (WarningCode.LAN_LOOP, port):
                 raise ConfigError(str(warning))
-        if waited_s > TEST_S + _MORE_S and _forwards(port):
+        if waited_s > TEST_S + _MARGIN_S and _forwards(port):
             return
-        time.sleep(_STEP_S)
+        time.sleep(_POLL_S)
     print(f"weft: {port} is still being tested for a loop; see 'weft status'", file=sys.stderr)
 
 

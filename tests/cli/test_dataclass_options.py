@@ -11,8 +11,8 @@ import pytest
 import typer
 
 from tests.control.processes import weft
+from weftnet.cli.dataclass_options import arguments, takes
 from weftnet.cli.processes import control_argv, router_argv
-from weftnet.cli.record import arguments, takes
 from weftnet.control.options.common import PANELS
 from weftnet.control.options.node import ControlOptions, LaunchOptions, RouterOptions
 

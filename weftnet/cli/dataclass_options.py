@@ -8,8 +8,9 @@
     @takes(Options)
     def launch(options: Options) -> None: ...
 
-:func:`takes` presents the fields to typer as the command's parameters, so that typer does help,
-environment, checks and errors. :func:`arguments` turns such a dataclass back into a command line.
+:func:`takes` presents the fields to typer as the command's parameters, so that typer handles help,
+environment variables and validation. :func:`arguments` turns such a dataclass back into a command
+line.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ R = TypeVar("R")
 def takes(
     record: type[R], panels: Sequence[str] = ()
 ) -> Callable[[Callable[[R], None]], Callable[..., None]]:
-    """Turn a function with one parameter of type ``record`` into one that typer accepts.
+    """Adapt a function that takes one instance of the dataclass ``record`` to typer.
 
     The help shows ``panels`` in this order, and in each panel the fields in their order. Typer
     alone would order panels by the fields, whose order depends on inheritance.

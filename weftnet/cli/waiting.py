@@ -1,0 +1,58 @@
+"""Progress messages on standard error that say what a command is waiting for.
+
+While the command waits for its response, a thread polls the node on another connection.
+A command that is done within a second prints nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from weftnet.base.errors import WeftError
+from weftnet.cli import client
+
+#: Poll interval, and the number of polls without a known cause before a generic message.
+_POLL_S: Final = 1.0
+_QUIET_POLLS: Final = 15
+
+
+@contextmanager
+def reporting_waits(http_addr: str, ident: str) -> Iterator[None]:
+    """Print what requests for ``ident`` and its interfaces wait for, while the block runs.
+
+    ``ident`` is the owner of the addresses, or "" for the initialisation of the ring.
+    """
+    done = threading.Event()
+    threading.Thread(target=_poll, args=(http_addr, ident, done), daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
+
+
+def _poll(http_addr: str, ident: str, done: threading.Event) -> None:
+    printed: set[str] = set()
+    polls = 0
+    while not done.wait(_POLL_S):
+        polls += 1
+        try:
+            found = client.get(http_addr, "/ipinfo/waiting", client.JSON).json()
+            causes = [each["Cause"] for each in found if _is_for(each["For"], ident)]
+        except (WeftError, ValueError, LookupError, TypeError):
+            causes = []
+        if not causes and not printed and polls >= _QUIET_POLLS:
+            causes = [
+                "the node, which is busy, possibly with another command for the same container"
+            ]
+        for cause in dict.fromkeys(causes):
+            if cause not in printed and not done.is_set():
+                print(f"weft: waiting for {cause}", file=sys.stderr, flush=True)
+                printed.add(cause)
+
+
+def _is_for(owner: str, ident: str) -> bool:
+    return owner == ident or (ident != "" and owner.startswith(f"{ident}:"))
