@@ -22,7 +22,7 @@ def _failing() -> None:
         raise ImportError
 
 
-def test_ctrl_c_waits_until_everything_is_there() -> None:
+def test_sigint_is_deferred_until_the_imports_end() -> None:
     done: list[str] = []
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
@@ -33,7 +33,7 @@ def test_ctrl_c_waits_until_everything_is_there() -> None:
     assert done == ["imported"]
 
 
-def test_all_is_as_before_when_it_fails() -> None:
+def test_state_is_restored_after_an_error() -> None:
     with pytest.raises(ImportError):
         _failing()
     assert gc.isenabled()

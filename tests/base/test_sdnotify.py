@@ -18,7 +18,7 @@ def test_nothing_is_sent_without_a_manager() -> None:
     assert not Notifier({"NOTIFY_SOCKET": "relative"}).enabled
 
 
-def test_a_manager_that_went_away_is_no_error(tmp_path: Path) -> None:
+def test_a_missing_manager_is_no_error(tmp_path: Path) -> None:
     assert not Notifier({"NOTIFY_SOCKET": str(tmp_path / "gone")}).ready("up")
 
 

@@ -48,15 +48,15 @@ def weft(*words: str) -> tuple[int, str, str]:
 
 
 class Daemon(Running):
-    """``weft control`` with a state file in ``folder``."""
+    """``weft control`` with a state file in ``directory``."""
 
-    def __init__(self, folder: Path, *more: str) -> None:
-        self.api = folder / "weave.sock"
+    def __init__(self, directory: Path, *more: str) -> None:
+        self.api = directory / "weave.sock"
         argv = ["-m", "weftnet.cli", "control", "--name", "ce:01:00:00:00:01"]
-        argv += ["--control-socket", str(folder / "router.sock")]
+        argv += ["--control-socket", str(directory / "router.sock")]
         argv += ["--http-addr", f"{self.api},127.0.0.1:6784"]
-        argv += ["--db-prefix", str(folder / "weft-")]
-        super().__init__(folder, [*argv, *(more or ALLOCATE)])
+        argv += ["--db-prefix", str(directory / "weft-")]
+        super().__init__(directory, [*argv, *(more or ALLOCATE)])
         try:
             self.until_told("READY=1")
         except BaseException:
@@ -117,7 +117,7 @@ def test_port_security(tmp_path: Path) -> None:
 
 @in_new_netns
 @pytest.mark.timeout(180)
-def test_a_container_by_hand(tmp_path: Path) -> None:
+def test_attach_list_and_detach(tmp_path: Path) -> None:
     make_bridge("weave", BRIDGE_ADDRESS)
     with new_netns() as one, new_netns() as other, Daemon(tmp_path) as node:
         process = one.run(lambda: holder(one.fileno()))

@@ -58,13 +58,13 @@ def test_user_errors_are_one_line_and_exit_one(arguments: list[str], message: st
     assert done.stderr.count("\n") == 1, done.stderr
 
 
-def test_every_program_of_the_original_says_its_version() -> None:
+def test_all_forms_of_version() -> None:
     for words in (["version"], ["--version"], ["launch", "--version"], ["control", "--version"]):
         done = weft(*words)
         assert (done.returncode, done.stdout) == (0, f"weft {described()}\n")
 
 
-def test_nobody_listens_on_tcp() -> None:
+def test_connection_refused_on_tcp() -> None:
     done = weft("status", "--http-addr", "127.0.0.1:1")
     assert done.returncode == 2
     assert "is not running; run 'weft launch'" in done.stderr
@@ -89,7 +89,7 @@ def test_output_that_cannot_be_written(unbuffered: str) -> None:
     assert (done.returncode, done.stderr) == (1, "")
 
 
-def test_a_node_that_runs_and_does_not_answer(tmp_path: Path) -> None:
+def test_a_running_node_without_its_socket(tmp_path: Path) -> None:
     with RunLock(tmp_path / "router.sock"):
         done = weft("status", "--http-addr", str(tmp_path / "weave.sock"))
     assert done.returncode == 2
@@ -143,7 +143,7 @@ def test_router_command_line() -> None:
     ]
 
 
-def test_a_folder_lying_around_does_not_become_our_code(tmp_path: Path) -> None:
+def test_the_working_directory_is_not_imported(tmp_path: Path) -> None:
     for package in ("control", "router", "base"):
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").write_text("raise SystemExit('hijacked')")
@@ -182,7 +182,7 @@ sys.exit(main())
 
 
 @pytest.mark.parametrize("program", [_INTERRUPTED_IMPORT, _INTERRUPTED_SET_UP])
-def test_an_interrupt_before_it_begins_leaves_no_trace(program: str) -> None:
+def test_an_interrupt_during_startup_prints_no_traceback(program: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", program, "--version"],
         env=os.environ | {"PYTHONPATH": str(ROOT)},

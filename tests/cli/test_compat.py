@@ -1,4 +1,4 @@
-"""Commands of old scripts, and the answers to them."""
+"""Commands that scripts written for Weave Net use."""
 
 from __future__ import annotations
 

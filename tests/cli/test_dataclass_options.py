@@ -1,4 +1,4 @@
-"""Options as records: what typer makes of the fields, and the way back to a command line."""
+"""Options as dataclasses: parsing by typer, and conversion back to a command line."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_every_option_is_given() -> None:
 
 
 @pytest.mark.parametrize("options", [GIVEN, PLAIN], ids=["given", "defaults"])
-def test_what_launch_was_told_reaches_control_and_router(options: LaunchOptions) -> None:
+def test_options_of_launch_reach_control_and_router(options: LaunchOptions) -> None:
     told = _parsed(ControlOptions, control_argv(options)[5:])
     for field in dataclasses.fields(ControlOptions):
         assert getattr(told, field.name) == getattr(options, field.name), field.name

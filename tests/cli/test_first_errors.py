@@ -1,4 +1,4 @@
-"""The mistakes of a first day get a line that leads the right way."""
+"""Common mistakes of new users get an error that names the remedy."""
 
 from __future__ import annotations
 

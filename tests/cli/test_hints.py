@@ -1,4 +1,4 @@
-"""Hints of commands where somebody may have meant something else."""
+"""Hints for commands that succeed but may not do what the user meant."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_hints(tmp_path: Path) -> None:
 
 
 def on_a_terminal(answer: str, *words: str) -> tuple[int, str]:
-    """Exit code and screen of a command that is typed, and answered once."""
+    """Run a command on a terminal, type one reply, and return exit code and screen."""
     screen, terminal = pty.openpty()
     command = [sys.executable, "-m", "weftnet.cli", *words]
     with subprocess.Popen(

@@ -13,7 +13,7 @@ from weftnet.cni.install import NAMES
 from weftnet.host.prepare import DROP_INS
 
 
-def test_what_is_usual_on_kubernetes() -> None:
+def test_defaults_on_kubernetes() -> None:
     assert launch_arguments({}) == ["--kubernetes", "--no-masq-local", "--port-security"]
 
 
@@ -67,7 +67,7 @@ def test_control_names_a_variable_that_it_cannot_read(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variable: str, value: str
 ) -> None:
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
-    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "1")  # nobody is there
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "1")  # nothing listens there
     monkeypatch.setenv(variable, value)
     done = weft(
         *("control", "--kubernetes", "--host", "127.0.0.1", "--port", "1"),

@@ -23,7 +23,7 @@ from weftnet.cli.legacy import IGNORED, REJECTED, strip_legacy
         (["--no-restart", "--docker-api=x", "--no-bridged-fastdp"], [], 3),
     ],
 )
-def test_ignored_options_take_their_value_along(
+def test_ignored_options_are_dropped_with_their_value(
     given: list[str], kept: list[str], warned: int
 ) -> None:
     left, warnings = strip_legacy(given)
@@ -48,7 +48,7 @@ def test_rejected_options_may_be_off() -> None:
             strip_legacy([f"{option}=true"])
 
 
-def test_switches_may_say_what_they_are() -> None:
+def test_flags_accept_true_and_false() -> None:
     given = ["--no-discovery=false", "--resume=true", "--name=false", "host1", "--", "--resume=0"]
     kept = ["--resume", "--name=false", "host1", "--", "--resume=0"]
     assert strip_legacy(given, {"--no-discovery", "--resume"}) == (kept, [])
@@ -76,7 +76,7 @@ def test_a_value_may_look_like_an_option() -> None:
 
 
 @given(st.lists(st.sampled_from([*IGNORED, "--", "a", "--name", "--x=y", "-"])))
-def test_nothing_else_is_lost(arguments: list[str]) -> None:
+def test_other_arguments_are_kept(arguments: list[str]) -> None:
     kept, _ = strip_legacy(arguments)
     rest = iter(arguments)
     assert all(any(one == other for other in rest) for one in kept)

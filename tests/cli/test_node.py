@@ -74,7 +74,7 @@ def test_commands_find_the_nodes_bridge(served: Served, tmp_path: Path) -> None:
     assert own_bridge(None, nowhere, prefix) == "wb9"
 
 
-def test_the_first_address_that_answers(served: Served, tmp_path: Path) -> None:
+def test_the_first_reachable_address_is_used(served: Served, tmp_path: Path) -> None:
     done = weft("status", "targets", "--http-addr", f"{tmp_path}/none.sock,{served.tcp}")
     assert done.stdout == "10.95.0.2\n"
     done = weft("status", "targets", "--http-addr", f"127.0.0.1:1,{served.unix}")
@@ -110,7 +110,7 @@ def test_address_from_the_environment(served: Served, monkeypatch: pytest.Monkey
     ],
 )
 @pytest.mark.parametrize("command", [("status",), ("report",), ("connect", "a"), ("forget", "a")])
-def test_nobody_answers(
+def test_no_address_is_reachable(
     tmp_path: Path, addresses: str, code: int, words: str, command: tuple[str, ...]
 ) -> None:
     import socket
@@ -152,7 +152,7 @@ def test_without_peers(served: Served, command: str) -> None:
     assert served.orders.connected == []
 
 
-def test_a_node_that_does_not_know_the_request(served: Served) -> None:
+def test_an_unknown_endpoint(served: Served) -> None:
     """As an older one, or another program's; 404 is exit code 4, but 1 of status."""
     from weftnet.cli.client import ApiError, call
 
@@ -234,7 +234,7 @@ def test_help_has_examples(command: str) -> None:
     assert f"weft {command}" in done.stdout.split("Examples:")[1]
 
 
-def test_defaults_are_those_of_the_rooms_that_use_them() -> None:
+def test_defaults_match_the_packages_that_use_them() -> None:
     assert options.DEFAULT_PREFIX == state.DEFAULT_PREFIX
     assert node_options.CONN_LIMIT == mesh_options.CONN_LIMIT
     assert node_options.DEFAULT_PORT == mesh_options.DEFAULT_PORT

@@ -59,7 +59,7 @@ def test_boot(path: Path) -> None:
 
 
 @pytest.mark.skipif(which("systemd-analyze") is None, reason="systemd is not installed")
-def test_systemd_reads_them_without_a_word(tmp_path: Path) -> None:
+def test_systemd_verifies_the_units_without_warnings(tmp_path: Path) -> None:
     for path in SERVICES:
         text = path.read_text(encoding="ascii").replace("/usr/local/bin/weft", "/bin/true")
         (tmp_path / path.name).write_text(text)
@@ -70,7 +70,7 @@ def test_systemd_reads_them_without_a_word(tmp_path: Path) -> None:
     assert not [line for line in done.stderr.splitlines() if "weft" in line]
 
 
-def test_the_split_units_and_the_whole_exclude_each_other() -> None:
+def test_the_split_units_conflict_with_the_single_unit() -> None:
     assert [path.name for path in SERVICES] == [
         "weft-control.service",
         "weft-router.service",
@@ -88,9 +88,9 @@ def test_state_outlives_the_unit_and_no_password_is_in_it(name: str) -> None:
     settings = _settings(UNITS / name)
     assert settings["StateDirectory"] == ["weave"]
     assert settings["StateDirectoryMode"] == ["0700"]
-    # a node that was stopped is told from one that was never launched by what is in it
+    # its content distinguishes a stopped node from one that was never launched
     assert settings["RuntimeDirectoryPreserve"] == ["yes"]
-    # host-local writes there, and systemd passes over a folder that is missing
+    # host-local writes there, and systemd passes over a directory that is missing
     assert "+/bin/mkdir -p -m 755 /var/lib/cni" in settings["ExecStartPre"]
     assert settings["ReadWritePaths"] == ["-/var/lib/cni"]
     (start,) = settings["ExecStart"]
@@ -98,7 +98,7 @@ def test_state_outlives_the_unit_and_no_password_is_in_it(name: str) -> None:
     assert f"#LoadCredential={CREDENTIAL}:" in (UNITS / name).read_text(encoding="ascii")
 
 
-def test_only_what_touches_the_network_may() -> None:
+def test_capabilities_are_minimal() -> None:
     router = _settings(UNITS / "weft-router.service")
     assert router["CapabilityBoundingSet"] == ["CAP_NET_ADMIN CAP_NET_RAW CAP_BPF"]
     assert router["RestrictNamespaces"] == ["yes"]

@@ -30,7 +30,7 @@ def test_scripts_get_plain_lines() -> None:
 
 
 @pytest.mark.usefixtures("_terminal")
-def test_people_get_colours_and_a_heading(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_terminals_get_colours_and_a_heading(monkeypatch: pytest.MonkeyPatch) -> None:
     assert terminal.highlight(_PAGE) == (
         "    Router: \x1b[32mready\x1b[0m (pid 1)\n\x1b[33m   Warning: no password\x1b[0m\n"
     )

@@ -70,7 +70,7 @@ def test_session_kinds(session: list[Datagram]) -> None:
     assert kinds == {"data": 34, "heartbeat": 2, "fragment-test": 2, "pmtu-test": 2}
 
 
-def test_session_fragments_are_put_together(session: list[Datagram]) -> None:
+def test_session_fragments_are_reassembled(session: list[Datagram]) -> None:
     whole = [datagram for datagram in session if datagram.fragments > 1]
     assert [datagram.fragments for datagram in whole] == [41, 41, 3, 3]
     assert {datagram.ip_len for datagram in whole} == {1500}
@@ -118,7 +118,7 @@ def test_descriptions() -> None:
 
 
 @pytest.mark.parametrize("length", range(60))
-def test_any_cut_is_described(length: int) -> None:
+def test_any_truncated_frame_is_described(length: int) -> None:
     frame = bytes.fromhex(PLAIN[2]["frames"][0]["frame"])[:length]
     assert isinstance(frames.describe(frame), str)
     assert isinstance(frames.bad_checksums(frame), list)

@@ -15,7 +15,7 @@ import pytest
 
 from tests.lab.leftovers import environment, eventually, processes
 from weftnet.lab.demo import __main__ as demo
-from weftnet.lab.demo.run import follow, measure_pair
+from weftnet.lab.demo.run import measure_pair, trace
 from weftnet.lab.lab import Lab
 
 DEMO = [sys.executable, "-m", "weftnet.lab.demo"]
@@ -42,7 +42,9 @@ def test_not_root(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
     assert demo.main(["--json"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
-    assert err == ("weft demo: the lab makes network namespaces and needs root: run it with sudo\n")
+    assert err == (
+        "weft demo: the lab creates network namespaces and needs root: run it with sudo\n"
+    )
 
 
 @pytest.mark.root
@@ -126,7 +128,7 @@ def test_tables() -> None:
     assert done.returncode == 0, done.stderr
     for expected in (
         *("raw veth", "underlay h1 → h2", "ce:02:00:00:00:02", "sent_datagrams"),
-        *("10.32.0.0/12, divided by vote in", "h2 is killed; weft rmpeer h2 on h1: "),
+        *("10.32.0.0/12, consensus in", "h2 is killed; weft rmpeer h2 on h1: "),
     ):
         assert expected in done.stdout
     assert "c2 → c1" in done.stderr
@@ -165,27 +167,27 @@ def test_ctrl_c_leaves_nothing(delay_s: float) -> None:
 @pytest.mark.netns
 @pytest.mark.alone
 @pytest.mark.anyio
-async def test_a_frame_is_followed_over_every_hop() -> None:
+async def test_a_frame_is_traced_over_every_hop() -> None:
     async with Lab(3, "line") as lab:
         await lab.start_weft()
-        way = await follow(lab, lab.containers[0], lab.containers[2])
-    assert [hop.place for hop in way] == [
+        path = await trace(lab, lab.containers[0], lab.containers[2])
+    assert [hop.place for hop in path] == [
         "leaves c1 by eth0",
         "underlay h1 → h2",
         "underlay h2 → h3",
         "reaches c3 by eth0",
     ]
-    assert way[0].data == way[3].data
-    for hop in way[1:3]:
+    assert path[0].data == path[3].data
+    for hop in path[1:3]:
         text = "\n".join(hop.lines)
         assert "ce:01:00:00:00:01(h1) → ce:03:00:00:00:03(h3): IPv4" in text
-    assert "neighbour ce:02:00:00:00:02(h2)" in "\n".join(way[2].lines)
+    assert "neighbour ce:02:00:00:00:02(h2)" in "\n".join(path[2].lines)
 
 
 @pytest.mark.netns
 @pytest.mark.alone
 @pytest.mark.anyio
-async def test_a_pair_that_fails_is_told() -> None:
+async def test_a_failed_pair_is_reported() -> None:
     errors: list[str] = []
     async with Lab(2) as lab:
         one, other = lab.vxlan_pair()
@@ -193,4 +195,4 @@ async def test_a_pair_that_fails_is_told() -> None:
         result = await measure_pair(one, other, 1, print, errors)
     assert not result.ok
     assert result.tcp_gbps is None
-    assert errors == ["vxlan1 → vxlan2: none of 40 pings was answered"]
+    assert errors == ["vxlan1 → vxlan2: none of 40 pings got a reply"]

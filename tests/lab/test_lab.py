@@ -131,7 +131,7 @@ async def test_offloads(lab: Lab) -> None:
     assert "tcp-segmentation-offload: on" in (await one.run("ethtool", "-k", "eth0")).stdout
 
 
-async def test_capture_cuts_super_datagrams(lab: Lab) -> None:
+async def test_capture_segments_udp_gso(lab: Lab) -> None:
     one, other = lab.hosts
     sender = one.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     await one.run("ping", "-c1", other.address)
@@ -144,7 +144,7 @@ async def test_capture_cuts_super_datagrams(lab: Lab) -> None:
             assert {packet.outgoing for packet in udp} == {outgoing}
 
 
-async def test_a_command_that_fails_says_so(lab: Lab) -> None:
+async def test_a_failed_command_raises_with_its_output(lab: Lab) -> None:
     with pytest.raises(CommandError, match=r"h1: sh -c .*→ 3: broken"):
         await lab.hosts[0].run("sh", "-c", "echo broken >&2; exit 3")
 
@@ -159,7 +159,7 @@ async def test_a_command_that_hangs_is_killed(lab: Lab) -> None:
             await anyio.lowlevel.checkpoint()
 
 
-async def test_a_program_that_is_not_there(lab: Lab) -> None:
+async def test_a_missing_program(lab: Lab) -> None:
     with pytest.raises(PlatformError, match="start no-such-program"):
         await lab.hosts[0].run("no-such-program")
 

@@ -42,7 +42,7 @@ def test_ping6() -> None:
     assert parse_ping(PING6).times_ms == (0.046,)
 
 
-def test_ping_without_an_answer() -> None:
+def test_ping_without_a_reply() -> None:
     result = parse_ping("PING x\n\n2 packets transmitted, 0 received, 100% packet loss\n")
     assert not result.ok
     assert math.isnan(result.median_ms)

@@ -57,7 +57,9 @@ def _outside() -> tuple[str, str, list[str], str]:
     names = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
     links = subprocess.run(["ip", "-o", "link"], capture_output=True, text=True, check=True).stdout
     mounts = Path("/proc/self/mounts").read_text()
-    own = sorted(str(path) for folder in ("/tmp", "/run") for path in Path(folder).glob("*weft*"))
+    own = sorted(
+        str(path) for directory in ("/tmp", "/run") for path in Path(directory).glob("*weft*")
+    )
     return names, links, own, mounts
 
 
@@ -134,7 +136,7 @@ def test_nothing_stays(running: Running, how: str, status: set[int]) -> None:
 
 
 @pytest.mark.parametrize("how", ["leave", "SIGKILL"])
-def test_nothing_is_to_be_seen_outside(how: str) -> None:
+def test_the_lab_is_invisible_outside(how: str) -> None:
     before = _outside()
     witness = Namespaces()
     lab = Running(witness)
@@ -177,7 +179,7 @@ def test_interrupted_while_it_builds(delay_s: float, number: signal.Signals) -> 
         process.communicate()
 
 
-def test_the_guardian_killed_takes_all_with_it(running: Running) -> None:
+def test_killing_the_guardian_removes_the_lab(running: Running) -> None:
     guardians = [
         pid
         for pid in processes(running.token)

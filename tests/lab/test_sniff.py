@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from weftnet.lab.frames import checksum
-from weftnet.lab.sniff import Packet, cut_super_datagram, read_pcap, write_pcap
+from weftnet.lab.sniff import Packet, read_pcap, segment_udp, write_pcap
 
 
 def _super_datagram(payload: bytes) -> bytes:
@@ -19,9 +19,9 @@ def _super_datagram(payload: bytes) -> bytes:
     return bytes(12) + b"\x08\x00" + header + udp + payload
 
 
-def test_cut() -> None:
+def test_udp_gso_is_segmented() -> None:
     payload = bytes(range(250)) * 10
-    pieces = list(cut_super_datagram(_super_datagram(payload), 1000))
+    pieces = list(segment_udp(_super_datagram(payload), 1000))
     assert [len(piece) for piece in pieces] == [1042, 1042, 542]
     assert b"".join(piece[42:] for piece in pieces) == payload
     for number, piece in enumerate(pieces):

@@ -66,7 +66,7 @@ async def test_stop(lab: Lab) -> None:
     await lab.wait_connected()
 
 
-async def test_a_router_that_cannot_start_says_why(lab: Lab) -> None:
+async def test_a_failed_start_reports_its_reason(lab: Lab) -> None:
     host: Host = lab.hosts[0]
     await host.stop_weft()
     host.write_peers("[[peer]]\nname = 7\n")

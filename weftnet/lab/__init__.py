@@ -1,5 +1,5 @@
 """Hosts in network namespaces, for the demo, the benchmarks and tests on the real kernel.
 
-The lab starts ``weft`` as a user would, and imports only its package ``base``. Begin with
-weftnet/lab/lab.py.
+The lab starts ``weft`` as a user would, and imports only ``weftnet.base``. Begin with
+:mod:`weftnet.lab.lab`.
 """

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 IPERF_PORT = 5201
 _LISTEN = "0A"
 _SERVER_START_TIMEOUT_S = 5.0
-#: A busy machine may take so long to start ping, beyond the time that ping itself waits.
+#: Time for a busy machine to start ping, in addition to ping's own timeout.
 _PING_START_TIMEOUT_S = 30.0
 
 
@@ -78,7 +78,7 @@ class Container(Node):
         dont_fragment: bool | None = None,
         wait_s: float = 1.0,
     ) -> PingResult:
-        """Ping ``target``. Lost answers are counted and raise nothing.
+        """Ping ``target``. Lost replies are counted, and are no error.
 
         ``size`` is the ICMP payload in bytes. ``dont_fragment`` True sets DF and respects the path
         MTU, False clears DF, None is the kernel's default.
@@ -115,7 +115,7 @@ class Container(Node):
 
         ``seconds`` is a whole number. ``length`` is the number of bytes per write, for UDP per
         datagram. ``bitrate`` is iperf3's ``-b``; without it UDP is sent as fast as possible.
-        With ``megabytes`` the test ends after so many instead.
+        With ``megabytes`` the test ends after that amount instead.
 
         Raises:
             CommandError: iperf3 fails or does not end in time.

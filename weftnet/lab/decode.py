@@ -1,7 +1,7 @@
 """A decoder of sleeve datagrams, written only from the wire specification.
 
 It shares no code with the router on purpose: tests use it as an independent reader. The demo shows
-with it what a frame looks like on its way. Of an encrypted datagram only the outer part is
+with it what a frame looks like on the wire. Of an encrypted datagram only the outer part is
 readable, by :meth:`Datagram.describe_sealed`. Read as an unencrypted one it has an error or random
 records.
 
@@ -193,8 +193,8 @@ class _Partial:
     total: int | None = None
     longest: int = 0
 
-    def whole(self) -> bytes | None:
-        """Return the whole payload; None while a fragment is missing."""
+    def reassemble(self) -> bytes | None:
+        """Return the reassembled payload; None while a fragment is missing."""
         data = b""
         for offset in sorted(self.pieces):
             if offset > len(data):
@@ -206,7 +206,7 @@ class _Partial:
 class Decoder:
     """A reader that turns Ethernet frames of an underlay into overlay datagrams.
 
-    IP fragments are put together.
+    IP fragments are reassembled.
 
     ``port`` is the UDP port that marks a datagram as sleeve, at either end.
     """
@@ -234,7 +234,7 @@ class Decoder:
             partial.longest = max(partial.longest, total_len)
             if not more:
                 partial.total = offset + len(payload)
-            whole = partial.whole()
+            whole = partial.reassemble()
             if whole is None:
                 return None
             del self._partial[key]

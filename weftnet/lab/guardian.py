@@ -1,6 +1,6 @@
-"""The guardian of a lab, whose end removes everything that the lab has created.
+"""The init process of a lab, whose exit removes everything that the lab has created.
 
-:class:`lab.namespaces.Namespaces` starts it as ``python -I -S guardian.py FD``, which takes 20 ms.
+:class:`weftnet.lab.namespaces.Namespaces` starts it as ``python -I -S guardian.py FD``.
 FD is one end of a SOCK_SEQPACKET pair, and only the lab's process holds the other end. The guardian
 is the first process of a PID namespace, in which all processes of the lab run.
 
@@ -14,7 +14,7 @@ Rejected: ``ip netns add``, which leaves files in /run/netns; parent-death signa
 grandchildren do not inherit; and a cgroup, which only a living process can kill.
 
 Messages: the lab first gets ``pid N``, this process's id as the lab sees it. Each request ``new``
-has one answer: ``ok`` with two descriptors, for the network and the mount namespace, or ``error
+has one reply: ``ok`` with two descriptors, for the network and the mount namespace, or ``error
 TEXT``.
 
 The guardian uses only the standard library and weftnet/lab/syscalls.py.
@@ -89,9 +89,9 @@ def _remove_groups(name: str) -> None:
     """Remove a control group and those below it in every hierarchy, once all are empty."""
     root = Path("/sys/fs/cgroup")
     for top in (root / name, *root.glob(f"*/{name}")):
-        for folder, _, _ in os.walk(top, topdown=False):
+        for directory, _, _ in os.walk(top, topdown=False):
             with suppress(OSError):
-                Path(folder).rmdir()
+                Path(directory).rmdir()
 
 
 def main() -> None:

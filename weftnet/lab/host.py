@@ -30,7 +30,7 @@ Role = Literal["launch", "control", "router", "kube-node", "kube-spare"]
 READY_TIMEOUT_S = 45.0
 BRIDGE = "weave"
 _REPORT_TIMEOUT_S = 20.0
-#: Counters and states trail the traffic that a caller has just sent.
+#: Counters and states lag behind the traffic that a caller has just sent.
 _REPORT_LAG_S = 0.1
 
 
@@ -41,7 +41,7 @@ def weft_argv() -> list[str]:
 
 
 def weft_environment() -> dict[str, str]:
-    """Return this process's environment, with the folder of its code in PYTHONPATH."""
+    """Return this process's environment, with the directory of its code in PYTHONPATH."""
     root = code_folder()
     inherited = os.environ.get("PYTHONPATH")
     return {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
@@ -169,7 +169,7 @@ class Host(Machine):
         """Return the output of ``weft status ipam`` as a dictionary.
 
         Raises:
-            CommandError: the node does not answer, or gives out no addresses.
+            CommandError: the node does not respond, or does not allocate addresses.
         """
         text = await self.weft_command("status", "ipam", "--json", "--http-addr", self.http_socket)
         return msgspec.json.decode(text, type=dict[str, Any])
@@ -252,7 +252,7 @@ class Host(Machine):
         """Return the node's JSON report; by HTTP, since polling with a command would fill a core.
 
         Raises:
-            CommandError: the node does not answer.
+            CommandError: the node does not respond.
         """
         await anyio.sleep(_REPORT_LAG_S)
         # a control process that replaces another may not listen yet
@@ -273,7 +273,7 @@ class Host(Machine):
         """Return the node's status text, or a part of it.
 
         Raises:
-            CommandError: the node does not answer.
+            CommandError: the node does not respond.
         """
         parts = [part] if part else []
         return await self.weft_command("status", *parts, "--http-addr", self.http_socket)
@@ -289,8 +289,8 @@ class Host(Machine):
         Raises:
             CommandError: a peer was refused.
         """
-        switches = ["--replace"] if replace else []
-        await self.weft_command("connect", "--http-addr", self.http_socket, *switches, *peers)
+        flags = ["--replace"] if replace else []
+        await self.weft_command("connect", "--http-addr", self.http_socket, *flags, *peers)
 
     async def forget(self, *peers: str) -> None:
         """Run ``weft forget``.
@@ -301,7 +301,7 @@ class Host(Machine):
         await self.weft_command("forget", "--http-addr", self.http_socket, *peers)
 
     async def ask_weft(self, command: str, *words: str) -> str:
-        """Run a ``weft`` command that asks the running node, and return its output.
+        """Run a ``weft`` command against the running node, and return its output.
 
         Raises:
             CommandError: the command fails.
@@ -341,10 +341,10 @@ class Host(Machine):
         return (await self.ask_weft("hide", *words)).split()
 
     async def audit(self) -> dict[str, list[str]]:
-        """Run ``weft audit`` and return the leftovers by kind.
+        """Run ``weft audit`` and return its findings by kind.
 
         Raises:
-            CommandError: the node does not answer.
+            CommandError: the node does not respond.
         """
         argv = ("audit", "--json", "--http-addr", self.http_socket)
         text = await self.weft_command(*argv, check=False)

@@ -75,7 +75,7 @@ class Lab:
         self._switch_mtu = switch_mtu
         self._underlay_offloads = underlay_offloads
         self._loss = 0.0
-        self._cut: set[frozenset[str]] = set()
+        self._partitions: set[frozenset[str]] = set()
         self._pairs: dict[str, tuple[Container, Container]] = {}
         self._namespaces: Namespaces | None = None
         self._switch: Node | None = None
@@ -145,11 +145,11 @@ class Lab:
             self._fill_host(host, peers)
 
     def new_node(self, name: str) -> Node:
-        """Add an empty namespace, with the lab's system settings and loopback up."""
-        return self._settle(Node(self.namespaces, self.namespaces.create(name)))
+        """Add an empty namespace, with the lab's sysctls and loopback up."""
+        return self._configure(Node(self.namespaces, self.namespaces.create(name)))
 
     @staticmethod
-    def _settle(node: Node) -> Node:
+    def _configure(node: Node) -> Node:
         node.sysctl(SYSCTLS)
         node.ip("link set lo up")
         return node
@@ -157,7 +157,7 @@ class Lab:
     def _new_host(self, index: int) -> Host:
         namespace = self.namespaces.create(plan.host_name(index))
         host = Host(self.namespaces, namespace, index, self.switch)
-        self._settle(host)
+        self._configure(host)
         return host
 
     def _fill_host(self, host: Host, peers: str) -> None:
@@ -213,7 +213,7 @@ class Lab:
     def new_guest(self, host: Host, name: str) -> Guest:
         """Start a container without network on ``host``, to be attached by ``weft attach``."""
         guest = Guest(self.namespaces, self.namespaces.create(name), host)
-        self._settle(guest)
+        self._configure(guest)
         return guest
 
     async def start_weft(
@@ -227,7 +227,7 @@ class Lab:
     ) -> None:
         """Start all nodes, attach all containers, and wait until these reach each other.
 
-        With ``mesh`` or a password each host gets one target and finds the others by itself. In a
+        With ``mesh`` or a password each host gets one target and discovers the others. In a
         line or ring it gets its neighbours, without discovery. Otherwise the hosts read the lab's
         peers file. ``connect_timeout_s`` None skips the wait for connections.
 
@@ -236,13 +236,13 @@ class Lab:
         """
         failures: list[WeftError] = []
         joins = mesh or password is not None
-        switches = ["--no-discovery"] if joins and self.topology != "mesh" else []
+        flags = ["--no-discovery"] if joins and self.topology != "mesh" else []
 
         async def start(host: Host) -> None:
             try:
                 await host.start_weft(
                     *options,
-                    *switches,
+                    *flags,
                     mtu=mtu,
                     peers=self.targets(host) if joins else None,
                     password=password,
@@ -283,27 +283,29 @@ class Lab:
         self._apply_faults()
 
     def partition(self, one: Host, other: Host) -> None:
-        """Cut the path between two hosts, both ways."""
-        self._cut.add(frozenset({one.port, other.port}))
+        """Drop all packets between two hosts, in both directions."""
+        self._partitions.add(frozenset({one.port, other.port}))
         self._apply_faults()
 
     def split(self, *groups: Iterable[Host]) -> None:
-        """Cut every path between hosts of different groups."""
+        """Drop all packets between hosts of different groups."""
         for one, other in combinations([list(group) for group in groups], 2):
-            self._cut |= {frozenset({left.port, right.port}) for left in one for right in other}
+            self._partitions |= {
+                frozenset({left.port, right.port}) for left in one for right in other
+            }
         self._apply_faults()
 
     def heal(self, one: Host | None = None, other: Host | None = None) -> None:
         """Restore the path between two hosts, or all paths."""
         if one is None or other is None:
-            self._cut.clear()
+            self._partitions.clear()
         else:
-            self._cut.discard(frozenset({one.port, other.port}))
+            self._partitions.discard(frozenset({one.port, other.port}))
         self._apply_faults()
 
     def dropped_by_switch(self) -> int:
         """Return the number of packets dropped by loss and partitions since these were last set."""
-        if not self._loss and not self._cut:
+        if not self._loss and not self._partitions:
             return 0
         listing = self.namespaces.tool(
             self.switch.namespace, ["nft", "list", "table", "bridge", "lab"]
@@ -318,12 +320,12 @@ class Lab:
     def _apply_faults(self) -> None:
         preflight.check(("nft",))
         rules = ["add table bridge lab", "delete table bridge lab"]
-        if self._loss or self._cut:
+        if self._loss or self._partitions:
             rules += [
                 "add table bridge lab",
                 "add chain bridge lab forward { type filter hook forward priority 0; }",
             ]
-        for ends in self._cut:
+        for ends in self._partitions:
             one, other = sorted(ends)
             for source, target in ((one, other), (other, one)):
                 rule = f'iifname "{source}" oifname "{target}" counter drop'

@@ -31,8 +31,8 @@ class Machine(Node):
     async def set_underlay_offloads(self, *, on: bool) -> None:
         """Switch the uplink's offloads at both ends.
 
-        With offloads on, 64 KiB super-datagrams cross the switch in one piece. Then loss hits many
-        datagrams at once, and the MTUs of the switch have no effect.
+        With offloads on, UDP GSO batches of 64 KiB cross the switch unsegmented. Then loss hits
+        many datagrams at once, and the MTUs of the switch have no effect.
         """
         await self.set_offloads(self.uplink, on=on)
         await self._switch.set_offloads(self.port, on=on)

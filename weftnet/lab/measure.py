@@ -19,7 +19,7 @@ _SENT = re.compile(r"(?m)^(\d+) packets transmitted, (\d+) received")
 
 
 class MeasureError(WeftError):
-    """The error of a measuring program's output that cannot be parsed."""
+    """Output of ping or iperf3 that cannot be parsed."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -33,27 +33,27 @@ class PingResult:
 
     @property
     def ok(self) -> bool:
-        """True if at least one answer came."""
+        """True if at least one reply arrived."""
         return self.received > 0
 
     @property
     def lost(self) -> int:
-        """Number of requests without an answer."""
+        """Number of requests without a reply."""
         return self.sent - self.received
 
     @property
     def min_ms(self) -> float:
-        """Shortest round trip; NaN without answers."""
+        """Shortest round trip; NaN without replies."""
         return min(self.times_ms, default=float("nan"))
 
     @property
     def median_ms(self) -> float:
-        """Median round trip; NaN without answers."""
+        """Median round trip; NaN without replies."""
         return statistics.median(self.times_ms) if self.times_ms else float("nan")
 
     @property
     def mean_ms(self) -> float:
-        """Mean round trip; NaN without answers."""
+        """Mean round trip; NaN without replies."""
         return statistics.fmean(self.times_ms) if self.times_ms else float("nan")
 
 
@@ -75,7 +75,7 @@ class IperfResult:
 
 
 def parse_ping(output: str) -> PingResult:
-    """Parse ping's text, without duplicate answers (marked DUP!).
+    """Parse ping's text, without duplicate replies (marked DUP!).
 
     Raises:
         MeasureError: the text has no summary line.

@@ -26,7 +26,7 @@ from weftnet.lab import syscalls
 
 T = TypeVar("T")
 
-_GUARDIAN_ANSWER_TIMEOUT_S = 30.0
+_GUARDIAN_TIMEOUT_S = 30.0
 _TOOL_TIMEOUT_S = 20.0
 
 
@@ -61,7 +61,7 @@ class Namespaces:
         self._children: list[subprocess.Popen[bytes]] = []
         self._closed = False
         self._link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._link.settimeout(_GUARDIAN_ANSWER_TIMEOUT_S)
+        self._link.settimeout(_GUARDIAN_TIMEOUT_S)
         with theirs:
             self._guardian = subprocess.Popen(
                 [
@@ -78,9 +78,9 @@ class Namespaces:
             )
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="lab-namespaces")
         try:
-            # The outer half and the inner half report in either order.
-            answers = {self._answer(), self._answer()}
-            self.init_pid = int(next(a for a in answers if a.startswith("pid")).split()[1])
+            # The guardian's two processes report in either order.
+            replies = {self._receive(), self._receive()}
+            self.init_pid = int(next(a for a in replies if a.startswith("pid")).split()[1])
             self._own_net = self._open("/proc/self/ns/net")
             self._own_mount = self._open("/proc/self/ns/mnt")
             self._worker.submit(self._enter_pid_namespace).result()
@@ -93,10 +93,10 @@ class Namespaces:
         self._fds.append(fd)
         return fd
 
-    def _answer(self) -> str:
+    def _receive(self) -> str:
         text = self._link.recv(1024).decode()
         if text.startswith("error") or not text:
-            reason = text.removeprefix("error ") or "the guardian ended"
+            reason = text.removeprefix("error ") or "the guardian exited"
             raise PlatformError("create", "lab namespaces", reason)
         return text
 
@@ -123,7 +123,7 @@ class Namespaces:
         for fd in fds:
             os.set_inheritable(fd, False)
         if len(fds) != 2:
-            raise PlatformError("create", f"namespace {name}", message.decode() or "no answer")
+            raise PlatformError("create", f"namespace {name}", message.decode() or "no reply")
         return Namespace(name, fds[0], fds[1])
 
     def drop(self, namespace: Namespace) -> None:
@@ -266,7 +266,7 @@ class Namespaces:
         ending = [*self._children, self._guardian]
         try:
             for process in ending:
-                process.wait(_GUARDIAN_ANSWER_TIMEOUT_S)
+                process.wait(_GUARDIAN_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._guardian.kill()  # the inner half is killed with the outer one
             for process in ending:

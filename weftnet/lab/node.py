@@ -12,7 +12,7 @@ from weftnet.lab.sniff import Capture
 T = TypeVar("T")
 
 #: Settings of every namespace of a lab, written before the first link appears. Bridged frames do
-#: not pass iptables unless a test asks for it, since that costs a third of raw throughput. IPv6
+#: not pass iptables unless a test asks for it, since that lowers the throughput. IPv6
 #: addresses are usable at once. Lab.facts() records the bridge settings.
 SYSCTLS: dict[str, int] = {
     "net/bridge/bridge-nf-call-iptables": 0,
@@ -111,9 +111,9 @@ class Node:
             CommandError: ethtool refuses.
         """
         state = "on" if on else "off"
-        switches = [word for name in _OFFLOADS for word in (name, state)]
+        features = [word for name in _OFFLOADS for word in (name, state)]
         # ethtool also fails for features that cannot change, so check the result instead
-        done = await self.run("ethtool", "-K", interface, *switches, check=False)
+        done = await self.run("ethtool", "-K", interface, *features, check=False)
         shown = (await self.run("ethtool", "-k", interface)).stdout
         if f"generic-segmentation-offload: {state}" not in shown:
             raise CommandError(f"{self.name}: ethtool -K {interface}: {done.stderr or shown}")

@@ -1,4 +1,4 @@
-"""The creation of container images without a builder: an OCI layout in a tar file."""
+"""Container images made without a builder: an OCI layout in a tar file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of everything that a lab needs from the machine, made before anything is changed."""
+"""Preflight checks: what a lab needs from the machine, checked before anything is changed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def check(tools: Iterable[str] = ALWAYS) -> None:
         ConfigError: root, the TUN device or a tool is missing; the message has the remedy.
     """
     if os.geteuid() != 0:
-        raise ConfigError("the lab makes network namespaces and needs root: run it with sudo")
+        raise ConfigError("the lab creates network namespaces and needs root: run it with sudo")
     missing = [tool for tool in tools if shutil.which(tool) is None]
     if missing:
         packages = " ".join(sorted({PACKAGE_OF.get(tool, tool) for tool in missing}))

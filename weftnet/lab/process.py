@@ -1,7 +1,7 @@
 """Processes inside lab namespaces: short runs with a time limit, and long-running programs.
 
 Output goes to memory files (memfd) instead of pipes. So there is no reader task, no full pipe that
-stalls a program, and no file to remove. The wait for the end uses a pidfd, which can be cancelled
+stalls a program, and no file to remove. Waiting for the exit uses a pidfd, which can be cancelled
 and needs no polling. Each process leads its own session and process group, so that Ctrl-C in the
 terminal reaches only the lab.
 """
@@ -22,7 +22,7 @@ from weftnet.lab.namespaces import Namespace, Namespaces
 
 
 class CommandError(WeftError):
-    """The error of a program in the lab that failed or took too long, with its output."""
+    """A program in the lab that failed or timed out; the message has its output."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -89,7 +89,7 @@ class Process:
         return _text(self._err)
 
     async def wait(self, timeout_s: float | None = None) -> int:
-        """Wait for the end and return the exit status.
+        """Wait for the exit and return the exit status.
 
         Raises:
             TimeoutError: the program still runs after ``timeout_s``.
@@ -123,14 +123,14 @@ class Process:
             return await self.wait()
 
     def completed(self) -> Completed:
-        """Wait for the end and return the result."""
+        """Wait for the exit and return the result."""
         return Completed(self.argv, self._popen.wait(), self.stdout(), self.stderr())
 
     def describe(self) -> str:
         """Return a line for error messages: command, status, and the end of the output."""
-        said = " ".join((self.stderr() or self.stdout()).split())[-600:]
+        output = " ".join((self.stderr() or self.stdout()).split())[-600:]
         status = self.returncode
-        return f"{self._where}: {shlex.join(self.argv)} → {status}: {said or 'no output'}"
+        return f"{self._where}: {shlex.join(self.argv)} → {status}: {output or 'no output'}"
 
     def close(self) -> None:
         """Kill the group if it runs and drop the captured output."""

@@ -1,4 +1,4 @@
-"""Work that a signal cancels, so that a lab is removed in order."""
+"""Cancellation by signal, so that a lab is torn down cleanly."""
 
 from __future__ import annotations
 

@@ -1,10 +1,9 @@
-"""The capture of an interface's packets in a lab, as they would look on a real wire.
+"""Packet capture on an interface of a lab, with packets as on a real wire.
 
 The capture uses a packet socket with virtio headers instead of tcpdump. On veth the kernel passes
-64 KiB super-packets with unfinished checksums, and only the virtio header has the size of the
-pieces. UDP super-datagrams are cut here, so that tests can check on offloaded paths that no
-datagram exceeds the MTU. TCP super-packets stay whole. 802.1Q tags that the kernel strips are put
-back.
+GSO packets of 64 KiB with partial checksums, and only the virtio header has the segment size. UDP
+GSO packets are segmented here, so that tests can check on offloaded paths that no datagram exceeds
+the MTU. TCP GSO packets stay whole. 802.1Q tags that the kernel strips are put back.
 
 There is no thread: the kernel queues up to BUFFER_BYTES, and :meth:`Capture.packets` reads the
 queue. After an overflow that call raises an error instead of returning an incomplete record.
@@ -47,7 +46,7 @@ _LINKTYPE_ETHERNET = 1
 
 
 class CaptureOverflowError(WeftError):
-    """The error of a capture that lost packets, since they came faster than they were read."""
+    """A capture that lost packets, because they arrived faster than they were read."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -97,7 +96,7 @@ class Capture:
         return self._packets
 
     def take(self) -> list[Packet]:
-        """Return all packets so far as :meth:`packets` does, and forget them."""
+        """Return all packets so far as :meth:`packets` does, and discard them."""
         found, self._packets = self.packets(), []
         return found
 
@@ -149,14 +148,14 @@ def _unpack(data: bytes, control: list[tuple[int, int, bytes]], outgoing: bool) 
             seconds, nanoseconds = struct.unpack_from("=qq", body)
             time_ns = seconds * 1_000_000_000 + nanoseconds
     if gso_kind & _GSO_KIND_MASK == _GSO_UDP_L4:
-        for piece in cut_super_datagram(frame, gso_size):
-            yield Packet(time_ns, outgoing, piece)
+        for segment in segment_udp(frame, gso_size):
+            yield Packet(time_ns, outgoing, segment)
     else:
         yield Packet(time_ns, outgoing, frame)
 
 
-def cut_super_datagram(frame: bytes, payload_bytes: int) -> Iterator[bytes]:
-    """Cut an Ethernet/IPv4/UDP super-datagram into those that a NIC would have sent.
+def segment_udp(frame: bytes, payload_bytes: int) -> Iterator[bytes]:
+    """Segment an Ethernet/IPv4/UDP GSO packet into the datagrams that a NIC would have sent.
 
     Each datagram gets ``payload_bytes`` of UDP payload, the last one the rest. Each has its own
     lengths, the next IP identification and a correct IP checksum. The UDP checksum is 0, for

@@ -7,8 +7,9 @@ leave by ``eth0``. Tagged frames that arrive at ``eth0`` lose the tag and go to 
     eth0.5 ══ vlan5 ──push tag, redirect──▶ eth0 ──▶ bridge
     eth0.5 ══ vlan5 ◀──pop tag, redirect─── eth0 ◀── bridge
 
-Super-frames keep their offload metadata both ways, as with a real VLAN device. The programs, of ten
-instructions each, are assembled here by hand, since a machine may have no compiler.
+GSO packets keep their offload metadata in both directions, as with a real VLAN device. The
+programs, of ten instructions each, are assembled here by hand, since a machine may have no
+compiler.
 
 Ref: linux/bpf.h (bpf_insn, __sk_buff), linux/pkt_cls.h (TCA_BPF_*), bpf-helpers(7).
 """
@@ -189,8 +190,8 @@ def _attach(ifindex: int, program: bytes, name: str, *, priority: int) -> None:
         )
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as link:
             link.send(header + body)
-            answer = link.recv(4096)
-        (error,) = struct.unpack_from("=i", answer, 16)
+            reply = link.recv(4096)
+        (error,) = struct.unpack_from("=i", reply, 16)
         if error:
             raise OSError(-error, os.strerror(-error))
     finally:

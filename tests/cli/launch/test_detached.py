@@ -20,7 +20,9 @@ def _options(**given: object) -> LaunchOptions:
     return LaunchOptions(log_level="info", nickname="h1", **given)  # type: ignore[arg-type]
 
 
-def test_only_what_was_given_is_kept(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_only_non_default_options_are_saved(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(socket, "gethostname", lambda: "h1")
     assert detached.given(_options(detach=True)) == []
@@ -69,6 +71,6 @@ def test_a_node_in_the_background(
         assert main(["stop", "--control-socket", str(options.control_socket)]) == 0
 
 
-def test_a_node_that_stands_by_is_another_matter() -> None:
+def test_detach_refuses_standby() -> None:
     with pytest.raises(ConfigError, match="--standby"):
         detached.detach(_options(standby=True))

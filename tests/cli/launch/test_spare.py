@@ -22,15 +22,19 @@ def spare(tmp_path: Path) -> Iterator[Running]:
         assert running.wait() == 0
 
 
-def node(folder: Path) -> Supervised:
-    return scripted(folder, WEFT_SPARE_SOCKET=str(folder / "spare"), WEAVE_PASSWORD="hush-hush")
+def node(directory: Path) -> Supervised:
+    return scripted(
+        directory, WEFT_SPARE_SOCKET=str(directory / "spare"), WEAVE_PASSWORD="hush-hush"
+    )
 
 
 def until_known(spare: Running, times: int = 1) -> None:
     until(lambda: spare.stderr.count("the node is ready") == times, "the spare knows the node", 30)
 
 
-def test_it_runs_a_killed_node_until_that_is_back(spare: Running, tmp_path: Path) -> None:
+def test_the_spare_runs_a_killed_node_until_its_container_restarts(
+    spare: Running, tmp_path: Path
+) -> None:
     with node(tmp_path) as first:
         until_known(spare)
         first.signal(signal.SIGKILL)
@@ -45,7 +49,7 @@ def test_it_runs_a_killed_node_until_that_is_back(spare: Running, tmp_path: Path
     assert (tmp_path / "spare").stat().st_mode & 0o077 == 0
 
 
-def test_a_new_container_lets_the_spare_begin(
+def test_a_restarted_container_gives_the_spare_a_head_start(
     spare: Running,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -71,7 +75,7 @@ def test_a_stopped_node_stays_stopped(spare: Running, tmp_path: Path) -> None:
     assert "killed" not in spare.stderr
 
 
-def test_it_needs_its_socket() -> None:
+def test_the_socket_variable_is_required() -> None:
     done = weft("kube-spare")
     assert done.returncode == 1
     assert "WEFT_SPARE_SOCKET is not set" in done.stderr

@@ -51,11 +51,13 @@ while True: time.sleep(60)
 class Supervised(Running):
     """A supervisor over two commands, and what these noted."""
 
-    def __init__(self, folder: Path, control: list[str], router: list[str], **environ: str) -> None:
-        self.notes_path = folder / "notes"
+    def __init__(
+        self, directory: Path, control: list[str], router: list[str], **environ: str
+    ) -> None:
+        self.notes_path = directory / "notes"
         self.notes_path.touch()
         argv = ["-m", "tests.cli.launch.supervise", json.dumps(control), json.dumps(router)]
-        super().__init__(folder, argv, **environ)
+        super().__init__(directory, argv, **environ)
 
     @property
     def notes(self) -> list[str]:
@@ -70,10 +72,10 @@ def _python(code: str, *arguments: object) -> list[str]:
     return [sys.executable, "-c", code, *map(str, arguments)]
 
 
-def scripted(folder: Path, *, slow_s: float = 0, stop_s: float = 0, **env: str) -> Supervised:
-    notes = folder / "notes"
+def scripted(directory: Path, *, slow_s: float = 0, stop_s: float = 0, **env: str) -> Supervised:
+    notes = directory / "notes"
     return Supervised(
-        folder, _python(CONTROL, notes, slow_s), _python(ROUTER, notes, stop_s), **env
+        directory, _python(CONTROL, notes, slow_s), _python(ROUTER, notes, stop_s), **env
     )
 
 
@@ -100,7 +102,7 @@ def test_control_first_then_router_and_the_reverse_on_stop(tmp_path: Path) -> No
         assert weft.told("STOPPING=1") == 1
 
 
-def test_a_killed_router_is_back_at_once_and_control_is_left_alone(tmp_path: Path) -> None:
+def test_a_killed_router_restarts_at_once_without_control(tmp_path: Path) -> None:
     with scripted(tmp_path) as weft:
         weft.until_told("READY=1")
         until(lambda: weft.notes.count("router start") == 1, "router started")
@@ -116,7 +118,7 @@ def test_a_killed_router_is_back_at_once_and_control_is_left_alone(tmp_path: Pat
         assert weft.told("READY=1") == 1
 
 
-def test_a_killed_control_is_back(tmp_path: Path) -> None:
+def test_a_killed_control_is_restarted(tmp_path: Path) -> None:
     with scripted(tmp_path) as weft:
         weft.until_told("READY=1")
         router_starts = weft.notes.count("router start")
@@ -138,7 +140,7 @@ def test_sighup_goes_to_control_even_before_it_listens(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("who", ["control", "router"])
-def test_a_child_that_refuses_ends_it_all_with_one_line(tmp_path: Path, who: str) -> None:
+def test_a_startup_error_stops_the_node_with_one_line(tmp_path: Path, who: str) -> None:
     refuse = _python("import sys; sys.exit('weft: --port: 6783 is in use; choose another')")
     notes = tmp_path / "notes"
     control = (
@@ -153,7 +155,7 @@ def test_a_child_that_refuses_ends_it_all_with_one_line(tmp_path: Path, who: str
         assert weft.told("READY=1") == 0
 
 
-def test_status_one_after_readiness_is_a_death_like_any_other(tmp_path: Path) -> None:
+def test_exit_status_one_after_readiness_causes_a_restart(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     code = ROUTER + "\n"
     once = code.replace(
@@ -212,7 +214,7 @@ def test_a_router_that_cannot_be_executed_is_tried_again(tmp_path: Path) -> None
         until(lambda: weft.stderr.count("cannot start child") == 4, "several attempts")
 
 
-def test_nobody_else_can_speak_for_control(tmp_path: Path) -> None:
+def test_notifications_from_other_processes_are_ignored(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     liar = (
         "from weftnet.base.sdnotify import Notifier\nNotifier().send(X_WEFT_ROUTER='ready')\n"

@@ -2,7 +2,7 @@
 
 Exit codes: 0 if every pair works; 1 if a pair fails, or if the demo cannot run, and then one line
 gives the reason; 128 + n after signal n, so 130 after Ctrl-C. With ``--json`` standard output has
-only one object (:class:`lab.demo.run.Summary`). Progress goes to standard error.
+only one object (:class:`weftnet.lab.demo.results.Summary`). Progress goes to standard error.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from weftnet.base.importing import importing
 
 
 def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="weft demo", add_help=False)  # cli.commands.demo has it
+    parser = argparse.ArgumentParser(prog="weft demo", add_help=False)  # weftnet.cli has the help
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--topology", default="mesh")
     parser.add_argument("--seconds", type=int, default=1)

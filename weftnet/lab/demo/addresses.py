@@ -1,4 +1,4 @@
-"""The demo's part about addresses: division of the range by vote, and take-over of a lost node."""
+"""The demo of IPAM: initialising the ring by consensus, and reclaiming a dead node's addresses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Share(msgspec.Struct, frozen=True):
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """The division of the range. ``division_s`` is the time that the nodes took to agree.
+    """The nodes' shares of the range. ``division_s`` is the time that the nodes took to agree.
 
     ``before`` are the shares with all containers attached, ``after`` those once the space of
     ``lost``, a node that was killed, had been taken over by ``heir``.
@@ -41,7 +41,7 @@ class Addresses(msgspec.Struct, frozen=True):
 
 
 async def divide(lab: Lab) -> float:
-    """Let all nodes divide the range together; return the seconds that they took.
+    """Initialise the ring on all nodes at once; return the seconds that they took.
 
     Raises:
         CommandError: the nodes do not agree.
@@ -64,7 +64,7 @@ async def divide(lab: Lab) -> float:
     return anyio.current_time() - start
 
 
-async def lose_one(lab: Lab, division_s: float) -> Addresses:
+async def kill_and_reclaim(lab: Lab, division_s: float) -> Addresses:
     """Kill the last node and let the first one take over its addresses.
 
     Raises:
@@ -74,7 +74,7 @@ async def lose_one(lab: Lab, division_s: float) -> Addresses:
     before = await _shares(lab.hosts)
     await victim.kill_weft()
     await _until_unreachable(heir, victim.name)
-    said = await heir.weft_command("rmpeer", victim.name, "--http-addr", heir.http_socket)
+    output = await heir.weft_command("rmpeer", victim.name, "--http-addr", heir.http_socket)
     status = await heir.addresses()
     after = await _shares(lab.hosts[:-1])
     return Addresses(
@@ -83,7 +83,7 @@ async def lose_one(lab: Lab, division_s: float) -> Addresses:
         before=before,
         lost=victim.name,
         heir=heir.name,
-        taken_over=int(said.split()[0]),
+        taken_over=int(output.split()[0]),
         after=after,
     )
 

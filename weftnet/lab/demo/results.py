@@ -56,18 +56,19 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 class Hop(msgspec.Struct, frozen=True):
-    """A place where the followed frame was captured, with its description and bytes there."""
+    """A point where the traced frame was captured, with its description and bytes there."""
 
     place: str
     lines: tuple[str, ...]
     data: bytes
+    on_underlay: bool = False
 
 
 class Findings(msgspec.Struct, frozen=True):
     """The results that the demo shows."""
 
     summary: Summary
-    question: tuple[Hop, ...]
-    way: tuple[Hop, ...]
+    arp_path: tuple[Hop, ...]
+    ping_path: tuple[Hop, ...]
     reports: dict[str, dict[str, Any]]
     errors: tuple[str, ...]

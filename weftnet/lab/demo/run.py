@@ -1,4 +1,4 @@
-"""The demo's work: build hosts, measure every pair, follow one frame, read every node's report."""
+"""The steps of the demo: build hosts, measure every pair, trace one frame, collect the reports."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from weftnet.lab.signals import until_signal
 
 _PINGS = 40
 _PING_INTERVAL_S = 0.005
-_MARK_BYTES = 777  # payload of the followed ping: nothing else here has that length
+_MARK_BYTES = 777  # payload of the traced ping: nothing else here has that length
 _HEADERS_BYTES = 14 + 20 + 8
 _SEALED_BYTES = SEALED_HEADER_LEN + RECORD_HEADER_LEN + _HEADERS_BYTES + _MARK_BYTES
 
@@ -65,7 +65,7 @@ async def _until_signal(options: Options) -> int:
     if findings is None:
         return 128 + ended.signal
     for error in findings.errors:
-        demo_view.complain(error)
+        demo_view.print_error(error)
     if options.as_json:
         print(msgspec.json.encode(findings.summary).decode(), flush=True)
     else:
@@ -82,10 +82,10 @@ async def _run(options: Options) -> Findings:
         step(f"build {nodes} hosts")
         async with Lab(nodes, options.topology, containers=0) as lab:
             raw_ends = lab.raw_pair()
-            step("start the routers")
-            vote = f"--ipalloc-init=consensus={nodes}"
-            await lab.start_weft(vote, mesh=True, password=password, connect_timeout_s=None)
-            step("divide the addresses")
+            step("start the nodes")
+            consensus = f"--ipalloc-init=consensus={nodes}"
+            await lab.start_weft(consensus, mesh=True, password=password, connect_timeout_s=None)
+            step("initialise IPAM")
             division_s = await demo_addresses.divide(lab)
             step("attach containers")
             for host in lab.hosts:
@@ -104,17 +104,17 @@ async def _run(options: Options) -> Findings:
             ]
             if errors:
                 errors += [f"{host.name}: {line}" for host in lab.hosts for line in host.alarms()]
-            step("follow one frame")
+            step("trace one frame")
             ends = lab.containers[0], _far_end(lab)
-            question = () if options.encrypted else await follow(lab, *ends, question=True)
-            way = await follow(lab, *ends, encrypted=options.encrypted)
+            arp_path = () if options.encrypted else await trace(lab, *ends, arp=True)
+            ping_path = await trace(lab, *ends, encrypted=options.encrypted)
             reports = {host.name: await host.report() for host in lab.hosts}
-            step("lose a node")
-            addresses = await demo_addresses.lose_one(lab, division_s)
+            step("kill a node")
+            addresses = await demo_addresses.kill_and_reclaim(lab, division_s)
             step("remove everything")
     links = tuple(_links(reports))
     summary = Summary(tuple(pairs), links, addresses, raw, nodes, options.encrypted, lab.topology)
-    return Findings(summary, question, way, reports, tuple(errors))
+    return Findings(summary, arp_path, ping_path, reports, tuple(errors))
 
 
 def _links(reports: dict[str, dict[str, Any]]) -> Iterator[LinkResult]:
@@ -170,7 +170,7 @@ async def measure_pair(
     try:
         ping = await one.ping(other, count=_PINGS, interval_s=_PING_INTERVAL_S)
         if not ping.ok:
-            raise WeftError(f"none of {ping.sent} pings was answered")
+            raise WeftError(f"none of {ping.sent} pings got a reply")
         ping_ms = round(ping.median_ms, 4)
         tcp_gbps = round((await one.iperf(other, seconds=seconds)).gbps, 3)
         udp = await one.iperf(other, seconds=seconds, udp=True, length=_datagram_len(one))
@@ -188,25 +188,25 @@ async def measure_pair(
     )
 
 
-async def follow(
+async def trace(
     lab: Lab,
     one: Container,
     other: Container,
     *,
     encrypted: bool = False,
-    question: bool = False,
+    arp: bool = False,
 ) -> tuple[Hop, ...]:
     """Send one marked ping and return the places where its request was seen, in order of time.
 
-    With ``question`` the ARP request before the ping is followed instead. An encrypted datagram is
-    recognised by its length and its direction, since the answer has the same length.
+    With ``arp`` the ARP request before the ping is traced instead. An encrypted datagram is
+    recognised by its length and its direction, since the reply has the same length.
     """
     places = [(node, node.interface) for node in (one, other)]
     captures = [node.capture(interface) for node, interface in places]
     uplinks = [host.capture() for host in lab.hosts]
-    is_marked = _is_question if question else _is_marked
+    is_marked = _is_arp_request if arp else _is_marked
     try:
-        if question:
+        if arp:
             one.ip(f"neigh flush dev {one.interface}")
         await one.ping(other, count=1, size=_MARK_BYTES)
         seen: list[tuple[int, Hop]] = []
@@ -214,7 +214,7 @@ async def follow(
             verb = "leaves" if node is one else "reaches"
             for packet in capture.packets():
                 if is_marked(packet.data, one, other):
-                    lines = (frames.describe(packet.data),)
+                    lines: tuple[str, ...] = (frames.describe(packet.data),)
                     place = f"{verb} {node.name} by {interface}"
                     seen.append((packet.time_ns, Hop(place, lines, packet.data)))
         by_address = {host.address: host.name for host in lab.hosts}
@@ -228,8 +228,8 @@ async def follow(
                     continue
                 if vxlan is not None and is_marked(vxlan.frame, one, other):
                     place = f"underlay {host.name} → {by_address[vxlan.destination]}"
-                    told = tuple(vxlan.describe())
-                    seen.append((packet.time_ns, Hop(place, told, packet.data)))
+                    lines = tuple(vxlan.describe())
+                    seen.append((packet.time_ns, Hop(place, lines, packet.data, on_underlay=True)))
                 if datagram is None:
                     continue
                 if encrypted:
@@ -240,16 +240,16 @@ async def follow(
                     outside = datagram.describe()
                 if marked:
                     place = f"underlay {host.name} → {by_address[datagram.destination]}"
-                    told = tuple(_with_nicks(line, nicks) for line in outside)
-                    seen.append((packet.time_ns, Hop(place, told, packet.data)))
+                    lines = tuple(_with_nicks(line, nicks) for line in outside)
+                    seen.append((packet.time_ns, Hop(place, lines, packet.data, on_underlay=True)))
     finally:
         for capture in (*captures, *uplinks):
             capture.close()
-    way = [hop for _, hop in sorted(seen, key=lambda item: item[0])]
-    if encrypted:  # the answer has the same length, and comes when the request has arrived
-        arrival = next((at for at, hop in enumerate(way) if hop.place.startswith("reaches")), -1)
-        way = way[: arrival + 1]
-    return tuple(way)
+    path = [hop for _, hop in sorted(seen, key=lambda item: item[0])]
+    if encrypted:  # the reply has the same length, and comes when the request has arrived
+        arrival = next((at for at, hop in enumerate(path) if at and not hop.on_underlay), -1)
+        path = path[: arrival + 1]
+    return tuple(path)
 
 
 def _with_nicks(line: str, nicks: dict[str, str]) -> str:
@@ -263,8 +263,8 @@ def _is_marked(frame: bytes, one: Container, other: Container) -> bool:
     return len(frame) == _HEADERS_BYTES + _MARK_BYTES and frame[26:34] == ends
 
 
-def _is_question(frame: bytes, one: Container, other: Container) -> bool:
+def _is_arp_request(frame: bytes, one: Container, other: Container) -> bool:
     """Return True if the frame is the ARP request of ``one`` for the MAC of ``other``."""
-    asks, of = (bytes(map(int, end.ipv4.split("."))) for end in (one, other))
+    sender, target = (bytes(map(int, end.ipv4.split("."))) for end in (one, other))
     is_request = frame[12:14] == b"\x08\x06" and frame[20:22] == b"\0\1"
-    return is_request and (frame[28:32], frame[38:42]) == (asks, of)
+    return is_request and (frame[28:32], frame[38:42]) == (sender, target)

@@ -31,7 +31,7 @@ _PLAIN_PARTS: Parts = (
 _SEALED_PARTS: Parts = (*_OUTER, ("DF, number", 8), ("tag", 16), ("ciphertext", 0))
 
 
-def complain(text: str) -> None:
+def print_error(text: str) -> None:
     """Print one line on standard error."""
     print(f"weft demo: {text}", file=sys.stderr)
 
@@ -78,13 +78,13 @@ def show(findings: Findings) -> None:
     console.print(_pairs_table(summary.pairs, summary.raw))
     console.print(_links_table(summary.connections))
     _show_addresses(console, summary.addresses)
-    if findings.question:
-        _show_way(console, findings.question, "the question for a MAC address, which goes to all")
-        _show_bytes(console, findings.question, _PLAIN_PARTS)
-    _show_way(console, findings.way, "one ping request")
+    if findings.arp_path:
+        _show_path(console, findings.arp_path, "an ARP request, flooded to all nodes")
+        _show_bytes(console, findings.arp_path, _PLAIN_PARTS)
+    _show_path(console, findings.ping_path, "one ping request")
     parts = _SEALED_PARTS if summary.encrypted else _PLAIN_PARTS
     is_vxlan = any(link.overlay == "fastdp" for link in summary.connections)
-    _show_bytes(console, findings.way, _VXLAN_PARTS if is_vxlan else parts)
+    _show_bytes(console, findings.ping_path, _VXLAN_PARTS if is_vxlan else parts)
     console.print(_fdb_table(findings.reports))
     console.print(_counter_table(findings.reports))
     console.print("\n[bold]Next[/]: weft launch --detach starts a node on this host; weft --help")
@@ -145,9 +145,9 @@ def _links_table(links: tuple[LinkResult, ...]) -> Table:
 
 
 def _show_addresses(console: Console, addresses: Addresses) -> None:
-    """Print the shares of the range as bars, before and after a node is lost."""
+    """Print the shares of the range as bars, before and after a node is killed."""
     console.print(
-        f"\n[bold]Addresses[/]: {addresses.range}, divided by vote in {addresses.division_s:.1f} s"
+        f"\n[bold]Addresses[/]: {addresses.range}, consensus in {addresses.division_s:.1f} s"
     )
     _show_shares(console, addresses.before)
     console.print(
@@ -165,16 +165,16 @@ def _show_shares(console: Console, shares: tuple[Share, ...]) -> None:
         console.print(f"  {share.node:<6} {bar} {share.percent:5.1f} %  {share.ips:>9,}{used}")
 
 
-def _show_way(console: Console, way: tuple[Hop, ...], what: str) -> None:
-    console.print(f"\n[bold]A frame's way[/]: {what}, captured where it passes")
-    for number, hop in enumerate(way, 1):
+def _show_path(console: Console, path: tuple[Hop, ...], what: str) -> None:
+    console.print(f"\n[bold]Life of a packet[/]: {what}, captured at each hop")
+    for number, hop in enumerate(path, 1):
         console.print(f" {number}. [bold]{escape(hop.place)}[/]")
         for line in hop.lines:
             console.print(f"      {escape(line)}", soft_wrap=True)
 
 
-def _show_bytes(console: Console, way: tuple[Hop, ...], parts: Parts) -> None:
-    datagrams = [hop for hop in way if hop.place.startswith("underlay")]
+def _show_bytes(console: Console, path: tuple[Hop, ...], parts: Parts) -> None:
+    datagrams = [hop for hop in path if hop.on_underlay]
     if datagrams:
         console.print("\n[bold]The first datagram's bytes[/]")
         for label, octets in _dump(datagrams[0].data, parts):
@@ -211,7 +211,7 @@ def _fdb_table(reports: dict[str, dict[str, Any]]) -> Table:
 
 
 def _counter_table(reports: dict[str, dict[str, Any]]) -> Table:
-    table = Table(title="Counters (those that are not zero)", title_justify="left")
+    table = Table(title="Counters (non-zero)", title_justify="left")
     table.add_column("counter")
     for node in reports:
         table.add_column(node, justify="right")

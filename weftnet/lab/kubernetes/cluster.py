@@ -107,11 +107,11 @@ class Cluster:
         return self._accounts.kubeconfig(user, server, "/run/kubernetes/ca.crt")
 
     def _pause_image(self) -> Path:
-        folder = self.lab.namespaces.run_path
-        program = folder / "pause"
+        directory = self.lab.namespaces.run_path
+        program = directory / "pause"
         subprocess.run(["gcc", "-O2", "-static", "-o", program, _PAUSE], check=True)
-        build_image(program, settings.PAUSE_IMAGE, folder / "pause.tar")
-        return folder / "pause.tar"
+        build_image(program, settings.PAUSE_IMAGE, directory / "pause.tar")
+        return directory / "pause.tar"
 
     async def _start_control_plane(self) -> None:
         first = self.nodes[0]
@@ -267,13 +267,13 @@ class Cluster:
         """Return the pods of the pod network's DaemonSet.
 
         Raises:
-            CommandError: the API server does not answer.
+            CommandError: the API server does not respond.
         """
         found = await self.get("pods", "--namespace=kube-system", "--selector=name=weave-net")
         return list(found["items"])
 
     async def kill_container(self, node: KubeNode, name: str) -> None:
-        """Kill a container of a node's network pod; wait until it runs and has its work again.
+        """Kill a container of a node's network pod; wait until it runs the node again.
 
         Raises:
             CommandError: the wait takes too long.
@@ -312,5 +312,5 @@ class Cluster:
         arguments = ("wait", "--for=condition=Ready", f"--timeout={left}s", *names)
         done = await self.ask(*arguments, timeout_s=left + 10)
         if done.returncode != 0:
-            told = await self.ask("get", "nodes,pods", "--all-namespaces", "--output=wide")
-            raise CommandError(f"not all nodes are Ready: {done.stderr}\n{told.stdout}")
+            state = await self.ask("get", "nodes,pods", "--all-namespaces", "--output=wide")
+            raise CommandError(f"not all nodes are Ready: {done.stderr}\n{state.stdout}")

@@ -33,7 +33,7 @@ class Findings(msgspec.Struct, frozen=True):
     nodes: str
     status: str
     servers: web.Web
-    answers: list[web.Answers]
+    responses: list[web.Responses]
 
 
 async def _run() -> Findings:
@@ -41,20 +41,20 @@ async def _run() -> Findings:
         step(f"start Kubernetes on {NODES} hosts")
         async with Cluster(NODES) as cluster:
             step("kubectl apply -f weave-net.yaml")
-            begun = time.monotonic()
+            start_s = time.monotonic()
             await cluster.install()
-            ready_s = time.monotonic() - begun
+            ready_s = time.monotonic() - start_s
             step("start pods and a Service")
             servers = await web.start(cluster)
             step("test all connections")
-            answers = await web.ask_everywhere(cluster, servers)
+            responses = await web.ask_everywhere(cluster, servers)
             nodes = await cluster.kubectl("get", "nodes", "--output=wide")
             status = await cluster.kubectl(
                 *("exec", "--namespace=kube-system", "daemonset/weave-net", "--container=weave"),
                 *("--", "weft", "status", "ipam"),
             )
             step("remove everything")
-    return Findings(ready_s, nodes, status, servers, answers)
+    return Findings(ready_s, nodes, status, servers, responses)
 
 
 def _show(found: Findings) -> None:
@@ -63,17 +63,19 @@ def _show(found: Findings) -> None:
         console = Console(highlight=False, width=_WIDTH)
     console.print(f"\n[bold]Ready {found.ready_s:.1f} s after kubectl apply[/]")
     console.print(escape(found.nodes), soft_wrap=True)
-    table = Table(title="Who reaches whom, and which pod the Service chose", title_justify="left")
+    table = Table(
+        title="Connectivity, and the backend that the Service chose", title_justify="left"
+    )
     for heading in ("from", *(f"pod on {node}" for node in found.servers.addresses), "Service"):
         table.add_column(heading)
-    for answers in found.answers:
-        served = answers.by_address[found.servers.service]
+    for responses in found.responses:
+        served = responses.by_address[found.servers.service]
         cells = (
-            "ok" if answers.by_address[address] == node else "[bold red]failed[/]"
+            "ok" if responses.by_address[address] == node else "[bold red]failed[/]"
             for node, address in found.servers.addresses.items()
         )
         chosen = served if served in found.servers.addresses else "[bold red]failed[/]"
-        table.add_row(answers.asker, *cells, chosen)
+        table.add_row(responses.client, *cells, chosen)
     addresses = (f"{found.servers.addresses[node]}" for node in found.servers.addresses)
     table.add_section()
     table.add_row("address", *addresses, found.servers.service)
@@ -88,7 +90,9 @@ async def _until_signal() -> int:
     if found is None:
         return 128 + ended.signal
     _show(found)
-    wrong = [line for answers in found.answers for line in web.missing(found.servers, answers)]
+    wrong = [
+        line for responses in found.responses for line in web.missing(found.servers, responses)
+    ]
     for line in wrong:
         print(f"demo-kubernetes: {line}", file=sys.stderr)
     return 1 if wrong else 0

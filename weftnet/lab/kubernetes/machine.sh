@@ -3,7 +3,7 @@
 # of its control group.
 #
 # /etc, /opt, /usr/lib and /var show this machine's files, but changes go to a tmpfs that ends with the
-# lab. Folders that have to be empty are on a tmpfs as well. /run is the host's folder in the lab's /run.
+# lab. Directories that have to be empty are on a tmpfs as well. /run is the host's directory in the lab's /run.
 set -euo pipefail
 name=$1 group=$2
 disk=/run/$name/disk

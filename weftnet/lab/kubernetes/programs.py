@@ -1,4 +1,4 @@
-"""The places of Kubernetes' programs, and a check of everything that the cluster needs."""
+"""The paths of Kubernetes' programs, and a check of everything that the cluster needs."""
 
 from __future__ import annotations
 

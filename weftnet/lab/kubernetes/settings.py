@@ -16,7 +16,7 @@ from typing import Any, Final
 SERVICES: Final = "10.96.0.0/16"
 #: The address range of Weftnet, by which kube-proxy recognises pods.
 PODS: Final = "10.32.0.0/12"
-#: The Service that pods ask for names. The cluster comes without a server behind it.
+#: The cluster DNS Service. The cluster comes without a server behind it.
 DNS: Final = "10.96.0.10"
 API_PORT: Final = 6443
 PAUSE_IMAGE: Final = "localhost/pause:1"

@@ -1,4 +1,4 @@
-"""Steady traffic between the pods of all nodes, and the longest silence in it."""
+"""Steady traffic between the pods of all nodes, and its longest outage."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from weftnet.lab.kubernetes.web import Web
 from weftnet.lab.process import CommandError, Process
 
 _LONGEST_S: Final = "1800"
-_ANSWER: Final = re.compile(r"^\[([\d.]+)\] \d+ bytes .* icmp_seq=(\d+)", re.MULTILINE)
+_REPLY: Final = re.compile(r"^\[([\d.]+)\] \d+ bytes .* icmp_seq=(\d+)", re.MULTILINE)
 _START_S: Final = 30.0
 
 
 class Silence(msgspec.Struct):
-    """The longest time for which a pod got no answer, and the pings of all pods that were lost."""
+    """The longest time without a ping reply for any pod, and the total of lost pings."""
 
     longest_s: float = 0.0
     lost: int = 0
 
     def add(self, output: str, end_s: float) -> None:
-        """Take in the output of a ``ping -D`` that ran until the time ``end_s``."""
-        answers = _ANSWER.findall(output)
-        times = [*(float(at) for at, _ in answers), end_s]
+        """Add the output of a ``ping -D`` that ran until the time ``end_s``."""
+        replies = _REPLY.findall(output)
+        times = [*(float(at) for at, _ in replies), end_s]
         self.longest_s = max(self.longest_s, *(b - a for a, b in itertools.pairwise(times)))
-        numbers = {int(number) for _, number in answers}
+        numbers = {int(number) for _, number in replies}
         self.lost += max(numbers) - min(numbers) + 1 - len(numbers)
 
 

@@ -14,24 +14,24 @@ from weftnet.lab.kubernetes.node import KubeNode
 
 MANIFEST: Final = Path(__file__).with_name("web.yaml")
 _READY_TIMEOUT_S: Final = 120
-_ASK_TIMEOUT_S: Final = 60.0
-#: Program that prints the answer or error of each address, as a JSON object, in pods and on hosts.
-_ASK: Final = """
+_PROBE_TIMEOUT_S: Final = 60.0
+#: Program that runs in pods and on hosts, and prints each address's response or error as JSON.
+_PROBE: Final = """
 import json, sys, urllib.request
-def ask(address):
+def get(address):
     try:
-        with urllib.request.urlopen(f"http://{address}/", timeout=5) as answer:
-            return answer.read().decode().strip()
+        with urllib.request.urlopen(f"http://{address}/", timeout=5) as response:
+            return response.read().decode().strip()
     except OSError as err:
         return f"failed: {err}"
-print(json.dumps({address: ask(address) for address in sys.argv[1:]}))
+print(json.dumps({address: get(address) for address in sys.argv[1:]}))
 """
 
 
-class Answers(msgspec.Struct, frozen=True):
-    """The answers to ``asker``, a pod or a node: by address, the node that served it."""
+class Responses(msgspec.Struct, frozen=True):
+    """The responses to ``client``, a pod or a node: for each address, the node that served it."""
 
-    asker: str
+    client: str
     by_address: dict[str, str]
 
 
@@ -65,49 +65,49 @@ async def start(cluster: Cluster) -> Web:
     )
 
 
-async def ask_from_pod(cluster: Cluster, web: Web, node: str) -> Answers:
-    """Ask all pods and the Service from the pod on ``node``.
+async def probe_from_pod(cluster: Cluster, web: Web, node: str) -> Responses:
+    """Send a request to all pods and the Service from the pod on ``node``.
 
     Raises:
         CommandError: the command cannot run in the pod.
     """
-    command = ("exec", web.pods[node], "--", "python3", "-c", _ASK)
-    said = await cluster.kubectl(*command, *_targets(web), timeout_s=_ASK_TIMEOUT_S)
-    return Answers(f"pod on {node}", json.loads(said))
+    command = ("exec", web.pods[node], "--", "python3", "-c", _PROBE)
+    output = await cluster.kubectl(*command, *_targets(web), timeout_s=_PROBE_TIMEOUT_S)
+    return Responses(f"pod on {node}", json.loads(output))
 
 
-async def ask_from_node(node: KubeNode, web: Web) -> Answers:
-    """Ask all pods and the Service from a process of the node itself.
+async def probe_from_node(node: KubeNode, web: Web) -> Responses:
+    """Send a request to all pods and the Service from a process of the node itself.
 
     Raises:
         CommandError: the command cannot run on the node.
     """
-    argv = (sys.executable, "-c", _ASK, *_targets(web))
-    done = await node.host.run(*argv, timeout_s=_ASK_TIMEOUT_S)
-    return Answers(f"node {node.name}", json.loads(done.stdout))
+    argv = (sys.executable, "-c", _PROBE, *_targets(web))
+    done = await node.host.run(*argv, timeout_s=_PROBE_TIMEOUT_S)
+    return Responses(f"node {node.name}", json.loads(done.stdout))
 
 
-async def ask_everywhere(cluster: Cluster, web: Web) -> list[Answers]:
-    """Return the answers that every pod and every node gets.
+async def ask_everywhere(cluster: Cluster, web: Web) -> list[Responses]:
+    """Return the responses that every pod and every node gets.
 
     Raises:
         CommandError: the command cannot run in a pod or on a node.
     """
     names = [node.name for node in cluster.nodes]
-    from_pods = [await ask_from_pod(cluster, web, name) for name in names]
-    return from_pods + [await ask_from_node(node, web) for node in cluster.nodes]
+    from_pods = [await probe_from_pod(cluster, web, name) for name in names]
+    return from_pods + [await probe_from_node(node, web) for node in cluster.nodes]
 
 
-def missing(web: Web, answers: Answers) -> list[str]:
-    """Return a sentence for each wrong or missing answer."""
+def missing(web: Web, responses: Responses) -> list[str]:
+    """Return a sentence for each wrong or missing response."""
     wrong = [
-        f"{answers.asker} → pod on {node} ({address}): {answers.by_address[address]}"
+        f"{responses.client} → pod on {node} ({address}): {responses.by_address[address]}"
         for node, address in web.addresses.items()
-        if answers.by_address[address] != node
+        if responses.by_address[address] != node
     ]
-    served = answers.by_address[web.service]
+    served = responses.by_address[web.service]
     if served not in web.addresses:
-        wrong.append(f"{answers.asker} → Service ({web.service}): {served}")
+        wrong.append(f"{responses.client} → Service ({web.service}): {served}")
     return wrong
 
 

@@ -1,4 +1,4 @@
-# A pod on every node that answers with the node's name, and a Service for all pods.
+# A pod on every node that responds with the node's name, and a Service for all pods.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
