@@ -38,9 +38,9 @@ WEAVES = {
 
 @pytest.fixture
 def plugins(tmp_path: Path) -> Path:
-    folder = tmp_path / "opt" / "bin"
-    install_plugins(folder, "1.0", Installed())
-    return folder
+    directory = tmp_path / "opt" / "bin"
+    install_plugins(directory, "1.0", Installed())
+    return directory
 
 
 def test_executable_and_names(plugins: Path) -> None:
@@ -106,11 +106,11 @@ def test_directories(tmp_path: Path) -> None:
 def test_executable_is_not_written_through_a_link(tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("precious")
-    folder = tmp_path / "bin"
-    folder.mkdir()
-    (folder / "weft-plugin-1.0").symlink_to(victim)
+    directory = tmp_path / "bin"
+    directory.mkdir()
+    (directory / "weft-plugin-1.0").symlink_to(victim)
     with pytest.raises(ConfigError, match="symbolic link"):
-        install_plugins(folder, "1.0", Installed())
+        install_plugins(directory, "1.0", Installed())
     assert victim.read_text() == "precious"
 
 
@@ -201,13 +201,13 @@ def test_a_users_conflist_stays(tmp_path: Path, users: str) -> None:
 def test_conflist_that_is_a_link(tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text(json.dumps(WEAVES))
-    folder = tmp_path / "net.d"
-    folder.mkdir()
-    (folder / CONFLIST).symlink_to(victim)
+    directory = tmp_path / "net.d"
+    directory.mkdir()
+    (directory / CONFLIST).symlink_to(victim)
     with pytest.raises(ConfigError, match="symbolic link"):
-        write_conflist(folder, conflist(Wishes(), None), Installed())
+        write_conflist(directory, conflist(Wishes(), None), Installed())
     with pytest.raises(ConfigError, match="symbolic link"):
-        uninstall(folder, folder, Installed())
+        uninstall(directory, directory, Installed())
     assert json.loads(victim.read_text()) == WEAVES
 
 

@@ -129,10 +129,10 @@ class Node:
 
 @asynccontextmanager
 async def running(
-    folder: Path, *, init: str = "consensus=1", ipam: bool = True
+    directory: Path, *, init: str = "consensus=1", ipam: bool = True
 ) -> AsyncIterator[Node]:
-    """Start a node on the state file in ``folder``; at the end it stops as if it were killed."""
-    with StateStore.open(str(folder / "weft-")) as state, closing(Attacher()) as attacher:
+    """Start a node on the state file in ``directory``; at the end it stops as if it were killed."""
+    with StateStore.open(str(directory / "weft-")) as state, closing(Attacher()) as attacher:
         store = AttachmentStore(state)
         found = prepare(store, attacher, "weave")
         service: IpamService | None = None
@@ -147,7 +147,7 @@ async def running(
             service = IpamService(options, IpamStore(state), found.holdings(), is_gateway=is_used)
             service.allocator.set_targets(0, 0.0)
         addresses = None if service is None else IpamAddresses(service)
-        records = AddressRecords(folder)
+        records = AddressRecords(directory)
         others = Leftovers(records, state, HostFiles())
         containers = Upkeep(Attachments(store, attacher, addresses, others), found, state, "weave")
         async with anyio.create_task_group() as tasks:

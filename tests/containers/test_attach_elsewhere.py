@@ -56,12 +56,12 @@ def test_a_node_that_sees_the_host_elsewhere(tmp_path: Path) -> None:
 class Contained(Daemon):
     """The daemon with a /proc of its own processes only; the host's is mounted beside it."""
 
-    def __init__(self, folder: Path) -> None:
-        self._root, self._proc = folder / "host", folder / "hostproc"
+    def __init__(self, directory: Path) -> None:
+        self._root, self._proc = directory / "host", directory / "hostproc"
         for path in (self._root, self._proc):
             path.mkdir()
         where = ("--host-root", str(self._root), "--proc-path", str(self._proc))
-        super().__init__(folder, *ALLOCATE, *where)
+        super().__init__(directory, *ALLOCATE, *where)
 
     def close(self) -> None:
         self.process.kill()  # unshare takes no other signal; the daemon gets SIGTERM of it

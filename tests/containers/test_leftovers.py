@@ -32,14 +32,14 @@ def boot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], obj
     return path.write_text
 
 
-def given(folder: Path) -> dict[str, str]:
-    """Address → container, in host-local's folder."""
-    with HostLocalStore.open(folder) as store:
+def given(directory: Path) -> dict[str, str]:
+    """Address → container, in host-local's directory."""
+    with HostLocalStore.open(directory) as store:
         return {address: container for address, container, _ in store.records()}
 
 
-def give(folder: Path, container: str, address: str) -> None:
-    with HostLocalStore.open(folder) as store:
+def give(directory: Path, container: str, address: str) -> None:
+    with HostLocalStore.open(directory) as store:
         assert store.reserve(container, "eth0", ip_address(address), 0)
 
 
@@ -47,9 +47,9 @@ def give(folder: Path, container: str, address: str) -> None:
 async def test_host_local_addresses_of_containers_that_are_gone(
     tmp_path: Path, boot: Callable[[str], object]
 ) -> None:
-    folder = tmp_path / "networks" / "local"
+    directory = tmp_path / "networks" / "local"
     for number in (2, 3, 4):
-        give(folder, f"c{number}", f"10.99.5.{number}")
+        give(directory, f"c{number}", f"10.99.5.{number}")
     with new_netns() as stays:
         async with running(tmp_path) as node:
             with new_netns() as goes:
@@ -70,7 +70,7 @@ async def test_host_local_addresses_of_containers_that_are_gone(
         async with running(tmp_path) as node:
             assert [record.container for record in node.attachments.registry.records] == ["c2"]
             # c4 is none of the node's
-            assert given(folder) == {"10.99.5.2": "c2", "10.99.5.4": "c4"}
+            assert given(directory) == {"10.99.5.2": "c2", "10.99.5.4": "c4"}
             await node.clean()
 
 
@@ -82,25 +82,25 @@ def attachment_gone(node: Node, link: str) -> bool:
 async def test_an_unusable_directory_is_retried(
     tmp_path: Path, boot: Callable[[str], object]
 ) -> None:
-    folder = tmp_path / "networks" / "local"
+    directory = tmp_path / "networks" / "local"
     async with running(tmp_path) as node:
         with new_netns() as one:
             address = (interface("10.99.5.2/24"),)
             request = AttachRequest("c1", one, fixed=address, network="local", memo=MEMO)
             made = await node.attachments.attach(request)
         await until(lambda: attachment_gone(node, made.host_ifname))
-    give(folder, "c1", "10.99.5.2")
-    broken = folder / "lock"
+    give(directory, "c1", "10.99.5.2")
+    broken = directory / "lock"
     broken.unlink()
     broken.mkdir()
     async with running(tmp_path) as node:
         assert node.attachments.registry.records == []
         assert len(node.store.load()) == 1
     broken.rmdir()
-    (folder / "10.99.5.2").write_text("c1\r\nethwe")
+    (directory / "10.99.5.2").write_text("c1\r\nethwe")
     async with running(tmp_path) as node:
         assert node.store.load() == []
-    assert given(folder) == {}
+    assert given(directory) == {}
 
 
 @on_a_host
@@ -132,36 +132,40 @@ async def test_a_reboot_ends_the_containers_of_other_plugins(
 async def test_a_reboot_frees_host_local_addresses_of_other_plugins(
     tmp_path: Path, boot: Callable[[str], object]
 ) -> None:
-    """Also those in a folder of the configuration's own, and where nothing is allocated."""
-    folder = tmp_path / "elsewhere" / "local"
+    """Also those in a directory of the configuration's own, and where nothing is allocated."""
+    directory = tmp_path / "elsewhere" / "local"
     records = AddressRecords(tmp_path).lent
 
     def lend(number: int, in_boot: str) -> None:
         name = f"c{number}"
-        give(folder, name, f"10.99.5.{number}")
+        give(directory, name, f"10.99.5.{number}")
         records.put(
             LentRecord(
-                container=name, ifname="eth0", network="local", directory=str(folder), boot=in_boot
+                container=name,
+                ifname="eth0",
+                network="local",
+                directory=str(directory),
+                boot=in_boot,
             )
         )
 
     lend(2, "first")
     lend(3, "first")
     async with running(tmp_path, ipam=False):
-        assert set(given(folder).values()) == {"c2", "c3"}
+        assert set(given(directory).values()) == {"c2", "c3"}
     boot("second")
     lend(4, "second")
     for _ in range(2):  # those of this boot stay, however often the node is started
         async with running(tmp_path, ipam=False):
-            assert given(folder) == {"10.99.5.4": "c4"}
+            assert given(directory) == {"10.99.5.4": "c4"}
     assert [one.container for one in AddressRecords(tmp_path).lent.of_network("local")] == ["c4"]
 
 
 @on_a_host
 async def test_a_configured_data_directory(tmp_path: Path, boot: Callable[[str], object]) -> None:
-    folder = tmp_path / "elsewhere" / "local"
-    give(folder, "c1", "10.99.5.2")
-    memo = f'{{"ipam_type":"host-local","folder":"{folder}"}}'
+    directory = tmp_path / "elsewhere" / "local"
+    give(directory, "c1", "10.99.5.2")
+    memo = f'{{"ipam_type":"host-local","folder":"{directory}"}}'
     async with running(tmp_path) as node:
         with new_netns() as one:
             address = (interface("10.99.5.2/24"),)
@@ -171,4 +175,4 @@ async def test_a_configured_data_directory(tmp_path: Path, boot: Callable[[str],
             made = await node.attachments.attach(request)
         await until(lambda: attachment_gone(node, made.host_ifname))
     async with running(tmp_path) as node:
-        assert given(folder) == {}
+        assert given(directory) == {}

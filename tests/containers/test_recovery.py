@@ -77,8 +77,8 @@ async def test_a_port_renamed_while_down_keeps_its_container(tmp_path: Path) -> 
             await node.clean()
 
 
-def lose(folder: Path) -> None:
-    for file in folder.glob("weft-data.db*"):
+def lose(directory: Path) -> None:
+    for file in directory.glob("weft-data.db*"):
         file.unlink()
 
 

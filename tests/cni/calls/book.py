@@ -1,8 +1,8 @@
-"""Address allocation in one process: :class:`weftnet.ipam.addresses.Addresses`, with tricks.
+"""Address allocation in one process: :class:`weftnet.ipam.addresses.Addresses`, with faults.
 
-Files in the folder are the tricks: with ``wait`` allocation waits, with ``refuse`` nothing can be
-given back, with ``forget`` nobody has anything. The whole book is in ``book.json``, so that a
-restarted process goes on with it.
+Files in the directory inject faults: with ``wait`` allocation waits, with ``refuse`` releases fail,
+with ``forget`` lookups find nothing. A restarted process reads the allocations from
+``book.json``.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from weftnet.base.errors import (
 class Book:
     """Every method as in the protocol."""
 
-    def __init__(self, folder: Path, universe: str, default: str) -> None:
-        self._directory = folder
+    def __init__(self, directory: Path, universe: str, default: str) -> None:
+        self._directory = directory
         self.universe = IPv4Network(universe)
         self.default_subnet = IPv4Network(default)
         self._given: dict[str, list[IPv4Interface]] = {}
-        if (folder / "book.json").exists():
-            stored = json.loads((folder / "book.json").read_text())
+        if (directory / "book.json").exists():
+            stored = json.loads((directory / "book.json").read_text())
             self._given = {key: [IPv4Interface(one) for one in ips] for key, ips in stored.items()}
 
     async def allocate(

@@ -14,9 +14,9 @@ _counter = 0
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """Start the node that all tests of this folder use."""
-    folder: Path = tmp_path_factory.mktemp("node")
-    with running(folder) as node:
+    """Start the node that all tests of this directory use."""
+    directory: Path = tmp_path_factory.mktemp("node")
+    with running(directory) as node:
         yield node
 
 

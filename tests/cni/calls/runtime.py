@@ -119,13 +119,13 @@ def inside(netns: str, *argv: str, check: bool = True) -> str:
 class Node:
     """The service in a namespace of its own with a bridge, and the executables that reach it."""
 
-    def __init__(self, folder: Path, *ranges: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *ranges: str) -> None:
+        self.folder = directory
         self._ranges = ranges
         self.process: subprocess.Popen[str] | None = None
-        self._stderr = (folder / "stderr").open("w+")
+        self._stderr = (directory / "stderr").open("w+")
         self.host = Pod("host")
-        self.bins = folder / "bin"
+        self.bins = directory / "bin"
         self.bins.mkdir()
         shutil.copy(STUB, self.bins / "weft-cni")
         for name in NAMES:
@@ -194,8 +194,8 @@ class Node:
 
     def records(self) -> list[str]:
         """Return the names of all address records, and the containers of all attachments."""
-        folder = self.folder / "state" / "cni"
-        found = sorted(path.name for path in folder.iterdir()) if folder.exists() else []
+        directory = self.folder / "state" / "cni"
+        found = sorted(path.name for path in directory.iterdir()) if directory.exists() else []
         return found + [str(row["container"]) for row in self.attachments()]
 
     def attachments(self) -> list[dict[str, Any]]:
@@ -253,7 +253,7 @@ class Node:
     def audit(self) -> None:
         """Nothing of any container is left."""
         assert self.host_links() == []
-        # tests of host-local alone leave their folders to pytest
+        # tests of host-local alone leave their directories to pytest
         spared = ("weave-expose", ".lent")
         assert [name for name in self.records() if not any(one in name for one in spared)] == []
         assert [one for one in self.book() if not one.startswith("weave:expose")] == []
@@ -298,9 +298,9 @@ def run_plugin(
 
 
 @contextlib.contextmanager
-def running(folder: Path, *ranges: str, address: str = "") -> Iterator[Node]:
+def running(directory: Path, *ranges: str, address: str = "") -> Iterator[Node]:
     """Start a node with its bridge and its service."""
-    with Node(folder, *ranges) as node:
+    with Node(directory, *ranges) as node:
         node.bridge(address=address)
         node.start()
         yield node

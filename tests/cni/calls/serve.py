@@ -1,7 +1,7 @@
 """A node's CNI service as a process in its own network namespace: ``FOLDER [UNIVERSE [DEFAULT]]``.
 
-Prints a line when it serves. ``not-ready`` in the folder is the problem for STATUS. While there is
-a file ``hang`` the disk hangs.
+Prints a line when it serves. ``not-ready`` in the directory is the problem for STATUS. While there
+is a file ``hang`` the disk hangs.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from weftnet.state.store import StateStore
 class Disk(AttachmentStore):
     """The records on a disk that may hang."""
 
-    def __init__(self, state: StateStore, folder: Path) -> None:
+    def __init__(self, state: StateStore, directory: Path) -> None:
         super().__init__(state)
-        self._hang = folder / "hang"
+        self._hang = directory / "hang"
 
     def put(self, record: Attachment) -> None:
         while self._hang.exists():
@@ -41,20 +41,20 @@ class Disk(AttachmentStore):
         super().put(record)
 
 
-async def main(folder: Path, universe: str, default: str) -> None:
+async def main(directory: Path, universe: str, default: str) -> None:
     def readiness() -> Problem | None:
         with contextlib.suppress(FileNotFoundError):
-            return Problem(Code.UNAVAILABLE, (folder / "not-ready").read_text().strip(), True)
+            return Problem(Code.UNAVAILABLE, (directory / "not-ready").read_text().strip(), True)
         return None
 
-    book = Book(folder, universe, default)
+    book = Book(directory, universe, default)
     with contextlib.ExitStack() as held:
-        state = held.enter_context(StateStore.open(f"{folder}/weft-"))
-        store = Disk(state, folder)
+        state = held.enter_context(StateStore.open(f"{directory}/weft-"))
+        store = Disk(state, directory)
         attacher = Attacher()
         held.callback(attacher.close)
         found = prepare(store, attacher, "weave")
-        settings = CniSettings(folder / "cni.sock", folder / "state")
+        settings = CniSettings(directory / "cni.sock", directory / "state")
         records = AddressRecords(settings.state)
         others = Leftovers(records, state, HostFiles())
         attachments = Attachments(store, attacher, book, others)

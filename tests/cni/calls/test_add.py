@@ -533,7 +533,7 @@ def test_a_killed_add_leaves_nothing_behind_del(node: Node, pod: Pod) -> None:
 
 def test_no_descriptor_stays_open(node: Node, pod: Pod) -> None:
     assert node.process is not None
-    folder = Path(f"/proc/{node.process.pid}/fd")
+    directory = Path(f"/proc/{node.process.pid}/fd")
 
     def cycle() -> None:
         node.call("ADD", None, pod).result  # noqa: B018
@@ -541,7 +541,7 @@ def test_no_descriptor_stays_open(node: Node, pod: Pod) -> None:
         node.call("DEL", None, pod).nothing()
 
     cycle()
-    before = len(list(folder.iterdir()))
+    before = len(list(directory.iterdir()))
     for _ in range(10):
         cycle()
-    until(lambda: len(list(folder.iterdir())) <= before + 2, "descriptors closed")
+    until(lambda: len(list(directory.iterdir())) <= before + 2, "descriptors closed")

@@ -19,12 +19,12 @@ pytestmark = pytest.mark.netns
 
 #: Records how it was called, and prints the response from its directory.
 RECORDER = """#!/bin/sh
-folder=$(dirname "$0")
-echo "$CNI_COMMAND $CNI_CONTAINERID $CNI_IFNAME ${CNI_ARGS-none} ${SECRET-none}" >> "$folder/calls"
-cat > "$folder/stdin"
+dir=$(dirname "$0")
+echo "$CNI_COMMAND $CNI_CONTAINERID $CNI_IFNAME ${CNI_ARGS-none} ${SECRET-none}" >> "$dir/calls"
+cat > "$dir/stdin"
 echo "a word of the plugin" >&2
-cat "$folder/answer.$CNI_COMMAND" 2>/dev/null
-exit "$(cat "$folder/status.$CNI_COMMAND" 2>/dev/null || echo 0)"
+cat "$dir/answer.$CNI_COMMAND" 2>/dev/null
+exit "$(cat "$dir/status.$CNI_COMMAND" 2>/dev/null || echo 0)"
 """
 ADDRESS = {"cniVersion": "1.0.0", "ips": [{"address": "10.50.0.5/24", "gateway": "10.50.0.1"}]}
 
@@ -32,18 +32,18 @@ ADDRESS = {"cniVersion": "1.0.0", "ips": [{"address": "10.50.0.5/24", "gateway":
 class Recorder:
     """An IPAM plugin called ``recorder`` whose responses the test chooses."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        (folder / "recorder").write_text(RECORDER)
-        (folder / "recorder").chmod(0o755)
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        (directory / "recorder").write_text(RECORDER)
+        (directory / "recorder").chmod(0o755)
 
     def answer(self, command: str, shape: Any, status: int = 0) -> None:
         text = shape if isinstance(shape, str) else json.dumps(shape)
-        (self.folder / f"answer.{command}").write_text(text)
-        (self.folder / f"status.{command}").write_text(str(status))
+        (self.directory / f"answer.{command}").write_text(text)
+        (self.directory / f"status.{command}").write_text(str(status))
 
     def calls(self) -> list[str]:
-        path = self.folder / "calls"
+        path = self.directory / "calls"
         return path.read_text().splitlines() if path.exists() else []
 
 
@@ -62,12 +62,12 @@ def config(node: Node) -> Iterator[dict[str, Any]]:
 
 
 def test_add_and_del(node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]) -> None:
-    path = f"/nowhere:{recorder.folder}:{REFERENCE}"
+    path = f"/nowhere:{recorder.directory}:{REFERENCE}"
     outcome = node.call("ADD", config, pod, path=path, CNI_ARGS="A=b", SECRET="no")
     assert outcome.result["ips"][0]["address"] == "10.50.0.5/24"
     assert "a word of the plugin" in outcome.stderr
     assert pod.addresses() == ["10.50.0.5/24"]
-    assert json.loads((recorder.folder / "stdin").read_bytes()) == config
+    assert json.loads((recorder.directory / "stdin").read_bytes()) == config
     node.call("CHECK", {**config, "prevResult": outcome.result}, pod, path=path).nothing()
     node.call("DEL", config, pod, path=path).nothing()
     assert recorder.calls() == [
@@ -84,7 +84,7 @@ def test_no_address(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any], answer: Any
 ) -> None:
     recorder.answer("ADD", answer)
-    error = node.call("ADD", config, pod, path=str(recorder.folder)).error
+    error = node.call("ADD", config, pod, path=str(recorder.directory)).error
     assert error["msg"] == "IPAM plugin failed to allocate IP address"
     assert [line.split()[0] for line in recorder.calls()] == ["ADD", "DEL"]
 
@@ -93,7 +93,7 @@ def test_its_error_is_passed_up(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
     recorder.answer("ADD", {"cniVersion": "1.0.0", "code": 123, "msg": "no", "details": "why"}, 1)
-    error = node.call("ADD", config, pod, path=str(recorder.folder)).error
+    error = node.call("ADD", config, pod, path=str(recorder.directory)).error
     assert (error["code"], error["msg"], error["details"]) == (123, "no", "why")
     assert [line.split()[0] for line in recorder.calls()] == ["ADD", "DEL"]
     assert pod.links() == {"lo"}
@@ -103,7 +103,7 @@ def test_a_plugin_fails_without_output(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
     recorder.answer("ADD", "", 3)
-    error = node.call("ADD", config, pod, path=str(recorder.folder)).error
+    error = node.call("ADD", config, pod, path=str(recorder.directory)).error
     assert "status 3" in error["msg"]
     assert error["details"] == "a word of the plugin"
 
@@ -111,7 +111,7 @@ def test_a_plugin_fails_without_output(
 def test_its_errors_of_del_are_passed_up(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
-    path = str(recorder.folder)
+    path = str(recorder.directory)
     node.call("ADD", config, pod, path=path).result  # noqa: B018
     recorder.answer("DEL", {"cniVersion": "1.0.0", "code": 99, "msg": "not now"}, 1)
     assert node.call("DEL", config, pod, path=path).code == 99
@@ -122,7 +122,7 @@ def test_its_errors_of_del_are_passed_up(
 def test_failing_attachment_calls_its_del(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
-    error = node.call("ADD", {**config, "mtu": 9000}, pod, path=str(recorder.folder)).error
+    error = node.call("ADD", {**config, "mtu": 9000}, pod, path=str(recorder.directory)).error
     assert error["code"] == 7
     assert [line.split()[0] for line in recorder.calls()] == ["ADD", "DEL"]
 
@@ -140,7 +140,7 @@ def test_an_ipam_result_with_interfaces_is_refused(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
     recorder.answer("ADD", {**ADDRESS, "interfaces": [{"name": "eth0"}]})
-    assert node.call("ADD", config, pod, path=str(recorder.folder)).code == 100
+    assert node.call("ADD", config, pod, path=str(recorder.directory)).code == 100
 
 
 def test_result_of_an_old_plugin(
@@ -148,17 +148,17 @@ def test_result_of_an_old_plugin(
 ) -> None:
     old = {**config, "cniVersion": "0.2.0"}
     recorder.answer("ADD", {"ip4": {"ip": "10.50.0.9/24", "routes": [{"dst": "10.60.0.0/16"}]}})
-    result = node.call("ADD", old, pod, path=str(recorder.folder)).result
+    result = node.call("ADD", old, pod, path=str(recorder.directory)).result
     check_result(result, "0.2.0")
     assert pod.addresses() == ["10.50.0.9/24"]
     assert "10.60.0.0/16" in pod.routes()
-    node.call("DEL", old, pod, path=str(recorder.folder)).nothing()
+    node.call("DEL", old, pod, path=str(recorder.directory)).nothing()
 
 
 def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder: Recorder) -> None:
     node.bridge("fresh")
     config = node.config(name="fresh", bridge="fresh", ipam={"type": "recorder"})
-    path = str(recorder.folder)
+    path = str(recorder.directory)
     try:
         result = node.call("ADD", config, pod, path=path, CNI_ARGS="IP=10.50.0.5").result
         assert result["routes"] == [{"dst": "0.0.0.0/0", "gw": "10.50.0.5"}]
@@ -168,7 +168,7 @@ def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder:
         ]
         valid = {"cni.dev/valid-attachments": [{"containerID": pod.container, "ifname": "eth0"}]}
         node.call("GC", {**config, "cniVersion": "1.1.0", **valid}, path=path).nothing()
-        told = json.loads((recorder.folder / "stdin").read_bytes())["cni.dev/valid-attachments"]
+        told = json.loads((recorder.directory / "stdin").read_bytes())["cni.dev/valid-attachments"]
         assert {"containerID": "weave-expose", "ifname": "eth0"} in told
         node.call("DEL", config, pod, path=path).nothing()
     finally:
@@ -179,9 +179,9 @@ def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder:
 
 def test_status_is_delegated(node: Node, recorder: Recorder, config: dict[str, Any]) -> None:
     newest = {**config, "cniVersion": "1.1.0"}
-    node.call("STATUS", newest, path=str(recorder.folder)).nothing()
+    node.call("STATUS", newest, path=str(recorder.directory)).nothing()
     recorder.answer("STATUS", {"cniVersion": "1.1.0", "code": 50, "msg": "full"}, 1)
-    assert node.call("STATUS", newest, path=str(recorder.folder)).code == 50
+    assert node.call("STATUS", newest, path=str(recorder.directory)).code == 50
 
 
 # --- weave-ipam behind the reference's bridge plugin ---------------------------------------------

@@ -17,18 +17,18 @@ pytestmark = pytest.mark.netns
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[Path]:
     """Mount a disk of 2 MB."""
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "weft-test", folder], check=True)
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "weft-test", directory], check=True)
     try:
-        yield folder
+        yield directory
     finally:
-        subprocess.run(["umount", folder], check=True)
+        subprocess.run(["umount", directory], check=True)
 
 
-def fill(folder: Path) -> Path:
+def fill(directory: Path) -> Path:
     """Take what is left."""
-    path = folder / "filler"
+    path = directory / "filler"
     with path.open("wb", buffering=0) as file:
         try:
             while file.write(b"\0" * 4096):

@@ -26,19 +26,19 @@ Config = Callable[..., dict[str, Any]]
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    """Return the data folder of host-local for this test."""
+def directory(tmp_path: Path) -> Path:
+    """Return the data directory of host-local for this test."""
     return tmp_path / "networks"
 
 
 @pytest.fixture
-def config(node: Node, folder: Path) -> Config:
+def config(node: Node, directory: Path) -> Config:
     """Return a function that makes a configuration of host-local from its ``ipam`` keys."""
 
     def make(top: dict[str, Any] | None = None, **ipam: Any) -> dict[str, Any]:
         keys = ipam or {"subnet": SUBNET}
         return node.config(
-            ipam={"type": "host-local", "dataDir": str(folder), **keys}, **(top or {})
+            ipam={"type": "host-local", "dataDir": str(directory), **keys}, **(top or {})
         )
 
     return make
@@ -144,12 +144,12 @@ def test_requested_address(node: Node, pod: Pod, config: Config, plugin: str, as
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
 @pytest.mark.parametrize("address", ["10.60.0.1", "10.99.0.1", "10.60.0.2"])
 def test_invalid_requested_address(
-    node: Node, pod: Pod, config: Config, plugin: str, address: str, folder: Path
+    node: Node, pod: Pod, config: Config, plugin: str, address: str, directory: Path
 ) -> None:
     other = node.pod("holder")
     node.call("ADD", config(), other, plugin=plugin).result  # noqa: B018
     node.call("ADD", config(), pod, plugin=plugin, CNI_ARGS=f"IP={address}").error  # noqa: B018
-    assert {path.name for path in (folder / "weave").iterdir()} == {
+    assert {path.name for path in (directory / "weave").iterdir()} == {
         "10.60.0.2",
         "last_reserved_ip.0",
         "lock",
@@ -194,9 +194,9 @@ def test_two_of_a_family_need_a_version(
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
-def test_files(node: Node, pod: Pod, config: Config, plugin: str, folder: Path) -> None:
+def test_files(node: Node, pod: Pod, config: Config, plugin: str, directory: Path) -> None:
     node.call("ADD", config(), pod, plugin=plugin).result  # noqa: B018
-    network = folder / "weave"
+    network = directory / "weave"
     assert network.stat().st_mode & 0o777 == 0o755
     held = network / "10.60.0.2"
     assert held.read_bytes() == f"{pod.container}\r\neth0".encode()
@@ -211,7 +211,7 @@ def test_files(node: Node, pod: Pod, config: Config, plugin: str, folder: Path) 
 
 @pytest.mark.parametrize(("first", "second"), [(OURS, THEIRS), (THEIRS, OURS)])
 def test_files_are_compatible_with_the_reference_plugin(
-    node: Node, config: Config, folder: Path, first: str, second: str
+    node: Node, config: Config, directory: Path, first: str, second: str
 ) -> None:
     given = config(
         subnet="10.60.0.0/29", ranges=[[{"subnet": "10.61.0.0/29"}], [{"subnet": "fd00:60::/64"}]]
@@ -236,7 +236,7 @@ def test_files_are_compatible_with_the_reference_plugin(
     node.call("DEL", given, late, plugin=first).nothing()
     for one in pods[2:]:
         node.call("DEL", given, one, plugin=second).nothing()
-    left = {path.name for path in (folder / "weave").iterdir()}
+    left = {path.name for path in (directory / "weave").iterdir()}
     assert left == {"lock", "last_reserved_ip.0", "last_reserved_ip.1", "last_reserved_ip.2"}
 
 
@@ -251,8 +251,8 @@ def test_allocation_order_matches_the_reference_plugin(
     ]
     seen: dict[str, list[Any]] = {}
     for plugin in (OURS, THEIRS):
-        folder = str(tmp_path / plugin)
-        given = config(ranges=ranges, dataDir=folder)
+        directory = str(tmp_path / plugin)
+        given = config(ranges=ranges, dataDir=directory)
         chosen: list[Any] = []
         pods = [node.pod(f"walk{number}") for number in range(6)]
         for step in (0, 1, "-0", 2, 3, "-1", 4, 0, 5):
@@ -292,14 +292,14 @@ def test_twice_is_refused(node: Node, pod: Pod, config: Config, plugin: str) -> 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
 def test_old_files_with_the_id_alone(
-    node: Node, pod: Pod, config: Config, plugin: str, folder: Path
+    node: Node, pod: Pod, config: Config, plugin: str, directory: Path
 ) -> None:
-    (folder / "weave").mkdir(parents=True)
-    (folder / "weave" / "10.60.0.9").write_text(pod.container)
+    (directory / "weave").mkdir(parents=True)
+    (directory / "weave" / "10.60.0.9").write_text(pod.container)
     given = {**config(), "prevResult": {"cniVersion": "1.0.0", "ips": []}}
     node.call("CHECK", given, pod, plugin=plugin).nothing()
     node.call("DEL", config(), pod, plugin=plugin).nothing()
-    assert not (folder / "weave" / "10.60.0.9").exists()
+    assert not (directory / "weave" / "10.60.0.9").exists()
 
 
 @pytest.mark.parametrize("plugin", [OURS, THEIRS])
@@ -316,11 +316,13 @@ def test_check(node: Node, pod: Pod, config: Config, plugin: str) -> None:
     node.call("CHECK", given, pod, plugin=plugin).nothing()
 
 
-def test_concurrent_calls_while_the_lock_is_held(node: Node, config: Config, folder: Path) -> None:
+def test_concurrent_calls_while_the_lock_is_held(
+    node: Node, config: Config, directory: Path
+) -> None:
     first = node.pod("lock-first")
     node.call("ADD", config(), first, plugin=OURS).result  # noqa: B018
     pods = [node.pod(f"lock{number}") for number in range(70)]
-    with (folder / "weave" / "lock").open() as lock, ThreadPoolExecutor(8) as threads:
+    with (directory / "weave" / "lock").open() as lock, ThreadPoolExecutor(8) as threads:
         fcntl.flock(lock, fcntl.LOCK_EX)
         calls = [threads.submit(node.call, "ADD", config(), one, plugin=OURS) for one in pods]
         # held by another, host-local waits, and holds up nothing else
@@ -333,16 +335,16 @@ def test_concurrent_calls_while_the_lock_is_held(node: Node, config: Config, fol
 
 
 def test_a_failing_set_releases_the_addresses_of_the_others(
-    node: Node, pod: Pod, config: Config, folder: Path
+    node: Node, pod: Pod, config: Config, directory: Path
 ) -> None:
     small = {"subnet": "10.61.0.0/30", "rangeEnd": "10.61.0.1"}
     given = config(ranges=[[{"subnet": SUBNET}], [small]])
     assert node.call("ADD", given, pod, plugin=OURS).code == 103
-    assert not (folder / "weave" / "10.60.0.2").exists()
+    assert not (directory / "weave" / "10.60.0.2").exists()
 
 
-def test_empty_file_of_a_crash(node: Node, config: Config, folder: Path) -> None:
-    network = folder / "weave"
+def test_empty_file_of_a_crash(node: Node, config: Config, directory: Path) -> None:
+    network = directory / "weave"
     network.mkdir(parents=True)
     for name, age_s in (("10.60.0.2", 120), ("10.60.0.3", 5)):
         (network / name).touch()
@@ -353,14 +355,14 @@ def test_empty_file_of_a_crash(node: Node, config: Config, folder: Path) -> None
     assert ips(node.call("ADD", config(), second, plugin=OURS).result) == ["10.60.0.4/24"]
 
 
-def test_gc_drops_what_is_not_valid(node: Node, config: Config, folder: Path) -> None:
+def test_gc_drops_what_is_not_valid(node: Node, config: Config, directory: Path) -> None:
     pods = [node.pod(f"gc{number}") for number in range(3)]
     for one in pods:
         node.call("ADD", config(), one, plugin=OURS).result  # noqa: B018
     valid = [{"containerID": pods[1].container, "ifname": "eth0"}]
     given = config({"cniVersion": "1.1.0", "cni.dev/valid-attachments": valid})
     node.call("GC", given, plugin=OURS).nothing()
-    assert [path.name for path in (folder / "weave").glob("10.*")] == ["10.60.0.3"]
+    assert [path.name for path in (directory / "weave").glob("10.*")] == ["10.60.0.3"]
     assert node.call("GC", config({"cniVersion": "1.1.0"}), plugin=OURS).code == 7
 
 
@@ -380,24 +382,24 @@ def test_unusable_directory(node: Node, pod: Pod, config: Config, tmp_path: Path
 # --- inside weave-net -----------------------------------------------------------------------------
 
 
-def test_inside_weave_net(node: Node, pod: Pod, config: Config, folder: Path) -> None:
+def test_inside_weave_net(node: Node, pod: Pod, config: Config, directory: Path) -> None:
     other = node.pod("first-of-bridge")
     node.call("ADD", None, other).result  # noqa: B018 - so that the bridge has an address
     given = config(subnet="10.32.240.0/24", routes=[{"dst": "0.0.0.0/0"}])
     result = node.call("ADD", given, pod).result
     assert ips(result) == ["10.32.240.2/24"]
     assert pod.routes()["default"] == "10.32.240.1"
-    assert (folder / "weave" / "10.32.240.2").exists()
+    assert (directory / "weave" / "10.32.240.2").exists()
     node.call("CHECK", {**given, "prevResult": result}, pod).nothing()
     valid: dict[str, Any] = {"cni.dev/valid-attachments": []}
     node.call("GC", {**given, "cniVersion": "1.1.0", **valid}).nothing()
-    assert not (folder / "weave" / "10.32.240.2").exists()
+    assert not (directory / "weave" / "10.32.240.2").exists()
     assert pod.links() == {"lo"}
     node.call("DEL", None, other).nothing()
 
 
 def test_first_container_gives_the_bridge_its_gateway(
-    node: Node, pod: Pod, config: Config, folder: Path
+    node: Node, pod: Pod, config: Config, directory: Path
 ) -> None:
     node.bridge("local")
     given = config({"name": "local", "bridge": "local"}, subnet="10.80.0.0/24")
@@ -405,11 +407,11 @@ def test_first_container_gives_the_bridge_its_gateway(
         result = node.call("ADD", given, pod).result
         held = json.loads(node.host.run("ip", "-j", "-4", "addr", "show", "dev", "local"))
         assert held[0]["addr_info"][0]["local"] == "10.80.0.3"
-        assert (folder / "local" / "10.80.0.3").read_text().startswith("weave-expose")
+        assert (directory / "local" / "10.80.0.3").read_text().startswith("weave-expose")
         assert result["routes"] == [{"dst": "0.0.0.0/0", "gw": "10.80.0.3"}]
         valid: dict[str, Any] = {"cni.dev/valid-attachments": []}
         node.call("GC", {**given, "cniVersion": "1.1.0", **valid}).nothing()
-        assert (folder / "local" / "10.80.0.3").exists()
+        assert (directory / "local" / "10.80.0.3").exists()
     finally:
         node.host.run("ip", "link", "del", "local")
         for entry in (node.folder / "state" / "cni").glob("weave-expose*"):
@@ -420,7 +422,7 @@ def test_first_container_gives_the_bridge_its_gateway(
 
 
 def test_an_address_in_the_nodes_range_is_claimed(
-    node: Node, pod: Pod, config: Config, folder: Path
+    node: Node, pod: Pod, config: Config, directory: Path
 ) -> None:
     given = config(subnet="10.32.250.0/24", routes=[])
     assert ips(node.call("ADD", given, pod).result) == ["10.32.250.2/24"]
@@ -437,7 +439,7 @@ def test_an_address_in_the_nodes_range_is_claimed(
     assert error["code"] == 104
     assert other.container in error["msg"]
     assert node.call("ADD", config(subnet="10.32.250.0/30", routes=[]), pod).code == 104
-    assert list((folder / "weave").glob("10.*")) == []
+    assert list((directory / "weave").glob("10.*")) == []
     assert pod.container not in node.book()
     node.call("DEL", ours, other).nothing()
 

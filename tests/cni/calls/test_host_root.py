@@ -41,15 +41,15 @@ async def test_host_local_keeps_its_files_on_the_host(tmp_path: Path, data_dir: 
     if data_dir is not None:
         ipam["dataDir"] = data_dir
     local = HostLocal(HostFiles(str(tmp_path)))
-    folder = tmp_path / (data_dir or "/var/lib/cni/networks")[1:] / "net"
+    directory = tmp_path / (data_dir or "/var/lib/cni/networks")[1:] / "net"
     result = await local.add(_call("ADD", ipam))
     assert [str(ip.address) for ip in result.ips] == ["10.60.0.2/24"]
     assert result.dns == {"nameservers": ["10.60.0.53"]}
-    assert (folder / "10.60.0.2").exists()
+    assert (directory / "10.60.0.2").exists()
     await local.check(_call("CHECK", ipam))
     await local.status(_call("STATUS", ipam))
     await local.delete(_call("DEL", ipam))
-    assert not (folder / "10.60.0.2").exists()
+    assert not (directory / "10.60.0.2").exists()
 
 
 async def test_an_invalid_path_is_refused(tmp_path: Path) -> None:

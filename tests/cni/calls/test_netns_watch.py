@@ -26,13 +26,13 @@ def call(netns: Path, container: str = "c1", plugin: str = "weave-ipam") -> Requ
     return Request(plugin, variables, b'{"name": "net"}')
 
 
-def watching(folder: Path) -> NetnsWatch:
-    return NetnsWatch(folder / "calls", folder / "pending", HostFiles())
+def watching(directory: Path) -> NetnsWatch:
+    return NetnsWatch(directory / "calls", directory / "pending", HostFiles())
 
 
-def released(folder: Path) -> list[tuple[str, str]]:
+def released(directory: Path) -> list[tuple[str, str]]:
     """Command and container of the releases that wait."""
-    entries = anyio.run(PendingReleases(folder / "pending").entries)
+    entries = anyio.run(PendingReleases(directory / "pending").entries)
     found = [entry.request.variables for entry in entries]
     return sorted((each["CNI_COMMAND"], each["CNI_CONTAINERID"]) for each in found)
 
@@ -77,7 +77,7 @@ def test_an_invisible_netns_is_not_watched(tmp_path: Path) -> None:
         os.close(fd)
     ended.begin(call(tmp_path / "nowhere"), None)
     assert not list((tmp_path / "calls").iterdir())
-    # a node that is started in another container may lack the whole folder
+    # a node that is started in another container may lack the whole directory
     ended.begin(call(tmp_path / "run" / "one"), None)
     (tmp_path / "run").rename(tmp_path / "elsewhere")
     anyio.run(ended.poll, 0.0)
@@ -87,9 +87,9 @@ def test_an_invisible_netns_is_not_watched(tmp_path: Path) -> None:
 
 @pytest.mark.netns
 def test_a_netns_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
-    folder = node.folder / "state" / "cni-calls"
+    directory = node.folder / "state" / "cni-calls"
     config = node.config(type="weave-net", ipam={"type": "weave-ipam"})
     assert node.call("ADD", config, pod, plugin="weave-ipam").status == 0
-    assert len(list(folder.iterdir())) == 1
+    assert len(list(directory.iterdir())) == 1
     node.call("DEL", config, pod, plugin="weave-ipam").nothing()
-    assert not list(folder.iterdir())
+    assert not list(directory.iterdir())

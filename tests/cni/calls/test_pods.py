@@ -32,11 +32,11 @@ def call(container: str, arguments: str = POD) -> Request:
 class Followed:
     """A node's pods, and the sandboxes that its runtimes report."""
 
-    def __init__(self, folder: Path) -> None:
-        self._directory = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self.told: set[str] | None = set()
-        (folder / "pending").mkdir(exist_ok=True)
-        self.calls = SandboxWatch(folder / "pods", folder / "pending", self._tell)
+        (directory / "pending").mkdir(exist_ok=True)
+        self.calls = SandboxWatch(directory / "pods", directory / "pending", self._tell)
 
     async def _tell(self) -> set[str] | None:
         return self.told
@@ -89,11 +89,11 @@ def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.netns
 def test_a_pod_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
-    folder = node.folder / "state" / "cni-pods"
+    directory = node.folder / "state" / "cni-pods"
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0
-    (file,) = folder.iterdir()
+    (file,) = directory.iterdir()
     node.call("DEL", None, pod, CNI_ARGS=POD).nothing()
-    assert not list(folder.iterdir())
+    assert not list(directory.iterdir())
     # one whose DEL was lost, as the node finds it
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0
     os.rename(file, node.pending / file.name)  # noqa: PTH104

@@ -45,9 +45,9 @@ def call(
 
 
 @contextlib.contextmanager
-def control(folder: Path, serve: Callable[[socket.socket], None]) -> Iterator[Path]:
+def control(directory: Path, serve: Callable[[socket.socket], None]) -> Iterator[Path]:
     """Serve one call, in place of control."""
-    path = folder / "cni.sock"
+    path = directory / "cni.sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(path))
         listener.listen()
@@ -205,17 +205,17 @@ def test_oversized_input() -> None:
 
 
 def test_del_stores_the_whole_request(tmp_path: Path) -> None:
-    folder = tmp_path / "a" / "b"
-    given = config(tmp_path / "none", pendingDir=str(folder))
+    directory = tmp_path / "a" / "b"
+    given = config(tmp_path / "none", pendingDir=str(directory))
     outcome = call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0")
     outcome.nothing()
-    (path,) = folder.iterdir()
+    (path,) = directory.iterdir()
     assert path.name.startswith("c@eth0.")
     request = decode_request(path.read_bytes())
     assert request.config == given
     assert request.variables["CNI_COMMAND"] == "DEL"
     call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0").nothing()
-    assert list(folder.iterdir()) == [path]
+    assert list(directory.iterdir()) == [path]
 
 
 @pytest.mark.parametrize(("name", "value"), [("CNI_CONTAINERID", "../x"), ("CNI_IFNAME", "a/b")])
@@ -293,16 +293,20 @@ def test_any_socket_path_comes_out_as_json(sanitized: Path, text: bytes) -> None
 
 
 def test_libfuzzer(tmp_path: Path) -> None:
-    folder = STUB.parent
+    directory = STUB.parent
     target = tmp_path / "fuzz"
-    sources = [folder / "json.c", folder / "pending.c", ROOT / "tests" / "cni" / "stub_fuzz.c"]
+    sources = [
+        directory / "json.c",
+        directory / "pending.c",
+        ROOT / "tests" / "cni" / "stub_fuzz.c",
+    ]
     sources.append(tmp_path / "write_all.c")
     sources[-1].write_text(
         '#include "stub.h"\nint write_all(int fd, const void *data, size_t len)\n'
         "{\n    (void)fd;\n    (void)data;\n    return (int)(len & 0);\n}\n"
         "uint8_t request[HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX + CONFIG_MAX + 4];\n"
     )
-    flags = ["-std=gnu11", "-O1", "-g", "-fsanitize=fuzzer,address,undefined", f"-I{folder}"]
+    flags = ["-std=gnu11", "-O1", "-g", "-fsanitize=fuzzer,address,undefined", f"-I{directory}"]
     subprocess.run(["clang", *flags, "-o", target, *sources], check=True)
     seeds = tmp_path / "seeds"
     seeds.mkdir()

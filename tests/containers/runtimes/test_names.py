@@ -65,9 +65,9 @@ def docker_at(path: Path, containers: dict[str, Any], error: str = "") -> Iterat
             path.unlink()
 
 
-def podman_at(folder: Path, known: str, error: str = "") -> Path:
+def podman_at(directory: Path, known: str, error: str = "") -> Path:
     """Write a command podman that knows one container, or that fails with ``error``."""
-    tool = folder / "podman"
+    tool = directory / "podman"
     found = '[{"Id": "89", "State": {"Pid": 7}}]'
     tool.write_text(
         "#!/bin/sh\n"
@@ -82,7 +82,7 @@ def podman_at(folder: Path, known: str, error: str = "") -> Path:
 
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Make a host without container runtimes, with all their sockets and files in this folder."""
+    """Make a host without container runtimes, with their sockets and files in this directory."""
     for name in ("PODMAN_SOCKET", "DOCKER_SOCKET", "NAMED", "USERS"):
         monkeypatch.setattr(containers, name, tmp_path / name.lower())
     monkeypatch.setattr(containers, "CRI_SOCKETS", (tmp_path / "cri1", tmp_path / "cri2"))
@@ -181,8 +181,8 @@ def test_rootless_containers_of_the_sudo_user(
 
 @pytest.mark.root
 def test_rootless_podman_without_a_socket(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with tempfile.TemporaryDirectory() as folder:  # one that another user may enter
-        home = Path(folder)
+    with tempfile.TemporaryDirectory() as directory:  # one that another user may enter
+        home = Path(directory)
         home.chmod(0o755)
         tool = podman_at(home, "web1")
         lines = tool.read_text().splitlines()
