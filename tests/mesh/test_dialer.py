@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
+from weftnet.mesh.connection.close_reason import Redial
 from weftnet.mesh.dialer import (
     ATTEMPTS_MAX,
     DISCOVERED_MAX,
@@ -169,7 +170,7 @@ def test_never_again_until_the_user_says_so() -> None:
     peer = DirectPeer("two", "192.0.2.2")
     dialer.add([peer], replace=False, now=0)
     dialer.evaluate([], [], 0)
-    dialer.ended(ADDR, "collision", 1, never_again=True)
+    dialer.ended(ADDR, "collision", 1, Redial.NEVER)
     assert dialer.evaluate([], [], 10_000) == ([], None)
     dialer.add([peer], replace=False, now=10_000)
     assert dialer.evaluate([], [], 10_000)[0] == [Attempt(ADDR, True)]

@@ -23,20 +23,15 @@ import random
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from weftnet.base.errors import CryptoError, PasswordMismatchError, ProtocolError, WeftError
+from weftnet.base.errors import CryptoError, PasswordMismatchError, ProtocolError
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.connection.admission import ANSWER_S, GUEST_S, Admission, longest_waiting
-from weftnet.mesh.connection.close_reason import CloseReason
-from weftnet.mesh.connection.connection import (
-    QUEUE_FULL,
-    Connection,
-    ConnectionState,
-    Message,
-)
+from weftnet.mesh.connection.close_notice import CHANNEL as CLOSE_NOTICES
+from weftnet.mesh.connection.close_notice import CloseNotice, CloseNotices
+from weftnet.mesh.connection.close_reason import CloseReason, Closure, Redial
+from weftnet.mesh.connection.connection import Connection, ConnectionState, Message
 from weftnet.mesh.connection.factory import ConnectionFactory
-from weftnet.mesh.connection.farewell import CHANNEL as FAREWELLS
-from weftnet.mesh.connection.farewell import Farewell, Farewells
 from weftnet.mesh.connection.features import SHORT_ID_BITS, Features
 from weftnet.mesh.connection.intro import IntroDone
 from weftnet.mesh.connection.protocol import GOSSIP_TAGS, OVERLAY_TAGS, Tag
@@ -104,8 +99,8 @@ class MeshCore:
         )
         self._duplicate_names = DuplicateNames()
         self._admission = Admission(self.peers, self.local)
-        self._farewells = Farewells()
-        self.gossip.register(FAREWELLS, self._farewells)
+        self._close_notices = CloseNotices()
+        self.gossip.register(CLOSE_NOTICES, self._close_notices)
 
     # --- what comes out --------------------------------------------------------------------------
 
@@ -129,7 +124,7 @@ class MeshCore:
         try:
             return connection.bytes_to_send()
         except CryptoError as err:
-            self._end(connection, str(err), now)
+            self._close(connection, Closure(CloseReason.NONCES_EXHAUSTED, str(err)), now)
             return b""
 
     def next_deadline(self) -> float | None:
@@ -186,7 +181,7 @@ class MeshCore:
         if connection is None or overlay not in connection.overlays:
             return
         if not connection.add_overlay_control(overlay, kind, data):
-            self._end(connection, QUEUE_FULL, now)
+            self._close(connection, Closure(CloseReason.QUEUE_FULL), now)
 
     def overlay_established(self, ident: int, now: float) -> None:
         """Mark a connection as established: the neighbour has acknowledged our datagrams."""
@@ -208,7 +203,7 @@ class MeshCore:
     def overlay_failed(self, ident: int, reason: str, now: float) -> None:
         """End a connection on which no overlay works any more."""
         if (connection := self._connections.get(ident)) is not None:
-            self._end(connection, reason, now)
+            self._close(connection, Closure(CloseReason.OVERLAY_FAILED, reason), now)
 
     # --- connections in and out ------------------------------------------------------------------
 
@@ -221,8 +216,7 @@ class MeshCore:
         ident = next(self._numbers)
         if len(self._introducing) >= HANDSHAKES_MAX:
             waiting = [self._connections[each] for each in self._introducing]
-            reason = "too many connections that do not introduce themselves"
-            self._end(longest_waiting(waiting), reason, now)
+            self._close(longest_waiting(waiting), Closure(CloseReason.HANDSHAKE_LIMIT), now)
         self._introducing.add(ident)
         self._open(ident, addr, None, now, source)
         return ident
@@ -249,8 +243,11 @@ class MeshCore:
                     self._message(connection, item, now)
                 if connection.state is ConnectionState.CLOSED:
                     return
+        except PasswordMismatchError as err:
+            self._close(connection, Closure(CloseReason.PASSWORD_MISMATCH, str(err)), now)
+            return
         except (ProtocolError, CryptoError) as err:
-            self._failed(connection, err, now)
+            self._close(connection, Closure(CloseReason.PROTOCOL_ERROR, str(err)), now)
             return
         if ident in self._undecided.values():
             self.acknowledged(ident, now)
@@ -267,20 +264,9 @@ class MeshCore:
         if (connection := self._connections.get(ident)) is None:
             return
         if reason:
-            self._end(connection, reason, now, cut=True)
+            self._close(connection, Closure(CloseReason.SOCKET_ERROR, reason), now)
         else:
-            cut = connection.farewell is None
-            self._failed(connection, connection.end_of_stream(), now, cut=cut)
-
-    def _failed(
-        self, connection: Connection, err: WeftError, now: float, *, cut: bool = False
-    ) -> None:
-        if isinstance(err, PasswordMismatchError) and not connection.outbound:
-            # status shows the reason with a dialled target, but has no place for inbound attempts
-            self._events.append(events.PasswordMismatch(connection.addr))
-        farewell = None if cut else Farewell(str(err))
-        other_password = isinstance(err, PasswordMismatchError)
-        self._end(connection, str(err), now, cut=cut, farewell=farewell, soon=other_password)
+            self._close(connection, connection.end_of_stream(), now)
 
     def _open(
         self, ident: int, addr: str, attempt: Attempt | None, now: float, source: str
@@ -296,20 +282,19 @@ class MeshCore:
         self._introducing.discard(connection.ident)
         features = done.features
         if (refused := self._refusal(connection, features)) is not None:
-            never = features.name == self.options.name
-            self._end(connection, refused, now, never_again=never)
-            if refused is CloseReason.OURSELF:
+            self._close(connection, refused, now)
+            if refused.reason is CloseReason.OURSELF:
                 # the other end is ours too, and would only see an end of the stream
                 for other in self.connections():
                     if other.conn_id == features.conn_id:
-                        self._end(other, refused, now, never_again=True)
+                        self._close(other, refused, now)
                 self._events.append(events.OurselfDialled())
             return
         newcomer = Peer(features.name, features.nick, features.uid, 0, features.short_id)
         peer, modified = self.peers.acquire_or_add(newcomer)
         connection.identify(peer, features)
         if not connection.overlays:
-            self._end(connection, "no overlays in common", now)
+            self._close(connection, Closure(CloseReason.NO_OVERLAY), now)
             return
         if modified:
             self._changes.update_soon(now)
@@ -323,12 +308,8 @@ class MeshCore:
             self._ask(decision.ask, now)
             self._undecided[connection.ident] = decision.ask.ident
             return
-        if decision.end is not None:
-            ended, reason = decision.end
-            # without a farewell it was a duplicate: the peer's router still runs, and keeps using
-            # the old connection until the new one works
-            cut = decision.farewell is None
-            self._end(ended, reason, now, cut=cut, farewell=decision.farewell)
+        if decision.evict is not None:
+            self._close(*decision.evict, now)
         if decision.refused is None:
             self._add(connection, features, now)
             return
@@ -336,18 +317,18 @@ class MeshCore:
             addrs = (decision.refused.duplicate_addr, connection.addr)
             self._events.append(events.DuplicateNameSeen(features.name, addrs))
         if not decision.guest:
-            self._end(connection, decision.refused.reason, now, farewell=decision.refused)
+            self._close(connection, decision.refused, now)
             return
         self._events.append(events.LimitReached(connection.addr, self.local.limit))
         connection.guest = True
-        connection.end_at(now + GUEST_S, decision.refused.reason)
+        connection.end_at(now + GUEST_S, decision.refused)
         connection.queue.add_gossip(CHANNEL, self.gossip.topology.complete())
 
     def _ask(self, connection: Connection, now: float) -> None:
         """Ask a connection's other end for a sign of life; without one the connection ends."""
         if connection.ident not in self._undecided.values():
             connection.queue.add_message(Tag.HEARTBEAT)
-            connection.end_at(now + ANSWER_S, CloseReason.NO_RESPONSE)
+            connection.end_at(now + ANSWER_S, Closure(CloseReason.NO_RESPONSE))
             self._timers.set_by(connection.ident, connection.deadline)
             self._events.append(events.AwaitAck(connection.ident))
 
@@ -363,19 +344,21 @@ class MeshCore:
                 self._admit(connection, connection.features, now)
                 self.receive(ident, b"", now)
 
-    def _refusal(self, connection: Connection, features: Features) -> str | None:
+    def _refusal(self, connection: Connection, features: Features) -> Closure | None:
         """Return the reason to refuse a peer; None if it may connect."""
         ours = self.peers.ourself
         if features.name != ours.name:
             known = features.name in self.peers or features.name in self.remembered
             if connection.accept_new or known:
                 return None
-            return f"Found unknown remote name: {features.name} at {connection.addr}"
+            text = f"Found unknown remote name: {features.name} at {connection.addr}"
+            return Closure(CloseReason.UNKNOWN_PEER, text)
         if features.uid == ours.uid:
-            return CloseReason.OURSELF
+            return Closure(CloseReason.OURSELF)
         self._events.append(events.NameCollision(features.name, features.nick, connection.addr))
         theirs = f"{features.name}({features.nick})"
-        return f'local "{ours}" and remote "{theirs}" peer names collision'
+        text = f'local "{ours}" and remote "{theirs}" peer names collision'
+        return Closure(CloseReason.NAME_COLLISION, text)
 
     def _add(self, connection: Connection, features: Features, now: float) -> None:
         peer = connection.peer
@@ -418,22 +401,22 @@ class MeshCore:
         if message.tag in GOSSIP_TAGS:
             self.gossip.receive(message.tag, message.payload, now)
             self._after_gossip(now)
-            if (heard := self._farewells.take()) is not None:
-                self._heard_farewell(connection, *heard)
+            if (received := self._close_notices.take()) is not None:
+                self._close_notice(connection, *received)
         elif message.tag in OVERLAY_TAGS:
             self._overlay_control(connection, message)
         elif message.tag != Tag.HEARTBEAT:
             self.messages_ignored += 1
 
-    def _heard_farewell(self, connection: Connection, source: PeerName, farewell: Farewell) -> None:
+    def _close_notice(self, connection: Connection, source: PeerName, notice: CloseNotice) -> None:
         if connection.peer is None or connection.peer.name != source:
-            return  # other peers passed it on: it is not about this connection
-        connection.farewell = farewell
-        if farewell.duplicate_addr:
+            return  # other peers forwarded it: it is not about this connection
+        connection.close_notice = notice
+        if notice.duplicate_addr:
             ours = self.peers.ourself
-            told_by = connection.target or ""
+            refused_by = connection.target or ""
             self._events.append(
-                events.NameCollision(ours.name, ours.nick, farewell.duplicate_addr, told_by)
+                events.NameCollision(ours.name, ours.nick, notice.duplicate_addr, refused_by)
             )
 
     def _overlay_control(self, connection: Connection, message: Message) -> None:
@@ -457,54 +440,48 @@ class MeshCore:
                 self._outgoing.evaluate_soon(now)
             self._changes.collect_soon(now)
         for connection in self.gossip.take_overflowed():
-            self._end(connection, QUEUE_FULL, now)
+            self._close(connection, Closure(CloseReason.QUEUE_FULL), now)
 
     # --- the end of connections ------------------------------------------------------------------
 
-    def _end(
-        self,
-        connection: Connection,
-        reason: str,
-        now: float,
-        *,
-        never_again: bool = False,
-        cut: bool = False,
-        soon: bool = False,
-        farewell: Farewell | None = None,
-    ) -> None:
-        """Close a connection with a ``farewell``, and remove all traces of it."""
+    def _close(self, connection: Connection, closure: Closure, now: float) -> None:
+        """Close a connection by the policy of the reason, and remove all its state."""
         if connection.state is ConnectionState.CLOSED:
             return
-        established = connection.state is ConnectionState.ESTABLISHED
+        ident, peer, policy = connection.ident, connection.peer, closure.policy
+        redial = policy.redial
+        if policy.aborted and connection.state is ConnectionState.ESTABLISHED:
+            redial = Redial.SOON
         connection.state = ConnectionState.CLOSED
-        del self._connections[connection.ident]
-        self._introducing.discard(connection.ident)
-        self._timers.cancel(connection.ident)
-        peer = connection.peer
-        said = b""
-        if peer is not None and farewell is not None:
-            said = bytes((Tag.GOSSIP_UNICAST,)) + farewell.encode(self.options.name, peer.name)
-        self._events.append(events.Close(connection.ident, reason, connection.final_bytes(said)))
-        if connection.ident in self._undecided.values():
+        del self._connections[ident]
+        self._introducing.discard(ident)
+        self._timers.cancel(ident)
+        if closure.reason is CloseReason.PASSWORD_MISMATCH and not connection.outbound:
+            # status shows the reason with a dialled target, but has no place for inbound attempts
+            self._events.append(events.PasswordMismatch(connection.addr))
+        notice = b""
+        if peer is not None and policy.notify:
+            notice = CloseNotice.of(closure).encode(self.options.name, peer.name)
+        self._events.append(events.Close(ident, closure.text, connection.final_bytes(notice)))
+        if ident in self._undecided.values():
             self._timers.set(Due.DECIDE, now)
         if peer is not None:
             self.peers.release(peer)
             if connection.registered:
                 self.local.remove(connection)
-                if not len(self.local) and connection.farewell and connection.farewell.full:
-                    # the peer had no room, but told us of others: keep their addresses to dial them
+                if not len(self.local) and connection.close_notice and connection.close_notice.full:
+                    # the peer is at its limit, but sent its topology: dial the other peers in it
                     self.remembered.told = set(self.dialer.discovered((), self.peers))
-                    soon = True
+                    redial = Redial.SOON
                 self._changes.collect(now)
                 self._changes.recalculate_soon(now)
                 self._changes.update_soon(now)
-                self._events.append(events.ConnectionGone(connection.ident, peer.name, reason, cut))
+                self._events.append(events.ConnectionGone(ident, peer.name, closure))
             else:
                 self._changes.collect_soon(now)
-        if reason is not CloseReason.OURSELF:
+        if closure.reason is not CloseReason.OURSELF:
             self.dialer.terminations += 1
-        soon = soon or (cut and established)
-        self.dialer.ended(connection.target, reason, now, never_again=never_again, soon=soon)
+        self.dialer.ended(connection.target, closure.text, now, redial)
         self._outgoing.evaluate_soon(now)
 
     # --- time ------------------------------------------------------------------------------------
@@ -534,10 +511,7 @@ class MeshCore:
         connection = self._connections.get(ident)
         if connection is None:
             return
-        if (reason := connection.check_time(now)) is not None:
-            # a silent peer has not closed the connection: datagrams may still get through
-            silent = reason is CloseReason.READ_TIMEOUT or reason is CloseReason.NO_RESPONSE
-            farewell = Farewell(reason, full=connection.guest)
-            self._end(connection, reason, now, cut=silent, farewell=farewell)
+        if (closure := connection.check_time(now)) is not None:
+            self._close(connection, closure, now)
         else:
             self._timers.set(ident, connection.deadline)

@@ -31,6 +31,7 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
+from weftnet.mesh.connection.close_reason import Redial
 from weftnet.mesh.topology.peer import Peer
 
 INTERVAL_INITIAL_S: Final = 2.0
@@ -249,28 +250,20 @@ class Dialer:
             target.state = TargetState.CONNECTED
 
     def ended(
-        self,
-        addr: str | None,
-        reason: str,
-        now: float,
-        *,
-        never_again: bool = False,
-        soon: bool = False,
+        self, addr: str | None, reason: str, now: float, redial: Redial = Redial.BACK_OFF
     ) -> None:
-        """Note the end of a connection, added or not; ``addr`` is None if we did not dial it.
-
-        ``soon``: the cause may be repaired at any moment, so the next attempt must not be far off.
-        """
+        """Record the end of a connection, added or not; ``addr`` is None if we did not dial it."""
         target = self.targets.get(addr) if addr is not None else None
         if target is None:
             return
         target.state = TargetState.WAITING
         target.last_error = reason
-        if never_again:
+        if redial is Redial.NEVER:
             target.try_after = None
         elif target.try_after is not None and now > target.try_after + RESET_AFTER_S:
             self._try_now(target, now)
         else:
+            soon = redial is Redial.SOON
             self._try_later(target, now, INTERVAL_UNREACHED_S if soon else INTERVAL_MAX_S)
         if addr is not None:
             self._look_up_again(addr)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from weftnet.base.names import PeerName
+from weftnet.mesh.connection.close_reason import Closure
 
 
 class Dial(msgspec.Struct, frozen=True):
@@ -84,15 +85,11 @@ class ConnectionEstablished(msgspec.Struct, frozen=True):
 
 
 class ConnectionGone(msgspec.Struct, frozen=True):
-    """The end of a connection that had been added.
-
-    ``cut``: the other end gave no reason, so its router may still run.
-    """
+    """The end of a connection that had been added."""
 
     conn: int
     peer: PeerName
-    reason: str
-    cut: bool = False
+    closure: Closure
 
 
 class OverlayControl(msgspec.Struct, frozen=True):
@@ -122,13 +119,13 @@ class PeersGone(msgspec.Struct, frozen=True):
 class NameCollision(msgspec.Struct, frozen=True):
     """Another router with our name, at ``addr`` ("" when it is known only from gossip).
 
-    ``told_by`` is the dialled address of a peer that refused us for this reason, if one did.
+    ``refused_by`` is the dialled address of a peer that refused us for this reason, if one did.
     """
 
     peer: PeerName
     nick: str
     addr: str
-    told_by: str = ""
+    refused_by: str = ""
 
 
 class DuplicateNameSeen(msgspec.Struct, frozen=True):

@@ -6,6 +6,7 @@ from weftnet.base.names import PeerName
 from weftnet.cli.commands.ipam import silent_targets
 from weftnet.control.membership.mesh_warnings import SilentNeighbours
 from weftnet.mesh import events
+from weftnet.mesh.connection.close_reason import CloseReason, Closure
 
 TWO = PeerName.from_int(2)
 
@@ -18,7 +19,9 @@ def test_a_blocked_port_is_named_as_long_as_it_is_blocked() -> None:
         assert len(list(silent.warnings(at + 1))) == (conn > 0)
         (text,) = silent.warnings(at + 30)
         assert "(two) at 192.0.2.2; open UDP port 6783 " in str(text)
-        silent.handle(events.ConnectionGone(conn, TWO, "no heartbeat"), at + 60)
+        silent.handle(
+            events.ConnectionGone(conn, TWO, Closure(CloseReason.OVERLAY_FAILED)), at + 60
+        )
         assert len(list(silent.warnings(at + 65))) == 1
     silent.handle(events.ConnectionAdded(9, TWO, "two", "192.0.2.2:4444", False, 1, None), 220.0)
     (text,) = silent.warnings(221.0)
@@ -30,7 +33,7 @@ def test_a_blocked_port_is_named_as_long_as_it_is_blocked() -> None:
 def test_a_peer_that_went_away_is_no_warning() -> None:
     silent = SilentNeighbours(6783)
     silent.handle(events.ConnectionAdded(1, TWO, "two", "192.0.2.2:6783", True, 1, None), 0.0)
-    silent.handle(events.ConnectionGone(1, TWO, "EOF"), 1.0)
+    silent.handle(events.ConnectionGone(1, TWO, Closure(CloseReason.END_OF_STREAM)), 1.0)
     assert len(list(silent.warnings(20.0))) == 1
     assert list(silent.warnings(40.0)) == []
 

@@ -38,7 +38,7 @@ class Names:
             act(event, now)
             if (
                 isinstance(event, events.ConnectionGone)
-                and event.reason == CloseReason.READ_TIMEOUT
+                and event.closure.reason is CloseReason.READ_TIMEOUT
             ):
                 self.channel.fell_silent(event.peer)
                 self._settle()

@@ -62,7 +62,7 @@ def test_crossing_dials_keep_one(seed: int) -> None:
     lost = [*one.seen(events.Close), *two.seen(events.Close)]
     assert all("Multiple connections" in event.reason or "EOF" in event.reason for event in lost)
     gone = [*one.seen(events.ConnectionGone), *two.seen(events.ConnectionGone)]
-    assert all(event.cut for event in gone), "the router is there all the time"
+    assert all(event.closure.policy.aborted for event in gone), "the router is there all the time"
     uids = {event.uid for host in (one, two) for event in host.seen(events.ConnectionAdded)}
     assert mine.uid == min(uids)
     assert net.agree()
@@ -266,4 +266,4 @@ def test_silence_is_noticed_and_heartbeats_prevent_it() -> None:
     net.run(62)
     assert not one.neighbours()
     assert not two.neighbours()
-    assert "read timeout" in {event.reason for event in one.seen(events.ConnectionGone)}
+    assert "read timeout" in {event.closure.text for event in one.seen(events.ConnectionGone)}

@@ -58,7 +58,7 @@ def test_another_router_of_its_name_takes_no_connection_away(seed: int) -> None:
     # the clone is told so, by whom and of whom
     (told, *_) = clone.seen(events.NameCollision)
     assert told.addr == centre.added[conn].addr
-    assert told.told_by == f"{ip_of(1)}:6783"
+    assert told.refused_by == f"{ip_of(1)}:6783"
     # when the first one has gone for good the name is free
     net.stop(site)
     assert net.run_until(lambda: centre.neighbours() == [2] and bool(clone.added), 600) < 600

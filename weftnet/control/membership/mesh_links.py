@@ -149,7 +149,7 @@ class MeshLinks:
     def gone(self, event: events.ConnectionGone) -> None:
         """Remove a connection that has ended."""
         self._links.pop(event.conn, None)
-        if event.cut:
+        if event.closure.policy.aborted:
             self._cut.add(event.peer)
 
     def routes_changed(self) -> None:

@@ -391,9 +391,9 @@ class MeshService:
                 pass
 
     def _gone(self, event: events.ConnectionGone) -> None:
-        log.info("connection gone", extra=kv(peer=event.peer, reason=event.reason))
+        log.info("connection gone", extra=kv(peer=event.peer, reason=event.closure.text))
         self._links.gone(event)
-        if event.reason is CloseReason.READ_TIMEOUT:
+        if event.closure.reason is CloseReason.READ_TIMEOUT:
             self._observer.fell_silent(event.peer)
         self._dirty.set()
 
@@ -406,9 +406,9 @@ class MeshService:
         who = format_peer(event.peer, event.nick)
         where = f"at {event.addr}" if event.addr else "in this network"
         text = f"another router {where} has the name of this one, {who}"
-        if (event.told_by or event.addr) in self.node.core.dialer.targets:
+        if (event.refused_by or event.addr) in self.node.core.dialer.targets:
             self._refused_name = f"--name: {text}; give this host another name"
-        if event.told_by:
+        if event.refused_by:
             self._observer.name_judged(duplicate=True)
         self._warn(WarningCode.NAME_COLLISION, text, "give one of them another --name")
         log.error("name collision", extra=kv(peer=who, addr=event.addr or None))

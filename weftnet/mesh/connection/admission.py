@@ -22,8 +22,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from weftnet.base.names import PeerName
+from weftnet.mesh.connection.close_reason import CloseReason, Closure
 from weftnet.mesh.connection.connection import Connection
-from weftnet.mesh.connection.farewell import Farewell
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 
@@ -41,15 +41,14 @@ _GUESTS_MAX: Final = 64
 class Decision(NamedTuple):
     """A decision about a new connection; without any field set, the connection is added.
 
-    ``end``: another connection to end first, and the reason; its other end gets the ``farewell`` if
-    there is one. ``ask``: an old connection that has to answer before the decision. ``refused``:
-    the reason not to add the new connection. ``guest``: a refused connection stays for a while.
+    ``evict``: another connection to close first. ``ask``: an old connection that has to respond
+    before the decision. ``refused``: the reason not to add the new connection. ``guest``: a refused
+    connection stays for a while.
     """
 
-    end: tuple[Connection, str] | None = None
-    farewell: Farewell | None = None
+    evict: tuple[Connection, Closure] | None = None
     ask: Connection | None = None
-    refused: Farewell | None = None
+    refused: Closure | None = None
     guest: bool = False
 
 
@@ -75,10 +74,13 @@ class Admission:
                 return Decision(ask=existing)
             if is_duplicate:
                 text = f"another router, at {existing.addr}, has the name {new.peer}"
-                return Decision(refused=Farewell(text, existing.addr))
+                return Decision(refused=Closure(CloseReason.DUPLICATE, text, existing.addr))
+        replaced = Closure(CloseReason.REPLACED, result.duplicate or "")
         return Decision(
-            end=None if result.displaced is None else (result.displaced, result.duplicate or ""),
-            refused=None if result.refused is None else Farewell(result.refused),
+            evict=None if result.displaced is None else (result.displaced, replaced),
+            refused=None
+            if result.refused is None
+            else Closure(CloseReason.DUPLICATE, result.refused),
         )
 
     def _room_for(self, name: PeerName, now: float) -> Decision:
@@ -87,16 +89,16 @@ class Admission:
             return Decision()
         came_at = self._guests.pop(name, None)
         if name in self._peers.reachable():
-            return Decision(refused=Farewell(full, full=True))
+            return Decision(refused=Closure(CloseReason.CONNECTION_LIMIT, full))
         if came_at is not None and now < came_at + _REMEMBERED_S:
             spare = self._spare()
             if spare is not None:
                 text = f"{full}, and there is another way to this peer"
-                return Decision(end=(spare, text), farewell=Farewell(text, full=True))
+                return Decision(evict=(spare, Closure(CloseReason.CONNECTION_LIMIT, text)))
         if len(self._guests) >= _GUESTS_MAX:
             del self._guests[next(iter(self._guests))]
         self._guests[name] = now
-        return Decision(refused=Farewell(full, full=True), guest=True)
+        return Decision(refused=Closure(CloseReason.CONNECTION_LIMIT, full), guest=True)
 
     def _spare(self) -> Connection | None:
         """Return a connection whose peer stays reachable without it; None if there is none.

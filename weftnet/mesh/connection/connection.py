@@ -27,8 +27,8 @@ from weftnet.base.errors import (
 )
 from weftnet.base.names import PeerName
 from weftnet.crypto.tcp import TAG_LEN
-from weftnet.mesh.connection.close_reason import CloseReason
-from weftnet.mesh.connection.farewell import Farewell
+from weftnet.mesh.connection.close_notice import CloseNotice
+from weftnet.mesh.connection.close_reason import CloseReason, Closure
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import BODY_LEN_MAX
 from weftnet.mesh.connection.intro import OTHER_PASSWORD, Intro, IntroDone, IntroState
@@ -41,7 +41,6 @@ READ_TIMEOUT_S: Final = 60.0
 #: The likely reasons of a peer that closes before its first message and gives no reason.
 REFUSED: Final = "refused: too many connections there, or another router has our name"
 HEARTBEAT_S: Final = 30.0
-QUEUE_FULL: Final = "the send queue is full: the peer does not read its messages"
 #: Limit of the bytes that are kept while the connection is paused; beyond it the connection ends.
 PAUSED_LEN_MAX: Final = 1024 * 1024
 
@@ -109,12 +108,12 @@ class Connection:
         #: True if the other end only gets the topology (:mod:`mesh.connection.admission`).
         self.guest = False
         #: The other end's reason for closing the connection, if it gave one.
-        self.farewell: Farewell | None = None
+        self.close_notice: CloseNotice | None = None
         #: Time of the last message; None before the first.
         self.heard_at: float | None = None
         #: Time of the last sign that the other end still has this connection.
         self.alive_at = now
-        self._end_at: tuple[float, str] | None = None
+        self._end_at: tuple[float, Closure] | None = None
         self._intro = intro
         self._done: IntroDone | None = None
         self._read_deadline = now + HEADER_TIMEOUT_S
@@ -230,13 +229,16 @@ class Connection:
                 raise PasswordMismatchError(OTHER_PASSWORD) from err
             raise
 
-    def end_of_stream(self) -> RemoteProtocolError | PasswordMismatchError:
-        """Return the error that an end of the stream means in the present state."""
+    def end_of_stream(self) -> Closure:
+        """Return what an end of the stream means in the present state."""
         if self._done is None:
-            return self._intro.end_of_stream()
-        if self.farewell is not None:
-            return RemoteProtocolError(f"closed there: {self.farewell.reason}")
-        return RemoteProtocolError("EOF" if self.heard_at is not None else REFUSED)
+            error = self._intro.end_of_stream()
+            if isinstance(error, PasswordMismatchError):
+                return Closure(CloseReason.PASSWORD_MISMATCH, str(error))
+            return Closure(CloseReason.END_OF_STREAM, str(error))
+        if self.close_notice is not None:
+            return Closure(CloseReason.CLOSED_BY_PEER, f"closed there: {self.close_notice.reason}")
+        return Closure(CloseReason.END_OF_STREAM, REFUSED if self.heard_at is None else "")
 
     # --- writing ---------------------------------------------------------------------------------
 
@@ -247,9 +249,9 @@ class Connection:
         self._heartbeat_at = now + HEARTBEAT_S
         self._read_deadline = now + READ_TIMEOUT_S
 
-    def end_at(self, when: float, reason: str) -> None:
+    def end_at(self, when: float, closure: Closure) -> None:
         """Schedule the end of the connection; :meth:`cancel_end` cancels it."""
-        self._end_at = when, reason
+        self._end_at = when, closure
 
     @property
     def end_scheduled(self) -> bool:
@@ -261,16 +263,16 @@ class Connection:
         self._end_at = None
         self.alive_at = now
 
-    def check_time(self, now: float) -> str | None:
+    def check_time(self, now: float) -> Closure | None:
         """Queue a heartbeat if one is due; return a reason if the connection has to be closed."""
         if now >= self._read_deadline:
-            return CloseReason.READ_TIMEOUT
+            return Closure(CloseReason.READ_TIMEOUT)
         if self._end_at is not None and now >= self._end_at[0]:
             return self._end_at[1]
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._heartbeat_at += HEARTBEAT_S * (1 + (now - self._heartbeat_at) // HEARTBEAT_S)
             if not self.queue.add_message(Tag.HEARTBEAT):
-                return QUEUE_FULL
+                return Closure(CloseReason.QUEUE_FULL)
         return None
 
     @property
@@ -278,19 +280,19 @@ class Connection:
         """True if :meth:`bytes_to_send` may return something."""
         return bool(self.queue) or self._intro.has_bytes
 
-    def final_bytes(self, farewell: bytes = b"") -> bytes:
+    def final_bytes(self, notice: bytes = b"") -> bytes:
         """Return the last bytes to send before the connection is closed.
 
-        These are the rest of our introduction and, if there is a ``farewell``, everything that
-        waits, then the farewell: from our gossip the peer sees for itself why we refuse it.
+        These are the rest of our introduction and, if there is a ``notice``, everything that
+        waits, then the notice: from our gossip the peer sees for itself why we refuse it.
         """
-        if self._done is None or not farewell:
+        if self._done is None or not notice:
             return self._intro.bytes_to_send()
-        said = b""
+        data = b""
         with suppress(CryptoError):
-            said = self.bytes_to_send()
-            said += self._done.frame(self._done.sealer.seal(farewell))
-        return said
+            data = self.bytes_to_send()
+            data += self._done.frame(self._done.sealer.seal(notice))
+        return data
 
     def bytes_to_send(self) -> bytes:
         """Return everything that waits to be sent, sealed and framed.

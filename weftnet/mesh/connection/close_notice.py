@@ -1,4 +1,4 @@
-"""Farewells: messages that tell the other end why a connection is about to be closed.
+"""Close notices: messages that give the other end the reason why a connection is being closed.
 
 Weave's protocol has no such message: a refused peer sees an end of stream and has to guess. So the
 reason goes in a gossip unicast on a channel of our own. Weave Net discards messages on channels
@@ -13,14 +13,15 @@ from typing import Final
 import msgspec
 
 from weftnet.base.names import PeerName
-from weftnet.mesh.connection.protocol import Envelope, encode_envelope
+from weftnet.mesh.connection.close_reason import CloseReason, Closure
+from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
 from weftnet.mesh.gossip.gossip import GossipData
 
 CHANNEL: Final = "weft-farewell"
 _TEXT_LEN_MAX: Final = 300
 
 
-class Farewell(msgspec.Struct, frozen=True):
+class CloseNotice(msgspec.Struct, frozen=True):
     """A message with the ``reason`` for closing a connection.
 
     ``duplicate_addr`` is the address of another router that has the same name as the receiver.
@@ -31,15 +32,21 @@ class Farewell(msgspec.Struct, frozen=True):
     duplicate_addr: str = ""
     full: bool = False
 
+    @classmethod
+    def of(cls, closure: Closure) -> CloseNotice:
+        """Return the notice that announces ``closure``."""
+        full = closure.reason is CloseReason.CONNECTION_LIMIT
+        return cls(closure.text, closure.duplicate_addr, full)
+
     def encode(self, ourself: PeerName, peer: PeerName) -> bytes:
-        """Return the payload of a unicast message to ``peer``."""
+        """Encode a unicast message to ``peer``, with its tag."""
         fields = {"reason": self.reason, "namesake": self.duplicate_addr, "full": self.full}
-        data = json.dumps(fields).encode()
-        return encode_envelope(Envelope(CHANNEL, ourself, data, peer))
+        envelope = Envelope(CHANNEL, ourself, json.dumps(fields).encode(), peer)
+        return bytes((Tag.GOSSIP_UNICAST,)) + encode_envelope(envelope)
 
     @classmethod
-    def decode(cls, data: bytes) -> Farewell | None:
-        """Decode a message of the channel; return None if it is not a valid farewell."""
+    def decode(cls, data: bytes) -> CloseNotice | None:
+        """Decode a message of the channel; return None if it is not a valid notice."""
         try:
             found = json.loads(data)
             reason, duplicate = found["reason"], found.get("namesake", "")
@@ -51,28 +58,28 @@ class Farewell(msgspec.Struct, frozen=True):
         return cls(reason[:_TEXT_LEN_MAX], duplicate[:_TEXT_LEN_MAX], full)
 
 
-class Farewells:
-    """The owner of the channel; keeps the last farewell until it is taken."""
+class CloseNotices:
+    """The gossiper of the channel; keeps the last notice until it is taken."""
 
     def __init__(self) -> None:
-        self._heard: tuple[PeerName, Farewell] | None = None
+        self._received: tuple[PeerName, CloseNotice] | None = None
 
-    def take(self) -> tuple[PeerName, Farewell] | None:
-        """Return the sender and the farewell of the message just read; None if it had none."""
-        heard, self._heard = self._heard, None
-        return heard
+    def take(self) -> tuple[PeerName, CloseNotice] | None:
+        """Return the sender and the notice of the message just read; None if it had none."""
+        received, self._received = self._received, None
+        return received
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
-        """Keep a farewell until :meth:`take`."""
-        if (farewell := Farewell.decode(data)) is not None:
-            self._heard = source, farewell
+        """Keep a notice until :meth:`take`."""
+        if (notice := CloseNotice.decode(data)) is not None:
+            self._received = source, notice
 
     def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore broadcasts: farewells are unicasts only."""
+        """Ignore broadcasts: notices are unicasts only."""
         return None
 
     def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore neighbours' gossip: farewells are unicasts only."""
+        """Ignore neighbours' gossip: notices are unicasts only."""
         return None
 
     def complete(self) -> GossipData | None:
