@@ -48,15 +48,13 @@ class Recorder:
 
     def handle(self, event: events.Event) -> None:
         self.seen.append(event)
-        core = self.node.core
-        now = anyio.current_time()
         if isinstance(event, events.ConnectionAdded):
-            core.send_overlay_control(event.conn, "sleeve", 1, b"", now)
+            self.node.send_overlay_control(event.conn, "sleeve", 1, b"")
         elif isinstance(event, events.OverlayControl) and event.kind == 1:
-            core.overlay_established(event.conn, now)
+            self.node.overlay_established(event.conn)
 
     def established(self) -> int:
-        records = self.node.core.peers.ourself.connections.values()
+        records = self.node.peers.ourself.connections.values()
         return sum(record.established for record in records)
 
 

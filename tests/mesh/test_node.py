@@ -28,7 +28,7 @@ async def test_three_nodes_from_one_target(password: bytes | None) -> None:
         for recorder in nodes[1:]:
             assert await recorder.node.connect([HOST.format(1)]) == []
         await until(lambda: all(recorder.established() == 2 for recorder in nodes))
-        await until(lambda: all(len(r.node.core.routes.frame_routes()) == 3 for r in nodes))
+        await until(lambda: all(len(r.node.routes.frame_routes()) == 3 for r in nodes))
         (first, *_) = [e for e in nodes[0].seen if isinstance(e, events.ConnectionAdded)]
         assert first.encrypted == (password is not None)
 
@@ -50,7 +50,7 @@ async def test_a_node_that_stops_is_forgotten() -> None:
             await nodes[1].node.connect([HOST.format(1)])
             await until(lambda: nodes[0].established() == 2)
             tasks.cancel_scope.cancel()
-        await until(lambda: len(nodes[0].node.core.peers) == 2)
+        await until(lambda: len(nodes[0].node.peers) == 2)
         await until(lambda: any(isinstance(e, events.PeersGone) for e in nodes[0].seen))
 
 
@@ -81,7 +81,7 @@ async def test_noise_is_refused_and_the_node_lives() -> None:
 async def test_who_is_refused_hears_who_refuses() -> None:
     """Even one whose whole introduction comes at once, before we have said any of ours."""
     async with running_nodes(1) as (victim,):
-        ours = Features(victim.node.core.options.name, "namesake", 5, 6)
+        ours = Features(victim.node.options.name, "namesake", 5, 6)
         intro = Intro(ours, outbound=True)
         intro.receive(encode_header(2, 2) + b"\0")
         stream = await anyio.connect_tcp(HOST.format(1), victim.node.port)
@@ -91,7 +91,7 @@ async def test_who_is_refused_hears_who_refuses() -> None:
         assert heard.startswith(encode_header(1, 2) + b"\0")
         done = intro.receive(heard[len(encode_header(1, 2)) + 1 :])
         assert done is not None
-        assert done.features.uid == victim.node.core.options.uid
+        assert done.features.uid == victim.node.options.uid
         collisions = [event for event in victim.seen if isinstance(event, events.NameCollision)]
         assert [event.nick for event in collisions] == ["namesake"]
 
@@ -167,7 +167,7 @@ async def test_a_living_peer_keeps_its_place() -> None:
         await until(lambda: one.established() == 1)
         (conn,) = one.node.core.connections()
         conn.alive_at -= 10  # nothing was heard for a while
-        clone = Recorder(3, one.node.port, None, name=two.node.core.options.name)
+        clone = Recorder(3, one.node.port, None, name=two.node.options.name)
         async with anyio.create_task_group() as tasks:
             await tasks.start(clone.node.run)
             await clone.node.connect([HOST.format(1)])

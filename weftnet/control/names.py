@@ -19,7 +19,7 @@ from weftnet.control.options.names import NameOptions
 from weftnet.control.options.node import ControlOptions
 from weftnet.host.files import HostFiles
 from weftnet.linux.interface_names import HOST_PREFIX
-from weftnet.mesh.node import MeshNode
+from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.local import Attached
@@ -81,7 +81,7 @@ class Containers:
 
 def make_names(
     options: ControlOptions,
-    node: MeshNode,
+    mesh: Mesh,
     state: StateStore,
     records: Callable[[], Iterable[Attachment]],
     files: HostFiles,
@@ -96,7 +96,7 @@ def make_names(
         return None
     containers = Containers(records, options.bridge, sockets_of(files))
     resolver_file = partial(files.path, options.resolv_conf)
-    return NameService(settings, node, NameStore(state), containers, resolver_file)
+    return NameService(settings, mesh, NameStore(state), containers, resolver_file)
 
 
 def parse_names(options: NameOptions, bridge: str, docker_bridge: str) -> NameSettings:

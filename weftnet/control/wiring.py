@@ -63,7 +63,6 @@ from weftnet.host.firewall.foreign import Backend
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.address import Range
 from weftnet.ipam.addresses import EXPOSE_IDENT
-from weftnet.ipam.channel import MeshChannel
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.service import IpamService
@@ -155,7 +154,7 @@ class _Wiring(MeshObserver):
         found = prepare(attached, attacher, options.bridge, handed_out.holder)
         ipam, unknown = None, []
         if allocation is not None:
-            ours = mesh.node.core.options
+            ours = mesh.node.options
             on_bridge = _on_bridge(options.bridge)
             unknown = _unknown(on_bridge, handed_out, allocation.universe.range)
             ipam = IpamService(
@@ -163,6 +162,7 @@ class _Wiring(MeshObserver):
                 handed_out,
                 found.holdings(),
                 on_bridge,
+                mesh=mesh.node,
                 disk_trouble=store.trouble,
                 on_ranges=self._ranges_changed,
                 is_gateway=self._is_gateway,
@@ -182,11 +182,9 @@ class _Wiring(MeshObserver):
         containers = Upkeep(attachments, found, store, options.bridge, exposure.look_soon)
         names = make_names(options, mesh.node, store, lambda: attachments.records, files)
         self._announcer = MacAnnouncer(exposure.own, lambda: attachments.macs(exposure.own))
-        self._channel: MeshChannel | None = None
+        self._ipam = ipam
         runtimes = None
         if ipam is not None:
-            self._channel = MeshChannel(mesh.node, ipam.allocator, ipam.wake)
-            ipam.attach(self._channel)
             attachments.watch(lambda _: ipam.gateways.look_soon())
             runtimes = RuntimeContainers(
                 ipam, handed_out.containers, attachments.has_ident, sockets_of(files)
@@ -199,15 +197,15 @@ class _Wiring(MeshObserver):
 
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
         """Tell the allocator and the names."""
-        if self._channel is not None:
-            self._channel.topology_changed(gone)
+        if self._ipam is not None:
+            self._ipam.topology_changed(gone)
         if self._names is not None:
             self._names.topology_changed()
 
     def name_judged(self, *, duplicate: bool) -> None:
         """Tell the allocator, which gives out nothing under a duplicate name."""
-        if self._channel is not None:
-            self._channel.set_duplicate_name(duplicate)
+        if self._ipam is not None:
+            self._ipam.set_duplicate_name(duplicate)
 
     def reachable(self, peers: frozenset[bytes]) -> None:
         """Have the containers announced to new peers."""

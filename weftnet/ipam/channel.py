@@ -10,7 +10,7 @@ Source of truth: docs/protocol/addresses.md#messages; docs/protocol/mesh.md#goss
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import Any
 
 import msgspec
 
@@ -18,26 +18,8 @@ from weftnet.base.names import PeerName
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.outside import OUTSIDE_CHANNEL, Outside
 from weftnet.ipam.options import CHANNEL, KnownPeer
-from weftnet.mesh.connection.close_reason import CloseReason
-from weftnet.mesh.core import MeshCore
 from weftnet.mesh.gossip.gossip import Blobs, GossipData
-from weftnet.mesh.node import MeshNode
-
-
-class Channel(Protocol):
-    """The messages that the allocation service can send."""
-
-    def send(self, peer: PeerName, data: bytes) -> bool:
-        """Send a message to one peer; return False if the peer cannot be reached."""
-
-    def broadcast(self, source: PeerName | None) -> None:
-        """Send our state to every peer, or along the route of the broadcasts of ``source``."""
-
-    def tell_outside(self) -> None:
-        """Send the list of our addresses outside the range to every peer."""
-
-    def flush(self) -> None:
-        """Send the queued messages now."""
+from weftnet.mesh.interface import Mesh
 
 
 class CurrentState(msgspec.Struct, frozen=True):
@@ -88,37 +70,39 @@ class MeshChannel:
     ``wake`` is called after every input, so that the service handles the outcome.
     """
 
-    def __init__(self, node: MeshNode, allocator: Allocator, wake: Callable[[], None]) -> None:
-        self._node = node
+    def __init__(self, mesh: Mesh, allocator: Allocator, wake: Callable[[], None]) -> None:
+        mesh = _as_mesh(mesh)
+        self._mesh = mesh
         self._allocator = allocator
         self._state = CurrentState(allocator.encode_state)
         self._wake = wake
         self._topology: tuple[KnownPeer, ...] = ()
         self._targets = -1
         self._outside = CurrentState(allocator.outside.encode)
-        node.core.register(CHANNEL, self)
-        node.core.register(OUTSIDE_CHANNEL, OutsideChannel(allocator.outside, wake))
+        self._ring_channel = mesh.channel(CHANNEL, self)
+        self._outside_channel = mesh.channel(
+            OUTSIDE_CHANNEL, OutsideChannel(allocator.outside, wake)
+        )
 
     # --- to the mesh -----------------------------------------------------------------------------
 
     def send(self, peer: PeerName, data: bytes) -> bool:
-        """Send a message to one peer; return False if the peer cannot be reached."""
-        return self._node.core.send_unicast(CHANNEL, peer, data, self._node.now())
+        """Send a message to one peer; return False if the peer is unreachable."""
+        return self._ring_channel.send(peer, data)
 
     def broadcast(self, source: PeerName | None) -> None:
         """Send our state to every peer, or along the route of the broadcasts of ``source``."""
         if source is None:
-            self._node.core.broadcast(CHANNEL, self._state)
+            self._ring_channel.broadcast(self._state)
         else:
-            self._node.core.relay(CHANNEL, source, self._state)
+            self._ring_channel.relay(source, self._state)
 
     def tell_outside(self) -> None:
         """Send the list of our addresses outside the range to every peer."""
-        self._node.core.broadcast(OUTSIDE_CHANNEL, self._outside)
+        self._outside_channel.broadcast(self._outside)
 
     def flush(self) -> None:
-        """Have the mesh send the queued messages."""
-        self._node.process_events()
+        """Do nothing: every message is flushed when it is sent."""
 
     # --- from the mesh (mesh.gossip.gossip.Gossiper) ---------------------------------------------
 
@@ -150,11 +134,6 @@ class MeshChannel:
         """Return our whole state."""
         return self._state
 
-    def set_duplicate_name(self, exists: bool) -> None:
-        """Note whether peers refuse this node because another host has the same name."""
-        self._allocator.set_duplicate_name(self._node.now(), exists=exists)
-        self._wake()
-
     # --- the topology ----------------------------------------------------------------------------
 
     def topology_changed(self, gone: tuple[PeerName, ...] = ()) -> None:
@@ -162,31 +141,24 @@ class MeshChannel:
 
         ``gone`` are the peers that were forgotten.
         """
-        core, now = self._node.core, self._node.now()
+        mesh, now = self._mesh, self._mesh.now()
         if gone:
             self._allocator.peers_gone(gone, now)
-        reachable = core.peers.reachable()
+        reachable = mesh.peers.reachable()
         peers = tuple(
             KnownPeer(peer.name, peer.nick, peer.uid)
-            for peer in core.peers
+            for peer in mesh.peers
             if peer.name in reachable
         )
         if peers != self._topology:
             self._topology = peers
             self._allocator.set_topology(peers, now)
-        if (targets := count_targets(core)) != self._targets:
+        if (targets := mesh.count_other_direct_peers()) != self._targets:
             self._targets = targets
             self._allocator.set_targets(targets, now)
         self._wake()
 
 
-def count_targets(core: MeshCore) -> int:
-    """Count the peers that the user gave, except those that turned out to be this node."""
-    targets = core.dialer.targets
-
-    def may_be_another(addr: str) -> bool:
-        target = targets.get(addr)
-        return target is None or target.last_error is not CloseReason.OURSELF
-
-    addrs = map(core.dialer.addrs, core.dialer.direct.values())
-    return sum(not each or any(map(may_be_another, each)) for each in addrs)
+def _as_mesh(node: Any) -> Mesh:
+    """Accept a simulated node in place of a mesh."""
+    return node if isinstance(node, Mesh) else Mesh(node.core, node.now, node.process_events)

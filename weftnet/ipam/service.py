@@ -19,7 +19,6 @@ Source of truth: docs/protocol/addresses.md#requests.
 from __future__ import annotations
 
 import logging
-import math
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
@@ -40,17 +39,19 @@ from weftnet.base.errors import (
 )
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.trigger import Trigger
 from weftnet.ipam import events
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
 from weftnet.ipam.allocator.allocator import Allocator
-from weftnet.ipam.channel import Channel
+from weftnet.ipam.channel import MeshChannel
 from weftnet.ipam.gateways import EVERYWHERE, KeptGateways
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.owned_ranges import OwnedTokens
 from weftnet.ipam.ring.ring import RingError
 from weftnet.ipam.status import IpamView, Waiting
 from weftnet.ipam.store import Holding, Store
+from weftnet.mesh.interface import Mesh
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +76,7 @@ class _Ticket(msgspec.Struct):
 class IpamService:
     """The address allocation of one node.
 
-    Create it, attach a channel, then :meth:`run` it. All methods are for the event loop's thread.
+    All methods are for the event loop's thread.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class IpamService:
         in_use: Iterable[Holding] = (),
         on_bridge: Iterable[Holding] = (),
         *,
+        mesh: Mesh | None = None,
         disk_trouble: Callable[[], str | None] = lambda: None,
         on_ranges: Callable[[list[Range]], None] = lambda _: None,
         is_gateway: Callable[[int], Awaitable[bool]] | None = None,
@@ -96,6 +98,7 @@ class IpamService:
         ``in_use`` are addresses found on this host, ``on_bridge`` those found on the bridge. An
         address on the bridge may have another holder in the store; then the store is right.
 
+        Without a ``mesh`` no other peer is reachable.
         ``disk_trouble`` returns the reason why nothing can be recorded now, or None. ``on_ranges``
         receives the ranges that this peer owns, at the start and after every change of them.
         ``is_gateway`` returns whether any container has an address as its gateway.
@@ -123,23 +126,24 @@ class IpamService:
         self._on_ranges = on_ranges
         #: Former addresses of the bridge that containers need; see :mod:`ipam.gateways`.
         self.gateways = KeptGateways(self, is_gateway)
-        self._channel: Channel | None = None
         self._tickets: dict[int, _Ticket] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
-        self._asked = anyio.Event()
+        self._requested = Trigger()
         self._ending = False
         self._number = 0
-        self._work = anyio.Event()
-        self._work.set()  # the changes made by restoring are not durable yet
+        self._work = Trigger()
+        self._channel = None if mesh is None else MeshChannel(mesh, self.allocator, self._work.set)
         #: A thread of our own: name lookups share the default threads and may be slow.
         self._threads = anyio.CapacityLimiter(1)
 
-    def attach(self, channel: Channel) -> None:
-        """Set the channel to send to; best done before :meth:`run`."""
-        self._channel = channel
+    def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
+        """Handle a change of peers, routes or targets; ``gone`` are the removed peers."""
+        if self._channel is not None:
+            self._channel.topology_changed(gone)
 
-    def wake(self) -> None:
-        """Handle inputs that the allocator got from elsewhere."""
+    def set_duplicate_name(self, exists: bool) -> None:
+        """Set whether peers refuse this node for its name; while they do, nothing is allocated."""
+        self.allocator.set_duplicate_name(self._clock.now(), exists=exists)
         self._work.set()
 
     # --- requests --------------------------------------------------------------------------------
@@ -269,7 +273,7 @@ class IpamService:
         """Give a request to the allocator and wait for the answer; cancellation withdraws it."""
         self._number = number = self._number + 1
         if not self._tickets:
-            self._asked.set()
+            self._requested.set()
         ticket = self._tickets[number] = _Ticket()
         try:
             begin(number, *values, self._clock.now())
@@ -305,8 +309,8 @@ class IpamService:
         """
         while True:
             if not self._tickets:
-                self._asked = anyio.Event()
-                await self._asked.wait()
+                self._requested.clear()
+                await self._requested.wait()
             before = set(self._tickets)
             await anyio.sleep(EXPLAIN_AFTER_S)
             trouble = self._disk_trouble()
@@ -359,9 +363,8 @@ class IpamService:
     async def _serve(self) -> None:
         while True:
             deadline = self.allocator.next_deadline()
-            wait_s = math.inf if deadline is None else deadline - self._clock.now()
-            with anyio.move_on_after(max(0.0, wait_s)):
-                await self._work.wait()
+            wait_s = None if deadline is None else max(0.0, deadline - self._clock.now())
+            await self._work.wait(wait_s)
             now = self._clock.now()
             if deadline is not None and now >= deadline:
                 self.allocator.timeout(now)
@@ -369,7 +372,7 @@ class IpamService:
 
     async def _settle(self) -> None:
         """Make the changes of all inputs durable, and release the events that they caused."""
-        self._work = anyio.Event()
+        self._work.clear()
         change = self.allocator.take_change()
         if change is not None:
             try:
@@ -396,7 +399,6 @@ class IpamService:
         self.allocator.rollback(reason)
 
     def _release(self) -> None:
-        sent = False
         for event in self.allocator.take_events():
             match event:
                 case events.Answered():
@@ -404,21 +406,16 @@ class IpamService:
                         ticket.answer = event
                         ticket.done.set()
                 case events.SendUnicast(peer, data):
-                    sent = True
                     self._send(peer, data)
                 case events.Broadcast(source):
-                    sent = True
                     if self._channel is not None:
                         self._channel.broadcast(source)
                 case events.TellOutside():
-                    sent = True
                     if self._channel is not None:
                         self._channel.tell_outside()
                 case events.Notice(text, warning):
                     level = logging.WARNING if warning else logging.INFO
                     log.log(level, "address allocation", extra=kv(reason=text))
-        if sent and self._channel is not None:
-            self._channel.flush()
 
     def _send(self, peer: PeerName, data: bytes) -> None:
         if self._channel is None or not self._channel.send(peer, data):

@@ -28,9 +28,11 @@ from anyio.abc import SocketAttribute, SocketStream, TaskGroup, TaskStatus
 from weftnet.base.clock import Clock, MonotonicClock
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.mesh import events
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import DirectPeer, join_addr, split_addr
+from weftnet.mesh.interface import Mesh
 from weftnet.mesh.listener import Listener, limit_segments
 from weftnet.mesh.lookup import resolve, resolve_all
 from weftnet.mesh.options import MeshOptions
@@ -64,17 +66,17 @@ Handler = Callable[[events.Event], None]
 
 @dataclass(slots=True)
 class _Link:
-    """A socket, the event that wakes its writer, and the scope that ends its tasks."""
+    """A socket, the trigger that wakes its writer, and the scope that ends its tasks."""
 
     stream: SocketStream
     scope: anyio.CancelScope = field(default_factory=anyio.CancelScope)
-    wake: anyio.Event = field(default_factory=anyio.Event)
+    wake: Trigger = field(default_factory=Trigger)
     final_bytes: bytes = field(default=b"", repr=False)
     writing: bool = False
 
 
-class MeshNode:
-    """This node's part in the mesh. Register channels at ``core`` before :meth:`run`.
+class MeshNode(Mesh):
+    """The mesh on sockets. Register channels before :meth:`run`.
 
     ``host`` is the address to listen on and to dial from, empty for all.
     """
@@ -88,8 +90,9 @@ class MeshNode:
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        self._clock = clock or MonotonicClock()
-        self.core = MeshCore(options, self._clock.now(), rng or random.SystemRandom())
+        now = (clock or MonotonicClock()).now
+        core = MeshCore(options, now(), rng or random.SystemRandom())
+        super().__init__(core, now, self._process_events)
         #: The port to listen on; differs from the option only when that is 0.
         self.port = options.port
         self._host = host
@@ -98,10 +101,11 @@ class MeshNode:
         self.refused = 0
         self._limits = RateLimits(ACCEPT_BURST, ACCEPT_INTERVAL_S, _SOURCES_MAX)
         self._links: dict[int, _Link] = {}
-        self._rearm = anyio.Event()
+        self._rearm = Trigger()
         #: The time until which :meth:`_watch_time` sleeps, if :attr:`_rearm` is not set.
         self._wakes_at = math.inf
         self._tasks: TaskGroup | None = None
+        self._processing = False
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Listen, dial and gossip until cancelled; ``task_status`` tells when the port is open.
@@ -119,7 +123,7 @@ class MeshNode:
                 self._tasks = tasks
                 tasks.start_soon(self._accept, listener)
                 tasks.start_soon(self._watch_time)
-                self.process_events()
+                self._flush()
                 task_status.started()
 
     async def connect(self, texts: Iterable[str], *, replace: bool = False) -> list[str]:
@@ -132,25 +136,17 @@ class MeshNode:
         self.add(found, replace=replace)
         return errors
 
-    def add(self, peers: Iterable[DirectPeer], *, replace: bool = False) -> None:
-        """Keep connected to ``peers``; with ``replace`` they take the place of all direct peers."""
-        self.core.connect(peers, self.now(), replace=replace)
-        self.process_events()
-
-    def now(self) -> float:
-        """Return the core's current time."""
-        return self._clock.now()
-
-    def forget(self, texts: Iterable[str]) -> None:
-        """Remove direct peers."""
-        self.core.forget(texts, self._clock.now())
-        self.process_events()
-
-    def process_events(self) -> None:
-        """Carry out the core's events and wake the writers; call it after using :attr:`core`."""
-        while taken := self.core.take_events():
-            for event in taken:
-                self._act(event)
+    def _process_events(self) -> None:
+        """Act on the core's events, and wake the writers and the timer."""
+        if self._processing:
+            return  # a command of the handler: the loop below takes its events in order
+        self._processing = True
+        try:
+            while taken := self.core.take_events():
+                for event in taken:
+                    self._act(event)
+        finally:
+            self._processing = False
         for ident in self.core.ready():
             if (link := self._links.get(ident)) is not None:
                 link.wake.set()
@@ -194,7 +190,7 @@ class MeshNode:
             stream = await _stream(raw)
         except OSError:
             return  # the other end has closed the connection already
-        ident = self.core.accepted(addr, self._clock.now(), _source(stream))
+        ident = self.core.accepted(addr, self.now(), _source(stream))
         await self._serve(ident, stream)
 
     async def _await_answer(self, ident: int, link: _Link, before: int) -> None:
@@ -202,7 +198,7 @@ class MeshNode:
         while self._links.get(ident) is link:
             if _acknowledged(link.stream) > before:
                 self.core.acknowledged(ident, self.now())
-                self.process_events()
+                self._flush()
                 return
             await anyio.sleep(ANSWER_STEP_S)
 
@@ -212,8 +208,8 @@ class MeshNode:
             peer = await resolve(text)
         except ConfigError as err:
             log.debug("name not found", extra=kv(reason=str(err)))
-        self.core.looked_up(text, peer, self._clock.now())
-        self.process_events()
+        self.core.looked_up(text, peer, self.now())
+        self._flush()
 
     async def _dial(self, event: events.Dial) -> None:
         ip, port = split_addr(event.addr) or ("", 0)
@@ -226,10 +222,10 @@ class MeshNode:
             reason = _error_text(err)
         if stream is None:
             log.info("dial failed", extra=kv(addr=event.addr, reason=reason))
-            self.core.dial_failed(event.conn, reason, self._clock.now())
-            self.process_events()
+            self.core.dial_failed(event.conn, reason, self.now())
+            self._flush()
             return
-        self.core.dialled(event.conn, event.addr, self._clock.now(), _source(stream))
+        self.core.dialled(event.conn, event.addr, self.now(), _source(stream))
         await self._serve(event.conn, stream)
 
     async def _serve(self, ident: int, stream: SocketStream) -> None:
@@ -237,7 +233,7 @@ class MeshNode:
         link = self._links[ident] = _Link(stream)
         reason = ""
         async with stream:
-            self.process_events()
+            self._flush()
             with link.scope:
                 try:
                     async with anyio.create_task_group() as tasks:
@@ -251,8 +247,8 @@ class MeshNode:
                 with anyio.move_on_after(FINAL_BYTES_S, shield=True), suppress(*_SOCKET_ERRORS):
                     await stream.send(link.final_bytes)
         self._links.pop(ident, None)
-        self.core.closed(ident, self._clock.now(), reason)
-        self.process_events()
+        self.core.closed(ident, self.now(), reason)
+        self._flush()
 
     async def _read(self, ident: int, stream: SocketStream) -> str:
         """Pass received bytes to the core; return why they ended ("" at the end of the stream)."""
@@ -263,13 +259,13 @@ class MeshNode:
                 return ""
             except (OSError, anyio.BrokenResourceError) as err:
                 return _socket_error(err)
-            self.core.receive(ident, data, self._clock.now())
-            self.process_events()
+            self.core.receive(ident, data, self.now())
+            self._flush()
 
     async def _write(self, ident: int, link: _Link, tasks: TaskGroup) -> None:
         while True:
-            link.wake = anyio.Event()
-            if data := self.core.bytes_to_send(ident, self._clock.now()):
+            link.wake.clear()
+            if data := self.core.bytes_to_send(ident, self.now()):
                 if _silent_s(link.stream) > KEEP_ALIVE_S[0] + 1:
                     tasks.start_soon(_end_if_dead, link.stream)
                 link.writing = True
@@ -280,13 +276,12 @@ class MeshNode:
 
     async def _watch_time(self) -> None:
         while True:
-            self._rearm = anyio.Event()
+            self._rearm.clear()
             deadline = self.core.next_deadline()
             self._wakes_at = math.inf if deadline is None else deadline
-            with anyio.move_on_after(max(0.0, self._wakes_at - self._clock.now())):
-                await self._rearm.wait()
-            self.core.timeout(self._clock.now())
-            self.process_events()
+            await self._rearm.wait(max(0.0, self._wakes_at - self.now()))
+            self.core.timeout(self.now())
+            self._flush()
 
 
 async def _connect(ip: str, port: int, local_host: str) -> SocketStream:

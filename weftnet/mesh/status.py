@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from weftnet.base.names import PeerName
+from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.connection import ConnectionState
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import TargetState
@@ -33,6 +34,7 @@ class ConnectionStatus(msgspec.Struct, frozen=True):
     offered: tuple[str, ...]
     sealed: bool | None
     age_s: float
+    has_old_password: bool
 
 
 class TargetStatus(msgspec.Struct, frozen=True):
@@ -45,6 +47,14 @@ class TargetStatus(msgspec.Struct, frozen=True):
     state: str
     last_error: str | None
     retry_in_s: float | None
+
+
+class UnreachablePeer(msgspec.Struct, frozen=True):
+    """A direct peer without a connection; ``was_reached``: it had one in this run."""
+
+    text: str
+    was_reached: bool
+    last_error: str
 
 
 def connection_statuses(core: MeshCore, now: float) -> list[ConnectionStatus]:
@@ -62,6 +72,7 @@ def connection_statuses(core: MeshCore, now: float) -> list[ConnectionStatus]:
             (connection.features.overlays if connection.features else None) or (),
             None if core.options.password is None else not connection.trusted,
             now - connection.opened_at,
+            connection.has_old_password,
         )
         for connection in core.local
         if connection.peer is not None
@@ -86,3 +97,13 @@ def target_statuses(core: MeshCore, now: float) -> list[TargetStatus]:
             due = None if target.try_after is None else max(0.0, target.try_after - now)
             found.append(TargetStatus(addr, state, target.last_error, due))
     return sorted(found, key=lambda status: status.addr)
+
+
+def unreachable_peers(core: MeshCore, now: float) -> list[UnreachablePeer]:
+    """List the direct peers that were never reached, or not for a long time, except this node."""
+    return [
+        UnreachablePeer(text, was_reached, error)
+        for was_reached, errors in ((False, core.dialer.unreached()), (True, core.dialer.away(now)))
+        for text, error in errors.items()
+        if error is not CloseReason.OURSELF
+    ]

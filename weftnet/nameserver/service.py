@@ -28,11 +28,12 @@ import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from weftnet.base.names import PeerName
+from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.linux.addresses import addresses_of
 from weftnet.linux.link_events import LinkEvents
 from weftnet.mesh.gossip.dns_wire import CHANNEL
-from weftnet.mesh.node import MeshNode
+from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.answers import Answers
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain
@@ -82,18 +83,17 @@ class NameService:
     def __init__(
         self,
         settings: NameSettings,
-        node: MeshNode,
+        mesh: Mesh,
         store: NameStore,
         host: Host,
         resolver_file: Callable[[], str],
     ) -> None:
         self.domain = settings.domain
         self._settings = settings
-        self._node = node
-        self._news = anyio.Event()
-        self._change = anyio.Event()
-        self._channel = NameChannel(node.core.peers, time.time, self._has_news)
-        node.core.register(CHANNEL, self._channel)
+        self._updates = Trigger()
+        self._change = Trigger()
+        self._channel = NameChannel(mesh.peers, time.time, self._updates.set)
+        self._gossip = mesh.channel(CHANNEL, self._channel)
         self.local = LocalNames(self._channel, settings.domain, store, host)
         self._resolvers = HostResolvers(resolver_file)
         self._forwarder = Forwarder(self._resolvers, self._serves, settings.timeout_s)
@@ -119,10 +119,7 @@ class NameService:
                 task_status.started()
                 while True:
                     is_calm = self._channel.is_settled and not self._listeners.problems
-                    with anyio.move_on_after(None if is_calm else RETRY_S):
-                        await self._change.wait()
-                        await anyio.sleep(SETTLE_S)
-                    self._change = anyio.Event()
+                    await self._change.wait(None if is_calm else RETRY_S, debounce_s=SETTLE_S)
                     await self._look(tasks)
 
     def look_soon(self) -> None:
@@ -195,9 +192,6 @@ class NameService:
         usual = [(address, PORT) for address in self._on_bridges]
         self._listeners.follow(self._settings.listen or usual, tasks)
 
-    def _has_news(self) -> None:
-        self._news.set()
-
     async def _follow(self, links: LinkEvents) -> None:
         while True:
             await links.wait()
@@ -207,15 +201,12 @@ class NameService:
     async def _tell(self) -> None:
         """Tell the mesh what has changed, a few changes at a time."""
         while True:
-            await self._news.wait()
-            await anyio.sleep(TELL_S)
-            self._news = anyio.Event()
+            await self._updates.wait(debounce_s=TELL_S)
             changed, heard = self._channel.take_news()
             if changed is not None:
-                self._node.core.broadcast(CHANNEL, changed)
+                self._gossip.broadcast(changed)
             if heard is not None:
-                self._node.core.gossip_neighbours(CHANNEL, heard)
-            self._node.process_events()
+                self._gossip.gossip(heard)
 
     def _serves(self, address: str) -> bool:
         return any(host == address for host, _ in self._listeners.addresses)

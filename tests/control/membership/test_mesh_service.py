@@ -50,7 +50,6 @@ from weftnet.control.router_link.link_core import (
     RouterJoined,
     Send,
 )
-from weftnet.ipam.channel import count_targets
 from weftnet.mesh import outgoing
 from weftnet.mesh.gossip import dns_wire
 from weftnet.mesh.gossip.gossip import Blobs, GossipData, Surrogate
@@ -152,7 +151,7 @@ class Member(MeshObserver):
         self.service.attach(self.router)
 
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
-        self.targets.append(count_targets(self.service.node.core))
+        self.targets.append(self.service.node.count_other_direct_peers())
 
     def to(self, other: Member) -> Connection | None:
         return self.router.connections.get(other.name.octets)
@@ -344,22 +343,22 @@ async def test_peers_are_remembered_as_the_original_does(tmp_path: Path) -> None
     # it did not end in order: the edited peers win over those given
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, 2)
-        assert list(one.service.node.core.dialer.direct) == edited
+        assert list(one.service.node.direct_peers()) == edited
     # nor did this one; a peer that was not given before is new
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, 2, 5)
-        assert list(one.service.node.core.dialer.direct) == [*edited, HOST.format(5)]
+        assert list(one.service.node.direct_peers()) == [*edited, HOST.format(5)]
         await one.service.forget([HOST.format(5)])
         one.service.stopped()
     # it did, and resumes
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, resume=True)
-        assert list(one.service.node.core.dialer.direct) == edited
+        assert list(one.service.node.direct_peers()) == edited
         one.service.stopped()
     # stop and launch forgets them
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, 2)
-        assert list(one.service.node.core.dialer.direct) == [HOST.format(2)]
+        assert list(one.service.node.direct_peers()) == [HOST.format(2)]
         assert one.store.peers() == [HOST.format(2)]
 
 
@@ -402,7 +401,7 @@ async def test_connect_tells_of_each_peer_it_refuses(tmp_path: Path) -> None:
         )
         assert len(errors) == 2
         assert '"no.such.host.invalid" has no IPv4 address' in errors[0]
-        assert list(one.service.node.core.dialer.direct) == [HOST.format(2)]
+        assert list(one.service.node.direct_peers()) == [HOST.format(2)]
         # all or nothing when it would throw others away
         assert await one.service.connect(["no.such.host.invalid"], replace=True)
         assert one.store.peers() == [HOST.format(2)]
@@ -420,7 +419,7 @@ async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Pa
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
         both = ["no.such.host.invalid", HOST.format(2)]
-        assert list(one.service.node.core.dialer.direct) == both
+        assert list(one.service.node.direct_peers()) == both
         assert one.store.peers() == both
 
 
@@ -487,12 +486,12 @@ async def test_a_new_neighbour_hears_the_names_of_those_behind_us(tmp_path: Path
         one = await mesh.start(1, discovery=False)
         entry = dns_wire.Name("web.weave.local.", int(one.name), "c1", 1), dns_wire.State(0, 0)
         names = Names(dns_wire.encode(int(time.time()), [entry]))
-        one.service.node.core.register(dns_wire.CHANNEL, names)
+        one.service.node.channel(dns_wire.CHANNEL, names)
         two = await mesh.start(2, 1, discovery=False)
         await _until(lambda: one.to(two) and two.to(one))
         three = await mesh.start(3, discovery=False)
         heard = Names()
-        three.service.node.core.register(dns_wire.CHANNEL, heard)
+        three.service.node.channel(dns_wire.CHANNEL, heard)
         await three.service.connect([HOST.format(2)], replace=False)
         await _until(lambda: heard.heard, 20)  # periodic gossip would take longer
         assert dns_wire.decode(heard.heard[0])[1] == [entry]

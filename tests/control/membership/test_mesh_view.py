@@ -13,8 +13,8 @@ def test_records_follow_every_change_and_are_else_kept() -> None:
     first = net.add(1)
 
     def look() -> tuple[PeerView, ...]:
-        found = views.of(first.core)
-        assert found == PeerViews().of(first.core)
+        found = views.of(first.mesh)
+        assert found == PeerViews().of(first.mesh)
         return found
 
     assert [peer.name for peer in look()] == [name_of(1)]

@@ -21,6 +21,7 @@ from weftnet.mesh.connection.connection import ConnectionState
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import DirectPeer
 from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.interface import Mesh
 from weftnet.mesh.options import MeshOptions
 
 PORT = 6783
@@ -100,6 +101,7 @@ class Host:
         self.number = number
         self.ip = ip_of(number)
         self.core = core
+        self.mesh = Mesh(core, lambda: net.now, self.sync)
         self.links: dict[int, Link] = {}
         self.added: dict[int, events.ConnectionAdded] = {}
         self.log: list[events.Event] = []

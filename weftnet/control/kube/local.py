@@ -34,7 +34,7 @@ class MeshedNode:
         self._mesh = mesh
         self._ipam = ipam
         self.warnings = warnings
-        self.peer = str(mesh.node.core.options.name)
+        self.peer = str(mesh.node.options.name)
 
     @property
     def mtu(self) -> int:
@@ -62,7 +62,7 @@ class MeshedNode:
         with anyio.move_on_after(_HEARING_S):
             while True:
                 await anyio.sleep(_STEP_S)
-                if not self._mesh.node.core.local or self.knows_division():
+                if not self._mesh.node.connection_count or self.knows_division():
                     return
 
     async def take_over(self, peer: str) -> int:

@@ -15,6 +15,7 @@ from typing import Final
 import anyio
 import anyio.to_thread
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.cni import install
@@ -57,7 +58,7 @@ class Opening:
 
     async def _finish(self, step: Callable[[], Awaitable[str]]) -> None:
         """Repeat a step until it returns no reason for another attempt."""
-        delay_s, told_at = _RETRY_FIRST_S, anyio.current_time()
+        backoff, told_at = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S), anyio.current_time()
         while True:
             try:
                 reason = await step()
@@ -69,8 +70,7 @@ class Opening:
             if anyio.current_time() - told_at >= _PATIENCE_S:
                 told_at = anyio.current_time()
                 log.warning("pods are not served yet", extra=kv(reason=reason))
-            await anyio.sleep(delay_s)
-            delay_s = min(2 * delay_s, _RETRY_MAX_S)
+            await anyio.sleep(backoff.next_delay())
 
     async def _look(self) -> str:
         return self._problem()

@@ -47,8 +47,8 @@ from weftnet.base.overlays import (
 )
 from weftnet.crypto.ciphers import FEATURE, Cipher, choose, datagram_key
 from weftnet.mesh import events
-from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import split_addr
+from weftnet.mesh.interface import Mesh
 from weftnet.mesh.topology.peer import Peer as MeshPeer
 
 RouterNews = OverlayMessage | OverlayEstablished | OverlayFailed | RemoteAddress
@@ -114,10 +114,8 @@ class MeshLinks:
     ``not_fast`` and ``clear`` are for the router: see :class:`~base.ipc.Snapshot`.
     """
 
-    def __init__(
-        self, core: MeshCore, offer: str, not_fast: str = "", *, clear: bool = True
-    ) -> None:
-        self._core = core
+    def __init__(self, mesh: Mesh, offer: str, not_fast: str = "", *, clear: bool = True) -> None:
+        self._mesh = mesh
         self._clear = clear
         self._not_fast = not_fast
         self._offer = offer
@@ -136,12 +134,12 @@ class MeshLinks:
 
     # --- from the mesh ---------------------------------------------------------------------------
 
-    def added(self, event: events.ConnectionAdded, now: float) -> bool:
+    def added(self, event: events.ConnectionAdded) -> bool:
         """Add a connection; return False, and close it, if sleeve cannot use it."""
         try:
             link = self._make(event)
         except RemoteProtocolError as err:
-            self._core.overlay_failed(event.conn, str(err), now)
+            self._mesh.overlay_failed(event.conn, str(err))
             return False
         self._links[event.conn] = link
         return True
@@ -154,8 +152,8 @@ class MeshLinks:
 
     def routes_changed(self) -> None:
         """Take over the mesh's routes; they stay in force until the next call."""
-        self._unicast = sorted(self._core.routes.frame_routes().items())
-        self._broadcast = sorted(self._core.routes.frame_broadcasts().items())
+        self._unicast = sorted(self._mesh.routes.frame_routes().items())
+        self._broadcast = sorted(self._mesh.routes.frame_broadcasts().items())
 
     def said(self, event: events.OverlayControl) -> OverlayMessage | None:
         """Handle a neighbour's message; return it if it has to be passed on to the router.
@@ -184,8 +182,8 @@ class MeshLinks:
         link.bridge_loses = FEATURE not in dict(event.features)
         if link.bridge_loses and FAST in event.offered:
             link.bridge_mtu = WEAVE_NET_MTU  # until a VXLAN heartbeat shows the real one
-        if event.key is None and self._core.options.password is not None:
-            link.trusted = tuple(map(str, self._core.options.trusted_subnets))
+        if event.key is None and self._mesh.options.password is not None:
+            link.trusted = tuple(map(str, self._mesh.options.trusted_subnets))
         if event.outbound:
             # datagrams go to the port dialled for TCP; a peer that dialled us has to be heard first
             link.addr, link.port = host, port
@@ -200,33 +198,33 @@ class MeshLinks:
 
     # --- from the router -------------------------------------------------------------------------
 
-    def router_said(self, news: RouterNews, now: float) -> bool:
+    def router_said(self, news: RouterNews) -> bool:
         """Carry out a message of the router; return True if the state has to be published again."""
         link = self._links.get(news.conn)
         if link is None:
             return False  # the connection went while this was on its way
         match news:
             case OverlayMessage(kind=kind, data=data, overlay=overlay):
-                self._core.send_overlay_control(link.conn, overlay, kind, data, now)
+                self._mesh.send_overlay_control(link.conn, overlay, kind, data)
                 changed = (overlay, kind) == (SLEEVE, HEARTBEAT_ACK) and not link.acked
                 link.acked = link.acked or changed
             case OverlayEstablished():
-                self._core.overlay_established(link.conn, now)
+                self._mesh.overlay_established(link.conn)
                 changed = not link.established
                 link.established = True
             case OverlayFailed(reason=reason):
-                self._core.overlay_failed(link.conn, reason, now)
+                self._mesh.overlay_failed(link.conn, reason)
                 changed = False  # the mesh will say that the connection is gone
             case RemoteAddress(addr=addr, port=port):
                 changed = (link.addr, link.port) != (addr, port)
                 link.addr, link.port = addr, port
         return changed
 
-    def router_is_fresh(self, now: float) -> None:
+    def router_is_fresh(self) -> None:
         """Close the connections that a restarted router cannot continue with."""
         for link in list(self._links.values()):
             if not link.survives_router:
-                self._core.overlay_failed(link.conn, "the router was restarted", now)
+                self._mesh.overlay_failed(link.conn, "the router was restarted")
 
     # --- what the router is to have --------------------------------------------------------------
 
@@ -238,17 +236,17 @@ class MeshLinks:
 
     def snapshot(self, *, mtu: int = 0) -> Snapshot:
         """Return the current peers, connections and routes, which use existing connections only."""
-        core = self._core
-        ourself = core.options.name
+        mesh = self._mesh
+        ourself = mesh.options.name
         near = {link.peer for link in self._links.values()}
-        known = sorted(core.peers, key=lambda peer: peer.name)
+        known = sorted(mesh.peers, key=lambda peer: peer.name)
         names = {peer.name for peer in known}
         links = [link for link in self._links.values() if link.peer in names]
         return Snapshot(
             seq=1,
             name=ourself.octets,
-            nick=core.options.nick,
-            sealed=core.options.password is not None,
+            nick=mesh.options.nick,
+            sealed=mesh.options.password is not None,
             peers=tuple(Peer(peer.name.octets, peer.nick, self._short_id(peer)) for peer in known),
             connections=tuple(
                 link.connection(mtu) for link in sorted(links, key=lambda link: link.peer)
@@ -271,7 +269,7 @@ class MeshLinks:
 
     def _short_id(self, peer: MeshPeer) -> int:
         """Return the short ID that a peer owns; -1 if it has none, or another peer owns it."""
-        owner = None if peer.short_id is None else self._core.peers.short_ids.owner(peer.short_id)
+        owner = None if peer.short_id is None else self._mesh.peers.short_ids.owner(peer.short_id)
         return peer.short_id if peer.short_id is not None and owner == peer.name else -1
 
 

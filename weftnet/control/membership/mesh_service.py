@@ -31,6 +31,7 @@ from weftnet.base.ipc import RouterReport, Snapshot
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.overlays import FAST
+from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.control.api.commands import Commands
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -47,7 +48,7 @@ from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.intro import VERSION_SEALED
-from weftnet.mesh.dialer import DirectPeer, TargetState
+from weftnet.mesh.dialer import DirectPeer
 from weftnet.mesh.gossip.dns_relay import DnsRelay
 from weftnet.mesh.gossip.dns_wire import CHANNEL as NAMES
 from weftnet.mesh.lookup import NoAnswerError, resolve_all
@@ -164,16 +165,15 @@ class MeshService:
             first_conn=random.SystemRandom().randrange(1, 1 << 31) << 16,
         )
         self.node = MeshNode(options, host=settings.host, handler=self._handle)
-        self._established = anyio.Event()
+        self._established = Trigger()
         self._peer_views = PeerViews()
         self._silent = SilentNeighbours(settings.port)
-        core = self.node.core
-        core.register(NAMES, DnsRelay(core.peers, time.time))
+        self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
         self._not_fast = "" if settings.fastdp else "--no-fastdp"
         sealed = bool(password.value)
         self._fast_check = None if self._not_fast else FastPathCheck(settings.port, sealed=sealed)
         clear = not sealed or bool(settings.trusted_subnets)
-        self._links = MeshLinks(core, settings.ciphers, self._not_fast, clear=clear)
+        self._links = MeshLinks(self.node, settings.ciphers, self._not_fast, clear=clear)
 
     # --- for the daemon --------------------------------------------------------------------------
 
@@ -192,8 +192,7 @@ class MeshService:
 
     def summary(self) -> str:
         """Return the numbers of peers and of connections."""
-        core = self.node.core
-        return f"{len(core.peers)} peers, {len(core.local)} connections"
+        return f"{len(self.node.peers)} peers, {self.node.connection_count} connections"
 
     def reload(self) -> None:
         """Log that there is no file to reread.
@@ -204,15 +203,19 @@ class MeshService:
 
     def membership(self, _: Snapshot, __: RouterReport | None) -> Membership:
         """Return the state of the mesh for status and reports."""
-        return membership(self.node.core, self.node.now(), self._warnings(), self._peer_views)
+        return membership(self.node, self._warnings(), self._peer_views)
 
     def _warnings(self) -> list[NodeWarning]:
         now = self.node.now()
-        core = self.node.core
         found = [*self._fixed_warnings, *self._recent.current(now)]
         if (trouble := self._store.trouble()) is not None:
             found.append(NodeWarning(WarningCode.STATE_NOT_WRITABLE, trouble, "check the disk"))
-        return [*found, *self._silent.warnings(now), *unreached(core, now), *old_password(core)]
+        return [
+            *found,
+            *self._silent.warnings(now),
+            *unreached(self.node),
+            *old_password(self.node),
+        ]
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Take part in the mesh until cancelled.
@@ -231,7 +234,7 @@ class MeshService:
             await tasks.start(self.node.run)
             tasks.start_soon(self._publish_changes)
             tasks.start_soon(self._forget_previous_control)
-            self.node.core.remembered.load(neighbours)
+            self.node.restore_addresses(neighbours)
             self.node.add(peers)
             self._peers_known = True
             self._tell_topology()
@@ -247,10 +250,8 @@ class MeshService:
         if refused:
             log.info("the kernel's fast path is not used", extra=kv(reason=refused))
             return
-        self.node.core.factory.clear_overlays = (FAST,)
-        if not unsealed:
-            self.node.core.factory.sealed_overlays = (FAST,)
-        elif self.node.core.options.password is not None:
+        self.node.prefer_overlay(FAST, encrypted_too=not unsealed)
+        if unsealed and self.node.options.password is not None:
             log.info("the router encrypts datagrams, not the kernel", extra=kv(reason=unsealed))
 
     def stopped(self) -> None:
@@ -267,7 +268,7 @@ class MeshService:
         found, errors = await resolve_all(peers)
         if errors and replace:
             return errors
-        before = [] if replace else list(self.node.core.dialer.direct)
+        before = () if replace else self.node.direct_peers()
         try:
             await self._remember([*before, *(peer.text for peer in found)])
         except ConfigError as err:
@@ -282,7 +283,7 @@ class MeshService:
         Raises:
             ConfigError: the change could not be stored; nothing was changed.
         """
-        await self._remember([text for text in self.node.core.dialer.direct if text not in peers])
+        await self._remember([text for text in self.node.direct_peers() if text not in peers])
         self.node.forget(peers)
         self._tell_topology()
 
@@ -290,10 +291,9 @@ class MeshService:
         """Store the neighbours' addresses for a start at which none of the given peers is there."""
         stored = self._store.neighbours()
         while True:
-            await self._established.wait()
-            await anyio.sleep(_REMEMBER_AFTER_S)  # many connections are established together
-            self._established = anyio.Event()
-            addrs = self.node.core.remembered.addrs
+            # many connections are established together
+            await self._established.wait(debounce_s=_REMEMBER_AFTER_S)
+            addrs = self.node.cached_addresses()
             if addrs != stored:
                 with suppress(ConfigError):  # a full disk is reported elsewhere
                     await anyio.to_thread.run_sync(self._store.set_neighbours, addrs)
@@ -324,7 +324,7 @@ class MeshService:
         with anyio.move_on_after(SETTLE_S):
             while True:
                 await anyio.sleep(_SETTLE_STEP_S)
-                if not self._untried():
+                if not self.node.has_pending_attempts():
                     return
 
     async def _settle(self, peers: list[DirectPeer]) -> None:
@@ -332,17 +332,10 @@ class MeshService:
         with anyio.move_on_after(SETTLE_S):
             while peers and self._refused_name is None:
                 await anyio.sleep(_SETTLE_STEP_S)  # the core has to make the targets first
-                if not self._untried():
+                if not self.node.has_pending_attempts():
                     break
         if self._refused_name is not None and peers:
             raise ConfigError(self._refused_name)
-
-    def _untried(self) -> bool:
-        return any(
-            target.state is TargetState.ATTEMPTING
-            or (target.state is TargetState.WAITING and target.last_error is None)
-            for target in self.node.core.dialer.targets.values()
-        )
 
     # --- between mesh and router -----------------------------------------------------------------
 
@@ -350,7 +343,7 @@ class MeshService:
         self._silent.handle(event, self.node.now())
         match event:
             case events.ConnectionAdded():
-                if self._links.added(event, self.node.now()):
+                if self._links.added(event):
                     log.info("connection added", extra=_of(event.conn, event.peer, event.addr))
                 self._dirty.set()
             case events.ConnectionGone():
@@ -406,7 +399,7 @@ class MeshService:
         who = format_peer(event.peer, event.nick)
         where = f"at {event.addr}" if event.addr else "in this network"
         text = f"another router {where} has the name of this one, {who}"
-        if (event.refused_by or event.addr) in self.node.core.dialer.targets:
+        if self.node.is_target(event.refused_by or event.addr):
             self._refused_name = f"--name: {text}; give this host another name"
         if event.refused_by:
             self._observer.name_judged(duplicate=True)
@@ -430,14 +423,12 @@ class MeshService:
 
     def router_news(self, news: RouterJoined | OverlayNews) -> None:
         """Handle a message that came over the link to the router."""
-        now = self.node.now()
         if isinstance(news, RouterJoined):
             if news.fresh and self._router_seen:
-                self._links.router_is_fresh(now)
+                self._links.router_is_fresh()
             self._router_seen = True
-        elif self._links.router_said(news.event, now):
+        elif self._links.router_said(news.event):
             self._dirty.set()
-        self.node.process_events()
 
     async def _forget_previous_control(self) -> None:
         await anyio.sleep(PREVIOUS_CONTROL_S)

@@ -9,8 +9,7 @@ from weftnet.base.overlays import FAST
 from weftnet.base.warnings import NodeWarning
 from weftnet.control.node import ConnectionView, LinkView, Membership, PeerView
 from weftnet.crypto.ciphers import FEATURE
-from weftnet.mesh.core import MeshCore
-from weftnet.mesh.status import connection_statuses, target_statuses
+from weftnet.mesh.interface import Mesh
 from weftnet.mesh.topology.peer import Connections, Peer
 
 
@@ -25,12 +24,12 @@ class PeerViews:
         self._nicks: dict[PeerName, str] = {}
         self._links: dict[PeerName, tuple[Connections, tuple[LinkView, ...]]] = {}
 
-    def of(self, core: MeshCore) -> tuple[PeerView, ...]:
-        """Return the records of the peers in ``core``, ordered by name."""
-        nicks = {peer.name: peer.nick for peer in core.peers}
+    def of(self, mesh: Mesh) -> tuple[PeerView, ...]:
+        """Return the records of the peers in ``mesh``, ordered by name."""
+        nicks = {peer.name: peer.nick for peer in mesh.peers}
         kept = self._links if nicks == self._nicks else {}
         self._nicks, self._links = nicks, {}
-        for peer in core.peers:
+        for peer in mesh.peers:
             known = kept.get(peer.name)
             # a peer's connections are replaced as a whole, never changed
             if known is None or known[0] is not peer.connections:
@@ -45,26 +44,24 @@ class PeerViews:
                 version=peer.version,
                 connections=self._links[peer.name][1],
             )
-            for peer in sorted(core.peers, key=lambda peer: peer.name)
+            for peer in sorted(mesh.peers, key=lambda peer: peer.name)
         )
 
 
-def membership(
-    core: MeshCore, now: float, warnings: Iterable[NodeWarning], peers: PeerViews
-) -> Membership:
-    """Return the state of the mesh at ``now``, a time of the core's clock."""
-    options = core.options
+def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) -> Membership:
+    """Return the state of the mesh."""
+    options = mesh.options
     return Membership(
         protocol=options.versions,
         encryption=options.password is not None,
         discovery=options.discovery,
-        targets=tuple(core.dialer.direct),
-        peers=peers.of(core),
-        connections=tuple(_connections(core, now)),
+        targets=mesh.direct_peers(),
+        peers=peers.of(mesh),
+        connections=tuple(_connections(mesh)),
         trusted_subnets=tuple(str(subnet) for subnet in options.trusted_subnets),
-        terminations=core.dialer.terminations,
+        terminations=mesh.terminations,
         warnings=tuple(warnings),
-        remembered=core.remembered.addrs,
+        remembered=mesh.cached_addresses(),
     )
 
 
@@ -79,8 +76,8 @@ def _links(peer: Peer, nicks: dict[PeerName, str]) -> Iterable[LinkView]:
         )
 
 
-def _connections(core: MeshCore, now: float) -> Iterable[ConnectionView]:
-    for own in connection_statuses(core, now):
+def _connections(mesh: Mesh) -> Iterable[ConnectionView]:
+    for own in mesh.connections():
         yield ConnectionView(
             address=own.addr,
             outbound=own.outbound,
@@ -91,7 +88,7 @@ def _connections(core: MeshCore, now: float) -> Iterable[ConnectionView]:
             sealed=own.sealed,
             fast=FAST in own.offered and FEATURE not in own.features,
         )
-    for target in target_statuses(core, now):
+    for target in mesh.targets():
         yield ConnectionView(
             address=target.addr,
             outbound=True,

@@ -10,8 +10,7 @@ import msgspec
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.mesh import events
-from weftnet.mesh.connection.close_reason import CloseReason
-from weftnet.mesh.core import MeshCore
+from weftnet.mesh.interface import Mesh
 
 #: Most warnings of one kind; each is about one peer.
 _EACH_MAX: Final = 3
@@ -73,14 +72,17 @@ class SilentNeighbours:
             )
 
 
-def unreached(core: MeshCore, now: float) -> Iterator[NodeWarning]:
+def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
     """Yield warnings about given peers that were never reached, or not for a long time."""
-    found = [(text, "was never reached", why) for text, why in core.dialer.unreached().items()]
-    found += [(text, "is unreachable", why) for text, why in core.dialer.away(now).items()]
-    found = [each for each in found if each[2] is not CloseReason.OURSELF]
-    for text, what, why in found[:_EACH_MAX]:
-        remedy = f"if it is gone, run 'weft forget {text}'"
-        yield NodeWarning(WarningCode.PEER_UNREACHABLE, f"peer {text} {what} ({why})", remedy, text)
+    found = mesh.unreachable_peers()
+    for each in found[:_EACH_MAX]:
+        what = "is unreachable" if each.was_reached else "was never reached"
+        yield NodeWarning(
+            WarningCode.PEER_UNREACHABLE,
+            f"peer {each.text} {what} ({each.last_error})",
+            f"if it is gone, run 'weft forget {each.text}'",
+            each.text,
+        )
     if len(found) > _EACH_MAX:
         yield NodeWarning(
             WarningCode.PEER_UNREACHABLE,
@@ -89,11 +91,13 @@ def unreached(core: MeshCore, now: float) -> Iterator[NodeWarning]:
         )
 
 
-def old_password(core: MeshCore) -> Iterator[NodeWarning]:
+def old_password(mesh: Mesh) -> Iterator[NodeWarning]:
     """Yield a warning that says how far a password rotation has got."""
-    if core.options.old_password is None:
+    if mesh.options.old_password is None:
         return
-    behind = [str(each.peer) for each in core.local if each.has_old_password]
+    behind = [
+        format_peer(each.peer, each.nick) for each in mesh.connections() if each.has_old_password
+    ]
     if behind:
         more = f" and {len(behind) - _EACH_MAX} more" if len(behind) > _EACH_MAX else ""
         names = ", ".join(sorted(behind)[:_EACH_MAX]) + more

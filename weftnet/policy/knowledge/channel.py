@@ -12,8 +12,9 @@ import anyio
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.trigger import Notification
 from weftnet.mesh.gossip.gossip import Blobs, GossipData
-from weftnet.mesh.node import MeshNode
+from weftnet.mesh.interface import Mesh
 from weftnet.policy.knowledge import announcements
 from weftnet.policy.knowledge.announcements import CHANNEL, Announcements, decode, encode
 from weftnet.policy.knowledge.confirmations import Awaited, Owed, Request
@@ -34,16 +35,16 @@ class PodChannel:
     ``on_news`` is called when other nodes have told something new.
     """
 
-    def __init__(self, node: MeshNode, on_news: Callable[[], None]) -> None:
-        self._node = node
+    def __init__(self, mesh: Mesh, on_news: Callable[[], None]) -> None:
+        self._mesh = mesh
         self._on_news = on_news
         self.heard = Announcements()
         self._own: tuple[Attached, ...] = ()
         self._awaited = Awaited()
         self._complete: dict[int, anyio.Event] = {}
         self._owed = Owed()
-        self._may_be_due = anyio.Event()
-        node.core.register(CHANNEL, self)
+        self._may_be_due = Notification()
+        self._gossip = mesh.channel(CHANNEL, self)
 
     def set_pods(self, pods: Iterable[Attached]) -> None:
         """Set the pods of this host, and tell all nodes about the new ones."""
@@ -57,7 +58,7 @@ class PodChannel:
 
     async def until_confirmed(self, pods: Iterable[Attached]) -> None:
         """Wait until the other nodes have their rules for these pods, but at most CONFIRM_S."""
-        peers = self._node.core.peers
+        peers = self._mesh.peers
         number = self._awaited.begin(peers.reachable() - {peers.ourself.name})
         complete = self._complete[number] = anyio.Event()
         try:
@@ -82,12 +83,11 @@ class PodChannel:
     def set_in_force(self, news: int) -> None:
         """Record that the kernel has the rules for the first ``news`` announcements."""
         self._owed.in_force = news
-        self._may_be_due.set()
+        self._may_be_due.notify_all()
 
     async def due(self) -> list[Request]:
         """Wait for requests of other nodes whose pods are in this node's rules."""
         while not (found := self._owed.take_due()):
-            self._may_be_due = anyio.Event()
             await self._may_be_due.wait()
         return found
 
@@ -95,18 +95,16 @@ class PodChannel:
         """Send the confirmations."""
         for each in requests:
             data = announcements.encode_confirmation(each.number)
-            self._node.core.send_unicast(CHANNEL, each.peer, data, self._node.now())
-        self._node.process_events()
+            self._gossip.send(each.peer, data)
 
     def forget_old(self, *, api_is_away: bool) -> bool:
         """Forget announcements that do not count any more; return whether there were some."""
         if api_is_away:
-            self.heard.keep_pods(self._node.now())
-        return self.heard.forget_old(self._node.now())
+            self.heard.keep_pods(self._mesh.now())
+        return self.heard.forget_old(self._mesh.now())
 
     def _broadcast(self, messages: list[bytes]) -> None:
-        self._node.core.broadcast(CHANNEL, Blobs(tuple(messages)))
-        self._node.process_events()
+        self._gossip.broadcast(Blobs(tuple(messages)))
 
     def _hear(self, data: bytes, now: float, source: PeerName | None = None) -> None:
         try:
@@ -122,7 +120,7 @@ class PodChannel:
         if found.request and source is not None:
             addresses = tuple(address for pod in found.pods for address in pod.addresses)
             self._owed.add(Request(source, found.request, addresses[:_ADDRESSES_MAX]))
-            self._may_be_due.set()
+            self._may_be_due.notify_all()
 
     # --- from the mesh (mesh.gossip.gossip.Gossiper and PartGossiper) ----------------------------
 

@@ -1,0 +1,170 @@
+"""The mesh as other packages use it: commands, queries, and a handle for each gossip channel.
+
+Every command takes effect at once: it passes the time to the core and has the core's events and
+bytes processed. :class:`weftnet.mesh.node.MeshNode` is the implementation on sockets; simulations
+supply their own clock and transport.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from weftnet.base.names import PeerName
+from weftnet.mesh.connection.close_reason import CloseReason
+from weftnet.mesh.core import MeshCore
+from weftnet.mesh.dialer import DirectPeer, TargetState
+from weftnet.mesh.gossip.gossip import GossipData, Gossiper
+from weftnet.mesh.status import (
+    ConnectionStatus,
+    TargetStatus,
+    UnreachablePeer,
+    connection_statuses,
+    target_statuses,
+    unreachable_peers,
+)
+
+
+class GossipChannel:
+    """The sending side of one gossip channel; see :meth:`Mesh.channel`."""
+
+    def __init__(
+        self, name: str, core: MeshCore, now: Callable[[], float], flush: Callable[[], None]
+    ) -> None:
+        self._name = name
+        self._core = core
+        self._now = now
+        self._flush = flush
+
+    def send(self, peer: PeerName, data: bytes) -> bool:
+        """Send a message to one peer; return False if the peer is unreachable."""
+        sent = self._core.send_unicast(self._name, peer, data, self._now())
+        self._flush()
+        return sent
+
+    def broadcast(self, data: GossipData) -> None:
+        """Send state to every peer."""
+        self._core.broadcast(self._name, data)
+        self._flush()
+
+    def relay(self, source: PeerName, data: GossipData) -> None:
+        """Forward a broadcast of ``source`` along the broadcast route of that peer."""
+        self._core.relay(self._name, source, data)
+        self._flush()
+
+    def gossip(self, data: GossipData) -> None:
+        """Send state to a few neighbours."""
+        self._core.gossip_neighbours(self._name, data)
+        self._flush()
+
+
+class Mesh:
+    """This node's part in the mesh. ``options``, ``peers`` and ``routes`` are read-only.
+
+    ``now`` is the core's clock. ``flush`` processes the core's events and sends its bytes.
+    """
+
+    def __init__(self, core: MeshCore, now: Callable[[], float], flush: Callable[[], None]) -> None:
+        self.core = core
+        self._flush = flush
+        self.now = now
+        self.options = core.options
+        self.peers = core.peers
+        self.routes = core.routes
+
+    def channel(self, name: str, gossiper: Gossiper) -> GossipChannel:
+        """Register the receiver of a channel, before the first connection; return its sender."""
+        self.core.register(name, gossiper)
+        return GossipChannel(name, self.core, self.now, self._flush)
+
+    # --- peers to dial ---------------------------------------------------------------------------
+
+    def add(self, peers: Iterable[DirectPeer], *, replace: bool = False) -> None:
+        """Keep connected to ``peers``; with ``replace`` they replace all direct peers."""
+        self.core.connect(peers, self.now(), replace=replace)
+        self._flush()
+
+    def forget(self, texts: Iterable[str]) -> None:
+        """Remove direct peers; their connections stay."""
+        self.core.forget(texts, self.now())
+        self._flush()
+
+    def direct_peers(self) -> tuple[str, ...]:
+        """Return the direct peers as the user gave them."""
+        return tuple(self.core.dialer.direct)
+
+    def count_other_direct_peers(self) -> int:
+        """Count the direct peers, except those that turned out to be this node."""
+        dialer = self.core.dialer
+
+        def may_be_another(addr: str) -> bool:
+            target = dialer.targets.get(addr)
+            return target is None or target.last_error is not CloseReason.OURSELF
+
+        addrs = map(dialer.addrs, dialer.direct.values())
+        return sum(not each or any(map(may_be_another, each)) for each in addrs)
+
+    def is_target(self, addr: str) -> bool:
+        """Return whether this node dials ``addr`` (``IP:port``)."""
+        return addr in self.core.dialer.targets
+
+    def has_pending_attempts(self) -> bool:
+        """Return whether a target is being dialled, or waits for its first attempt."""
+        return any(
+            target.state is TargetState.ATTEMPTING
+            or (target.state is TargetState.WAITING and target.last_error is None)
+            for target in self.core.dialer.targets.values()
+        )
+
+    def cached_addresses(self) -> dict[PeerName, str]:
+        """Return the addresses of peers, to be stored for the next run."""
+        return self.core.remembered.addrs
+
+    def restore_addresses(self, addrs: Mapping[PeerName, str]) -> None:
+        """Load the addresses of peers that the previous run stored."""
+        self.core.remembered.load(addrs)
+
+    # --- overlays --------------------------------------------------------------------------------
+
+    def prefer_overlay(self, overlay: str, *, encrypted_too: bool) -> None:
+        """Offer ``overlay`` first on new connections whose datagrams go in clear, or on all."""
+        self.core.factory.clear_overlays = (overlay,)
+        self.core.factory.sealed_overlays = (overlay,) if encrypted_too else ()
+
+    def send_overlay_control(self, conn: int, overlay: str, kind: int, data: bytes) -> None:
+        """Send a control message to the neighbour's side of an overlay; ``kind`` is the sub-tag."""
+        self.core.send_overlay_control(conn, overlay, kind, data, self.now())
+        self._flush()
+
+    def overlay_established(self, conn: int) -> None:
+        """Mark a connection as established: the neighbour has acknowledged our datagrams."""
+        self.core.overlay_established(conn, self.now())
+        self._flush()
+
+    def overlay_failed(self, conn: int, reason: str) -> None:
+        """Close a connection on which no overlay works."""
+        self.core.overlay_failed(conn, reason, self.now())
+        self._flush()
+
+    # --- status ----------------------------------------------------------------------------------
+
+    @property
+    def connection_count(self) -> int:
+        """The number of connections to neighbours."""
+        return len(self.core.local)
+
+    @property
+    def terminations(self) -> int:
+        """The number of connections that have ended."""
+        return self.core.dialer.terminations
+
+    def connections(self) -> list[ConnectionStatus]:
+        """List the connections to neighbours, ordered by address."""
+        return connection_statuses(self.core, self.now())
+
+    def targets(self) -> list[TargetStatus]:
+        """List the targets without a connection, ordered by address."""
+        return target_statuses(self.core, self.now())
+
+    def unreachable_peers(self) -> list[UnreachablePeer]:
+        """List the direct peers that were never reached, or not for a long time."""
+        return unreachable_peers(self.core, self.now())
