@@ -260,7 +260,7 @@ class IpamService:
         self.allocator.container_started(ident, self._clock.now())
         self._work.set()
 
-    def end(self) -> None:
+    async def end(self) -> None:
         """Answer all waiting and future requests with an error, because the node stops."""
         self._ending = True
         for ticket in self._tickets.values():

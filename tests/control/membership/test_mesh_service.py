@@ -35,9 +35,9 @@ from weftnet.base.ipc import (
 from weftnet.base.names import PeerName
 from weftnet.control.membership import mesh_service
 from weftnet.control.membership.mesh_service import (
-    MeshObserver,
     MeshService,
     MeshSettings,
+    MeshSignals,
     parse_subnets,
 )
 from weftnet.control.password import Password
@@ -71,7 +71,7 @@ class Router(LinkServer):
     """A link with a router that is not there: it keeps what a router would have been told."""
 
     def __init__(self, service: MeshService) -> None:
-        super().__init__(service.snapshot(), lambda _: None, service.router_news)
+        super().__init__(service.snapshot(), lambda _: None, service.handle_router_message)
         self._service = service
         self._machine = LinkCore(service.snapshot())
         self._reader = MessageReader()
@@ -105,7 +105,7 @@ class Router(LinkServer):
                     for body in self._reader.feed(data):
                         self._take(decode_for_router(body))
                 case RouterJoined() | OverlayNews():
-                    self._service.router_news(action)
+                    self._service.handle_router_message(action)
                 case Close(fault=fault):
                     assert not fault, action
 
@@ -122,7 +122,7 @@ class Router(LinkServer):
                 self.told.append(message)
 
 
-class Member(MeshObserver):
+class Member:
     """A service with its state file and its router."""
 
     def __init__(
@@ -144,11 +144,14 @@ class Member(MeshObserver):
             ciphers=ciphers,
             **more,  # type: ignore[arg-type]
         )
-        self.service = MeshService(settings, Password(password), self.store, self)
+        signals = MeshSignals()
+        self.service = MeshService(settings, Password(password), self.store, signals)
         #: The number of targets at each change of the topology.
         self.targets: list[int] = []
         self.router = Router(self.service)
-        self.service.attach(self.router)
+        signals.snapshot_changed.connect(self.router.publish)
+        signals.overlay_message.connect(self.router.tell)
+        signals.topology_changed.connect(self.topology_changed)
 
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
         self.targets.append(self.service.node.count_other_direct_peers())
@@ -330,7 +333,7 @@ async def test_a_name_that_is_taken_ends_the_start(tmp_path: Path) -> None:
         assert not clone.store.crashed()
         clone.store.close()
         # the router that was there first goes on, and says so
-        assert "has the name" in one.service.membership(one.router.snapshot, None).warnings[0].text
+        assert "has the name" in one.service.membership().warnings[0].text
 
 
 async def test_peers_are_remembered_as_the_original_does(tmp_path: Path) -> None:
@@ -375,14 +378,14 @@ async def test_its_own_address_is_no_peer_to_wait_for(tmp_path: Path) -> None:
 async def test_resume_takes_no_peers(tmp_path: Path) -> None:
     settings = MeshSettings(nickname="n", name=PeerName.from_int(1), peers=("x",), resume=True)
     with StateStore.open(f"{tmp_path}/") as store, pytest.raises(ConfigError, match="--resume: "):
-        MeshService(settings, Password(None), store)
+        MeshService(settings, Password(None), store, MeshSignals())
 
 
 async def test_a_nickname_that_others_refuse_is_refused_here(tmp_path: Path) -> None:
     with StateStore.open(f"{tmp_path}/") as store:
         settings = MeshSettings(nickname="n" * 256, name=PeerName.from_int(1))
         with pytest.raises(ConfigError, match=r"--nickname: it has 256 characters; .* at most 255"):
-            MeshService(settings, Password(None), store)
+            MeshService(settings, Password(None), store, MeshSignals())
 
 
 async def test_alone_its_broadcasts_go_to_nobody(tmp_path: Path) -> None:
@@ -441,7 +444,7 @@ async def test_neighbours_are_remembered_for_a_start_without_the_peers_given(
         two = await mesh.start(2)
         one = await mesh.start(1, 9)  # nobody is there
         await _until(lambda: one.to(two))
-        warnings = one.service.membership(one.router.snapshot, None).warnings
+        warnings = one.service.membership().warnings
         assert any(f"peer {HOST.format(9)} was never reached" in each.text for each in warnings)
 
 
@@ -527,7 +530,7 @@ async def test_versions_of_the_protocol_in_status(
     warned: bool,
 ) -> None:
     member = Member(1, 0, tmp_path, password, OFFER, version_min=version_min)
-    view = member.service.membership(member.router.snapshot, None)
+    view = member.service.membership()
     assert view.protocol == versions
     assert any("--min-protocol-version" in each.text for each in view.warnings) == warned
     member.store.close()

@@ -40,7 +40,7 @@ class PolicyPart:
         kube: KubeService,
         mesh: MeshService,
         attachments: Attachments,
-        host: HostService | None,
+        host: HostService,
     ) -> None:
         self._attachments = attachments
         self._host = host
@@ -74,8 +74,7 @@ class PolicyPart:
             addresses = [address for each in new for address in each.addresses]
             await anyio.to_thread.run_sync(forget_addresses, addresses)
             # last, because the host has begun with it by itself at the attachment
-            if self._host is not None:
-                await self._host.apply_ports(self._attachments.ports())
+            await self._host.apply_ports(self._attachments.ports())
         except (NftError, NotInForceError) as err:
             raise CniError(Code.TRY_AGAIN, str(err)) from err
 
@@ -83,8 +82,7 @@ class PolicyPart:
         self.service.set_attached(map(_attached, self._attachments.records))
 
     def _own_addresses(self) -> tuple[str, list[str]]:
-        exposed = () if self._host is None else self._host.exposed
-        return self._kube.node_address, [str(each.address.ip) for each in exposed]
+        return self._kube.node_address, [str(each.address.ip) for each in self._host.exposed]
 
     async def has_taken_over(self) -> None:
         """Wait until our policies are enforced, and no controller of Weave Net runs any more."""

@@ -48,7 +48,7 @@ class KubeService:
         options: ControlOptions,
         mesh: MeshService,
         ipam: IpamService | None,
-        host: HostService | None,
+        host: HostService,
         problem: Readiness,
         mtu: Callable[[], int],
         observe: Observe,
@@ -65,7 +65,7 @@ class KubeService:
                 return overlap.sentence()
             return "" if (found := problem()) is None else found.reason
 
-        expose = None if host is None or ipam is None else host.expose
+        expose = None if ipam is None else host.expose
         self._opening = Opening(settings, expose, reason)
         self.api = Api(settings.server)
         self._cluster = ClusterService(

@@ -27,13 +27,13 @@ import msgspec
 from anyio.abc import TaskStatus
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.ipc import RouterReport, Snapshot
+from weftnet.base.ipc import OverlayMessage, Snapshot
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.overlays import FAST
+from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
-from weftnet.control.api.commands import Commands
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.control.membership.mesh_warnings import SilentNeighbours, old_password, unreached
@@ -41,7 +41,6 @@ from weftnet.control.membership.recent_warnings import SAME_PASSWORD, RecentWarn
 from weftnet.control.node import Membership
 from weftnet.control.password import Password
 from weftnet.control.router_link.fast_path import FastPathCheck
-from weftnet.control.router_link.link import LinkServer
 from weftnet.control.router_link.link_core import OverlayNews, RouterJoined
 from weftnet.crypto.ciphers import FEATURE
 from weftnet.ipam.wire import NICK_LEN_MAX
@@ -93,37 +92,27 @@ class MeshSettings(msgspec.Struct, frozen=True):
     fastdp: bool = False
 
 
-class MeshObserver:
-    """The receiver of the mesh's news; this one ignores them."""
+class MeshSignals:
+    """The signals that :class:`MeshService` emits."""
 
-    def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
-        """Handle a change of peers, routes or targets; ``gone`` are the forgotten peers."""
-
-    def name_judged(self, *, duplicate: bool) -> None:
-        """Handle a peer that accepted this node, or refused it since another has its name."""
-
-    def reachable(self, peers: frozenset[bytes]) -> None:
-        """Take the names of all peers that frames reach, at each new state for the router."""
-
-    def neighbours_at(self, routers: list[tuple[str, int]]) -> None:
-        """Take the addresses and UDP ports of all neighbours, at each new state for the router."""
-
-    def fell_silent(self, peer: PeerName) -> None:
-        """Handle a neighbour that does not answer any more."""
+    def __init__(self) -> None:
+        #: Peers, routes or targets have changed; with the peers that were removed.
+        self.topology_changed = Signal[[tuple[PeerName, ...]]]()
+        #: A peer accepted this node (False), or refused it since another has its name (True).
+        self.duplicate_name = Signal[[bool]]()
+        #: The connection to a neighbour has timed out.
+        self.peer_timed_out = Signal[[PeerName]]()
+        #: The router's desired state has changed.
+        self.snapshot_changed = Signal[[Snapshot]]()
+        #: A neighbour has sent an overlay control message for the router.
+        self.overlay_message = Signal[[OverlayMessage]]()
 
 
 class MeshService:
-    """The membership of one node, from start to stop.
-
-    :meth:`attach` it to the router's link before :meth:`run`.
-    """
+    """The membership of one node in the mesh, from start to stop."""
 
     def __init__(
-        self,
-        settings: MeshSettings,
-        password: Password,
-        store: StateStore,
-        observer: MeshObserver | None = None,
+        self, settings: MeshSettings, password: Password, store: StateStore, signals: MeshSignals
     ) -> None:
         if settings.resume and settings.peers:
             raise ConfigError(
@@ -143,9 +132,8 @@ class MeshService:
         self._recent = RecentWarnings()
         self._refused_name: str | None = None
         self._router_seen = False
-        self._dirty = anyio.Event()
-        self._link: LinkServer | None = None
-        self._observer = observer or MeshObserver()
+        self._dirty = Trigger()
+        self._signals = signals
         self._peers_known = False
         options = MeshOptions(
             name=settings.name,
@@ -181,27 +169,11 @@ class MeshService:
         """Return the state that the router is to have now."""
         return self._links.snapshot()
 
-    @property
-    def commands(self) -> Commands:
-        """The user's commands ``connect`` and ``forget``."""
-        return self
-
-    def attach(self, link: LinkServer) -> None:
-        """Set the link on which changes are published."""
-        self._link = link
-
     def summary(self) -> str:
         """Return the numbers of peers and of connections."""
         return f"{len(self.node.peers)} peers, {self.node.connection_count} connections"
 
-    def reload(self) -> None:
-        """Log that there is no file to reread.
-
-        Peers are changed by ``weft connect`` and ``weft forget``.
-        """
-        log.info("no peers file to reread; change the peers with weft connect and weft forget")
-
-    def membership(self, _: Snapshot, __: RouterReport | None) -> Membership:
+    def membership(self) -> Membership:
         """Return the state of the mesh for status and reports."""
         return membership(self.node, self._warnings(), self._peer_views)
 
@@ -351,13 +323,14 @@ class MeshService:
             case events.ConnectionEstablished():
                 self._established.set()
                 log.info("connection established", extra=_of(event.conn, event.peer))
-                self._observer.name_judged(duplicate=False)
+                self._signals.duplicate_name.emit(False)
             case events.OverlayControl():
                 if (message := self._links.said(event)) is None:
                     self._dirty.set()
-                elif self._link is not None:
-                    self._publish_now()  # the router must know the connection first
-                    self._link.tell(message)
+                else:
+                    if self._dirty.is_set():
+                        self._publish()  # the router must know the connection first
+                    self._signals.overlay_message.emit(message)
             case events.OurselfDialled():
                 self._tell_topology()  # there is one peer less to expect
             case events.RoutesChanged():
@@ -387,13 +360,13 @@ class MeshService:
         log.info("connection gone", extra=kv(peer=event.peer, reason=event.closure.text))
         self._links.gone(event)
         if event.closure.reason is CloseReason.READ_TIMEOUT:
-            self._observer.fell_silent(event.peer)
+            self._signals.peer_timed_out.emit(event.peer)
         self._dirty.set()
 
     def _tell_topology(self, gone: tuple[PeerName, ...] = ()) -> None:
         # before the peers are added a count of them would be wrong
         if self._peers_known:
-            self._observer.topology_changed(gone)
+            self._signals.topology_changed.emit(gone)
 
     def _collided(self, event: events.NameCollision) -> None:
         who = format_peer(event.peer, event.nick)
@@ -402,7 +375,7 @@ class MeshService:
         if self.node.is_target(event.refused_by or event.addr):
             self._refused_name = f"--name: {text}; give this host another name"
         if event.refused_by:
-            self._observer.name_judged(duplicate=True)
+            self._signals.duplicate_name.emit(True)
         self._warn(WarningCode.NAME_COLLISION, text, "give one of them another --name")
         log.error("name collision", extra=kv(peer=who, addr=event.addr or None))
 
@@ -421,7 +394,7 @@ class MeshService:
     def _warn(self, code: WarningCode, text: str, remedy: str) -> None:
         self._recent.add(NodeWarning(code, text, remedy), self.node.now())
 
-    def router_news(self, news: RouterJoined | OverlayNews) -> None:
+    def handle_router_message(self, news: RouterJoined | OverlayNews) -> None:
         """Handle a message that came over the link to the router."""
         if isinstance(news, RouterJoined):
             if news.fresh and self._router_seen:
@@ -438,16 +411,11 @@ class MeshService:
     async def _publish_changes(self) -> None:
         while True:
             await self._dirty.wait()
-            self._publish_now()
+            self._publish()
 
-    def _publish_now(self) -> None:
-        if self._dirty.is_set():
-            self._dirty = anyio.Event()
-            if self._link is not None:
-                snapshot = self._links.take_snapshot()
-                self._link.publish(snapshot)
-                self._observer.reachable(frozenset(route.dst for route in snapshot.unicast))
-                self._observer.neighbours_at([(to.addr, to.port) for to in snapshot.connections])
+    def _publish(self) -> None:
+        self._dirty.clear()
+        self._signals.snapshot_changed.emit(self._links.take_snapshot())
 
 
 def _of(conn: int, peer: PeerName, addr: str | None = None) -> dict[str, object]:

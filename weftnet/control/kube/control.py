@@ -1,0 +1,66 @@
+"""The control plane of a node in a pod of Kubernetes.
+
+Only such a node imports this module, so that others save the memory of the cluster's code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+
+from msgspec.structs import replace
+
+from weftnet.cni.service import CniService
+from weftnet.control.api.app import Tenants
+from weftnet.control.control import Part
+from weftnet.control.kube.policy import PolicyPart
+from weftnet.control.kube.service import KubeService
+from weftnet.control.mesh_control import MeshControl, filters
+from weftnet.control.node import NodeView
+from weftnet.control.options.node import ControlOptions
+
+
+class KubeControl(MeshControl):
+    """A node in a mesh that also watches the cluster, and may enforce its network policies."""
+
+    def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+        super().__init__(options, held)
+        mesh, host = self.mesh, self.host
+        self._kube = KubeService(
+            options, mesh, self.ipam, host, self.cni_problem, self.bridge_mtu, self.observe
+        )
+        self._policy: PolicyPart | None = None
+        if filters(options) and not options.expect_npc:
+            self._policy = PolicyPart(options, self._kube, mesh, self.attachments, host)
+
+    def parts(self, api: Part) -> list[Part]:
+        """List the parts of a node in a mesh, then the cluster's."""
+        return [*super().parts(api), Part(self._kube.run)]
+
+    def tenants(self) -> Tenants:
+        """Return the services of this node, with network policy."""
+        policy = None if self._policy is None else self._policy.service
+        return replace(super().tenants(), policy=policy)
+
+    async def observe(self, macs_max: int) -> NodeView:
+        """Gather the node's state, with the policies and the warnings about the cluster."""
+        view = await super().observe(macs_max)
+        policy = None if self._policy is None else await self._policy.service.view()
+        warnings = (*view.membership.warnings, *self._kube.warnings())
+        membership = replace(view.membership, warnings=warnings)
+        return replace(view, membership=membership, policy=policy, in_pod=True)
+
+    def _container_mtu(self) -> int:
+        return (self._kube.pod_mtu() or self.bridge_mtu()) if self._kube.knows_mtus else 0
+
+    def _policy_parts(self) -> list[Part]:
+        if self._policy is None:
+            return super()._policy_parts()
+        return [
+            Part(self._policy.run, awaited=True),
+            Part(partial(self._replace_weave_net, self._policy.has_taken_over)),
+        ]
+
+    def _make_cni(self) -> CniService:
+        admission = None if self._policy is None else self._policy.admit
+        return self._cni_service(self._kube.pod_mtu, admission)

@@ -1,0 +1,394 @@
+"""The control plane of a node in a mesh: its services, made from the options and connected.
+
+The options are checked, the state is opened and the name chosen, the host is inspected, and the
+allocator is restored with the addresses found in use. A service calls those made before it, and
+notifies those made after it by a signal.
+
+Source of truth: docs/protocol/node.md#start-and-stop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface
+from pathlib import Path
+from typing import Final
+
+import anyio
+from anyio.abc import TaskStatus
+from msgspec.structs import replace
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.ipc import RouterReport, Snapshot
+from weftnet.base.signals import Signal
+from weftnet.cni.codes import Code
+from weftnet.cni.gateway import HostExposure
+from weftnet.cni.leftovers import Leftovers
+from weftnet.cni.records import AddressRecords
+from weftnet.cni.request import Problem
+from weftnet.cni.server import Admission
+from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.gateways import is_gateway
+from weftnet.containers.interfaces import Attacher
+from weftnet.containers.mac_announcer import MacAnnouncer
+from weftnet.containers.records import AttachmentStore
+from weftnet.containers.recovery import prepare
+from weftnet.containers.runtimes.foreign import RuntimeContainers, sockets_of
+from weftnet.containers.upkeep import Upkeep
+from weftnet.control.adopt.clean_up import clean_up
+from weftnet.control.adopt.in_the_way import refuse_running
+from weftnet.control.adopt.take_over import Adoption, open_state
+from weftnet.control.api.app import Tenants
+from weftnet.control.api.attach import ContainerHost
+from weftnet.control.cni_readiness import cni_problem
+from weftnet.control.control import Control, Part
+from weftnet.control.http_addr import loopback_ports
+from weftnet.control.identity import (
+    bridge_mac,
+    choose_name,
+    parse_name,
+    random_name,
+    settle_name,
+    weave_name,
+)
+from weftnet.control.membership.mesh_service import (
+    MeshService,
+    MeshSettings,
+    MeshSignals,
+    parse_subnets,
+)
+from weftnet.control.names import make_names
+from weftnet.control.node import Membership, NodeView
+from weftnet.control.options.node import ControlOptions
+from weftnet.control.password import take_password
+from weftnet.crypto.ciphers import offer
+from weftnet.host import bridge as bridges
+from weftnet.host.files import HostFiles
+from weftnet.host.firewall.foreign import Backend
+from weftnet.host.service import HostService, HostSettings
+from weftnet.ipam.address import Range
+from weftnet.ipam.addresses import EXPOSE_IDENT
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.node_addresses import IpamAddresses, owned_by
+from weftnet.ipam.service import IpamService
+from weftnet.ipam.settings import parse_ipam
+from weftnet.ipam.store import Holding
+from weftnet.state.own_bridge import remember_bridge
+from weftnet.state.store import StateStore
+
+#: Variable with the ciphers to offer, for tests and comparisons; unset: what this CPU does best.
+CIPHERS_VARIABLE: Final = "WEFT_CIPHERS"
+
+log = logging.getLogger(__name__)
+
+
+class MeshControl(Control):
+    """A node in a mesh. ``ipam`` is None without an address range, ``names`` without DNS.
+
+    The constructor blocks. Whatever has to be closed at the end is put on ``held``.
+
+    Raises:
+        ConfigError: an option or the state is invalid.
+    """
+
+    def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+        signals = MeshSignals()
+        ranges_changed = Signal[[list[Range]]]()
+        links_changed = Signal[[]]()
+
+        # in a cluster the API server decides who seeds the ring, unless the user does
+        default_init = "observer" if options.kubernetes and options.ipalloc_range else ""
+        allocation = parse_ipam(
+            options.ipalloc_range or "",
+            options.ipalloc_default_subnet,
+            options.ipalloc_init or default_init,
+        )
+        files = HostFiles.of(options.host_root, options.proc_path)
+        host_settings = _host_settings(options)
+        universe = None if allocation is None else allocation.universe.range
+        self.mesh, store = _open_mesh(options, files, universe, held, signals)
+        super().__init__(options, self.mesh.snapshot(), self.mesh.handle_router_message)
+        self._held = held
+        self._store = store
+        self._router_ready = anyio.Event()
+
+        allocations = IpamStore(store)
+        remember_bridge(store, options.bridge)
+        attacher = Attacher()
+        held.callback(attacher.close)
+        attached = AttachmentStore(store)
+        found = prepare(attached, attacher, options.bridge, allocations.holder)
+        self.ipam: IpamService | None = None
+        unknown = []
+        if allocation is not None:
+            ours = self.mesh.node.options
+            on_bridge = _on_bridge(options.bridge)
+            unknown = _unknown(on_bridge, allocations, allocation.universe.range)
+            self.ipam = IpamService(
+                allocation.options(ours.name, ours.nick, ours.uid),
+                allocations,
+                found.holdings(),
+                on_bridge,
+                mesh=self.mesh.node,
+                disk_trouble=store.trouble,
+                on_ranges=ranges_changed.emit,
+                is_gateway=self._is_gateway,
+            )
+        addresses = None if self.ipam is None else IpamAddresses(self.ipam)
+        self.host = HostService(host_settings, addresses, unknown, links_changed.emit)
+        exposure = self._exposure = HostExposure(self.host, options.bridge)
+        records = self._records = AddressRecords(store.path.parent)
+        attachments = self.attachments = Attachments(
+            attached,
+            attacher,
+            addresses,
+            Leftovers(records, store, files),
+            files,
+            legacy_names=options.legacy_veth_names,
+        )
+        self._containers = Upkeep(attachments, found, store, options.bridge, exposure.look_soon)
+        self.names = make_names(options, self.mesh.node, store, lambda: attachments.records, files)
+        self._announcer = MacAnnouncer(exposure.own, lambda: attachments.macs(exposure.own))
+
+        self.router_changed.connect(self._on_router)
+        signals.snapshot_changed.connect(self._on_snapshot)
+        signals.overlay_message.connect(self.link.tell)
+        ranges_changed.connect(self.host.set_local_ranges)
+        links_changed.connect(self._containers.look_at_bridges)
+        attachments.watch(self.host.set_ports)
+        self._ipam_parts: list[Part] = []
+        if (ipam := self.ipam) is not None:
+            signals.topology_changed.connect(ipam.topology_changed)
+            signals.duplicate_name.connect(ipam.set_duplicate_name)
+            attachments.watch(lambda _: ipam.gateways.look_soon())
+            runtimes = RuntimeContainers(
+                ipam, allocations.containers, attachments.has_ident, sockets_of(files)
+            )
+            self._ipam_parts = [
+                Part(ipam.run, awaited=True, stop=ipam.end),
+                Part(ipam.gateways.run),
+                Part(runtimes.run),
+            ]
+        if (names := self.names) is not None:
+            signals.topology_changed.connect(lambda _: names.topology_changed())
+            signals.peer_timed_out.connect(names.fell_silent)
+            attachments.watch(lambda _: names.look_soon())
+
+    def parts(self, api: Part) -> list[Part]:
+        """List the parts: addresses, then all that need them, and the mesh last."""
+        return [
+            *self._ipam_parts,
+            Part(self.host.run, awaited=True),
+            Part(self._announcer.run),
+            Part(self._containers.run, awaited=True),
+            *([] if self.names is None else [Part(self.names.run, awaited=True)]),
+            *self._policy_parts(),
+            Part(partial(self._containers.mtus.run, self._container_mtu)),
+            Part(self._exposure.run, awaited=True),
+            Part(self._serve_cni, awaited=True),
+            api,
+            Part(self.mesh.run, awaited=True),
+        ]
+
+    def tenants(self) -> Tenants:
+        """Return the services of this node."""
+        owned = None if self.ipam is None else partial(owned_by, self.ipam)
+        return Tenants(
+            commands=self.mesh,
+            ipam=self.ipam,
+            tracker="no-masq-local" if self.options.no_masq_local else "",
+            containers=ContainerHost(self.attachments, self.options.bridge, owned=owned),
+            host=self.host,
+            names=self.names,
+        )
+
+    def membership(self, report: RouterReport | None) -> Membership:  # noqa: ARG002
+        """Return the state of the mesh."""
+        return self.mesh.membership()
+
+    def summary(self) -> str:
+        """Return the numbers of peers and of connections."""
+        return self.mesh.summary()
+
+    def reload(self) -> None:
+        """Log that there is no file to reread."""
+        log.info("no peers file to reread; change the peers with weft connect and weft forget")
+
+    def stopped(self) -> None:
+        """Store that the shutdown was clean."""
+        self.mesh.stopped()
+
+    async def observe(self, macs_max: int) -> NodeView:
+        """Gather the state of the router and of all services."""
+        view = await super().observe(macs_max)
+        host = self.host.view()
+        return replace(
+            view,
+            ipam=None if self.ipam is None else self.ipam.view(),
+            host=replace(host, warnings=(*host.warnings, *self._exposure.warnings())),
+            containers=self._containers.view(),
+            names=None if self.names is None else self.names.view(),
+        )
+
+    def cni_problem(self) -> Problem | None:
+        """Return the problem that keeps this node from serving containers; None without one."""
+        if (error := self._store.trouble()) is not None:
+            return Problem(Code.UNAVAILABLE, error)
+        view = None if self.ipam is None else self.ipam.view()
+        return cni_problem(self.link.core.ready is not None, view, self.mesh.membership())
+
+    def bridge_mtu(self) -> int:
+        """Return the bridge's MTU; 0 without a router."""
+        return 0 if self.link.core.ready is None else self.link.core.ready.mtu
+
+    def _container_mtu(self) -> int:
+        """Return the MTU that new containers get; 0 while it is not known."""
+        return self.bridge_mtu()
+
+    def _policy_parts(self) -> list[Part]:
+        """List the parts that replace Weave Net's rules and enforce network policy."""
+        return [Part(self._replace_weave_net)] if self.options.adopt else []
+
+    async def _replace_weave_net(self, *replacements: Callable[[], Awaitable[None]]) -> None:
+        """Remove what Weave Net has left, once our rules and ``replacements`` are applied."""
+        options = self.options
+        ours = None if options.expect_npc else [self.host.rules_applied, *replacements]
+        await clean_up(options.bridge, self._router_ready, ours, filters=filters(options))
+
+    def _make_cni(self) -> CniService:
+        """Open the socket for CNI plugins."""
+        return self._cni_service(None, None)
+
+    def _cni_service(
+        self, mtu: Callable[[], int] | None, admission: Admission | None
+    ) -> CniService:
+        options = self.options
+        return CniService(
+            CniSettings(
+                options.control_socket.with_name(CNI_SOCKET), Path(options.db_prefix).parent
+            ),
+            self.attachments,
+            self._records,
+            self._exposure,
+            self.cni_problem,
+            mtu,
+            None if self.names is None else self.names.cni_settings,
+            admission,
+        )
+
+    async def _serve_cni(self, *, task_status: TaskStatus[None]) -> None:
+        """Serve CNI plugins. The socket is opened only when the services behind it run."""
+        cni = self._make_cni()
+        self._held.callback(cni.close)
+        await cni.run(task_status=task_status)
+
+    def _on_router(self, ready: bool) -> None:
+        if ready:
+            self._router_ready.set()
+            self._containers.mend_soon()  # the router has created the bridge, or found it
+
+    def _on_snapshot(self, snapshot: Snapshot) -> None:
+        self.link.publish(snapshot)
+        self._announcer.peers_changed(frozenset(route.dst for route in snapshot.unicast))
+        self.host.set_routers([(to.addr, to.port) for to in snapshot.connections])
+
+    async def _is_gateway(self, addr: int) -> bool:
+        """Return whether the bridge has an address, or a container routes through it."""
+        address = IPv4Address(addr)
+        on_bridge = any(each.address.ip == address for each in self.host.exposed)
+        return on_bridge or await is_gateway(self.attachments, self.options.bridge, address)
+
+
+def filters(options: ControlOptions) -> bool:
+    """Return whether the node may change the host's packet filter."""
+    return not options.no_packet_filter and Backend.of(os.environ) is not Backend.NONE
+
+
+def _open_mesh(
+    options: ControlOptions,
+    files: HostFiles,
+    universe: Range | None,
+    held: contextlib.ExitStack,
+    signals: MeshSignals,
+) -> tuple[MeshService, StateStore]:
+    password = take_password(options.password_file, os.environ, options.old_password_file)
+    subnets = parse_subnets(options.trusted_subnets)
+    given = None if options.name is None else parse_name(options.name)
+    fresh = partial(weave_name, files) if options.adopt else random_name
+    adoption = None
+    if options.adopt:
+        refuse_running((options.host, options.port), loopback_ports(options.http_addr))
+        bridge = bridge_mac(options.bridge)
+        adoption = Adoption(
+            files,
+            options.adopt_db,
+            lambda left: choose_name(given, bridge, left, fresh),
+            universe,
+            has_pods=options.kubernetes,
+        )
+    elif options.adopt_db is not None:
+        raise ConfigError("--adopt-db: the file is taken over only with --adopt; give both")
+    store = held.enter_context(open_state(options.db_prefix, adoption))
+    name = settle_name(store, given, options.bridge, fresh)
+    settings = MeshSettings(
+        nickname=options.nickname,
+        name=name,
+        host=options.host,
+        port=options.port,
+        peers=tuple(options.peers or ()),
+        # the cluster's API names the peers later, if it answers
+        resume=options.resume or (options.kubernetes and not options.peers),
+        discovery=not options.no_discovery,
+        conn_limit=options.conn_limit,
+        version_min=options.min_protocol_version,
+        trusted_subnets=subnets,
+        ciphers=os.environ.get(CIPHERS_VARIABLE) or offer(),
+        fastdp=not options.no_fastdp,
+    )
+    return MeshService(settings, password, store, signals), store
+
+
+def _on_bridge(bridge: str) -> list[Holding]:
+    """Return the addresses that the bridge has, which are the host's own."""
+    # the netlink library cannot be called in a thread that runs an event loop
+    with ThreadPoolExecutor(1) as pool:
+        state = pool.submit(bridges.read, bridge).result()
+    return [
+        Holding(int(each.ip), each.network.prefixlen, EXPOSE_IDENT, is_container=False)
+        for each in (() if state is None else state.addresses)
+    ]
+
+
+def _unknown(
+    on_bridge: list[Holding], allocations: IpamStore, universe: Range
+) -> list[IPv4Interface]:
+    """Return the bridge's addresses outside the range that the range's records do not mention."""
+    identity = allocations.identity()
+    is_known = identity is not None and identity.universe == universe
+    return [
+        IPv4Interface((one.addr, one.prefix_len))
+        for one in on_bridge
+        if not universe.contains(one.addr)
+        and not (is_known and allocations.holder(one.addr) is not None)
+    ]
+
+
+def _host_settings(options: ControlOptions) -> HostSettings:
+    return HostSettings(
+        bridge=options.bridge,
+        router_port=options.port,
+        control_ports=loopback_ports(options.http_addr),
+        no_masq_local=options.no_masq_local,
+        expect_npc=options.expect_npc,
+        pods_to_router=options.allow_pods_to_router,
+        docker_bridge=options.docker_bridge,
+        port_security=options.port_security,
+        backend=Backend.of(os.environ),
+        packet_filter=not options.no_packet_filter,
+    )
