@@ -12,7 +12,7 @@ from weftnet.mesh.connection.framing import frame
 from weftnet.mesh.connection.intro import encode_header
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
 from weftnet.mesh.core import MeshCore
-from weftnet.mesh.duplicate_names import GROWTHS, SETTLED_S, DuplicateNames
+from weftnet.mesh.duplicate_names import GRACE_S, GROWTHS, DuplicateNames
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.topology.topology import CHANNEL
 
@@ -21,25 +21,25 @@ UID = 77
 
 def test_records_of_an_earlier_run_may_arrive_in_any_order() -> None:
     duplicates = DuplicateNames()
-    assert not any(duplicates.heard(UID, version, 0.1 * version) for version in range(1, 20))
+    assert not any(duplicates.observe(UID, version, 0.1 * version) for version in range(1, 20))
     # late, and again, but never newer
-    assert not any(duplicates.heard(UID, version, 100.0) for version in range(1, 20))
+    assert not any(duplicates.observe(UID, version, 100.0) for version in range(1, 20))
 
 
 def test_growing_versions_prove_another_router_once() -> None:
     duplicates = DuplicateNames()
-    assert not duplicates.heard(UID, 1, 0.0)
-    told = [duplicates.heard(UID, 2 + step, SETTLED_S + step) for step in range(10)]
+    assert not duplicates.observe(UID, 1, 0.0)
+    told = [duplicates.observe(UID, 2 + step, GRACE_S + step) for step in range(10)]
     assert told == [step == GROWTHS - 1 for step in range(10)]  # once
 
 
 def test_uids_are_counted_separately_and_up_to_a_limit() -> None:
     duplicates = DuplicateNames()
     for uid in range(10_000):
-        assert not duplicates.heard(uid, 1, 0.0)
-    assert not duplicates.heard(1, 2, 10.0)
-    assert not duplicates.heard(2, 2, 10.0)
-    assert duplicates.heard(1, 3, 11.0)
+        assert not duplicates.observe(uid, 1, 0.0)
+    assert not duplicates.observe(1, 2, 10.0)
+    assert not duplicates.observe(2, 2, 10.0)
+    assert duplicates.observe(1, 3, 11.0)
 
 
 NAME = PeerName.parse("ce:02:00:00:00:02")

@@ -41,7 +41,7 @@ def test_surrogate_relays_what_it_has_not_seen() -> None:
         update = bytes.fromhex(step["update"])
         relayed = surrogate.on_gossip(update, float(step["seconds_since_start"]))
         assert (relayed is not None) == step["relayed"]
-        assert surrogate.remembered == step["remembered_after"]
+        assert surrogate.cached == step["remembered_after"]
         if relayed is not None:
             assert relayed.encode() == [update]
 
@@ -56,7 +56,7 @@ def test_surrogate_tells_long_payloads_apart_and_forgets_the_oldest(
     assert surrogate.on_gossip(long, 0) is None
     monkeypatch.setattr(gossip_module, "_SURROGATE_BYTES_MAX", 25_000)
     assert surrogate.on_gossip(b"y" * 10_000, 0) is not None
-    assert surrogate.remembered == 2
+    assert surrogate.cached == 2
     assert surrogate.on_gossip(long, 0) is not None
 
 

@@ -136,13 +136,13 @@ async def test_names_are_resolved_to_ipv4() -> None:
 
 @pytest.mark.parametrize("text", ["192.0.2", "10.1", "192.0.513:6783", "0x7f.1", "3232235777"])
 async def test_an_address_that_lacks_a_part_is_not_filled_up(text: str) -> None:
-    with pytest.raises(ConfigError, match="is not a whole IPv4 address"):
+    with pytest.raises(ConfigError, match="is not a complete IPv4 address"):
         await resolve(text)
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0", "224.0.0.1", "255.255.255.255"])
 async def test_an_address_that_no_host_has_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match="no host has the address"):
+    with pytest.raises(ConfigError, match="is not a unicast address"):
         await resolve(text)
 
 

@@ -103,7 +103,7 @@ def test_with_a_password_version_1_has_to_be_asked_for() -> None:
     (close,) = [e for e in core.take_events() if isinstance(e, events.Close)]
     assert close.reason == (
         "remote version range [1,1] is incompatible with ours [2,2] "
-        "(--min-protocol-version 1 lets that peer in)"
+        "(--min-protocol-version 1 accepts that peer)"
     )
 
 

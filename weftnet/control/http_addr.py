@@ -2,8 +2,8 @@
 
 ``/run/weave/weave.sock,127.0.0.1:6784``: absolute paths of Unix sockets and IP addresses with port,
 separated by commas; "" for no API. Host names other than localhost are refused: the address to
-listen on would be a guess, and the API answers 403 to a request over TCP that names such a host
-(see control.api.guard).
+listen on would be a guess, and the API responds with 403 to a request over TCP that names such a
+host (see :mod:`weftnet.control.api.guard`).
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def parse_group(text: str) -> int | None:
         return int(text) if text.isascii() and text.isdigit() else grp.getgrnam(text).gr_gid
     except KeyError:
         raise ConfigError(
-            f'--http-group: there is no group "{text}"; make it with: groupadd --system {text}'
+            f'--http-group: there is no group "{text}"; create it with: groupadd --system {text}'
         ) from None
 
 

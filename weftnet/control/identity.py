@@ -1,10 +1,10 @@
 """The choice of this node's peer name.
 
 The first of these names counts: the user's ``--name``; the MAC of the bridge, if it exists, since
-the node or Weave router that ran here before gave the bridge its name; the remembered name; a
-random one, which is then remembered. Cloned hosts share their machine ids, so a name is made of
-those only for a host that takes the place of a Weave router and has been restarted since. Such a
-host gets the name that Weave Net gave it, by which the other peers know what it owns.
+the node or Weave router that ran here before gave the bridge its name; the stored name; a random
+one, which is then stored. Cloned hosts share their machine ids, so a name is made of those only for
+a host that takes the place of a Weave router and has been restarted since. Such a host gets the
+name that Weave Net gave it, by which the other peers know what it owns.
 
     SHA-256( "9oBJ0Jmip-" | machine-id file | product UUID file ), 6 bytes, as they are in the files
 
@@ -46,7 +46,7 @@ def parse_name(text: str) -> PeerName:
     except ValueError as err:
         raise ConfigError(f'--name: {err}; write six octets as "ce:01:00:00:00:01"') from err
     if name == UNKNOWN_PEER:
-        raise ConfigError(f"--name: {name} means no peer at all; give another name")
+        raise ConfigError(f"--name: {name} is reserved; give another name")
     return name
 
 
@@ -73,8 +73,8 @@ def weave_name(files: HostFiles) -> PeerName:
     whole = (machine_id or b"") + (uuid or b"")
     if not whole:
         raise ConfigError(
-            f"--adopt: this host has no {MACHINE_IDS[0]} and no product UUID to make its peer name "
-            "of, as Weave Net does; give --name"
+            f"--adopt: this host has no {MACHINE_IDS[0]} and no product UUID to derive its peer "
+            "name from, as Weave Net does; give --name"
         )
     return _unicast(hashlib.sha256(_SALT + whole).digest()[:NAME_LEN])
 
@@ -108,21 +108,21 @@ def settle_name(
     bridge: str,
     fresh: Callable[[], PeerName] = random_name,
 ) -> PeerName:
-    """Choose the name of this host and remember it; ``given`` is the user's ``--name``.
+    """Choose the name of this host and store it; ``given`` is the user's ``--name``.
 
     ``fresh`` makes a name for a host without one: :func:`weave_name` where Weave Net ran.
 
     Raises:
         ConfigError: ``fresh`` raises it; ``given`` is a multicast address and was not this host's
-            name before; or the disk does not take the name.
+            name before; or the name cannot be written.
     """
-    remembered = store.name()
-    if given is not None and given.octets[0] & _MULTICAST and given != remembered:
+    stored = store.name()
+    if given is not None and given.octets[0] & _MULTICAST and given != stored:
         raise ConfigError(
             f"--name: {given} is a multicast address; make the first octet an even number, as in "
             "ce:01:00:00:00:01"
         )
-    chosen = choose_name(given, bridge_mac(bridge), remembered, fresh)
+    chosen = choose_name(given, bridge_mac(bridge), stored, fresh)
     store.set_name(chosen)
     return chosen
 
@@ -130,7 +130,7 @@ def settle_name(
 def choose_name(
     given: PeerName | None,
     bridge: PeerName | None,
-    remembered: PeerName | None,
+    stored: PeerName | None,
     fresh: Callable[[], PeerName],
 ) -> PeerName:
     """Return the name by the module's rules; ``fresh`` makes one when there is none.
@@ -141,7 +141,7 @@ def choose_name(
     if given is not None:
         return given
     if bridge is not None and bridge != UNKNOWN_PEER:
-        if remembered is not None and Mac.of_bridge(remembered).octets == bridge.octets:
-            return remembered
+        if stored is not None and Mac.of_bridge(stored).octets == bridge.octets:
+            return stored
         return bridge
-    return fresh() if remembered is None else remembered
+    return fresh() if stored is None else stored

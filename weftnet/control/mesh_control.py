@@ -136,7 +136,7 @@ class MeshControl(Control):
                 found.holdings(),
                 on_bridge,
                 mesh=self.mesh.node,
-                disk_trouble=store.trouble,
+                disk_error=store.trouble,
                 on_ranges=ranges_changed.emit,
                 is_gateway=self._is_gateway,
             )
@@ -171,7 +171,7 @@ class MeshControl(Control):
                 ipam, allocations.containers, attachments.has_ident, sockets_of(files)
             )
             self._ipam_parts = [
-                Part(ipam.run, awaited=True, stop=ipam.end),
+                Part(ipam.run, awaited=True, stop=ipam.stop),
                 Part(ipam.gateways.run),
                 Part(runtimes.run),
             ]

@@ -1,4 +1,4 @@
-"""The names' service of a node, made from its options and joined to the node's containers."""
+"""The DNS service of a node, made from its options and connected to the node's containers."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
 from weftnet.state.store import StateStore
 
-#: The form of ids that runtimes make. Any other id is a name.
-_MADE_ID: Final = re.compile("[0-9a-f]{64}")
+#: The form of ids that runtimes generate. Any other id is a name.
+_GENERATED_ID: Final = re.compile("[0-9a-f]{64}")
 _DOCKER_BRIDGE: Final = "docker0"
 
 
 class Containers:
-    """The node's attached containers, as the names' service sees them.
+    """The node's attached containers, as the DNS service sees them.
 
     ``records`` returns the records of all attachments. Those on other bridges than ``bridge`` are
     left out, since other hosts do not reach them.
@@ -70,13 +70,13 @@ class Containers:
             namespace, slash, pod = record.label.partition("/")
             if slash:
                 return (pod, f"{pod}.{namespace}")
-        if _MADE_ID.fullmatch(ident):
+        if _GENERATED_ID.fullmatch(ident):
             return ask_hostnames(self._sockets, ident)
         return () if ident.startswith(HOST_PREFIX) else (ident,)
 
     def runs(self, ident: str) -> bool | None:
         """Return whether a container of Docker or podman runs; None: unknown."""
-        return runs(self._sockets, ident) if _MADE_ID.fullmatch(ident) else None
+        return runs(self._sockets, ident) if _GENERATED_ID.fullmatch(ident) else None
 
 
 def make_names(
@@ -86,7 +86,7 @@ def make_names(
     records: Callable[[], Iterable[Attachment]],
     files: HostFiles,
 ) -> NameService | None:
-    """Make the names' service; None if names are switched off, as they are in Kubernetes.
+    """Make the DNS service; None if DNS is disabled, as it is in Kubernetes.
 
     Raises:
         ConfigError: an option is wrong, or the stored names cannot be read.
@@ -100,7 +100,7 @@ def make_names(
 
 
 def parse_names(options: NameOptions, bridge: str, docker_bridge: str) -> NameSettings:
-    """Interpret the options for names. Raises ConfigError if one of them is wrong."""
+    """Parse the DNS options. Raises ConfigError if one of them is wrong."""
     timeout_s = parse_duration(options.dns_fallback_timeout)
     if timeout_s is None:
         raise ConfigError(

@@ -44,7 +44,7 @@ class ConnectionView(msgspec.Struct, frozen=True):
     """A connection of this node, or (``peer`` None) an address that it is not connected to.
 
     ``state`` is "established" or "pending"; for addresses "connecting" (first attempt), "retrying"
-    (attempt under way after a failure), "failed" (waits after a failure) or "waiting" (for its
+    (attempt in progress after a failure), "failed" (waits after a failure) or "waiting" (for its
     first attempt). ``sealed`` says whether datagrams are encrypted, None without a password.
     ``retry_in_s`` None with state "failed" means that there is no further attempt. ``fast`` says
     that the other end is a Weave Net router with its fast datapath. Overlay MTU, cipher, RTT and
@@ -68,7 +68,7 @@ class Membership(msgspec.Struct, frozen=True):
 
     ``protocol`` holds the lowest and highest version spoken, None with a peers file. ``targets``
     are the user's peers as given. ``terminations`` counts connections that ended. ``remembered``
-    are the addresses at which peers were reached, also those that are away now.
+    are the addresses at which peers were reached, also those that are unreachable now.
     """
 
     protocol: tuple[int, int] | None
@@ -87,9 +87,9 @@ class NodeView(msgspec.Struct, frozen=True):
     """The state of a node at one moment.
 
     ``ready`` and ``router_pid`` are None without a (ready) router; ``report`` is None when the
-    router did not answer. ``now_s`` is wall-clock time, seconds since 1970. ``ipam`` is None when
+    router did not respond. ``now_s`` is wall-clock time, seconds since 1970. ``ipam`` is None when
     addresses are not allocated, ``host`` is None with a peers file, ``containers`` is None where no
-    container can be attached, ``names`` if names are switched off, and ``policy`` if the node
+    container can be attached, ``names`` if DNS is disabled, and ``policy`` if the node
     enforces no network policy.
     """
 
@@ -112,9 +112,9 @@ class NodeView(msgspec.Struct, frozen=True):
 
     @property
     def is_ready(self) -> bool:
-        """True when the router forwards and no request waits for the first division of the range.
+        """True when the router forwards and no request waits for the ring to be initialised.
 
-        A request that waits while the peers still vote may wait for ever. A request that waits for
+        A request that waits while the peers still vote may wait forever. A request that waits for
         space later depends on other peers, which is no fault of this node.
         """
         if self.ready is None:

@@ -1,11 +1,11 @@
 """Sources of the deployment's password, whose bytes go into session keys unchanged.
 
 The first source that exists counts: ``--password-file``; the variable WEAVE_PASSWORD; a systemd
-credential called ``weave-password``. An empty variable means no password, as it always has; an
-empty file is an error, for nobody writes one on purpose. The variable counts with the newline at
-its end, if it has one, as in Weave Net; the end of a file's line does not count.
+credential called ``weave-password``. An empty variable means no password, as in Weave Net; an empty
+file is an error, since it is never intended. The variable counts with the newline at its end, if it
+has one, as in Weave Net; the end of a file's line does not count.
 
-While a password is being changed, ``--old-password-file`` holds the previous one. Nothing here
+During a password rotation, ``--old-password-file`` holds the previous one. Nothing here
 logs, prints or puts a password into a message. Source of truth: docs/protocol/mesh.md#session-key,
 docs/protocol/node.md#options, docs/protocol/node.md#security.
 """
@@ -91,11 +91,11 @@ def find_password(file: Path | None, environ: Mapping[str, str]) -> Password:
         short = len(value) < LENGTH_MIN
         warnings = _odd_ends(value, VARIABLE)
         if short:
-            said = f"{VARIABLE} is shorter than {LENGTH_MIN} bytes, which is easily guessed"
-            warnings += (NodeWarning(WarningCode.WEAK_PASSWORD, said, "use a longer one"),)
+            warning = f"{VARIABLE} is shorter than {LENGTH_MIN} bytes, which is easily guessed"
+            warnings += (NodeWarning(WarningCode.WEAK_PASSWORD, warning, "use a longer one"),)
         return Password(value, warnings)
-    folder = environ.get("CREDENTIALS_DIRECTORY", "")
-    if folder and (credential := Path(folder, CREDENTIAL)).exists():
+    directory = environ.get("CREDENTIALS_DIRECTORY", "")
+    if directory and (credential := Path(directory, CREDENTIAL)).exists():
         return _read(credential, f"credential {CREDENTIAL}", shared=False)
     return Password(None, (NO_PASSWORD,))
 
@@ -125,7 +125,7 @@ def _read(file: Path, source: str, *, shared: bool) -> Password:
         raise ConfigError(f"{source}: {file} is not one line of text; write only the password")
     if len(value) < LENGTH_MIN:
         raise ConfigError(
-            f"{source}: the password in {file} is shorter than {LENGTH_MIN} bytes; take a longer "
+            f"{source}: the password in {file} is shorter than {LENGTH_MIN} bytes; choose a longer "
             f"one, or, if the cluster already uses this one, put it into the variable {VARIABLE}"
         )
     if len(value) > _LENGTH_MAX:

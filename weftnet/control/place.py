@@ -1,4 +1,4 @@
-"""The right to run a node on this host, which one ``weft launch`` has and another may wait for.
+"""The lock on this host's node, which one ``weft launch`` holds and a standby may wait for.
 
 A Weave Net router takes no lock. Where one is to be replaced, a node may run as soon as the
 router's port is free.
@@ -16,11 +16,11 @@ from weftnet.base.errors import ConfigError
 from weftnet.control.run_lock import STANDBY_NAME, RunLock
 from weftnet.linux.listeners import is_port_taken
 
-_ASK_S: Final = 0.05
+_POLL_S: Final = 0.05
 
 
 class Place:
-    """The right to run a node on this host, as a context manager.
+    """The exclusive right to run a node on this host, as a context manager.
 
     With ``standby`` the node waits for that right in :meth:`wait`; without it, to enter the context
     is an error while another node runs. ``replaces`` is the address and port of a Weave Net router
@@ -31,7 +31,7 @@ class Place:
         self, control_socket: Path, *, standby: bool, replaces: tuple[str, int] | None = None
     ) -> None:
         self._lock = RunLock(control_socket)
-        self._next = RunLock(control_socket, STANDBY_NAME)
+        self._standby_lock = RunLock(control_socket, STANDBY_NAME)
         self._replaces = replaces
         self._standby = standby
 
@@ -41,7 +41,7 @@ class Place:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._next.release()
+        self._standby_lock.release()
         self._lock.release()
 
     def is_taken(self) -> bool:
@@ -49,23 +49,23 @@ class Place:
         return self._standby and (self.is_held() or not self._port_is_free())
 
     def is_held(self) -> bool:
-        """Return whether another node has the right. The node that has it must not ask."""
+        """Return whether another node holds the lock; the holder must not call this."""
         return self._lock.holder() is not None
 
     async def wait(self) -> None:
         """Wait until this node may run; no other node can stand by meanwhile."""
         if not self._standby:
             return
-        await self._next.wait()
+        await self._standby_lock.wait()
         await self._lock.wait()
         while not self._port_is_free():  # noqa: ASYNC110 (the kernel does not report a free port)
-            await anyio.sleep(_ASK_S)
-        self._next.release()
+            await anyio.sleep(_POLL_S)
+        self._standby_lock.release()
 
     def is_wanted(self) -> bool:
         """Return whether another node stands by."""
         with contextlib.suppress(ConfigError):
-            return self._next.holder() is not None
+            return self._standby_lock.holder() is not None
         return False
 
     def leave(self) -> None:

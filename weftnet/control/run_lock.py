@@ -1,10 +1,9 @@
 """The lock by which only one ``weft launch`` runs on a host, on a file next to the control socket.
 
 ``weft launch`` holds a POSIX record lock on ``launch.lock`` for its life. The kernel releases the
-lock with the process, however that ends, and names the holder to any process that asks. So there is
-no stale pid to mislead anybody, and the file may stay. Child processes do not inherit the lock.
-Only root may open the file: a lock that anybody could take would let anybody keep the node from
-starting.
+lock with the process, however that ends, and names the holder to any process that queries it. So
+there is no stale pid, and the file may stay. Child processes do not inherit the lock. Only root may
+open the file: a lock that anybody could take would let anybody keep the node from starting.
 
 One more ``weft launch --standby`` may wait for that lock. Meanwhile it holds ``standby.lock``, by
 which the running node knows that another one takes over when it ends.
@@ -27,7 +26,7 @@ from weftnet.linux.lock_holder import lock_holder
 LOCK_NAME: Final = "launch.lock"
 STANDBY_NAME: Final = "standby.lock"
 #: Pause between two attempts to take a lock that another process holds.
-_ASK_S: Final = 0.05
+_POLL_S: Final = 0.05
 _OPTION: Final = "--control-socket"
 
 
@@ -39,13 +38,13 @@ class RunLock:
         self._fd: int | None = None
 
     def acquire(self) -> None:
-        """Take the lock; make its folder and file if they are missing.
+        """Take the lock; create its directory and file if they are missing.
 
         The lock is held until :meth:`release` or the end of this process. No other code may open
         the file meanwhile: closing any descriptor of the file drops the lock.
 
         Raises:
-            ConfigError: another process holds the lock, or the file can't be made.
+            ConfigError: another process holds the lock, or the file cannot be created.
         """
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
@@ -62,10 +61,10 @@ class RunLock:
             raise ConfigError(f"already running (pid {pid}); stop it with weft stop") from None
 
     async def wait(self) -> None:
-        """Take the lock as soon as nobody holds it.
+        """Take the lock as soon as it is free.
 
         Raises:
-            ConfigError: the file can't be made.
+            ConfigError: the file cannot be created.
         """
         while True:
             if self.holder() is None:
@@ -76,7 +75,7 @@ class RunLock:
                         raise
                 else:
                     return
-            await anyio.sleep(_ASK_S)
+            await anyio.sleep(_POLL_S)
 
     def release(self) -> None:
         """Release the lock; the file stays."""
@@ -106,7 +105,7 @@ class RunLock:
     def holder(self) -> int | None:
         """Return the pid of the process that holds the lock, None if there is none.
 
-        The holder itself must not ask: that would drop its lock.
+        The holder itself must not call this: that would drop its lock.
 
         Raises:
             ConfigError: this process has no access to the file.

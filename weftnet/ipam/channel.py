@@ -1,7 +1,7 @@
 """IPAM's two gossip channels on the mesh, one for the ring and one for addresses outside it.
 
 A message that the allocator causes is sent only after its cause is durable. So another peer's
-broadcast is passed on later, by :meth:`MeshChannel.broadcast`. State is encoded when a connection
+broadcast is forwarded later, by :meth:`MeshChannel.broadcast`. State is encoded when a connection
 is ready to send it, as everywhere in the mesh.
 
 Source of truth: docs/protocol/addresses.md#messages; docs/protocol/mesh.md#gossip.
@@ -39,7 +39,7 @@ class CurrentState(msgspec.Struct, frozen=True):
 class OutsideChannel:
     """The mesh's handler for lists of addresses outside the range.
 
-    Broadcasts are passed on unchanged, as their senders encoded them.
+    Broadcasts are forwarded unchanged, as their senders encoded them.
     """
 
     def __init__(self, outside: Outside, wake: Callable[[], None]) -> None:
@@ -50,7 +50,7 @@ class OutsideChannel:
         """Ignore a unicast; the channel has none."""
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> GossipData | None:
-        """Take in a peer's list, and pass it on even if it cannot be read."""
+        """Merge a peer's list, and forward it even if it cannot be read."""
         self._outside.on_broadcast(source, data, now)
         self._wake()
         return Blobs((data,))
@@ -104,7 +104,7 @@ class MeshChannel:
     def flush(self) -> None:
         """Do nothing: every message is flushed when it is sent."""
 
-    # --- from the mesh (mesh.gossip.gossip.Gossiper) ---------------------------------------------
+    # --- from the mesh (Gossiper) ----------------------------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
         """Give a message for this node to the allocator. Raises RemoteProtocolError."""
@@ -114,9 +114,9 @@ class MeshChannel:
             self._wake()
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Take in a peer's broadcast. Raises RemoteProtocolError.
+        """Merge a peer's broadcast. Raises RemoteProtocolError.
 
-        The broadcast is passed on when its outcome is durable.
+        The broadcast is forwarded when its outcome is durable.
         """
         try:
             self._allocator.on_broadcast(source, data, now)
@@ -124,7 +124,7 @@ class MeshChannel:
             self._wake()
 
     def on_gossip(self, data: bytes, now: float) -> None:
-        """Take in a neighbour's state, which is never passed on. Raises RemoteProtocolError."""
+        """Merge a neighbour's state, which is never forwarded. Raises RemoteProtocolError."""
         try:
             self._allocator.on_gossip(data, now)
         finally:
@@ -137,9 +137,9 @@ class MeshChannel:
     # --- the topology ----------------------------------------------------------------------------
 
     def topology_changed(self, gone: tuple[PeerName, ...] = ()) -> None:
-        """Tell the allocator about changed peers, routes or targets.
+        """Notify the allocator of changed peers, routes or targets.
 
-        ``gone`` are the peers that were forgotten.
+        ``gone`` are the peers that were removed.
         """
         mesh, now = self._mesh, self._mesh.now()
         if gone:

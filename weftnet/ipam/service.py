@@ -1,17 +1,17 @@
 """Address allocation as a service: one task runs the allocator, its store and its timer.
 
 Callers hand their inputs to the allocator at once, without a queue. Then one task makes the changes
-durable and releases the answers and messages that they caused:
+durable and releases the responses and messages that they caused:
 
-    inputs ──▶ Allocator ──▶ change ──▶ commit (worker thread) ──▶ answers, messages
-      ▲ more come in while a commit is under way, and share the next one ◀┘
+    inputs ──▶ Allocator ──▶ change ──▶ commit (worker thread) ──▶ results, messages
+      ▲ more come in while a commit is in progress and share the next one ◀┘
 
 So a burst of requests costs two syncs of the disk, and each caller waits for two at most. A commit
 that fails (disk full, read-only) is undone: its callers get the reason, and the service goes on.
 Snapshots for status are taken from memory and never wait.
 
-Addresses are :class:`ipam.address.Cidr` here; the rest of control uses
-:class:`ipam.addresses.Addresses`, see :class:`ipam.node_addresses.IpamAddresses`.
+Addresses are :class:`weftnet.ipam.address.Cidr` here; the rest of control uses
+:class:`weftnet.ipam.addresses.Addresses`, see :class:`weftnet.ipam.node_addresses.IpamAddresses`.
 
 Source of truth: docs/protocol/addresses.md#requests.
 """
@@ -60,17 +60,17 @@ IDENT_LEN_MAX: Final = 1024
 EXPLAIN_AFTER_S: Final = 1.0
 
 
-class _Ticket(msgspec.Struct):
-    """A request under way.
+class _Request(msgspec.Struct):
+    """A pending request.
 
-    ``cause`` names what the request waits for, if that takes long. ``trouble`` is the reason why
-    the disk does not answer, if the request has ended because of that.
+    ``cause`` names what the request waits for, if that takes long. ``disk_error`` is the reason why
+    the disk does not respond, if the request has ended because of that.
     """
 
     done: anyio.Event = msgspec.field(default_factory=anyio.Event)
-    answer: events.Answered | None = None
+    result: events.Answered | None = None
     cause: str = ""
-    trouble: str = ""
+    disk_error: str = ""
 
 
 class IpamService:
@@ -87,7 +87,7 @@ class IpamService:
         on_bridge: Iterable[Holding] = (),
         *,
         mesh: Mesh | None = None,
-        disk_trouble: Callable[[], str | None] = lambda: None,
+        disk_error: Callable[[], str | None] = lambda: None,
         on_ranges: Callable[[list[Range]], None] = lambda _: None,
         is_gateway: Callable[[int], Awaitable[bool]] | None = None,
         clock: Clock | None = None,
@@ -96,10 +96,10 @@ class IpamService:
         """Load the state from the store.
 
         ``in_use`` are addresses found on this host, ``on_bridge`` those found on the bridge. An
-        address on the bridge may have another holder in the store; then the store is right.
+        address on the bridge may have another owner in the store; then the store is right.
 
         Without a ``mesh`` no other peer is reachable.
-        ``disk_trouble`` returns the reason why nothing can be recorded now, or None. ``on_ranges``
+        ``disk_error`` returns the reason why nothing can be recorded now, or None. ``on_ranges``
         receives the ranges that this peer owns, at the start and after every change of them.
         ``is_gateway`` returns whether any container has an address as its gateway.
 
@@ -121,12 +121,12 @@ class IpamService:
         self.default_subnet = options.default_subnet or options.universe
         #: The number of changes made durable, and of changes that failed.
         self.commits = self.failures = 0
-        self._trouble: str | None = None
-        self._disk_trouble = disk_trouble
+        self._store_error: str | None = None
+        self._disk_error = disk_error
         self._on_ranges = on_ranges
-        #: Former addresses of the bridge that containers need; see :mod:`ipam.gateways`.
+        #: Former addresses of the bridge that containers need; see :mod:`weftnet.ipam.gateways`.
         self.gateways = KeptGateways(self, is_gateway)
-        self._tickets: dict[int, _Ticket] = {}
+        self._requests: dict[int, _Request] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
         self._requested = Trigger()
         self._ending = False
@@ -156,10 +156,10 @@ class IpamService:
         is_container: bool = False,
         timeout_s: float | None = None,
     ) -> Cidr:
-        """Allocate an address; see :meth:`ipam.addresses.Addresses.allocate`."""
+        """Allocate an address; see :meth:`weftnet.ipam.addresses.Addresses.allocate`."""
         if ident == EXPOSE_IDENT:
             await self.gateways.restore((subnet or self.default_subnet).range)
-        value = await self._ask(
+        value = await self._submit(
             partial(
                 self.allocator.allocate,
                 is_container=is_container,
@@ -169,7 +169,7 @@ class IpamService:
             subnet,
         )
         if not isinstance(value, Cidr):
-            raise AssertionError("allocate answers a Cidr")
+            raise AssertionError("allocate returns a Cidr")
         return value
 
     async def claim(
@@ -181,10 +181,10 @@ class IpamService:
         no_error_on_unknown: bool = False,
         timeout_s: float | None = None,
     ) -> None:
-        """Claim a certain address; see :meth:`ipam.addresses.Addresses.claim`."""
+        """Claim a certain address; see :meth:`weftnet.ipam.addresses.Addresses.claim`."""
         if ident == EXPOSE_IDENT:
             await self.gateways.restore(Range(cidr.addr, cidr.addr + 1))
-        await self._ask(
+        await self._submit(
             partial(
                 self.allocator.claim,
                 is_container=is_container,
@@ -197,46 +197,46 @@ class IpamService:
 
     async def lookup(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
         """List the addresses that ``ident`` holds in ``subnet``; None means the default subnet."""
-        value = await self._ask(self.allocator.lookup, ident, subnet)
+        value = await self._submit(self.allocator.lookup, ident, subnet)
         if not isinstance(value, tuple) or isinstance(value, Cidr):
-            raise AssertionError("lookup answers Cidrs")
+            raise AssertionError("lookup returns Cidrs")
         return value
 
     async def free(self, ident: str, addr: int) -> None:
-        """Give one address back. Raises NotHeldError."""
+        """Release one address. Raises NotHeldError."""
         if not await self.gateways.keep(ident, addr):
-            await self._ask(self.allocator.free, ident, addr)
+            await self._submit(self.allocator.free, ident, addr)
 
     async def change_holder(self, ident: str, addr: int, to: str) -> None:
-        """Make ``to`` the holder of an address that ``ident`` holds. Raises NotHeldError."""
-        await self._ask(self.allocator.change_holder, ident, addr, to)
+        """Make ``to`` the owner of an address of ``ident``. Raises NotHeldError."""
+        await self._submit(self.allocator.change_holder, ident, addr, to)
 
     def owns(self, addr: int) -> bool:
         """Return whether this peer owns an address, held or free."""
         return self.allocator.owns(addr)
 
     async def delete(self, ident: str) -> None:
-        """Give back all addresses that ``ident`` holds. Raises NotHeldError."""
+        """Release all addresses that ``ident`` holds. Raises NotHeldError."""
         if ident == EXPOSE_IDENT and (held := await self.lookup(ident, EVERYWHERE)):
             for one in held:
                 await self.free(ident, one.addr)
             return
-        await self._ask(self.allocator.delete, ident)
+        await self._submit(self.allocator.delete, ident)
 
     async def prime(self, timeout_s: float | None = None) -> None:
-        """Wait until there is a ring; start the first division if necessary."""
-        await self._ask(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
+        """Wait until there is a ring; start its initialisation if necessary."""
+        await self._submit(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
 
     def divide(self) -> None:
-        """Make the first division of the range, which gives all of it to this peer."""
+        """Initialise the ring with this peer as the owner of the whole range."""
         self.allocator.divide(self._clock.now())
         self._work.set()
 
     async def take_over(self, peer: str, *, force: bool = False) -> int:
         """Take a dead peer's ranges; return how many addresses. Raises TakeOverRefusedError."""
-        value = await self._ask(partial(self.allocator.take_over, force=force), peer)
+        value = await self._submit(partial(self.allocator.take_over, force=force), peer)
         if not isinstance(value, int):
-            raise AssertionError("take_over answers a number")
+            raise AssertionError("take_over returns a number")
         return value
 
     async def shutdown(self, *, lasting: bool = False) -> None:
@@ -244,11 +244,11 @@ class IpamService:
 
         ``lasting``: also after a restart, until :meth:`resume`.
         """
-        await self._ask(partial(self.allocator.shutdown, lasting=lasting))
+        await self._submit(partial(self.allocator.shutdown, lasting=lasting))
 
     async def resume(self) -> None:
-        """Give out addresses again after :meth:`shutdown`."""
-        await self._ask(self.allocator.resume)
+        """Allocate addresses again after :meth:`shutdown`."""
+        await self._submit(self.allocator.resume)
 
     def container_died(self, ident: str) -> None:
         """Release the addresses of a container, unless it starts again soon."""
@@ -260,75 +260,75 @@ class IpamService:
         self.allocator.container_started(ident, self._clock.now())
         self._work.set()
 
-    async def end(self) -> None:
-        """Answer all waiting and future requests with an error, because the node stops."""
+    async def stop(self) -> None:
+        """Fail all waiting and future requests, because the node is shutting down."""
         self._ending = True
-        for ticket in self._tickets.values():
-            ticket.done.set()
+        for request in self._requests.values():
+            request.done.set()
 
     def _deadline(self, timeout_s: float | None) -> float | None:
         return None if timeout_s is None else self._clock.now() + timeout_s
 
-    async def _ask(self, begin: Callable[..., None], *values: object) -> events.Value:
-        """Give a request to the allocator and wait for the answer; cancellation withdraws it."""
+    async def _submit(self, begin: Callable[..., None], *values: object) -> events.Value:
+        """Submit a request to the allocator and wait for the result; cancellation withdraws it."""
         self._number = number = self._number + 1
-        if not self._tickets:
+        if not self._requests:
             self._requested.set()
-        ticket = self._tickets[number] = _Ticket()
+        request = self._requests[number] = _Request()
         try:
             begin(number, *values, self._clock.now())
             self._work.set()
             if not self._ending:
-                await ticket.done.wait()
+                await request.done.wait()
         except anyio.get_cancelled_exc_class():
-            # A request that is answered in the same moment can no longer be withdrawn: its caller
-            # has to get the address to be able to give it back. The cancellation comes again at the
+            # A request that completes in the same moment can no longer be withdrawn: its caller
+            # has to get the address to be able to release it. The cancellation comes again at the
             # caller's next wait.
-            if ticket.answer is None:
+            if request.result is None:
                 raise
         finally:
-            del self._tickets[number]
-            if ticket.answer is None:
+            del self._requests[number]
+            if request.result is None:
                 self.allocator.cancel(number, self._clock.now())
                 self._work.set()
-        if ticket.answer is None:
-            if ticket.trouble:
-                raise NotStoredError(ticket.trouble)
+        if request.result is None:
+            if request.disk_error:
+                raise NotStoredError(request.disk_error)
             raise NoAddressError("the node stops; try again when it runs")
-        error = ticket.answer.error
-        if isinstance(error, NoAddressError) and ticket.cause:
-            raise type(error)(f"gave up waiting for {ticket.cause}") from error
+        error = request.result.error
+        if isinstance(error, NoAddressError) and request.cause:
+            raise type(error)(f"gave up waiting for {request.cause}") from error
         if error is not None:
             raise error
-        return ticket.answer.value
+        return request.result.value
 
     async def _watch_waits(self) -> None:
         """Log what requests wait for if that takes long, and end those that wait for the disk.
 
-        One task does this for all requests, since a timer for each would take a fifth of its time.
+        One task does this for all requests, since a timer for each would slow every request down.
         """
         while True:
-            if not self._tickets:
+            if not self._requests:
                 self._requested.clear()
                 await self._requested.wait()
-            before = set(self._tickets)
+            before = set(self._requests)
             await anyio.sleep(EXPLAIN_AFTER_S)
-            trouble = self._disk_trouble()
-            for number in before & self._tickets.keys():
-                ticket = self._tickets[number]
-                if not ticket.cause:
-                    self._explain(number, ticket)
-                if trouble is not None and ticket.answer is None:
-                    ticket.trouble = trouble
-                    ticket.done.set()
+            error = self._disk_error()
+            for number in before & self._requests.keys():
+                request = self._requests[number]
+                if not request.cause:
+                    self._explain(number, request)
+                if error is not None and request.result is None:
+                    request.disk_error = error
+                    request.done.set()
 
-    def _explain(self, number: int, ticket: _Ticket) -> None:
+    def _explain(self, number: int, request: _Request) -> None:
         for one in self.allocator.waiting(number):
-            ticket.cause = one.cause
+            request.cause = one.cause
             who = one.ident or "weft prime"
             log.warning("no address yet", extra=kv(container=who, reason=f"waits for {one.cause}"))
 
-    # --- looking at it ---------------------------------------------------------------------------
+    # --- status ----------------------------------------------------------------------------------
 
     def view(self) -> IpamView:
         """Return a snapshot for the API; never wait."""
@@ -337,7 +337,7 @@ class IpamService:
             counters=dict(self.allocator.counters),
             commits=self.commits,
             failures=self.failures,
-            trouble=self._trouble,
+            trouble=self._store_error,
             gateways=self.allocator.held(GATEWAY_IDENT),
         )
 
@@ -353,7 +353,7 @@ class IpamService:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; report the start once the restored state is durable."""
-        await self._settle()
+        await self._commit()
         self._on_ranges(self._owned.ranges())
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._watch_waits)
@@ -368,9 +368,9 @@ class IpamService:
             now = self._clock.now()
             if deadline is not None and now >= deadline:
                 self.allocator.timeout(now)
-            await self._settle()
+            await self._commit()
 
-    async def _settle(self) -> None:
+    async def _commit(self) -> None:
         """Make the changes of all inputs durable, and release the events that they caused."""
         self._work.clear()
         change = self.allocator.take_change()
@@ -380,12 +380,12 @@ class IpamService:
             except WeftError as err:
                 self._not_stored(str(err))
             except BaseException:
-                # cancelled before the thread took the change: no caller is left to get an answer
-                self.allocator.rollback("the node stops")
+                # cancelled before the thread took the change: no caller is left to get a result
+                self.allocator.rollback("the node is shutting down")
                 raise
             else:
                 self.commits += 1
-                self._trouble = None
+                self._store_error = None
                 self.allocator.committed()
                 if self._owned.apply(change):
                     self._on_ranges(self._owned.ranges())
@@ -393,18 +393,18 @@ class IpamService:
 
     def _not_stored(self, reason: str) -> None:
         self.failures += 1
-        if reason != self._trouble:
+        if reason != self._store_error:
             log.error("addresses cannot be recorded", extra=kv(reason=reason))
-        self._trouble = reason
+        self._store_error = reason
         self.allocator.rollback(reason)
 
     def _release(self) -> None:
         for event in self.allocator.take_events():
             match event:
                 case events.Answered():
-                    if (ticket := self._tickets.get(event.request)) is not None:
-                        ticket.answer = event
-                        ticket.done.set()
+                    if (request := self._requests.get(event.request)) is not None:
+                        request.result = event
+                        request.done.set()
                 case events.SendUnicast(peer, data):
                     self._send(peer, data)
                 case events.Broadcast(source):

@@ -1,1 +1,1 @@
-"""The mesh: TCP connections to other peers, gossip, and the topology. It carries no frames."""
+"""The mesh: TCP connections to other peers, gossip, and the topology. It forwards no frames."""

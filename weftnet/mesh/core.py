@@ -1,16 +1,16 @@
 """All decisions of one router about the mesh, without sockets and clocks.
 
 Its input is connections (accepted, dialled), their bytes, the user's peers, and the time. Its
-output is events (:mod:`mesh.events`), bytes for each connection, and the next deadline. It handles
-one input after the other:
+output is events (:mod:`weftnet.mesh.events`), bytes for each connection, and the next deadline. It
+handles one input after the other:
 
     bytes ─▶ Connection ─▶ introduced ─▶ Admission ─▶ ConnectionAdded
                        └─▶ gossip ─▶ GossipRouter ─▶ peers, routes, other connections' queues
     time  ─▶ heartbeats, read time-outs, TopologyChanges, OutgoingConnections
 
-A connection is added before any of its messages is read. Otherwise peers that these messages tell
-of would be collected at once, since no connection leads to them. When a connection ends, peers are
-collected before the next topology update, which would otherwise still tell of unreachable ones.
+A connection is added before any of its messages is read. Otherwise peers that these messages
+mention would be collected at once, since no connection leads to them. When a connection ends, peers
+are collected before the next topology update, which would otherwise still list unreachable ones.
 
 Source of truth: docs/protocol/mesh.md#connections, docs/protocol/mesh.md#choice-of-targets,
 docs/protocol/mesh.md#topology.
@@ -26,7 +26,8 @@ from typing import Final
 from weftnet.base.errors import CryptoError, PasswordMismatchError, ProtocolError
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
-from weftnet.mesh.connection.admission import ANSWER_S, GUEST_S, Admission, longest_waiting
+from weftnet.mesh.address_cache import AddressCache
+from weftnet.mesh.connection.admission import GUEST_S, PROBE_TIMEOUT_S, Admission, longest_waiting
 from weftnet.mesh.connection.close_notice import CHANNEL as CLOSE_NOTICES
 from weftnet.mesh.connection.close_notice import CloseNotice, CloseNotices
 from weftnet.mesh.connection.close_reason import CloseReason, Closure, Redial
@@ -41,7 +42,6 @@ from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.outgoing import OutgoingConnections
-from weftnet.mesh.remembered import Remembered
 from weftnet.mesh.timers import CoreTimers, Due
 from weftnet.mesh.topology.changes import TopologyChanges
 from weftnet.mesh.topology.local_peer import LocalPeer
@@ -70,10 +70,10 @@ class MeshCore:
         self.routes = RouteTable(self.peers)
         self.gossip = GossipRouter(self.peers, self.local, self.routes, rng)
         self.dialer = Dialer(options.name, port=options.port, discovery=options.discovery, rng=rng)
-        #: Addresses of neighbours, also those of the run before.
-        self.remembered = Remembered()
+        #: Addresses of neighbours, also those of the previous run.
+        self.address_cache = AddressCache()
         #: Makes connections, and knows the overlays to offer.
-        self.factory = ConnectionFactory(options, ourself, self.remembered, rng)
+        self.factory = ConnectionFactory(options, ourself, self.address_cache, rng)
         #: Number of messages with unknown tags, and of malformed overlay control messages.
         self.messages_ignored = 0
         self._events: list[events.Event] = []
@@ -83,14 +83,14 @@ class MeshCore:
         self._numbers = itertools.count(options.first_conn)
         self._connections: dict[int, Connection] = {}
         self._introducing: set[int] = set()
-        #: New connections that wait until an old one answers or ends: new number → old number.
+        #: New connections that wait until an old one responds or closes: new number → old number.
         self._undecided: dict[int, int] = {}
         self._changes = TopologyChanges(
             self.peers, self.routes, self.gossip, self._timers, self._events
         )
         self._outgoing = OutgoingConnections(
             self.dialer,
-            self.remembered,
+            self.address_cache,
             self.peers,
             self.local,
             self._numbers,
@@ -102,7 +102,7 @@ class MeshCore:
         self._close_notices = CloseNotices()
         self.gossip.register(CLOSE_NOTICES, self._close_notices)
 
-    # --- what comes out --------------------------------------------------------------------------
+    # --- output ----------------------------------------------------------------------------------
 
     def take_events(self) -> list[events.Event]:
         """Return the events since the last call, oldest first."""
@@ -150,7 +150,7 @@ class MeshCore:
         self._outgoing.forget(texts, now)
 
     def looked_up(self, text: str, peer: DirectPeer | None, now: float) -> None:
-        """Take the answer to :class:`mesh.events.LookUp`; None for a name without an address."""
+        """Handle the result of a ``LookUp`` event; None for a name without an address."""
         self._outgoing.looked_up(text, peer, now)
 
     def send_unicast(self, channel: str, destination: PeerName, data: bytes, now: float) -> bool:
@@ -168,7 +168,7 @@ class MeshCore:
         self.gossip.gossip(channel, data)
 
     def relay(self, channel: str, source: PeerName, data: GossipData) -> None:
-        """Pass on a broadcast of ``source`` along the broadcast route of that peer."""
+        """Forward a broadcast of ``source`` along the broadcast route of that peer."""
         self.gossip.relay(channel, source, data)
 
     # --- the overlay's side of a connection ------------------------------------------------------
@@ -190,7 +190,7 @@ class MeshCore:
             return
         if connection.state is ConnectionState.PENDING:
             self.local.establish(connection)
-            self.remembered.connected(connection.peer.name, self._dialable(connection))
+            self.address_cache.connected(connection.peer.name, self._dialable(connection))
             self._events.append(events.ConnectionEstablished(ident, connection.peer.name))
             self._changes.recalculate_soon(now)
             self._changes.update_soon(now)
@@ -201,7 +201,7 @@ class MeshCore:
         return f"{host}:{port if connection.outbound else self.options.port}"
 
     def overlay_failed(self, ident: int, reason: str, now: float) -> None:
-        """End a connection on which no overlay works any more."""
+        """Close a connection on which no overlay works."""
         if (connection := self._connections.get(ident)) is not None:
             self._close(connection, Closure(CloseReason.OVERLAY_FAILED, reason), now)
 
@@ -222,12 +222,12 @@ class MeshCore:
         return ident
 
     def dialled(self, ident: int, addr: str, now: float, source: str = "") -> None:
-        """Take a successful dial, from ``source`` to ``addr`` (``IP:port``)."""
+        """Handle a successful dial, from ``source`` to ``addr`` (``IP:port``)."""
         if (attempt := self._outgoing.take(ident)) is not None:
             self._open(ident, addr, attempt, now, source)
 
     def dial_failed(self, ident: int, reason: str, now: float) -> None:
-        """Take a failed dial."""
+        """Handle a failed dial."""
         self._outgoing.failed(ident, reason, now)
 
     def receive(self, ident: int, data: bytes, now: float) -> None:
@@ -254,13 +254,13 @@ class MeshCore:
         self._timers.set_by(ident, connection.deadline)
 
     def acknowledged(self, ident: int, now: float) -> None:
-        """Take the answer to :class:`mesh.events.AwaitAck`: the connection's other end is alive."""
+        """Handle the result of an ``AwaitAck`` event: the connection's other end is alive."""
         if (connection := self._connections.get(ident)) is not None:
             connection.cancel_end(now)
             self._timers.set(Due.DECIDE, now)
 
     def closed(self, ident: int, now: float, reason: str = "") -> None:
-        """Take the end of a connection: an end of the stream, or a socket error (``reason``)."""
+        """Handle the end of a connection: an end of the stream, or a socket error (``reason``)."""
         if (connection := self._connections.get(ident)) is None:
             return
         if reason:
@@ -301,12 +301,12 @@ class MeshCore:
         self._admit(connection, features, now)
 
     def _admit(self, connection: Connection, features: Features, now: float) -> None:
-        """Add the connection, end it, or postpone the decision."""
+        """Add the connection, close it, or postpone the decision."""
         decision = self._admission.decide(connection, now)
-        if decision.ask is not None:
+        if decision.probe is not None:
             connection.paused = True
-            self._ask(decision.ask, now)
-            self._undecided[connection.ident] = decision.ask.ident
+            self._probe(decision.probe, now)
+            self._undecided[connection.ident] = decision.probe.ident
             return
         if decision.evict is not None:
             self._close(*decision.evict, now)
@@ -324,18 +324,18 @@ class MeshCore:
         connection.end_at(now + GUEST_S, decision.refused)
         connection.queue.add_gossip(CHANNEL, self.gossip.topology.complete())
 
-    def _ask(self, connection: Connection, now: float) -> None:
-        """Ask a connection's other end for a sign of life; without one the connection ends."""
+    def _probe(self, connection: Connection, now: float) -> None:
+        """Send a heartbeat as a liveness probe; without a response the connection is closed."""
         if connection.ident not in self._undecided.values():
             connection.queue.add_message(Tag.HEARTBEAT)
-            connection.end_at(now + ANSWER_S, Closure(CloseReason.NO_RESPONSE))
+            connection.end_at(now + PROBE_TIMEOUT_S, Closure(CloseReason.NO_RESPONSE))
             self._timers.set_by(connection.ident, connection.deadline)
             self._events.append(events.AwaitAck(connection.ident))
 
     def _decide(self, now: float) -> None:
-        """Admit or refuse the connections whose predecessor has answered or ended."""
-        for ident, asked in list(self._undecided.items()):
-            connection, other = self._connections.get(ident), self._connections.get(asked)
+        """Admit or refuse the connections whose predecessor has responded or closed."""
+        for ident, probed in list(self._undecided.items()):
+            connection, other = self._connections.get(ident), self._connections.get(probed)
             if connection is not None and other is not None and other.end_scheduled:
                 continue
             del self._undecided[ident]
@@ -348,7 +348,7 @@ class MeshCore:
         """Return the reason to refuse a peer; None if it may connect."""
         ours = self.peers.ourself
         if features.name != ours.name:
-            known = features.name in self.peers or features.name in self.remembered
+            known = features.name in self.peers or features.name in self.address_cache
             if connection.accept_new or known:
                 return None
             text = f"Found unknown remote name: {features.name} at {connection.addr}"
@@ -428,12 +428,12 @@ class MeshCore:
         self._events.append(events.OverlayControl(connection.ident, connection.peer.name, *control))
 
     def _after_gossip(self, now: float) -> None:
-        """Act on the results of topology updates; end connections whose send queue is full."""
+        """Act on the results of topology updates; close connections whose send queue is full."""
         for merge in self.gossip.topology.take_merges():
             if merge.self_modified:
                 self._changes.update_soon(now)
             for other in merge.other_selves:
-                if self._duplicate_names.heard(other.uid, other.version, now):
+                if self._duplicate_names.observe(other.uid, other.version, now):
                     self._events.append(events.NameCollision(other.name, other.nick, ""))
             if merge.changed:
                 self._changes.recalculate_soon(now)
@@ -471,7 +471,7 @@ class MeshCore:
                 self.local.remove(connection)
                 if not len(self.local) and connection.close_notice and connection.close_notice.full:
                     # the peer is at its limit, but sent its topology: dial the other peers in it
-                    self.remembered.told = set(self.dialer.discovered((), self.peers))
+                    self.address_cache.referrals = set(self.dialer.discovered((), self.peers))
                     redial = Redial.SOON
                 self._changes.collect(now)
                 self._changes.recalculate_soon(now)
@@ -501,7 +501,7 @@ class MeshCore:
             elif key is Due.ROUTES:
                 self._changes.recalculate()
             elif key is Due.LOOK_UP:
-                self._outgoing.look_up_lost()
+                self._outgoing.look_up_unresolved()
             elif key is Due.DECIDE:
                 self._decide(now)
             else:

@@ -11,7 +11,7 @@ connection to one of them fails or ends, since the host may have moved. With dis
 of every peer that another peer is connected to becomes a target as well, until we are connected to
 the peer ourselves. After a failure a target waits between half and one and a half times its
 interval, and the interval grows by half: up to six minutes if the connection was refused or closed,
-up to six seconds if the dial got no answer, the passwords differ, or the connection was cut.
+up to six seconds if the dial failed, the passwords differ, or the connection was aborted.
 
 Source of truth: docs/protocol/mesh.md#dialling.
 """
@@ -37,14 +37,14 @@ from weftnet.mesh.topology.peer import Peer
 INTERVAL_INITIAL_S: Final = 2.0
 INTERVAL_MAX_S: Final = 6 * 60.0
 INTERVAL_FACTOR: Final = 1.5
-#: Longest interval while an address does not answer, the passwords differ, or connections are cut.
+#: Longest interval while an address is unreachable, the passwords differ, or connections abort.
 #: Each of these may be repaired at any moment, and the repair has to be noticed soon.
 INTERVAL_UNREACHED_S: Final = 6.0
 #: Longest interval for lost neighbours, which may have been removed.
-INTERVAL_REMEMBERED_S: Final = 60.0
+INTERVAL_CACHED_S: Final = 60.0
 RESET_AFTER_S: Final = 60.0
 #: Time after which the loss of a direct peer is reported.
-AWAY_S: Final = 600.0
+UNREACHABLE_AFTER_S: Final = 600.0
 #: Limits of discovered addresses and of simultaneous dials, since other peers supply the addresses.
 DISCOVERED_MAX: Final = 4096
 ATTEMPTS_MAX: Final = 64
@@ -69,8 +69,9 @@ class Target(msgspec.Struct):
     state: TargetState = TargetState.WAITING
     last_error: str | None = None
     interval_s: float = INTERVAL_INITIAL_S
-    #: True if the address is known only from an earlier connection (:mod:`mesh.remembered`).
-    remembered: bool = False
+    #: True if the address is known only from an earlier connection
+    #: (:mod:`weftnet.mesh.address_cache`).
+    cached: bool = False
 
 
 class DirectPeer(msgspec.Struct, frozen=True):
@@ -103,13 +104,13 @@ class OwnConnection(NamedTuple):
 class Attempt(NamedTuple):
     """A request to dial ``addr`` now; behind ``direct`` targets there may be unknown peers.
 
-    ``remembered``: the peer cannot be reached in any other way, so it is dialled even if the
+    ``cached``: the peer cannot be reached in any other way, so it is dialled even if the
     connection limit is reached.
     """
 
     addr: str
     direct: bool
-    remembered: bool = False
+    cached: bool = False
 
 
 def join_addr(ip: str, port: int) -> str:
@@ -166,7 +167,7 @@ class Dialer:
         #: Peers without a connection to us, by the address at which others reach them, as of the
         #: last evaluation.
         self.found: dict[str, PeerName] = {}
-        self._away_since: dict[str, float] = {}
+        self._down_since: dict[str, float] = {}
         #: Direct peers whose names have to be looked up again.
         self.stale: set[str] = set()
         self._ourself = ourself
@@ -199,11 +200,11 @@ class Dialer:
         port = self.port if peer.port is None else peer.port
         return [join_addr(ip, port) for ip in peer.ips]
 
-    def away(self, now: float) -> dict[str, str]:
-        """Return direct peers that were connected but are long gone, each with its last error."""
+    def lost(self, now: float) -> dict[str, str]:
+        """Return direct peers that were connected but have long been down, with the last error."""
         found: dict[str, str] = {}
-        for text, since in self._away_since.items():
-            if text in self.reached and text in self.direct and now > since + AWAY_S:
+        for text, since in self._down_since.items():
+            if text in self.reached and text in self.direct and now > since + UNREACHABLE_AFTER_S:
                 targets = map(self.targets.get, self.addrs(self.direct[text]))
                 found[text] = next(
                     (one.last_error for one in targets if one and one.last_error), ""
@@ -220,7 +221,7 @@ class Dialer:
                 found[peer.text] = errors[0] if errors else "its name has no address"
         return found
 
-    def lost_names(self) -> set[str]:
+    def unresolved_names(self) -> set[str]:
         """Return direct peers whose names have no address, or only addresses of this node."""
         return {
             peer.text
@@ -232,19 +233,19 @@ class Dialer:
             )
         }
 
-    # --- what became of attempts -----------------------------------------------------------------
+    # --- results of attempts ---------------------------------------------------------------------
 
     def attempt_failed(self, addr: str, reason: str, now: float) -> None:
-        """Note a failed dial, and schedule the next."""
+        """Record a failed dial, and schedule the next."""
         if (target := self.targets.get(addr)) is not None:
             target.state = TargetState.WAITING
             target.last_error = reason
-            most_s = INTERVAL_REMEMBERED_S if target.remembered else INTERVAL_UNREACHED_S
+            most_s = INTERVAL_CACHED_S if target.cached else INTERVAL_UNREACHED_S
             self._try_later(target, now, most_s)
             self._look_up_again(addr)
 
     def connected(self, addr: str) -> None:
-        """Note that the connection dialled at ``addr`` has been added."""
+        """Record that the connection dialled at ``addr`` has been added."""
         self.reached |= {peer.text for peer in self.direct.values() if addr in self.addrs(peer)}
         if (target := self.targets.get(addr)) is not None:
             target.state = TargetState.CONNECTED
@@ -290,7 +291,7 @@ class Dialer:
         own: Iterable[OwnConnection],
         peers: Iterable[Peer],
         now: float,
-        remembered: AbstractSet[str] = frozenset(),
+        cached: AbstractSet[str] = frozenset(),
     ) -> tuple[list[Attempt], float | None]:
         """Return the targets to dial now, marked as attempting, and the time of the next one."""
         own = list(own)
@@ -299,8 +300,8 @@ class Dialer:
         if self.discovery:
             self.found = self.discovered(own, peers)
             valid |= self.found.keys()
-        remembered -= valid | direct
-        valid |= remembered
+        cached -= valid | direct
+        valid |= cached
         valid -= {connection.addr for connection in own}
         for addr in valid - self.targets.keys():
             self.targets[addr] = Target(now)
@@ -319,9 +320,9 @@ class Dialer:
                     del self.targets[addr]
                 continue
             target.state = TargetState.WAITING
-            if target.remembered and addr not in remembered:
+            if target.cached and addr not in cached:
                 self._try_now(target, now)  # another peer is connected there by now
-            target.remembered = addr in remembered
+            target.cached = addr in cached
             if target.try_after is None:
                 continue
             due = target.try_after
@@ -329,7 +330,7 @@ class Dialer:
                 due = now + _BUSY_S
             if due <= now:
                 target.state = TargetState.ATTEMPTING
-                attempts.append(Attempt(addr, addr in direct, target.remembered))
+                attempts.append(Attempt(addr, addr in direct, target.cached))
             elif earliest is None or due < earliest:
                 earliest = due
         return attempts, earliest
@@ -349,9 +350,9 @@ class Dialer:
                 self.reached.add(peer.text)
             if not called_us and called.isdisjoint(addrs):
                 valid.update(addrs)
-                self._away_since.setdefault(peer.text, now)
+                self._down_since.setdefault(peer.text, now)
             else:
-                self._away_since.pop(peer.text, None)
+                self._down_since.pop(peer.text, None)
         return direct
 
     def discovered(

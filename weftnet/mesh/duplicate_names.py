@@ -16,15 +16,15 @@ from typing import Final
 import msgspec
 
 #: Time within which the first neighbours deliver the records of our earlier run.
-SETTLED_S: Final = 3.0
+GRACE_S: Final = 3.0
 #: Number of later version changes that prove a running router.
 GROWTHS: Final = 2
-#: Limit of UIDs that are remembered; a mesh without an attacker has fewer.
+#: Limit of UIDs that are tracked; a mesh without an attacker has fewer.
 _SEEN_MAX: Final = 64
 
 
 class _Seen(msgspec.Struct):
-    """A foreign record with our name: highest version, time of the first, number of growths."""
+    """Another UID with our name: highest version, time first seen, number of version increases."""
 
     version: int
     first_at: float
@@ -37,8 +37,8 @@ class DuplicateNames:
     def __init__(self) -> None:
         self._seen: dict[int, _Seen] = {}
 
-    def heard(self, uid: int, version: int, now: float) -> bool:
-        """Note a record with our name that we did not make.
+    def observe(self, uid: int, version: int, now: float) -> bool:
+        """Count a record with our name that we did not make.
 
         Return True once, when the records prove that another router with our name is running.
         """
@@ -50,7 +50,7 @@ class DuplicateNames:
         if version <= seen.version:
             return False
         seen.version = version
-        if now - seen.first_at < SETTLED_S:
+        if now - seen.first_at < GRACE_S:
             return False
         seen.growths += 1
         return seen.growths == GROWTHS

@@ -22,7 +22,7 @@ class Dial(msgspec.Struct, frozen=True):
 
 
 class LookUp(msgspec.Struct, frozen=True):
-    """A request to look up a direct peer's name again and to answer with ``looked_up``."""
+    """A request to look up a direct peer's name again and to call ``looked_up``."""
 
     text: str
 
@@ -30,7 +30,7 @@ class LookUp(msgspec.Struct, frozen=True):
 class AwaitAck(msgspec.Struct, frozen=True):
     """A request to watch whether the other end acknowledges bytes that are sent from now on.
 
-    If it does, answer with ``acknowledged``. The core has queued a heartbeat for this purpose.
+    If it does, call ``acknowledged``. The core has queued a heartbeat for this purpose.
     """
 
     conn: int
@@ -41,7 +41,7 @@ class Close:
     """A request to close a TCP connection, which the core has forgotten. ``reason`` is for the log.
 
     ``final_bytes`` are to be sent before, if the socket takes them at once. They hold the rest of
-    our introduction and the farewell, so that a refused peer learns who we are, and the reason.
+    our introduction and the close notice, so that a refused peer learns who we are, and the reason.
     """
 
     conn: int

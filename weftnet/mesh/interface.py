@@ -117,11 +117,11 @@ class Mesh:
 
     def cached_addresses(self) -> dict[PeerName, str]:
         """Return the addresses of peers, to be stored for the next run."""
-        return self.core.remembered.addrs
+        return self.core.address_cache.addrs
 
     def restore_addresses(self, addrs: Mapping[PeerName, str]) -> None:
         """Load the addresses of peers that the previous run stored."""
-        self.core.remembered.load(addrs)
+        self.core.address_cache.load(addrs)
 
     # --- overlays --------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """The TCP port that other routers connect to.
 
-An error on the listening socket itself (``ss -K``, a security module) closes the socket for good
+An error on the listening socket itself (``ss -K``, a security module) closes the socket permanently
 while the process goes on. The port is then opened again, or no peer could connect any more.
 """
 
@@ -80,15 +80,15 @@ class Listener:
 
     async def _reopen(self) -> None:
         self.close()
-        told = ""
+        last_error = ""
         while True:
             try:
                 self._socket = _listen(self._address)
             except OSError as err:
-                if told != (told := err.strerror or str(err)):
+                if last_error != (last_error := err.strerror or str(err)):
                     log.error(
                         "mesh port is closed, so no peer can connect; trying again",
-                        extra=kv(port=self.port, err=told),
+                        extra=kv(port=self.port, err=last_error),
                     )
                 await anyio.sleep(PAUSE_S)
             else:

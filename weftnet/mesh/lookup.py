@@ -1,7 +1,8 @@
 """Resolution of the peers that the user gives by address or by name.
 
-A name that does not exist is an error at once. While the host boots, no name server may answer yet:
-such a peer is kept without an address, and its name is looked up again (:mod:`mesh.core`).
+A name that does not exist is an error at once. While the host boots, the resolver may not respond
+yet: such a peer is kept without an address, and its name is looked up again
+(:mod:`weftnet.mesh.core`).
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ LOOK_UP_TIMEOUT_S: Final = 5.0
 log = logging.getLogger(__name__)
 
 
-class NoAnswerError(ConfigError):
-    """A name that no name server answers for now; a later lookup may succeed."""
+class TemporaryLookupError(ConfigError):
+    """A temporary failure of name resolution; a later lookup may succeed."""
 
 
 async def resolve(text: str) -> DirectPeer:
     """Resolve the user's ``host[:port]`` to IPv4 addresses, since sleeve runs over IPv4 only.
 
     Raises:
-        NoAnswerError: no name server answers now.
+        TemporaryLookupError: the resolver does not respond.
         ConfigError: the text is malformed, or the name has no IPv4 address.
     """
     host, port = parse_peer_text(text)
@@ -48,10 +49,10 @@ async def resolve(text: str) -> DirectPeer:
                 host, None, family=socket.AF_INET, type=socket.SOCK_STREAM
             )
     except TimeoutError as err:
-        raise NoAnswerError(unknown) from err
+        raise TemporaryLookupError(unknown) from err
     except (OSError, UnicodeError) as err:
         later = isinstance(err, socket.gaierror) and err.errno == socket.EAI_AGAIN
-        raise (NoAnswerError if later else ConfigError)(unknown) from err
+        raise (TemporaryLookupError if later else ConfigError)(unknown) from err
     first, *more = dict.fromkeys(str(each[4][0]) for each in found)
     return DirectPeer(text, first, port, tuple(more), named=True)
 
@@ -79,10 +80,10 @@ def _address(text: str, host: str) -> str | None:
         except (OSError, UnicodeError):
             return None
         raise ConfigError(
-            f'peer "{text}": "{host}" is not a whole IPv4 address; write it as 192.0.2.1'
+            f'peer "{text}": "{host}" is not a complete IPv4 address; write it as 192.0.2.1'
         ) from None
     if ip.is_unspecified or ip.is_multicast or ip.is_reserved:
-        raise ConfigError(f'peer "{text}": no host has the address {ip}; check it')
+        raise ConfigError(f'peer "{text}": {ip} is not a unicast address; check it')
     return str(ip)
 
 
@@ -114,7 +115,7 @@ async def resolve_all(
         elif later is not None and isinstance(result, later):
             found.append(DirectPeer(text, "", named=True))
             log.warning(
-                "peer's name cannot be looked up yet; trying again", extra=kv(reason=str(result))
+                "peer's name cannot be resolved yet; retrying", extra=kv(reason=str(result))
             )
         else:
             errors.append(str(result))

@@ -1,10 +1,10 @@
 """The mesh on real sockets: listener, dialler, one reader and one writer per connection, one timer.
 
-:mod:`mesh.core` makes all decisions. This module passes bytes and time to the core and carries out
-its events. A writer asks the core for bytes only when its socket has taken the last ones, so a slow
-neighbour gets merged gossip and costs no memory.
+:mod:`weftnet.mesh.core` makes all decisions. This module passes bytes and time to the core and acts
+on its events. A writer asks the core for bytes only when its socket has taken the last ones, so a
+slow neighbour gets merged gossip and costs no memory.
 
-Events that this module does not carry out itself go to the owner's ``handler``, in order, from the
+Events that this module does not handle itself go to the owner's ``handler``, in order, from the
 loop's thread. Source of truth: docs/protocol/mesh.md#transport.
 """
 
@@ -51,8 +51,8 @@ ACCEPT_INTERVAL_S: Final = 0.05
 _SOURCES_MAX: Final = 4096
 #: Time for three SYNs; the next attempt follows soon.
 DIAL_TIMEOUT_S: Final = 5.0
-#: Interval at which a connection that has to answer is checked.
-ANSWER_STEP_S: Final = 0.05
+#: Interval at which a probed connection is checked for an acknowledgement.
+ACK_POLL_S: Final = 0.05
 #: ``last_data_recv``, ``last_ack_recv`` and ``bytes_acked`` of the kernel's ``struct tcp_info``.
 _TCP_INFO: Final = struct.Struct("=52xII60xQ")
 READ_LEN: Final = 65536
@@ -102,13 +102,13 @@ class MeshNode(Mesh):
         self._limits = RateLimits(ACCEPT_BURST, ACCEPT_INTERVAL_S, _SOURCES_MAX)
         self._links: dict[int, _Link] = {}
         self._rearm = Trigger()
-        #: The time until which :meth:`_watch_time` sleeps, if :attr:`_rearm` is not set.
+        #: The time until which :meth:`_run_timers` sleeps, if :attr:`_rearm` is not set.
         self._wakes_at = math.inf
         self._tasks: TaskGroup | None = None
         self._processing = False
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Listen, dial and gossip until cancelled; ``task_status`` tells when the port is open.
+        """Listen, dial and gossip until cancelled; ``task_status`` reports when the port is open.
 
         Raises:
             ConfigError: the port or the address is not available.
@@ -122,7 +122,7 @@ class MeshNode(Mesh):
             async with anyio.create_task_group() as tasks:
                 self._tasks = tasks
                 tasks.start_soon(self._accept, listener)
-                tasks.start_soon(self._watch_time)
+                tasks.start_soon(self._run_timers)
                 self._flush()
                 task_status.started()
 
@@ -164,7 +164,7 @@ class MeshNode(Mesh):
         elif isinstance(event, events.AwaitAck):
             if self._tasks is not None and (link := self._links.get(event.conn)) is not None:
                 before = _acknowledged(link.stream)  # the heartbeat is not written yet
-                self._tasks.start_soon(self._await_answer, event.conn, link, before)
+                self._tasks.start_soon(self._await_ack, event.conn, link, before)
         elif isinstance(event, events.Close):
             log.info("connection closed", extra=kv(conn=event.conn, reason=event.reason))
             if (link := self._links.pop(event.conn, None)) is not None:
@@ -193,21 +193,21 @@ class MeshNode(Mesh):
         ident = self.core.accepted(addr, self.now(), _source(stream))
         await self._serve(ident, stream)
 
-    async def _await_answer(self, ident: int, link: _Link, before: int) -> None:
-        """Tell the core once the other end's kernel acknowledges more than ``before`` bytes."""
+    async def _await_ack(self, ident: int, link: _Link, before: int) -> None:
+        """Notify the core once the other end's kernel acknowledges more than ``before`` bytes."""
         while self._links.get(ident) is link:
             if _acknowledged(link.stream) > before:
                 self.core.acknowledged(ident, self.now())
                 self._flush()
                 return
-            await anyio.sleep(ANSWER_STEP_S)
+            await anyio.sleep(ACK_POLL_S)
 
     async def _look_up(self, text: str) -> None:
         peer: DirectPeer | None = None
         try:
             peer = await resolve(text)
         except ConfigError as err:
-            log.debug("name not found", extra=kv(reason=str(err)))
+            log.debug("peer's name not resolved", extra=kv(reason=str(err)))
         self.core.looked_up(text, peer, self.now())
         self._flush()
 
@@ -274,7 +274,7 @@ class MeshNode(Mesh):
             else:
                 await link.wake.wait()
 
-    async def _watch_time(self) -> None:
+    async def _run_timers(self) -> None:
         while True:
             self._rearm.clear()
             deadline = self.core.next_deadline()

@@ -1,8 +1,8 @@
 """The connections that this node opens: which addresses it dials, and which names it looks up.
 
-:mod:`mesh.dialer` keeps the targets with their delays, :mod:`mesh.remembered` the addresses of
-earlier neighbours. This module asks both when a change or a deadline may make an attempt due, and
-requests the attempts and lookups as events.
+:mod:`weftnet.mesh.dialer` keeps the targets with their back-off, :mod:`weftnet.mesh.address_cache`
+the addresses of earlier neighbours. This module queries both when a change or a deadline may make
+an attempt due, and requests the attempts and lookups as events.
 
 Source of truth: docs/protocol/mesh.md#dialling.
 """
@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from weftnet.mesh import events
+from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.dialer import Attempt, Dialer, DirectPeer, OwnConnection
-from weftnet.mesh.remembered import Remembered
 from weftnet.mesh.timers import CoreTimers, Due
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
@@ -24,7 +24,7 @@ LOOK_UP_AGAIN_S: Final = 5.0
 
 
 class OutgoingConnections:
-    """The attempts and lookups under way.
+    """The attempts and lookups in progress.
 
     Attempts get their numbers from ``numbers``. Events go into ``out``.
     """
@@ -32,7 +32,7 @@ class OutgoingConnections:
     def __init__(
         self,
         dialer: Dialer,
-        remembered: Remembered,
+        address_cache: AddressCache,
         peers: Peers,
         local: LocalPeer,
         numbers: Iterator[int],
@@ -40,7 +40,7 @@ class OutgoingConnections:
         out: list[events.Event],
     ) -> None:
         self._dialer = dialer
-        self._remembered = remembered
+        self._address_cache = address_cache
         self._peers = peers
         self._local = local
         self._numbers = numbers
@@ -59,12 +59,12 @@ class OutgoingConnections:
         for text in texts:
             if (peer := self._dialer.direct.get(text)) is not None:
                 for ip in peer.ips:
-                    self._remembered.forget_host(ip)
+                    self._address_cache.forget_host(ip)
             self._dialer.forget([text])
         self.evaluate_soon(now)
 
     def looked_up(self, text: str, peer: DirectPeer | None, now: float) -> None:
-        """Take the result of a lookup; None for a name without an address."""
+        """Handle the result of a lookup; None for a name without an address."""
         self._looking_up.discard(text)
         if peer is not None:
             self._dialer.moved(peer)
@@ -75,7 +75,7 @@ class OutgoingConnections:
         return self._attempts.pop(ident, None)
 
     def failed(self, ident: int, reason: str, now: float) -> None:
-        """Note a failed attempt, and schedule the next."""
+        """Record a failed attempt, and schedule the next."""
         if (attempt := self._attempts.pop(ident, None)) is not None:
             self._dialer.attempt_failed(attempt.addr, reason, now)
             self.evaluate_soon(now)
@@ -94,18 +94,18 @@ class OutgoingConnections:
         dialer = self._dialer
         self._look_up(dialer.stale)
         dialer.stale.clear()
-        if dialer.lost_names() and Due.LOOK_UP not in self._timers:
+        if dialer.unresolved_names() and Due.LOOK_UP not in self._timers:
             self._timers.set(Due.LOOK_UP, now + LOOK_UP_AGAIN_S)
-        remembered: set[str] = set()
+        cached: set[str] = set()
         if dialer.discovery:
             alone = not own and dialer.unreached().keys() | dialer.reached >= set(dialer.direct)
-            remembered = self._remembered.lost(self._peers, now, alone=alone)
-        attempts, earliest = dialer.evaluate(own, self._peers, now, remembered)
-        self._remembered.heard(dialer.found)
+            cached = self._address_cache.lost(self._peers, now, alone=alone)
+        attempts, earliest = dialer.evaluate(own, self._peers, now, cached)
+        self._address_cache.add_discovered(dialer.found)
         if earliest is not None:
             self._timers.set(Due.DIAL, earliest)
         for attempt in attempts:
-            if (full := self._local.limit_reached()) is not None and not attempt.remembered:
+            if (full := self._local.limit_reached()) is not None and not attempt.cached:
                 dialer.attempt_failed(attempt.addr, full, now)
                 self.evaluate_soon(now)
                 continue
@@ -113,9 +113,9 @@ class OutgoingConnections:
             self._attempts[ident] = attempt
             self._out.append(events.Dial(ident, attempt.addr))
 
-    def look_up_lost(self) -> None:
+    def look_up_unresolved(self) -> None:
         """Look up again the names that have no usable address."""
-        self._look_up(self._dialer.lost_names())
+        self._look_up(self._dialer.unresolved_names())
 
     def _look_up(self, texts: Iterable[str]) -> None:
         for text in sorted(set(texts) - self._looking_up):

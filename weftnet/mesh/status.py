@@ -40,7 +40,7 @@ class ConnectionStatus(msgspec.Struct, frozen=True):
 class TargetStatus(msgspec.Struct, frozen=True):
     """A target without a connection: ``connecting``, ``retrying``, ``failed`` or ``waiting``.
 
-    ``retry_in_s`` is None while an attempt is under way, and if there will be none.
+    ``retry_in_s`` is None while an attempt is in progress, and if there will be none.
     """
 
     addr: str
@@ -87,7 +87,7 @@ def target_statuses(core: MeshCore, now: float) -> list[TargetStatus]:
     """
     found: list[TargetStatus] = []
     for addr, target in core.dialer.targets.items():
-        if target.remembered and len(core.local):
+        if target.cached and len(core.local):
             continue
         if target.state is TargetState.ATTEMPTING:
             state = "connecting" if target.last_error is None else "retrying"
@@ -103,7 +103,7 @@ def unreachable_peers(core: MeshCore, now: float) -> list[UnreachablePeer]:
     """List the direct peers that were never reached, or not for a long time, except this node."""
     return [
         UnreachablePeer(text, was_reached, error)
-        for was_reached, errors in ((False, core.dialer.unreached()), (True, core.dialer.away(now)))
+        for was_reached, errors in ((False, core.dialer.unreached()), (True, core.dialer.lost(now)))
         for text, error in errors.items()
         if error is not CloseReason.OURSELF
     ]

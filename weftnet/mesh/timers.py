@@ -75,7 +75,7 @@ CoreTimers = Timers[Due | int]
 class RateLimits:
     """A rate limit for each source: ``burst`` actions at once, and one more every ``interval_s``.
 
-    Beyond ``sources_max`` the source that was quiet longest is forgotten, and starts with a full
+    Beyond ``sources_max`` the source that was idle longest is evicted, and starts with a full
     burst when it comes back.
     """
 

@@ -1,15 +1,15 @@
-"""The names of a node as one object, to start and stop with the daemon.
+"""The DNS service of a node as one object, to start and stop with the daemon.
 
 ::
 
-    names = NameService(settings, node, NameStore(state), host, resolver_file)
+    names = NameService(settings, mesh, NameStore(state), host, resolver_file)
     async with anyio.create_task_group() as tasks:
         await tasks.start(names.run)       # this host's names are in the table
         ...
         names.topology_changed()           # routers have joined or left
         names.look_soon()                  # containers were attached or detached
 
-The service itself follows the links and addresses of the host.
+The service itself watches the links and addresses of the host.
 
 Source of truth: docs/protocol/dns.md.
 """
@@ -45,11 +45,11 @@ from weftnet.nameserver.server import Address
 from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
 
-#: Time for which changes are collected before other routers hear of them.
-TELL_S: Final = 0.05
-#: Pause between a change on the host and the look at it, since changes come in bursts.
-SETTLE_S: Final = 0.05
-#: Time between two looks while a port is taken, or the names of a router are about to go.
+#: Time for which changes are collected before they are gossiped.
+GOSSIP_DELAY_S: Final = 0.05
+#: Pause between a change on the host and the reconciliation, since changes come in bursts.
+DEBOUNCE_S: Final = 0.05
+#: Time between two reconciliations while a port is taken, or the names of a router are about to go.
 RETRY_S: Final = 5.0
 #: Time for which a wrong clock of another router is shown.
 SKEW_SHOWN_S: Final = 600.0
@@ -57,9 +57,9 @@ _ANYWHERE: Final = "0.0.0.0"
 
 
 class NameSettings(msgspec.Struct, frozen=True):
-    """The user's settings for names.
+    """The user's DNS settings.
 
-    ``listen`` are the addresses to answer on; without any these are the addresses of ``bridges``,
+    ``listen`` are the addresses to listen on; without any these are the addresses of ``bridges``,
     of which the first is the node's own. ``ttl`` and ``timeout_s`` are in seconds.
     """
 
@@ -72,7 +72,7 @@ class NameSettings(msgspec.Struct, frozen=True):
 
 
 class NameService:
-    """The names of one node. ``resolver_file`` returns the path of the host's resolver file.
+    """The DNS service of one node. ``resolver_file`` returns the path of the host's resolver file.
 
     Construct it before the mesh has connections, and call its methods in the event loop.
 
@@ -111,34 +111,34 @@ class NameService:
         """Serve until cancelled. The task counts as started when this host's names are known."""
         with LinkEvents() as links:
             async with anyio.create_task_group() as tasks:
-                await self._look(tasks)
-                tasks.start_soon(self._tell)
+                await self._reconcile(tasks)
+                tasks.start_soon(self._gossip_updates)
                 tasks.start_soon(self._forwarder.run)
-                tasks.start_soon(self._follow, links)
+                tasks.start_soon(self._watch_links, links)
                 tasks.start_soon(self.local.follow_others)
                 task_status.started()
                 while True:
-                    is_calm = self._channel.is_settled and not self._listeners.problems
-                    await self._change.wait(None if is_calm else RETRY_S, debounce_s=SETTLE_S)
-                    await self._look(tasks)
+                    is_idle = self._channel.is_settled and not self._listeners.problems
+                    await self._change.wait(None if is_idle else RETRY_S, debounce_s=DEBOUNCE_S)
+                    await self._reconcile(tasks)
 
     def look_soon(self) -> None:
-        """Look at the host's containers and addresses soon, because some have changed."""
+        """Reconcile with the host's containers and addresses soon, because some have changed."""
         self._change.set()
 
     def topology_changed(self) -> None:
-        """Take note that routers have joined or left the mesh."""
+        """Handle routers that have joined or left the mesh."""
         self._channel.topology_changed()
         if not self._channel.is_settled:
             self.look_soon()
 
     def fell_silent(self, peer: PeerName) -> None:
-        """Take note that a router does not answer any more."""
+        """Handle a router whose connection has timed out."""
         self._channel.fell_silent(peer)
         self.topology_changed()
 
     def resolver(self) -> str | None:
-        """Return the address that containers can ask; None if there is none."""
+        """Return the address that containers can query; None if there is none."""
         served = [host for host, _ in self._listeners.addresses]
         if _ANYWHERE in served:
             served = self._on_bridges
@@ -150,7 +150,7 @@ class NameService:
         return NO_ADDRESS if problem is None else f"none; {problem}"
 
     def search(self) -> tuple[str, ...]:
-        """Return the domains in which containers should look for bare names."""
+        """Return the domains in which containers should search for bare names."""
         return (self.domain.text, *self._resolvers.read(time.monotonic()).search)
 
     def cni_settings(self) -> dict[str, Any]:
@@ -181,32 +181,32 @@ class NameService:
 
     # --- inside ----------------------------------------------------------------------------------
 
-    async def _look(self, tasks: TaskGroup) -> None:
-        """Take the host's present containers and addresses, and forget routers that have left."""
+    async def _reconcile(self, tasks: TaskGroup) -> None:
+        """Read the host's containers and addresses, and remove routers that have left."""
         self._channel.topology_changed()
         bridges = self._settings.bridges
         found = await anyio.to_thread.run_sync(partial(addresses_of, bridges))
         exposed = found.get(bridges[0], [])
         await self.local.follow({int(address) for address in exposed}, tasks)
         self._on_bridges = [str(address) for name in bridges for address in found.get(name, [])]
-        usual = [(address, PORT) for address in self._on_bridges]
-        self._listeners.follow(self._settings.listen or usual, tasks)
+        default = [(address, PORT) for address in self._on_bridges]
+        self._listeners.follow(self._settings.listen or default, tasks)
 
-    async def _follow(self, links: LinkEvents) -> None:
+    async def _watch_links(self, links: LinkEvents) -> None:
         while True:
             await links.wait()
             self.look_soon()
-            await anyio.sleep(SETTLE_S)
+            await anyio.sleep(DEBOUNCE_S)
 
-    async def _tell(self) -> None:
-        """Tell the mesh what has changed, a few changes at a time."""
+    async def _gossip_updates(self) -> None:
+        """Gossip the changes in batches."""
         while True:
-            await self._updates.wait(debounce_s=TELL_S)
-            changed, heard = self._channel.take_news()
+            await self._updates.wait(debounce_s=GOSSIP_DELAY_S)
+            changed, received = self._channel.take_news()
             if changed is not None:
                 self._gossip.broadcast(changed)
-            if heard is not None:
-                self._gossip.gossip(heard)
+            if received is not None:
+                self._gossip.gossip(received)
 
     def _serves(self, address: str) -> bool:
         return any(host == address for host, _ in self._listeners.addresses)

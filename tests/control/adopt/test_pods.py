@@ -12,7 +12,7 @@ from tests.control.adopt.test_take_over import wanted
 from tests.state.bolt_file import CONTAINER, VALUES, owned
 from weftnet.base.errors import ConfigError
 from weftnet.cni.releases import FOLDER, GRACE_S
-from weftnet.control.adopt.pods import follow_pods
+from weftnet.control.adopt.pods import record_pods
 from weftnet.control.adopt.take_over import open_state
 from weftnet.host.files import HostFiles
 from weftnet.ipam.store import Holding
@@ -22,7 +22,7 @@ GONE, LIVES, ENDED = ("a" * 64, "b" * 64, "c" * 64)
 
 def test_whoever_is_no_sandbox_any_more_is_released(tmp_path: Path) -> None:
     holdings = [Holding(number, 12, ident, False) for number, ident in enumerate((GONE, LIVES))]
-    follow_pods(tmp_path, [*holdings, Holding(9, 12, ENDED, False)])
+    record_pods(tmp_path, [*holdings, Holding(9, 12, ENDED, False)])
     (tmp_path / FOLDER).rename(tmp_path / "pods")
     one = Followed(tmp_path)
     one.told = {LIVES}
@@ -34,7 +34,7 @@ def test_whoever_is_no_sandbox_any_more_is_released(tmp_path: Path) -> None:
 def test_only_pods_are_followed(tmp_path: Path) -> None:
     """Neither the bridge, nor a container that `weave attach` was called for, nor a name."""
     idents = {"weave:expose": False, "_": False, "web": False, GONE: True}
-    follow_pods(tmp_path, [Holding(n, 12, *item) for n, item in enumerate(idents.items())])
+    record_pods(tmp_path, [Holding(n, 12, *item) for n, item in enumerate(idents.items())])
     assert not (tmp_path / FOLDER).exists()
 
 
@@ -52,4 +52,4 @@ def test_the_state_file_of_a_node_of_kubernetes(
 def test_a_disk_that_takes_nothing(tmp_path: Path) -> None:
     (tmp_path / FOLDER).write_text("in the way")
     with pytest.raises(ConfigError, match="--db-prefix: cannot write to"):
-        follow_pods(tmp_path, [Holding(1, 12, GONE, False)])
+        record_pods(tmp_path, [Holding(1, 12, GONE, False)])

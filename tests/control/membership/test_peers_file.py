@@ -68,12 +68,12 @@ def test_without_links_and_nicknames() -> None:
         (PEERS + "[[peer]]\naddress = '10.0.0.3'\n", 10, "[[peer]] without name; add it"),
         (PEERS + PEER_3 + "port = 1\n", 15, 'unknown key "port"; known here: name, nickname, addr'),
         (PEERS.replace("ce:02:00:00:00:02", "host2"), 7, "invalid peer name format"),
-        (PEERS.replace("ce:02:00:00:00:02", "::0"), 7, "means no peer at all"),
+        (PEERS.replace("ce:02:00:00:00:02", "::0"), 7, "is reserved"),
         (PEERS.replace('"ce:02:00:00:00:02"', "2"), 7, "name 2 is not text; put it in quotes"),
         (PEERS.replace("ce:02:00:00:00:02", "CE:1::1"), 7, "ce:01:00:00:00:01 is taken by line 2"),
         (PEERS.replace("host2", "host1"), 8, "host1 is taken by line 3; give each peer its own"),
         (PEERS.replace("host2", "two words"), 8, "blanks, brackets or control characters"),
-        (PEERS.replace("host2", "ce::7"), 8, "reads as a name"),
+        (PEERS.replace("host2", "ce::7"), 8, "looks like a peer name"),
         (PEERS.replace("10.0.0.2", "10.0.0.1:6783"), 9, "address 10.0.0.1:6783 is taken by line 4"),
         (PEERS.replace("10.0.0.2", "fe80::2"), 9, "IPv4 only; give an IPv4 address"),
         (PEERS.replace("10.0.0.2", "[fe80::2]:6783"), 9, "IPv4 only"),
@@ -102,7 +102,7 @@ def test_without_links_and_nicknames() -> None:
         (
             PEERS + "[[link]]\nbetween = ['host1', 'host2']\n" * 2,
             13,
-            "this link stands on line 11 already",
+            "this link is on line 11 already",
         ),
     ],
 )

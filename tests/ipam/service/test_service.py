@@ -46,7 +46,7 @@ async def serving(
     init: str = f"seed={NAME}",
     name: PeerName = NAME,
     in_use: tuple[Holding, ...] = (),
-    disk_trouble: Callable[[], str | None] = lambda: None,
+    disk_error: Callable[[], str | None] = lambda: None,
 ) -> AsyncIterator[tuple[IpamService, StateStore]]:
     settings = parse_ipam(universe, "", init)
     assert settings is not None
@@ -55,7 +55,7 @@ async def serving(
             settings.options(name, "host1", 1),
             IpamStore(state),
             in_use,
-            disk_trouble=disk_trouble,
+            disk_error=disk_error,
             rng=random.Random(1),
         )
         async with anyio.create_task_group() as tasks:
@@ -194,7 +194,7 @@ async def test_who_waits_for_a_disk_that_hangs_is_told(
     def trouble() -> str | None:
         return None if answers.is_set() else "the disk does not answer"
 
-    async with serving(tmp_path, disk_trouble=trouble) as (service, state):
+    async with serving(tmp_path, disk_error=trouble) as (service, state):
         monkeypatch.setattr(IpamStore, "commit", hang)
         try:
             for _ in range(2):

@@ -31,7 +31,7 @@ def test_a_newcomer_gets_in_by_way_of_others() -> None:
     assert [event.limit for event in full.seen(events.LimitReached)] == [1]
     net.run(60)
     target = newcomer.core.dialer.targets[f"{ip_of(1)}:6783"]
-    assert target.last_error == "closed there: Connection limit reached (1)"
+    assert target.last_error == "closed by the peer: Connection limit reached (1)"
     assert len(full.seen(events.LimitReached)) == 1  # it is in the network by now
 
 

@@ -24,10 +24,10 @@ def _mesh(net: Net, count: int) -> None:
 def test_a_restarted_node_remembers_its_neighbours() -> None:
     net = Net(1)
     _mesh(net, 4)
-    before = net.hosts[4].core.remembered.addrs
+    before = net.hosts[4].core.address_cache.addrs
     assert set(before) == {name_of(1), name_of(2), name_of(3)}
     again = net.add(4)
-    again.core.remembered.load(before)
+    again.core.address_cache.load(before)
     again.connect(1)
     assert net.run_until(lambda: again.neighbours() == [2, 3], 60) < 10
     assert list(again.core.dialer.unreached()) == [ip_of(1)]
@@ -36,11 +36,11 @@ def test_a_restarted_node_remembers_its_neighbours() -> None:
 def test_a_host_that_was_set_up_anew_for_another_network_stays_there() -> None:
     net = Net(2)
     _mesh(net, 3)
-    before = net.hosts[3].core.remembered.addrs
+    before = net.hosts[3].core.address_cache.addrs
     net.add(5)
     moved = net.add(3, name=name_of(33))
     moved.connect(5)
-    moved.core.remembered.load(before)
+    moved.core.address_cache.load(before)
     net.run(900)
     assert moved.neighbours() == [5]
     net.stop(net.hosts[5])
@@ -80,7 +80,7 @@ def test_a_node_remembers_those_it_only_heard_of(seed: int) -> None:
     net.run(60)  # news that came too late for the dialer
     everybody = {name_of(number) for number in range(1, 8)}
     for host in net.alive():
-        assert set(host.core.remembered.addrs) | {host.name} == everybody
+        assert set(host.core.address_cache.addrs) | {host.name} == everybody
 
 
 def test_who_was_removed_is_dialled_for_a_day_and_not_shown() -> None:

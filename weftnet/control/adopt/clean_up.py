@@ -3,7 +3,7 @@
 1. Its port and datapath, by the router. Until then the kernel forwards frames by Weave Net's flows,
    and encrypts them only because of its rules.
 2. Its rules for IPsec, then its associations and policies. They would stop this node's VXLAN.
-3. Its other rules, once the node's own masquerade and network policy are in force.
+3. Its other rules, once the node's own masquerade and network policy are applied.
 """
 
 from __future__ import annotations
@@ -44,6 +44,6 @@ async def clean_up(
 async def _logged(removal: Awaitable[list[str]]) -> None:
     try:
         for what in await removal:
-            log.warning("host taken over", extra=kv(what=f"{what} removed"))
+            log.warning("leftover of Weave Net removed", extra=kv(what=what))
     except PlatformError as err:
         log.warning("leftovers of Weave Net not removed", extra=kv(err=str(err)))

@@ -1,4 +1,4 @@
-"""The check for devices of another router, Weave Net's or a second node's, where ours are to be.
+"""The check for devices of another router, Weave Net's or a second node's, that conflict with ours.
 
 The router process refuses them as well. But ``weft launch`` starts that process only after control
 has taken over a name, a range and the containers: nothing would be left to adopt for the next
@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from weftnet.base.errors import ConfigError
-from weftnet.control.adopt.left_behind import PLACES, is_left
+from weftnet.control.adopt.left_behind import DEFAULT_PATHS, is_left
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import FAST_DATAPATH, PORT, USUAL_NAME
 from weftnet.linux.listeners import is_port_taken
@@ -25,7 +25,7 @@ def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
         check_place(None, net=net)
     except ConfigError:
         return True
-    return any(is_left(Path(files.path(place))) for place in PLACES)
+    return any(is_left(Path(files.path(place))) for place in DEFAULT_PATHS)
 
 
 def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:
@@ -45,7 +45,7 @@ def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:
 def check_place(
     capture: str | None, bridge: str | None = None, net: Path = Path("/sys/class/net")
 ) -> None:
-    """Refuse to start where another router's devices are.
+    """Refuse to start if another router's devices exist.
 
     ``capture`` is the user's ``--capture``: with a packet socket this node uses a veth pair of the
     same name itself. ``bridge`` is the bridge that the port is to be on, None for any.
@@ -60,7 +60,7 @@ def check_place(
         )
     port = net / PORT
     place = (port / "master").resolve().name if (port / "master").exists() else bridge
-    if bridge and place and place != bridge and not _was_called(net / place, bridge):
+    if bridge and place and place != bridge and not _had_name(net / place, bridge):
         raise ConfigError(
             f"--weave-bridge: this host has a node already, on the bridge {place}, and can have "
             f"only one; stop that one first, or remove what is left of it: ip link delete {PORT}"
@@ -73,7 +73,7 @@ def check_place(
         )
 
 
-def _was_called(device: Path, name: str) -> bool:
+def _had_name(device: Path, name: str) -> bool:
     """Return whether a device was a node's own before a renaming; the router restores the name."""
     try:
         return (device / "ifalias").read_text("utf-8", "replace").strip() == USUAL_NAME + name

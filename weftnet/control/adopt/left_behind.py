@@ -1,8 +1,8 @@
-"""The state file that a Weave Net router left on this host: its place and its content.
+"""The state file that a Weave Net router left on this host: its location and its content.
 
-Containers can write to some of the folders where the file may be. So only regular files are opened,
-and a link in the last part of a path is not followed. A file in one of Docker's volumes is used
-only if the user names it.
+Containers can write to some of the directories where the file may be. So only regular files are
+opened, and a link in the last part of a path is not followed. A file in one of Docker's volumes is
+used only if the user names it.
 
 Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/protocol/node.md#names
 (names of files).
@@ -27,7 +27,7 @@ from weftnet.state.bolt import BOLT_START_LEN, BoltError, is_bolt
 
 OPTION: Final = "--adopt-db"
 #: After a start by hand; by the DaemonSet, seen from inside and outside of its container.
-PLACES: Final = (
+DEFAULT_PATHS: Final = (
     "/weavedb/weavedata.db",
     "/weavedb/weave-netdata.db",
     "/var/lib/weave/weavedata.db",
@@ -75,7 +75,7 @@ class LeftBehind:
         except (BoltError, GobError, RingError, AddressError) as err:
             file.close()
             raise ConfigError(
-                f"{OPTION}: {path} is damaged ({err}); move it away, or do without: {OPTION} ''"
+                f"{OPTION}: {path} is damaged ({err}); move it away, or skip it with {OPTION} ''"
             ) from err
 
     def close(self) -> None:
@@ -107,10 +107,10 @@ def find(files: HostFiles, given: str | None) -> Path | None:
                 f"{OPTION}: {given} is not a state file of Weave Net; name another, or '' for none"
             )
         return path
-    found = at_usual_places(files)
-    doubtful = [] if found else _in_volumes(files)
-    if len(found) > 1 or doubtful:
-        paths = ", ".join(map(str, found or doubtful))
+    found = at_default_paths(files)
+    unconfirmed = [] if found else _in_volumes(files)
+    if len(found) > 1 or unconfirmed:
+        paths = ", ".join(map(str, found or unconfirmed))
         raise ConfigError(
             f"{OPTION}: this may be the state of Weave Net: {paths}; name the right one, or '' for "
             "none"
@@ -118,11 +118,11 @@ def find(files: HostFiles, given: str | None) -> Path | None:
     return found[0] if found else None
 
 
-def at_usual_places(files: HostFiles) -> list[Path]:
-    """Return the state files in the places where Weave Net's ways of starting put them."""
+def at_default_paths(files: HostFiles) -> list[Path]:
+    """Return the state files at the paths where Weave Net's script and DaemonSet put them."""
     found: list[Path] = []
-    for path in (Path(files.path(place)) for place in PLACES):
-        # one file may be seen at several places
+    for path in (Path(files.path(place)) for place in DEFAULT_PATHS):
+        # one file may be seen at several paths
         if is_left(path) and not any(path.samefile(other) for other in found):
             found.append(path)
     return found

@@ -2,7 +2,7 @@
 
 Weave Net keeps the address of every pod whose DEL was lost, and of all pods of a host that was
 restarted: after some months these are a good part of its range. So each pod with an address from
-Weave Net is recorded as if this node had attached it. :mod:`cni.releases` then asks the
+Weave Net is recorded as if this node had attached it. :mod:`weftnet.cni.releases` then asks the
 container runtime which sandboxes exist, and releases the addresses of all other pods.
 """
 
@@ -29,11 +29,11 @@ _CONFIG: Final = b'{"cniVersion":"0.3.1","name":"weave","type":"weave-net"}'
 _INTERFACE: Final = "eth0"
 
 
-def follow_pods(state: Path, holdings: Iterable[Holding]) -> None:
-    """Record the pods that hold these addresses; ``state`` is the folder of this node's state.
+def record_pods(state: Path, holdings: Iterable[Holding]) -> None:
+    """Record the pods that hold these addresses; ``state`` is the directory of this node's state.
 
     Raises:
-        ConfigError: the disk does not take the records.
+        ConfigError: the records cannot be written.
     """
     pods = {one.ident for one in holdings if _SANDBOX.fullmatch(one.ident) and not one.is_container}
     try:

@@ -1,10 +1,10 @@
 """The take-over of the state of the Weave Net router that ran on this host.
 
-The router's file is searched for where Weave Net's own ways of starting put it, and at
+The router's file is searched for where Weave Net's script and DaemonSet put it, and at
 ``--db-prefix``: with an unchanged command line it is in the place of our file. The router's ring,
-the addresses that it handed out, its name and its peers become this node's. A node that has an
+the addresses that it allocated, its name and its peers become this node's. A node that has an
 allocation of its own does not even search for the file. Afterwards the file is renamed: a Weave Net
-router started with it later would claim addresses that have been given away since.
+router started with it later would claim addresses that have been reallocated since.
 
 On a node of Kubernetes the first start takes over any file that there is. If a file is there at a
 later start, Weave Net has served the node in between, and its state is newer than our own.
@@ -34,8 +34,8 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.control.adopt.left_behind import OPTION, LeftBehind, at_usual_places, find, is_left
-from weftnet.control.adopt.pods import follow_pods
+from weftnet.control.adopt.left_behind import OPTION, LeftBehind, at_default_paths, find, is_left
+from weftnet.control.adopt.pods import record_pods
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Range
 from weftnet.ipam.database import IpamStore
@@ -59,7 +59,7 @@ class Adoption(msgspec.Struct, frozen=True):
     """The user's options for the take-over, and what the state has to fit.
 
     ``given`` is the file from ``--adopt-db``, None to search for it, "" to take over nothing.
-    ``name_for`` returns this node's name if it remembers the given one. ``universe`` is the range,
+    ``name_for`` returns this node's name if the given one is stored. ``universe`` is the range,
     None if there is none. ``has_pods`` says that the containers are those of Kubernetes.
     """
 
@@ -76,17 +76,17 @@ class Adoption(msgspec.Struct, frozen=True):
             ConfigError: its name or its range is not this node's.
         """
         state = left.state
-        away = f"or do without: {OPTION} ''"
+        skip = f"or skip the file with {OPTION} ''"
         name = state.name
         if name is not None and (ours := self.name_for(name)) != name:
             raise ConfigError(
                 f"--name: {left.path} belongs to Weave Net's peer {name}, this node would be "
-                f"{ours}; give --name {name}, {away}"
+                f"{ours}; give --name {name}, {skip}"
             )
         if state.ring is not None and self.universe not in (None, state.ring.universe):
             theirs = state.ring.universe.as_cidr_text()
             raise ConfigError(
-                f"--ipalloc-range: {left.path} of Weave Net divides {theirs}; give that, {away}"
+                f"--ipalloc-range: {left.path} of Weave Net divides {theirs}; give that, {skip}"
             )
 
 
@@ -103,13 +103,13 @@ def open_state(prefix: str, adoption: Adoption | None) -> StateStore:
         return _open_in_place(prefix, adoption)
     with ExitStack() as undo:
         store = undo.enter_context(StateStore.open(prefix))
-        _rename_what_is_ours(store)
+        _finish_rename(store)
         if adoption is None:
             pass
         elif may_take_over(store):
             _take_over(store, adoption)
         elif adoption.has_pods and adoption.given is None:
-            for found in at_usual_places(adoption.files)[:1]:
+            for found in at_default_paths(adoption.files)[:1]:
                 _take_file_over(store, adoption, found)
         undo.pop_all()
         return store
@@ -139,7 +139,7 @@ def _take_file_over(store: StateStore, adoption: Adoption, path: Path) -> None:
         adoption.check(left)
         _check_renaming(path)
         _import(store, left, adoption)
-        _rename_what_is_ours(store)
+        _finish_rename(store)
 
 
 def _open_in_place(prefix: str, adoption: Adoption) -> StateStore:
@@ -186,7 +186,7 @@ def _import(
         if (
             adoption.has_pods
         ):  # before the transaction: after a crash here, the next start does this again
-            follow_pods(store.path.parent, state.holdings)
+            record_pods(store.path.parent, state.holdings)
     IpamStore(store).commit(change, also_write)
     log.warning(
         "state of Weave Net taken over",
@@ -199,7 +199,7 @@ def _import(
     )
 
 
-def _rename_what_is_ours(store: StateStore) -> None:
+def _finish_rename(store: StateStore) -> None:
     """Rename the file of a take-over that is noted as unfinished."""
     if (noted := store.setting(_TO_RENAME)) is None:
         return
@@ -211,7 +211,7 @@ def _rename_what_is_ours(store: StateStore) -> None:
 
 def _check_renaming(path: Path) -> None:
     if not os.access(path.parent, os.W_OK):
-        raise _not_renamed(path, "its folder cannot be written")
+        raise _not_renamed(path, "its directory is not writable")
 
 
 def rename(path: Path, to: Path) -> None:
@@ -222,11 +222,11 @@ def rename(path: Path, to: Path) -> None:
     """
     try:
         path.replace(to)
-        folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(folder)
+            os.fsync(directory)
         finally:
-            os.close(folder)
+            os.close(directory)
     except OSError as err:
         raise _not_renamed(path, err.strerror or str(err)) from err
 

@@ -32,8 +32,8 @@ _IDENT_LEN_MAX: Final = 65_535
 class WeaveState(msgspec.Struct, frozen=True):
     """The state of a Weave Net router.
 
-    ``ring`` is None if the range was never divided; then no addresses are held either. ``name`` is
-    None if the router never had one to store.
+    ``ring`` is None if the ring was never initialised; then no addresses are allocated either.
+    ``name`` is None if the router never had one to store.
     """
 
     name: PeerName | None = None
@@ -102,7 +102,7 @@ def _holdings(value: bytes | None) -> Iterator[Holding]:
             raise gob.GobError("gob: expected a list of addresses")
         for cidr in cidrs:
             holding = _holding(ident, cidr, is_container=bool(owned.get("IsContainer", False)))
-            if holding.addr not in seen:  # an address has one holder
+            if holding.addr not in seen:  # an address has one owner
                 seen.add(holding.addr)
                 yield holding
 

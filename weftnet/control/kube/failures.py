@@ -17,7 +17,7 @@ from weftnet.control.kube.variables import OPTIONS
 
 #: The ConfigMap that has the variables of all pods.
 SETTINGS: Final = "weave-net-settings"
-_PATIENCE_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 
 
 @contextmanager
@@ -31,7 +31,7 @@ def failures_told() -> Iterator[None]:
         yield
     except WeftError as err:
         named = _in_pod(err)
-        _tell_cluster(named)
+        _report(named)
         if named is err:
             raise
         raise named from err
@@ -45,16 +45,16 @@ def _in_pod(err: WeftError) -> WeftError:
     return err
 
 
-def _tell_cluster(err: WeftError) -> None:
+def _report(err: WeftError) -> None:
     try:
         server = Server.of(os.environ)
     except ConfigError:
-        return  # outside of a cluster there is nobody to tell
-    anyio.run(_tell, server, str(err))
+        return  # outside of a cluster there is no API server
+    anyio.run(_post_event, server, str(err))
 
 
-async def _tell(server: Server, text: str) -> None:
+async def _post_event(server: Server, text: str) -> None:
     node = node_name(os.environ)
-    with anyio.move_on_after(_PATIENCE_S):
+    with anyio.move_on_after(_TIMEOUT_S):
         # like a kubelet, give the Node's name in place of its UID
         await NodeEvents(Api(server), node).tell("PodNetworkFailed", text, node, warning=True)

@@ -1,4 +1,4 @@
-"""This node's mesh, addresses and warnings, for the tasks that follow the cluster."""
+"""This node's mesh, addresses and warnings, for the tasks that watch the cluster."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from weftnet.base.warnings import NodeWarning
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.ipam.service import IpamService
 
-#: How long neighbours have to tell how the range is divided, before others are asked.
-_HEARING_S: Final = 0.5
-_STEP_S: Final = 0.02
+#: Time for neighbours to gossip the ring, before the API server is consulted.
+_RING_WAIT_S: Final = 0.5
+_POLL_S: Final = 0.02
 
 
-class MeshedNode:
-    """This node as a :class:`cluster.local.LocalNode`.
+class ClusterMember:
+    """This node as a :class:`weftnet.cluster.local.LocalNode`.
 
     ``ipam`` is None if addresses are not allocated.
     """
@@ -42,26 +42,26 @@ class MeshedNode:
         return self._mtu()
 
     def knows_division(self) -> bool:
-        """Return whether the node knows how the address range is divided, or need not know."""
+        """Return whether the node has a ring, or needs none."""
         return self._ipam is None or self._ipam.allocator.is_divided
 
     def divide(self) -> None:
-        """Divide the range by giving all of it to this peer."""
+        """Initialise the ring with this peer as the owner of the whole range."""
         if self._ipam is not None:
             self._ipam.divide()
 
     async def connect(self, peers: list[str]) -> None:
-        """Connect to these peers instead of others, and wait until each was tried or is slow.
+        """Connect to these peers instead of others, and wait briefly for each first attempt.
 
-        Then wait a moment more for neighbours to tell how the range is divided.
+        Then wait a moment more for neighbours to gossip the ring.
         """
         errors = await self._mesh.connect(peers, replace=True)
         if errors:
             raise ConfigError(errors[0])
-        await self._mesh.tried()
-        with anyio.move_on_after(_HEARING_S):
+        await self._mesh.wait_for_first_attempts()
+        with anyio.move_on_after(_RING_WAIT_S):
             while True:
-                await anyio.sleep(_STEP_S)
+                await anyio.sleep(_POLL_S)
                 if not self._mesh.node.connection_count or self.knows_division():
                     return
 

@@ -1,4 +1,4 @@
-"""Network policy as a part of the node: its surroundings, and what has to follow it."""
+"""Network policy as a part of the node: its inputs, and the steps that wait for it."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ class PolicyPart:
         """Enforce the policies until cancelled."""
         async with anyio.create_task_group() as tasks:
             await tasks.start(self.service.run)
-            self._attachments.watch(lambda _: self._tell())
+            self._attachments.watch(lambda _: self._update_pods())
             task_status.started()
 
     async def admit(self, request: Request) -> None:
-        """Let a new pod start once the rules about it are in force; wait briefly for other nodes.
+        """Let a new pod start once its rules are enforced; wait briefly for other nodes.
 
         Raises:
-            CniError: the rules are not in force on this node; the runtime tries again.
+            CniError: the rules are not enforced on this node; the runtime retries.
         """
         if _MARK not in request.variables.get("CNI_ARGS", ""):
             return
@@ -78,7 +78,7 @@ class PolicyPart:
         except (NftError, NotInForceError) as err:
             raise CniError(Code.TRY_AGAIN, str(err)) from err
 
-    def _tell(self) -> None:
+    def _update_pods(self) -> None:
         self.service.set_attached(map(_attached, self._attachments.records))
 
     def _own_addresses(self) -> tuple[str, list[str]]:

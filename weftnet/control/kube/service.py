@@ -14,8 +14,8 @@ from weftnet.cluster.api import Api
 from weftnet.cluster.service import ClusterService
 from weftnet.cni.request import Readiness
 from weftnet.control.api.views.warnings import warnings
-from weftnet.control.kube.local import MeshedNode
-from weftnet.control.kube.opening import Opening
+from weftnet.control.kube.local import ClusterMember
+from weftnet.control.kube.pod_network import PodNetworkSetup
 from weftnet.control.kube.settings import KubeSettings
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.node import Observe
@@ -36,7 +36,7 @@ _NO_EVENT: Final = (
 class KubeService:
     """The tasks of a node in a pod of Kubernetes, next to the network itself.
 
-    ``problem`` returns what the node answers to CNI's STATUS. ``mtu`` returns the bridge's MTU, 0
+    ``problem`` returns the node's response to CNI's STATUS. ``mtu`` returns the bridge's MTU, 0
     while there is no router.
 
     Raises:
@@ -66,22 +66,22 @@ class KubeService:
             return "" if (found := problem()) is None else found.reason
 
         expose = None if ipam is None else host.expose
-        self._opening = Opening(settings, expose, reason)
+        self._setup = PodNetworkSetup(settings, expose, reason)
         self.api = Api(settings.server)
         self._cluster = ClusterService(
             self.api,
             settings.namespace,
             settings.node,
-            MeshedNode(mesh, ipam, self._events, mtu),
+            ClusterMember(mesh, ipam, self._events, mtu),
             follows=not options.peers,
             divides=not options.ipalloc_init,
         )
 
     async def run(self) -> None:
-        """Serve until cancelled. No answer of the API or the host ends the service."""
+        """Serve until cancelled. No error of the API server or the host ends the service."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._cluster.run, self._opening.done)
-            await self._opening.run()
+            tasks.start_soon(self._cluster.run, self._setup.done)
+            await self._setup.run()
 
     @property
     def node_address(self) -> str:
@@ -100,8 +100,8 @@ class KubeService:
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield the warnings about this node's part in the cluster."""
-        if self._opening.waits_for:
-            text = f"pods are not served yet: {self._opening.waits_for}"
+        if self._setup.waits_for:
+            text = f"pods are not served yet: {self._setup.waits_for}"
             yield NodeWarning(WarningCode.PODS_NOT_SERVED, text)
         if (other := first_network(self._settings.networks)) is not None:
             yield NodeWarning(WarningCode.OTHER_CNI_NETWORK, other.detail, other.remedy)

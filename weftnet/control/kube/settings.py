@@ -33,9 +33,9 @@ class KubeSettings(msgspec.Struct, frozen=True):
     """The settings of a node in a pod of Kubernetes.
 
     ``server`` is the API, ``namespace`` that of the pod, ``node`` the name of this host's Node
-    object. ``expose`` lists the addresses that the bridge is to have. ``plugins`` is the folder of
-    the CNI plugins, None for the usual one. ``networks`` is the folder of the network list,
-    ``wishes`` what the list is to say.
+    object. ``expose`` lists the addresses that the bridge is to have. ``plugins`` is the directory
+    of the CNI plugins, None for the default. ``networks`` is the directory of the network list,
+    ``wishes`` the list's desired content.
     """
 
     server: Server

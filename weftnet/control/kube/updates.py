@@ -1,4 +1,4 @@
-"""The question of a pod that stands by whether the update may go on (:mod:`cluster.rollout`)."""
+"""A standby pod's check whether the rollout may continue; see :mod:`weftnet.cluster.rollout`."""
 
 from __future__ import annotations
 

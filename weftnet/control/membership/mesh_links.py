@@ -1,17 +1,17 @@
-"""The connections that datagrams may use, as mesh and router tell of them.
+"""The connections that datagrams may use, as the mesh and the router report them.
 
-The mesh tells of connections, their session keys and what neighbours say of our datagrams; the
-router tells what it heard from neighbours and whether its heartbeats were acknowledged. This module
-turns both into the state that the router is to have (:meth:`MeshLinks.snapshot`) and into commands
-to the mesh.
+The mesh reports connections, their session keys and neighbours' acknowledgements of our datagrams;
+the router reports what it received from neighbours and whether its heartbeats were acknowledged.
+This module turns both into the router's desired state (:meth:`MeshLinks.snapshot`) and into
+commands to the mesh.
 
 A restarted router does not know which sequence numbers were used. So connections with a key are
 closed then and made again. The same goes for connections that were not yet both established and
 acknowledged, since a neighbour acknowledges only one heartbeat. The others continue where they
 were.
 
-The router is told which connections were cut, and whether control has only just begun: it then
-continues for a while with what it has (:mod:`router.retention`).
+The snapshot says which connections were aborted, and whether control has only just started: the
+router then continues for a while with what it has (:mod:`weftnet.router.retention`).
 
 Sans-IO. Source of truth: docs/protocol/sleeve.md#special-frames,
 docs/protocol/sleeve.md#life-of-a-connection, docs/protocol/sleeve.md#choice-of-the-overlay.
@@ -51,7 +51,7 @@ from weftnet.mesh.dialer import split_addr
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.topology.peer import Peer as MeshPeer
 
-RouterNews = OverlayMessage | OverlayEstablished | OverlayFailed | RemoteAddress
+OverlayUpdate = OverlayMessage | OverlayEstablished | OverlayFailed | RemoteAddress
 
 
 @dataclass(slots=True)
@@ -84,7 +84,7 @@ class Link:
         return not self.key and self.established and self.acked
 
     def connection(self, mtu: int) -> Connection:
-        """Return the connection as the router is told of it."""
+        """Return the connection as it is sent to the router."""
         return Connection(
             peer=self.peer.octets,
             addr=self.addr,
@@ -111,7 +111,7 @@ class Link:
 class MeshLinks:
     """The sleeve sides by connection number. ``offer`` is this node's value of the cipher feature.
 
-    ``not_fast`` and ``clear`` are for the router: see :class:`~base.ipc.Snapshot`.
+    ``not_fast`` and ``clear`` are for the router: see :class:`~weftnet.base.ipc.Snapshot`.
     """
 
     def __init__(self, mesh: Mesh, offer: str, not_fast: str = "", *, clear: bool = True) -> None:
@@ -120,8 +120,8 @@ class MeshLinks:
         self._not_fast = not_fast
         self._offer = offer
         self._links: dict[int, Link] = {}
-        #: Neighbours whose connection was cut since the router was last told.
-        self._cut: set[PeerName] = set()
+        #: Neighbours whose connection was aborted since the last snapshot.
+        self._aborted: set[PeerName] = set()
         #: True while the router may still use what it has from the previous control.
         self.young = True
         self._unicast: list[tuple[PeerName, PeerName]] = []
@@ -148,18 +148,18 @@ class MeshLinks:
         """Remove a connection that has ended."""
         self._links.pop(event.conn, None)
         if event.closure.policy.aborted:
-            self._cut.add(event.peer)
+            self._aborted.add(event.peer)
 
     def routes_changed(self) -> None:
-        """Take over the mesh's routes; they stay in force until the next call."""
+        """Copy the mesh's routes; they apply until the next call."""
         self._unicast = sorted(self._mesh.routes.frame_routes().items())
         self._broadcast = sorted(self._mesh.routes.frame_broadcasts().items())
 
-    def said(self, event: events.OverlayControl) -> OverlayMessage | None:
-        """Handle a neighbour's message; return it if it has to be passed on to the router.
+    def handle_neighbour_message(self, event: events.OverlayControl) -> OverlayMessage | None:
+        """Handle a neighbour's message; return it if it has to be forwarded to the router.
 
-        The news that the neighbour hears us becomes part of the state instead: the router may be
-        away or busy just now, and the neighbour says it once.
+        A heartbeat acknowledgement becomes part of the state instead: the router may be down or
+        busy, and the neighbour sends it only once.
         """
         link = self._links.get(event.conn)
         if link is not None and event.overlay == FAST and event.kind in (FAST_ACK, FAST_SILENCE):
@@ -185,7 +185,7 @@ class MeshLinks:
         if event.key is None and self._mesh.options.password is not None:
             link.trusted = tuple(map(str, self._mesh.options.trusted_subnets))
         if event.outbound:
-            # datagrams go to the port dialled for TCP; a peer that dialled us has to be heard first
+            # datagrams go to the port dialled for TCP; a peer that dialled us has to send first
             link.addr, link.port = host, port
         if event.key is not None:
             theirs = dict(event.features).get(FEATURE)
@@ -198,12 +198,12 @@ class MeshLinks:
 
     # --- from the router -------------------------------------------------------------------------
 
-    def router_said(self, news: RouterNews) -> bool:
-        """Carry out a message of the router; return True if the state has to be published again."""
-        link = self._links.get(news.conn)
+    def handle_router_message(self, update: OverlayUpdate) -> bool:
+        """Handle a message of the router; return True if the state has to be published again."""
+        link = self._links.get(update.conn)
         if link is None:
-            return False  # the connection went while this was on its way
-        match news:
+            return False  # the connection closed while the message was in flight
+        match update:
             case OverlayMessage(kind=kind, data=data, overlay=overlay):
                 self._mesh.send_overlay_control(link.conn, overlay, kind, data)
                 changed = (overlay, kind) == (SLEEVE, HEARTBEAT_ACK) and not link.acked
@@ -214,24 +214,24 @@ class MeshLinks:
                 link.established = True
             case OverlayFailed(reason=reason):
                 self._mesh.overlay_failed(link.conn, reason)
-                changed = False  # the mesh will say that the connection is gone
+                changed = False  # the mesh will report that the connection is gone
             case RemoteAddress(addr=addr, port=port):
                 changed = (link.addr, link.port) != (addr, port)
                 link.addr, link.port = addr, port
         return changed
 
-    def router_is_fresh(self) -> None:
+    def router_restarted(self) -> None:
         """Close the connections that a restarted router cannot continue with."""
         for link in list(self._links.values()):
             if not link.survives_router:
                 self._mesh.overlay_failed(link.conn, "the router was restarted")
 
-    # --- what the router is to have --------------------------------------------------------------
+    # --- the router's desired state --------------------------------------------------------------
 
     def take_snapshot(self) -> Snapshot:
-        """Return the :meth:`snapshot` to send; connections that were cut are in one only."""
+        """Return the :meth:`snapshot` to send; an aborted connection is listed in only one."""
         taken = self.snapshot()
-        self._cut.clear()
+        self._aborted.clear()
         return taken
 
     def snapshot(self, *, mtu: int = 0) -> Snapshot:
@@ -261,7 +261,7 @@ class MeshLinks:
                 for source, via in self._broadcast
                 if source in names
             ),
-            cut=_octets(self._cut),
+            cut=_octets(self._aborted),
             young=self.young,
             clear=self._clear,
             not_fast=self._not_fast,

@@ -1,13 +1,13 @@
 """The membership of a node in the mesh: the shell that joins mesh, router link and stored state.
 
-Start: the state file is opened and the name settled; peers are resolved; the port is opened; the
-first attempts are made. Only then is anything stored. A mistake of the user's ends the start with
-one line: a peer's name that does not exist, a port in use, a name that another router has.
-Remembered peers do not end the start, and neither do names for which no name server answers while
+Start: the state file is opened and the name chosen; peers are resolved; the port is opened; the
+first attempts are made. Only then is anything stored. An error in the user's input ends the start
+with one line: a peer's name that does not exist, a port in use, a name that another router has.
+Stored peers do not end the start, and neither do names that the resolver cannot resolve yet while
 the host boots: they are looked up again.
 
-The peers to begin with: with ``resume``, and after a run that did not end in order, the remembered
-ones; else the given ones. Source of truth: docs/protocol/mesh.md#dialling,
+The peers to begin with: with ``resume``, and after a run without a clean shutdown, the stored ones;
+else the given ones. Source of truth: docs/protocol/mesh.md#dialling,
 docs/protocol/node.md#start-and-stop, docs/protocol/node.md#checked-behaviour (row 175).
 """
 
@@ -50,17 +50,17 @@ from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.dialer import DirectPeer
 from weftnet.mesh.gossip.dns_relay import DnsRelay
 from weftnet.mesh.gossip.dns_wire import CHANNEL as NAMES
-from weftnet.mesh.lookup import NoAnswerError, resolve_all
+from weftnet.mesh.lookup import TemporaryLookupError, resolve_all
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import CONN_LIMIT, MeshOptions
 from weftnet.mesh.topology.short_ids import SHORT_IDS
 from weftnet.state.store import StateStore
 
-#: Longest time that the start waits to hear from the first peers: enough to learn that the name is
-#: taken, on a busy host too. An attempt without an answer takes longer, and the start goes on.
-SETTLE_S: Final = 4.0
-_SETTLE_STEP_S: Final = 0.02
-_REMEMBER_AFTER_S: Final = 2.0
+#: Longest time that the start waits for the first peers: enough to learn that the name is
+#: taken, on a busy host too. A dial that times out takes longer, and the start continues.
+FIRST_ATTEMPTS_S: Final = 4.0
+_POLL_S: Final = 0.02
+_STORE_AFTER_S: Final = 2.0
 #: Time after the start in which a router may still have neighbours from the previous control.
 PREVIOUS_CONTROL_S: Final = 10.0
 
@@ -116,7 +116,7 @@ class MeshService:
     ) -> None:
         if settings.resume and settings.peers:
             raise ConfigError(
-                "--resume: takes the peers of the last run; give none, or leave --resume out"
+                "--resume: uses the peers of the previous run; give none, or leave --resume out"
             )
         if len(settings.nickname) > NICK_LEN_MAX:
             raise ConfigError(
@@ -166,7 +166,7 @@ class MeshService:
     # --- for the daemon --------------------------------------------------------------------------
 
     def snapshot(self) -> Snapshot:
-        """Return the state that the router is to have now."""
+        """Return the router's desired state."""
         return self._links.snapshot()
 
     def summary(self) -> str:
@@ -192,10 +192,10 @@ class MeshService:
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Take part in the mesh until cancelled.
 
-        The start is complete when the first peers were heard, or are slow.
+        The start is complete when the first attempts have ended, or after a timeout.
 
         Raises:
-            ConfigError: there is a mistake of the user's, see the module.
+            ConfigError: the user's input is invalid; see the module.
         """
         for warning in self._fixed_warnings:
             log.warning(warning.line)
@@ -209,15 +209,15 @@ class MeshService:
             self.node.restore_addresses(neighbours)
             self.node.add(peers)
             self._peers_known = True
-            self._tell_topology()
-            await self._settle(peers)
+            self._emit_topology()
+            await self._check_name(peers)
             self._store.begin_run(self._settings.peers)
             self._store.set_peers(peer.text for peer in peers)
-            tasks.start_soon(self._remember_neighbours)
+            tasks.start_soon(self._store_neighbours)
             task_status.started()
 
     async def _offer_fast_path(self, check: FastPathCheck) -> None:
-        """Offer Weave Net's fast datapath to neighbours if the kernel can carry frames."""
+        """Offer Weave Net's fast datapath to neighbours if the kernel can forward frames."""
         refused, unsealed = await check.refusals()
         if refused:
             log.info("the kernel's fast path is not used", extra=kv(reason=refused))
@@ -227,7 +227,7 @@ class MeshService:
             log.info("the router encrypts datagrams, not the kernel", extra=kv(reason=unsealed))
 
     def stopped(self) -> None:
-        """Store that the run ended in order."""
+        """Store that the shutdown was clean."""
         self._store.end_run()
 
     # --- the user's commands ---------------------------------------------------------------------
@@ -242,11 +242,11 @@ class MeshService:
             return errors
         before = () if replace else self.node.direct_peers()
         try:
-            await self._remember([*before, *(peer.text for peer in found)])
+            await self._store_peers([*before, *(peer.text for peer in found)])
         except ConfigError as err:
             return [str(err)]
         self.node.add(found, replace=replace)
-        self._tell_topology()
+        self._emit_topology()
         return errors
 
     async def forget(self, peers: list[str]) -> None:
@@ -255,23 +255,23 @@ class MeshService:
         Raises:
             ConfigError: the change could not be stored; nothing was changed.
         """
-        await self._remember([text for text in self.node.direct_peers() if text not in peers])
+        await self._store_peers([text for text in self.node.direct_peers() if text not in peers])
         self.node.forget(peers)
-        self._tell_topology()
+        self._emit_topology()
 
-    async def _remember_neighbours(self) -> None:
+    async def _store_neighbours(self) -> None:
         """Store the neighbours' addresses for a start at which none of the given peers is there."""
         stored = self._store.neighbours()
         while True:
             # many connections are established together
-            await self._established.wait(debounce_s=_REMEMBER_AFTER_S)
+            await self._established.wait(debounce_s=_STORE_AFTER_S)
             addrs = self.node.cached_addresses()
             if addrs != stored:
                 with suppress(ConfigError):  # a full disk is reported elsewhere
                     await anyio.to_thread.run_sync(self._store.set_neighbours, addrs)
                     stored = addrs
 
-    async def _remember(self, texts: list[str]) -> None:
+    async def _store_peers(self, texts: list[str]) -> None:
         await anyio.to_thread.run_sync(self._store.set_peers, texts)
 
     # --- the start -------------------------------------------------------------------------------
@@ -281,7 +281,7 @@ class MeshService:
         given = list(dict.fromkeys(self._settings.peers))
         crashed = self._store.crashed()
         if not (crashed or self._settings.resume):
-            found, errors = await resolve_all(given, NoAnswerError)
+            found, errors = await resolve_all(given, TemporaryLookupError)
             if errors:
                 raise ConfigError(errors[0])
             return found
@@ -291,19 +291,19 @@ class MeshService:
         found, _ = await resolve_all(dict.fromkeys([*self._store.peers(), *new]), ConfigError)
         return found
 
-    async def tried(self) -> None:
-        """Wait until every direct peer was tried once, or is slow."""
-        with anyio.move_on_after(SETTLE_S):
+    async def wait_for_first_attempts(self) -> None:
+        """Wait for the first connection attempt to each direct peer, with a timeout."""
+        with anyio.move_on_after(FIRST_ATTEMPTS_S):
             while True:
-                await anyio.sleep(_SETTLE_STEP_S)
+                await anyio.sleep(_POLL_S)
                 if not self.node.has_pending_attempts():
                     return
 
-    async def _settle(self, peers: list[DirectPeer]) -> None:
-        """Wait as :meth:`tried` does, and refuse to start if a peer has this node's name."""
-        with anyio.move_on_after(SETTLE_S):
+    async def _check_name(self, peers: list[DirectPeer]) -> None:
+        """Wait for the first attempts, and refuse to start if a peer has this node's name."""
+        with anyio.move_on_after(FIRST_ATTEMPTS_S):
             while peers and self._refused_name is None:
-                await anyio.sleep(_SETTLE_STEP_S)  # the core has to make the targets first
+                await anyio.sleep(_POLL_S)  # the core has to make the targets first
                 if not self.node.has_pending_attempts():
                     break
         if self._refused_name is not None and peers:
@@ -325,21 +325,21 @@ class MeshService:
                 log.info("connection established", extra=_of(event.conn, event.peer))
                 self._signals.duplicate_name.emit(False)
             case events.OverlayControl():
-                if (message := self._links.said(event)) is None:
+                if (message := self._links.handle_neighbour_message(event)) is None:
                     self._dirty.set()
                 else:
                     if self._dirty.is_set():
                         self._publish()  # the router must know the connection first
                     self._signals.overlay_message.emit(message)
             case events.OurselfDialled():
-                self._tell_topology()  # there is one peer less to expect
+                self._emit_topology()  # there is one peer less to expect
             case events.RoutesChanged():
                 self._links.routes_changed()
                 self._dirty.set()
-                self._tell_topology()
+                self._emit_topology()
             case events.PeersGone(names):
                 self._dirty.set()
-                self._tell_topology(names)
+                self._emit_topology(names)
             case events.NameCollision():
                 self._collided(event)
             case events.DuplicateNameSeen():
@@ -363,7 +363,7 @@ class MeshService:
             self._signals.peer_timed_out.emit(event.peer)
         self._dirty.set()
 
-    def _tell_topology(self, gone: tuple[PeerName, ...] = ()) -> None:
+    def _emit_topology(self, gone: tuple[PeerName, ...] = ()) -> None:
         # before the peers are added a count of them would be wrong
         if self._peers_known:
             self._signals.topology_changed.emit(gone)
@@ -394,13 +394,13 @@ class MeshService:
     def _warn(self, code: WarningCode, text: str, remedy: str) -> None:
         self._recent.add(NodeWarning(code, text, remedy), self.node.now())
 
-    def handle_router_message(self, news: RouterJoined | OverlayNews) -> None:
+    def handle_router_message(self, message: RouterJoined | OverlayNews) -> None:
         """Handle a message that came over the link to the router."""
-        if isinstance(news, RouterJoined):
-            if news.fresh and self._router_seen:
-                self._links.router_is_fresh()
+        if isinstance(message, RouterJoined):
+            if message.fresh and self._router_seen:
+                self._links.router_restarted()
             self._router_seen = True
-        elif self._links.router_said(news.event):
+        elif self._links.handle_router_message(message.event):
             self._dirty.set()
 
     async def _forget_previous_control(self) -> None:

@@ -16,8 +16,8 @@ from weftnet.mesh.interface import Mesh
 _EACH_MAX: Final = 3
 #: A connection that works is established in less time.
 ESTABLISHED_WITHIN_S: Final = 5.0
-#: Longest time between two connections; a peer that stays away longer has another problem.
-_AWAY_S: Final = 30.0
+#: Longest time between two connections; a peer that stays down longer has another problem.
+_EXPIRY_S: Final = 30.0
 
 
 class _Silent(msgspec.Struct):
@@ -54,7 +54,7 @@ class SilentNeighbours:
     def warnings(self, now: float) -> Iterator[NodeWarning]:
         """Yield warnings that name the ports to open."""
         for peer, each in list(self._silent.items()):
-            if each.gone_at is not None and now > each.gone_at + _AWAY_S:
+            if each.gone_at is not None and now > each.gone_at + _EXPIRY_S:
                 del self._silent[peer]
         silent = [each for each in self._silent.values() if now > each.since + ESTABLISHED_WITHIN_S]
         for each in silent[:_EACH_MAX]:

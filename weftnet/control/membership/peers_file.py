@@ -105,7 +105,7 @@ def parse(text: str, file: str = "peers.toml") -> PeerTable:
     except ValueError as err:  # int() on thousands of digits, so their line is the longest
         lengths = [len(line) for line in text.splitlines()]
         line = 1 + lengths.index(max(lengths))
-        raise ConfigError(f"{file}:{line}: a number is too long; mend this line") from err
+        raise ConfigError(f"{file}:{line}: a number is too long; correct this line") from err
     except RecursionError as err:
         raise ConfigError(f"{file}:1: nested too deeply; is it the right file?") from err
     return _Reader(file, LineIndex(text)).table(document)
@@ -120,7 +120,7 @@ def _syntax_error(file: str, message: str, text: str) -> str:
     line = where.removeprefix("line ").partition(",")[0]
     if not line.isdigit():
         line = str(max(1, len(text.splitlines())))
-    return f"{file}:{line}: not valid TOML: {what or message}; mend this line"
+    return f"{file}:{line}: not valid TOML: {what or message}; correct this line"
 
 
 def _name_or_none(text: str) -> PeerName | None:
@@ -131,7 +131,7 @@ def _name_or_none(text: str) -> PeerName | None:
 
 
 class _Reader:
-    """One pass over a parsed document, with what was seen, to name both places of a clash."""
+    """One pass over a parsed document, with what was seen, to name both places of a conflict."""
 
     def __init__(self, file: str, lines: LineIndex) -> None:
         self._file = file
@@ -200,7 +200,7 @@ class _Reader:
         except ValueError as err:
             raise self._error(name_line, f'{err}; write six octets as "ce:01:00:00:00:01"') from err
         if name == UNKNOWN_PEER:
-            raise self._error(name_line, f"{name} means no peer at all; choose another name")
+            raise self._error(name_line, f"{name} is reserved; choose another name")
         self._claim(str(name), name_line, name)
         nick = str(name)
         if "nickname" in entry:
@@ -211,7 +211,7 @@ class _Reader:
                 raise self._error(nick_line, f"{err}; use the host's name") from err
             if _name_or_none(nick) not in (None, name):
                 raise self._error(
-                    nick_line, f'nickname "{nick}" reads as a name; use the host\'s name'
+                    nick_line, f'nickname "{nick}" looks like a peer name; use the host\'s name'
                 )
             if nick != str(name):
                 self._claim(nick, nick_line, name)
@@ -239,9 +239,7 @@ class _Reader:
                     raise self._error(line, _unknown_key(key, _LINK_KEYS))
             ends, line = self._ends(index, entry)
             if ends in links:
-                raise self._error(
-                    line, f"this link stands on line {lines[ends]} already; remove one"
-                )
+                raise self._error(line, f"this link is on line {lines[ends]} already; remove one")
             own_mtu = self._mtu(entry, self._lines.at("link", index, "mtu"))
             links[ends] = StaticLink(ends, own_mtu or mtu)
             lines[ends] = line
@@ -265,7 +263,7 @@ class _Reader:
                 name = self._idents[end][0]
             if name not in self._peers or name is None:
                 raise self._error(
-                    line, f'no peer is called "{end}"; add a [[peer]] or mend the link'
+                    line, f'no peer is called "{end}"; add a [[peer]] or correct the link'
                 )
             names.append(name)
         low, high = sorted(names)
@@ -312,7 +310,7 @@ def identify(table: PeerTable, file: str, name: str | None, nick: str) -> Static
     """Return the peer of the table that this host is: by ``name`` if given, else by nickname.
 
     Raises:
-        ConfigError: no peer matches; the message names the option that settles it.
+        ConfigError: no peer matches; the message names the option that selects one.
     """
     if name is not None:
         try:
@@ -329,7 +327,7 @@ def identify(table: PeerTable, file: str, name: str | None, nick: str) -> Static
         if peer.nick == nick:
             return peer
     raise ConfigError(
-        f'--nickname: {file} has no peer with nickname "{nick}"; say who this host is with '
+        f'--nickname: {file} has no peer with nickname "{nick}"; select an entry with '
         f"--name or --nickname (known: {_some(peer.nick for peer in table.peers)})"
     )
 

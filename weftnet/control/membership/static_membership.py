@@ -15,14 +15,14 @@ FULL_MESH_LISTED_MAX: Final = 100
 
 def membership(table: PeerTable, snapshot: Snapshot, report: RouterReport | None) -> Membership:
     """Return the table for the API; a link is established once datagrams arrived over it."""
-    heard = {each.peer for each in (report.forwarders if report else ()) if each.rx_datagrams}
+    receiving = {each.peer for each in (report.forwarders if report else ()) if each.rx_datagrams}
     nicks = {peer.name.octets: peer.nick for peer in table.peers}
     by_octets = {peer.name.octets: peer for peer in table.peers}
     connections = tuple(
         ConnectionView(
             address=f"{connection.addr}:{connection.port}",
             outbound=connection.outbound,
-            state="established" if connection.peer in heard else "pending",
+            state="established" if connection.peer in receiving else "pending",
             peer=by_octets[connection.peer].name,
             nick=nicks[connection.peer],
         )
@@ -34,12 +34,12 @@ def membership(table: PeerTable, snapshot: Snapshot, report: RouterReport | None
         encryption=False,
         discovery=False,
         targets=tuple(connection.address for connection in connections),
-        peers=tuple(_peers(table, snapshot.name, heard)),
+        peers=tuple(_peers(table, snapshot.name, receiving)),
         connections=connections,
     )
 
 
-def _peers(table: PeerTable, ourself: bytes, heard: set[bytes]) -> Iterable[PeerView]:
+def _peers(table: PeerTable, ourself: bytes, receiving: set[bytes]) -> Iterable[PeerView]:
     linked = _linked(table, ourself)
     for peer in table.peers:
         ours = peer.name.octets == ourself
@@ -52,7 +52,7 @@ def _peers(table: PeerTable, ourself: bytes, heard: set[bytes]) -> Iterable[Peer
                     nick=other.nick,
                     address=f"{other.addr}:{other.port}",
                     outbound=peer.name < other.name,
-                    established=not ours or other.name.octets in heard,
+                    established=not ours or other.name.octets in receiving,
                 )
                 for other in linked[peer.name.octets]
             ),

@@ -1,4 +1,4 @@
-"""The lines on which the values of a TOML document are, which tomllib does not tell.
+"""The lines on which the values of a TOML document are, which tomllib does not report.
 
 A light scan, good for messages only: it follows table headers and ``key =`` lines outside
 multi-line strings. A value that it cannot find (in an inline table) gets the line of the enclosing

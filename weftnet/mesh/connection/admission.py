@@ -3,10 +3,10 @@
 Duplicates. When two peers dial each other at once there are two connections for a moment, and both
 ends keep the one with the lower UID. Minutes later this rule would be wrong: the peer has lost the
 connection that we still have, or was restarted, or is another router with the same name. So before
-a new connection is refused, the old one has to answer a heartbeat. The answer is the kernel's
+a new connection is refused, the old one has to respond to a heartbeat. The response is the kernel's
 acknowledgement, which every peer gives. If none comes in time, the new connection stays.
 
-The limit. When there is no room, a new peer first learns which other peers it can connect to: it is
+The limit. At the limit, a new peer first learns which other peers it can connect to: it is
 a guest for a short time and gets the topology, while its own messages are ignored. If it comes back
 and no other peer has admitted it, we close a connection to a peer that others connect us to.
 
@@ -29,31 +29,31 @@ from weftnet.mesh.topology.peers import Peers
 
 #: A connection that received something within this time counts as alive without a heartbeat.
 RECENT_S: Final = 1.0
-#: Time for an old connection to answer; enough for segments that get lost and are repeated.
-ANSWER_S: Final = 3.0
+#: Time for an old connection to respond; enough for retransmissions.
+PROBE_TIMEOUT_S: Final = 3.0
 #: Time for which a guest may stay: enough to dial the peers of the topology that it gets.
 GUEST_S: Final = 5.0
 #: Time after which a guest is forgotten.
-_REMEMBERED_S: Final = 15 * 60.0
+_GUEST_EXPIRY_S: Final = 15 * 60.0
 _GUESTS_MAX: Final = 64
 
 
 class Decision(NamedTuple):
     """A decision about a new connection; without any field set, the connection is added.
 
-    ``evict``: another connection to close first. ``ask``: an old connection that has to respond
+    ``evict``: another connection to close first. ``probe``: an old connection that has to respond
     before the decision. ``refused``: the reason not to add the new connection. ``guest``: a refused
     connection stays for a while.
     """
 
     evict: tuple[Connection, Closure] | None = None
-    ask: Connection | None = None
+    probe: Connection | None = None
     refused: Closure | None = None
     guest: bool = False
 
 
 class Admission:
-    """The rules for new connections. They change nothing but the memory of guests."""
+    """The rules for new connections. They change nothing but the list of guests."""
 
     def __init__(self, peers: Peers, local: LocalPeer) -> None:
         self._peers = peers
@@ -66,12 +66,12 @@ class Admission:
             raise AssertionError("the peer is not known yet")
         existing = self._local.get(new.peer.name)
         if existing is None:
-            return self._room_for(new.peer.name, now)
+            return self._check_limit(new.peer.name, now)
         result = self._local.compare(new)
         is_duplicate = not new.is_of_same_process(existing)
         if is_duplicate or result.refused is not None:
             if now > existing.alive_at + RECENT_S:
-                return Decision(ask=existing)
+                return Decision(probe=existing)
             if is_duplicate:
                 text = f"another router, at {existing.addr}, has the name {new.peer}"
                 return Decision(refused=Closure(CloseReason.DUPLICATE, text, existing.addr))
@@ -83,27 +83,27 @@ class Admission:
             else Closure(CloseReason.DUPLICATE, result.refused),
         )
 
-    def _room_for(self, name: PeerName, now: float) -> Decision:
+    def _check_limit(self, name: PeerName, now: float) -> Decision:
         full = self._local.limit_reached()
         if full is None:
             return Decision()
         came_at = self._guests.pop(name, None)
         if name in self._peers.reachable():
             return Decision(refused=Closure(CloseReason.CONNECTION_LIMIT, full))
-        if came_at is not None and now < came_at + _REMEMBERED_S:
-            spare = self._spare()
-            if spare is not None:
-                text = f"{full}, and there is another way to this peer"
-                return Decision(evict=(spare, Closure(CloseReason.CONNECTION_LIMIT, text)))
+        if came_at is not None and now < came_at + _GUEST_EXPIRY_S:
+            redundant = self._redundant()
+            if redundant is not None:
+                text = f"{full}, and this peer is reachable by another path"
+                return Decision(evict=(redundant, Closure(CloseReason.CONNECTION_LIMIT, text)))
         if len(self._guests) >= _GUESTS_MAX:
             del self._guests[next(iter(self._guests))]
         self._guests[name] = now
         return Decision(refused=Closure(CloseReason.CONNECTION_LIMIT, full), guest=True)
 
-    def _spare(self) -> Connection | None:
+    def _redundant(self) -> Connection | None:
         """Return a connection whose peer stays reachable without it; None if there is none.
 
-        Several nodes may give up connections at once. So that the network stays in one piece, all
+        Several nodes may give up connections at once. So that the network is not partitioned, all
         of them keep the links of the same spanning tree, which they build in the same order.
         """
         ourself = self._peers.ourself.name

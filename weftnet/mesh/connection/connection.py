@@ -4,8 +4,9 @@
          │                         │                                   │
          └─────────────────────────┴──────── error, tie, end ──────────┴──▶ closed
 
-The connection reads and writes messages and watches its time-outs. The core (:mod:`mesh.core`)
-identifies the peer, decides whether it may stay, and acts on its messages.
+The connection reads and writes messages and watches its time-outs. The core
+(:mod:`weftnet.mesh.core`) identifies the peer, decides whether it may stay, and acts on its
+messages.
 
 Source of truth: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#messages,
 docs/protocol/mesh.md#connections.
@@ -105,12 +106,12 @@ class Connection:
         self.source = ""
         #: True while messages wait for the decision whether the connection may stay.
         self.paused = False
-        #: True if the other end only gets the topology (:mod:`mesh.connection.admission`).
+        #: True if the other end only gets the topology (:mod:`weftnet.mesh.connection.admission`).
         self.guest = False
         #: The other end's reason for closing the connection, if it gave one.
         self.close_notice: CloseNotice | None = None
         #: Time of the last message; None before the first.
-        self.heard_at: float | None = None
+        self.received_at: float | None = None
         #: Time of the last sign that the other end still has this connection.
         self.alive_at = now
         self._end_at: tuple[float, Closure] | None = None
@@ -217,7 +218,7 @@ class Connection:
                 return
             self._read_deadline = now + READ_TIMEOUT_S
             message = self._open(self._done, body)
-            self.heard_at = self.alive_at = now
+            self.received_at = self.alive_at = now
             if message:
                 yield Message(message[0], message[1:])
 
@@ -225,7 +226,7 @@ class Connection:
         try:
             return done.opener.open(body)
         except DecryptError as err:
-            if self.heard_at is None:  # in version 1 only the first message proves the password
+            if self.received_at is None:  # in version 1 only the first message proves the password
                 raise PasswordMismatchError(OTHER_PASSWORD) from err
             raise
 
@@ -237,8 +238,10 @@ class Connection:
                 return Closure(CloseReason.PASSWORD_MISMATCH, str(error))
             return Closure(CloseReason.END_OF_STREAM, str(error))
         if self.close_notice is not None:
-            return Closure(CloseReason.CLOSED_BY_PEER, f"closed there: {self.close_notice.reason}")
-        return Closure(CloseReason.END_OF_STREAM, REFUSED if self.heard_at is None else "")
+            return Closure(
+                CloseReason.CLOSED_BY_PEER, f"closed by the peer: {self.close_notice.reason}"
+            )
+        return Closure(CloseReason.END_OF_STREAM, REFUSED if self.received_at is None else "")
 
     # --- writing ---------------------------------------------------------------------------------
 
@@ -283,8 +286,8 @@ class Connection:
     def final_bytes(self, notice: bytes = b"") -> bytes:
         """Return the last bytes to send before the connection is closed.
 
-        These are the rest of our introduction and, if there is a ``notice``, everything that
-        waits, then the notice: from our gossip the peer sees for itself why we refuse it.
+        These are the rest of our introduction and, if there is a ``notice``, everything that is
+        queued, then the notice: from our gossip the peer sees for itself why we refuse it.
         """
         if self._done is None or not notice:
             return self._intro.bytes_to_send()
@@ -295,7 +298,7 @@ class Connection:
         return data
 
     def bytes_to_send(self) -> bytes:
-        """Return everything that waits to be sent, sealed and framed.
+        """Return everything that is queued, sealed and framed.
 
         Call this when the socket can take bytes: gossip is merged until then.
 

@@ -1,16 +1,16 @@
-"""The making of connections, each with the introduction that this node sends first."""
+"""The creation of connections, each with the introduction that this node sends first."""
 
 from __future__ import annotations
 
 import ipaddress
 import random
 
+from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.intro import Intro
 from weftnet.mesh.dialer import Attempt, split_addr
 from weftnet.mesh.options import MeshOptions
-from weftnet.mesh.remembered import Remembered
 from weftnet.mesh.topology.peer import Peer
 
 
@@ -18,11 +18,11 @@ class ConnectionFactory:
     """The factory of a router's connections. ``ourself`` has the current short ID."""
 
     def __init__(
-        self, options: MeshOptions, ourself: Peer, remembered: Remembered, rng: random.Random
+        self, options: MeshOptions, ourself: Peer, address_cache: AddressCache, rng: random.Random
     ) -> None:
         self._options = options
         self._ourself = ourself
-        self._remembered = remembered
+        self._address_cache = address_cache
         self._rng = rng
         #: Further overlays, offered before the others: on connections in clear, and encrypted ones.
         self.clear_overlays: tuple[str, ...] = ()
@@ -58,7 +58,9 @@ class ConnectionFactory:
             now,
             addr=addr,
             target=None if attempt is None else attempt.addr,
-            accept_new=attempt is None or attempt.direct or attempt.addr in self._remembered.told,
+            accept_new=attempt is None
+            or attempt.direct
+            or attempt.addr in self._address_cache.referrals,
             conn_id=conn_id,
             trusts=trusts,
             offered=offered,

@@ -44,7 +44,7 @@ def frame(body: bytes) -> bytes:
 
 
 class FrameReader:
-    """A reader that cuts a byte stream into bodies.
+    """A reader that splits a byte stream into bodies.
 
     It holds at most one unfinished body and the bytes that were fed with it. ``limit`` may be lower
     until the other end has introduced itself.
@@ -76,9 +76,9 @@ class FrameReader:
         if self.pending < HEADER_LEN:
             return None
         (length,) = _HEADER.unpack_from(self._buffer, self._pos)
-        return self._cut(HEADER_LEN, length, self.limit)
+        return self._slice(HEADER_LEN, length, self.limit)
 
-    def _cut(self, header_len: int, length: int, limit: int) -> bytes | None:
+    def _slice(self, header_len: int, length: int, limit: int) -> bytes | None:
         if length > limit:
             raise RemoteProtocolError(f"incoming message exceeds maximum size: {length} > {limit}")
         if self.pending < header_len + length:
@@ -125,7 +125,7 @@ class GobFrameReader(FrameReader):
             return None
         first = self._buffer[self._pos]
         if first <= gob.SHORT_MAX:
-            return self._cut(1, first, self.limit + GOB_HEAD_MAX)
+            return self._slice(1, first, self.limit + GOB_HEAD_MAX)
         header_len = 1 + 256 - first
         if header_len > gob.UINT_LEN_MAX:
             raise RemoteProtocolError("gob: encoded unsigned integer out of range")
@@ -133,7 +133,7 @@ class GobFrameReader(FrameReader):
             return None
         start = self._pos + 1
         length = int.from_bytes(self._buffer[start : start + header_len - 1], "big")
-        return self._cut(header_len, length, self.limit + GOB_HEAD_MAX)
+        return self._slice(header_len, length, self.limit + GOB_HEAD_MAX)
 
 
 class PlainSealer:

@@ -11,12 +11,12 @@
 Both ends write each part before they read the other's, or they would wait for each other for ever.
 Version 1 has fewer features and does not authenticate them: a router without the password can
 introduce itself under any name there, and only its first message shows the fault. An option sets
-the lowest version to accept (:class:`mesh.core.MeshOptions`).
+the lowest version to accept (:class:`weftnet.mesh.options.MeshOptions`).
 
-While the password is being changed, a router has two: the new one and the old one. It waits for the
-peer's features, and goes on with the password that opens them. Two such routers would wait for each
-other, so each sets the highest bit of its public key as a mark, which X25519 ignores. If both keys
-are marked, the router that dialled sends first, with the new password.
+During a password rotation, a router has two: the new one and the old one. It waits for the
+peer's features, and continues with the password that opens them. Two such routers would wait for
+each other, so each sets the highest bit of its public key as a mark, which X25519 ignores. If both
+keys are marked, the router that dialled sends first, with the new password.
 
 Before its introduction is checked, a peer can make us hold no more than a header, a key and one
 frame of FEATURES_LEN_MAX. Source of truth: docs/protocol/mesh.md#handshake, vectors
@@ -79,9 +79,9 @@ class IntroDone:
     """The result of an introduction: the other end's features, and the state for the messages.
 
     ``key`` is the session key, None without a password. ``transcript`` is the digest of both ends'
-    keys and features (:func:`crypto.ciphers.transcript`), empty without a password and in version
-    1. ``frames`` goes on reading where the introduction ended; ``frame`` frames a body to send.
-    ``old_password``: the peer does not have the new password.
+    keys and features (:func:`weftnet.crypto.ciphers.transcript`), empty without a password and in
+    version 1. ``frames`` continues reading where the introduction ended; ``frame`` frames a body to
+    send. ``old_password``: the peer does not have the new password.
     """
 
     features: Features
@@ -127,7 +127,7 @@ def choose_version(ours: tuple[int, int], header: bytes) -> int:
             f"[{ours[0]},{ours[1]}]"
         )
         if VERSION_MIN <= theirs[1] < ours[0]:
-            text += f" (--min-protocol-version {theirs[1]} lets that peer in)"
+            text += f" (--min-protocol-version {theirs[1]} accepts that peer)"
         raise RemoteProtocolError(text)
     return version
 
@@ -184,7 +184,7 @@ class Intro:
         return out
 
     def receive(self, data: bytes) -> IntroDone | None:
-        """Take bytes from the other end; return the result once the introduction is complete.
+        """Process bytes from the other end; return the result once the introduction is complete.
 
         Raises:
             RemoteProtocolError, CryptoError: the connection has to be closed. The rest of
@@ -197,7 +197,7 @@ class Intro:
         rest = self._take(len(self._buffer))
         if self._stream is not None:
             self._stream.feed(rest)
-            return self._read_open_features(self._stream)
+            return self._read_clear_features(self._stream)
         self._frames.feed(rest)
         return self._read_features()
 
@@ -207,7 +207,7 @@ class Intro:
             if choose_version(self._versions, self._take(HEADER_LEN)) >= VERSION_SEALED:
                 self._send_flag()
             else:
-                self._send_open_features()
+                self._send_clear_features()
         if self.state is IntroState.FLAG and self._buffer:
             self._check_flag(self._take(1)[0])
         if self.state is IntroState.KEY and len(self._buffer) >= KEY_LEN:
@@ -320,16 +320,16 @@ class Intro:
         except CryptoError as err:
             raise PasswordMismatchError(OTHER_PASSWORD) from err
 
-    def _send_open_features(self) -> None:
+    def _send_clear_features(self) -> None:
         """Send the features of version 1, which go in clear."""
-        pairs = _open(self._features.to_map())
+        pairs = _version_1(self._features.to_map())
         if (public := self._public()) is not None:
             pairs[_PUBLIC_KEY] = public.hex()
         self._out += gob.string_map_stream(pairs)
         self._stream = GobFrameReader(FEATURES_LEN_MAX)
         self.state = IntroState.FEATURES
 
-    def _read_open_features(self, stream: GobFrameReader) -> IntroDone | None:
+    def _read_clear_features(self, stream: GobFrameReader) -> IntroDone | None:
         value = stream.opening()
         if value is None:
             return None
@@ -340,7 +340,7 @@ class Intro:
             if not _KEY_TEXT.fullmatch(their_key):
                 raise RemoteProtocolError("PublicKey is not a valid key")
             self._derive(bytes.fromhex(their_key), self._password)
-        features = Features.from_map(_open(pairs))
+        features = Features.from_map(_version_1(pairs))
         stream.limit = BODY_LEN_MAX
         self.state = IntroState.DONE
         return IntroDone(
@@ -356,7 +356,7 @@ class Intro:
         return transcript(theirs, ours, their_message, self._feature_message)
 
 
-def _open(pairs: Mapping[str, str]) -> dict[str, str]:
+def _version_1(pairs: Mapping[str, str]) -> dict[str, str]:
     """Return the features that version 1 has."""
     return {key: value for key, value in pairs.items() if key in REQUIRED}
 

@@ -25,7 +25,7 @@ CHANNEL_LEN_MAX: Final = 255
 
 
 class Tag(enum.IntEnum):
-    """The first byte of a message, which tells its kind."""
+    """The first byte of a message, which gives its type."""
 
     HEARTBEAT = 0
     CONNECTION_ESTABLISHED = 1

@@ -1,4 +1,4 @@
-"""The channel of weaveDNS: names of Weave Net routers are kept and passed on to new neighbours.
+"""The channel of weaveDNS: names of Weave Net routers are cached and sent to new neighbours.
 
 A Weave Net router sends a new neighbour all names that it knows. A router that only forwards
 messages would have none to send, and peers behind it would lack older names until the next periodic
@@ -6,8 +6,8 @@ message. So this module keeps the entries that pass, and sends them to new neigh
 DNS queries and adds no entries of its own.
 
 Messages are forwarded unchanged, as on any channel that is not ours
-(:class:`mesh.gossip.gossip.Surrogate`), except neighbours' gossip without news. Entries that cannot
-be kept, since they are damaged or too many, are forwarded too.
+(:class:`weftnet.mesh.gossip.gossip.Surrogate`), except neighbours' gossip with nothing new. Entries
+that cannot be kept, since they are damaged or too many, are forwarded too.
 
 Source of truth: docs/protocol/dns.md#names-of-weavedns, vectors ``dns_gossip.json``.
 """
@@ -52,18 +52,18 @@ class DnsRelay:
         """Ignore unicasts, which weaveDNS does not use."""
 
     def on_broadcast(self, _source: PeerName, data: bytes, _now: float) -> GossipData | None:
-        """Keep the entries, and pass the message on unchanged."""
+        """Keep the entries, and forward the message unchanged."""
         self._merge(data)
         return Blobs((data,))
 
     def on_gossip(self, data: bytes, now: float) -> GossipData | None:
-        """Keep the entries, and pass the message on if there was news in it."""
+        """Keep the entries, and forward the message if any of them was new."""
         passed = self._passing.on_gossip(data, now)
         return passed if passed is not None and self._merge(data) else None
 
     def complete(self) -> GossipData | None:
         """Return all names; None when there are none."""
-        self._forget()
+        self._prune()
         return _Names(self) if self._entries else None
 
     def encode(self) -> bytes:
@@ -72,14 +72,14 @@ class DnsRelay:
         Two entries that differ only in letter case make Weave Net use ever more memory, and may
         crash it. So only one of them is sent: one that is not deleted, if there is any.
         """
-        self._forget()
-        told: dict[Name, tuple[Name, State]] = {}
+        self._prune()
+        unique: dict[Name, tuple[Name, State]] = {}
         for name, state in self._entries.items():
             key = name._replace(hostname=name.hostname.lower())
-            known = told.get(key)
+            known = unique.get(key)
             if known is None or _weight(state) > _weight(known[1]):
-                told[key] = name, state
-        return encode(int(self._clock()), sorted(told.values()))
+                unique[key] = name, state
+        return encode(int(self._clock()), sorted(unique.values()))
 
     def _merge(self, data: bytes) -> bool:
         """Keep the entries; return True if any were new, or could not be kept."""
@@ -90,9 +90,9 @@ class DnsRelay:
             return True
         if abs(timestamp - now) > CLOCK_SKEW_MAX_S:
             return True
-        return sum(self._take(name, state, now) for name, state in entries) > 0
+        return sum(self._store(name, state, now) for name, state in entries) > 0
 
-    def _take(self, name: Name, state: State, now: int) -> bool:
+    def _store(self, name: Name, state: State, now: int) -> bool:
         if name.origin == int(self._peers.ourself.name) or is_expired(state, now):
             return False
         if not is_sound(name, state, now) or not self._is_known(name):
@@ -108,7 +108,7 @@ class DnsRelay:
     def _is_known(self, name: Name) -> bool:
         return self._peers.get(PeerName.from_int(name.origin)) is not None
 
-    def _forget(self) -> None:
+    def _prune(self) -> None:
         """Drop entries that were deleted long ago, and those of peers that have left."""
         now = int(self._clock())
         self._entries = {

@@ -1,7 +1,7 @@
 """Messages of weaveDNS: their entries, their form on the wire, and the limits of an entry.
 
 An entry says that a container has a name and an address. Its key is a :class:`Name`, its
-:class:`State` tells whether it was deleted. Source of truth: docs/protocol/dns.md#messages, vectors
+:class:`State` says whether it was deleted. Source of truth: docs/protocol/dns.md#messages, vectors
 ``dns_gossip.json``.
 """
 
@@ -133,7 +133,7 @@ def digest(data: bytes) -> bytes:
 
 
 def is_expired(state: State, now: int) -> bool:
-    """Return True if an entry was deleted so long ago that nobody has to know any more."""
+    """Return True if an entry was deleted so long ago that its tombstone has expired."""
     return 0 < state.tombstone < now - TOMBSTONE_LIFE_S
 
 

@@ -1,10 +1,10 @@
 """Gossip: the data of channels, the send queue of a connection, and unknown channels.
 
 A channel's state is sent as :class:`GossipData`. While it waits, it can be merged with later data
-of its channel, and it is encoded only when a connection is ready for it: so a slow connection
-carries less, not more. The owner of a channel is a :class:`Gossiper`. For channels without an owner
-a :class:`Surrogate` passes messages on unread, so that IPAM or DNS of other routers work across
-this one.
+of its channel, and it is encoded only when a connection is ready for it: so less is sent over a
+slow connection, not more. The owner of a channel is a :class:`Gossiper`. For channels without an
+owner a :class:`Surrogate` forwards messages unread, so that IPAM or DNS of other routers work
+across this one.
 
 Source of truth: docs/protocol/mesh.md#gossip, vectors ``fnv_and_unknown_channels.json``.
 """
@@ -58,15 +58,15 @@ class Gossiper(Protocol):
     """The owner of a channel. A raised RemoteProtocolError closes the sender's connection."""
 
     def on_unicast(self, source: PeerName, data: bytes, now: float, /) -> None:
-        """Take a message that was sent to this peer only."""
+        """Handle a message that was sent to this peer only."""
         ...
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float, /) -> GossipData | None:
-        """Take a broadcast of ``source``; return the data to pass on along its route."""
+        """Handle a broadcast of ``source``; return the data to forward along its route."""
         ...
 
     def on_gossip(self, data: bytes, now: float, /) -> GossipData | None:
-        """Take a neighbour's state; return the news in it, to pass on, or None."""
+        """Merge a neighbour's state; return what was new in it, to forward, or None."""
         ...
 
     def complete(self) -> GossipData | None:
@@ -100,9 +100,9 @@ class Blobs(msgspec.Struct, frozen=True):
 class Surrogate:
     """The substitute owner of a channel that this router does not have.
 
-    It passes on all broadcasts, and neighbours' gossip unless it remembers an identical payload.
-    When a new payload arrives, it forgets those older than a gossip interval, and the oldest ones
-    if they are too many.
+    It forwards all broadcasts, and neighbours' gossip unless it has cached an identical payload.
+    When a new payload arrives, it evicts those older than a gossip interval, and the oldest ones if
+    they are too many.
     """
 
     def __init__(self) -> None:
@@ -111,19 +111,19 @@ class Surrogate:
         self._order: deque[tuple[float, tuple[int, int], bytes]] = deque()
 
     @property
-    def remembered(self) -> int:
-        """The number of payloads in memory."""
+    def cached(self) -> int:
+        """The number of cached payloads."""
         return len(self._order)
 
     def on_unicast(self, _source: PeerName, _data: bytes, _now: float) -> None:
         """Ignore a message to this peer, which cannot read the channel."""
 
     def on_broadcast(self, _source: PeerName, data: bytes, _now: float) -> GossipData | None:
-        """Pass a broadcast on unchanged."""
+        """Forward a broadcast unchanged."""
         return Blobs((data,))
 
     def on_gossip(self, data: bytes, now: float) -> GossipData | None:
-        """Pass a neighbour's gossip on unless the same payload arrived recently."""
+        """Forward a neighbour's gossip unless the same payload arrived recently."""
         # the hash only finds candidates, so its cost may be bounded; equality decides
         key = (len(data), fnv1a_64(data[:_HASHED_LEN]))
         if any(known == data for _, known in self._seen.get(key, ())):
@@ -133,7 +133,7 @@ class Surrogate:
             or self._bytes + len(data) > _SURROGATE_BYTES_MAX
             or len(self._order) >= _SURROGATE_MESSAGES_MAX
         ):
-            self._forget_oldest()
+            self._evict_oldest()
         self._seen.setdefault(key, []).append((now, data))
         self._order.append((now, key, data))
         self._bytes += len(data)
@@ -143,7 +143,7 @@ class Surrogate:
         """Return None, since a surrogate has no state."""
         return None
 
-    def _forget_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         when, key, data = self._order.popleft()
         self._seen[key].remove((when, data))
         if not self._seen[key]:
@@ -191,7 +191,7 @@ class SendQueue:
             self._broadcast[key] = data
 
     def next_messages(self) -> Iterator[bytes]:
-        """Encode and yield everything that waits; the queue is empty afterwards."""
+        """Encode and yield everything that is queued; the queue is empty afterwards."""
         while self._direct:
             message = self._direct.popleft()
             self._direct_bytes -= len(message)

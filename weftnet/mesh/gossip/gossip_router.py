@@ -65,9 +65,9 @@ class TopologyData(msgspec.Struct, frozen=True):
 class TopologyGossiper:
     """The owner of the topology channel; :meth:`take_merges` returns the results of its updates.
 
-    News of a peer is held back while no connection leads to the peer. Weave Net passes it on, so
-    that the last record of a dead peer circulates for ever between routers that have collected the
-    peer and take the record for new.
+    An update about a peer is held back while no connection leads to the peer. Weave Net forwards
+    it, so that the last record of a dead peer circulates for ever between routers that have
+    collected the peer and take the record for new.
     """
 
     def __init__(self, peers: Peers) -> None:
@@ -77,7 +77,7 @@ class TopologyGossiper:
         self._held: frozenset[PeerName] = frozenset()
 
     @property
-    def has_news(self) -> bool:
+    def has_changes(self) -> bool:
         """True if a merge since the last :meth:`take_merges` changed any record."""
         return any(merge.changed for merge in self._merges)
 
@@ -85,9 +85,10 @@ class TopologyGossiper:
         """Return the periodic gossip: all records of a small mesh; of a large one a few and ours.
 
         Weave Net always sends all records, so the number of bytes grows with the cube of the number
-        of peers, since the length of a record grows with its peer's connections. News is sent at
-        once; periodic gossip only repairs what a peer has missed. Every neighbour starts at another
-        place of the table, so that one round of all neighbours still covers nearly all records.
+        of peers, since the length of a record grows with its peer's connections. Changes are sent
+        at once; periodic gossip only repairs what a peer has missed. Every neighbour starts at
+        another place of the table, so that one round of all neighbours still covers nearly all
+        records.
         """
         names = sorted(self._peers.reachable())
         if len(names) <= PART_RECORDS:
@@ -118,13 +119,13 @@ class TopologyGossiper:
         return self.data(names) if names else None
 
     def on_gossip(self, data: bytes, _now: float) -> GossipData | None:
-        """Merge a neighbour's update; return gossip about the peers with news."""
-        news = self._merge(data).changed
-        if not news:
+        """Merge a neighbour's update; return gossip about the peers that changed."""
+        changed = self._merge(data).changed
+        if not changed:
             return None
-        news |= self._held
-        names = news & self._peers.reachable()
-        self._held = (news - names) & self._peers.names()
+        changed |= self._held
+        names = changed & self._peers.reachable()
+        self._held = (changed - names) & self._peers.names()
         return self.data(names) if names else None
 
     def complete(self) -> GossipData:
@@ -146,7 +147,7 @@ class GossipRouter:
         self.topology = TopologyGossiper(peers)
         #: While True, gossip waits for :meth:`routes_calculated`.
         self.routes_pending = False
-        #: Number of unicasts that could not be passed on.
+        #: Number of unicasts that could not be forwarded.
         self.unicasts_lost = 0
         self._ourself = peers.ourself.name
         self._local = local
@@ -193,8 +194,8 @@ class GossipRouter:
                 self._choose(channel, envelope.source, None, data)
         else:
             data = owner.on_gossip(envelope.data, now)
-            # after news of the topology, gossip has to wait for the new routes
-            self.routes_pending |= self.topology.has_news
+            # after a change of the topology, gossip has to wait for the new routes
+            self.routes_pending |= self.topology.has_changes
             if data is not None:
                 self._choose(channel, None, envelope.source, data)
 
@@ -220,7 +221,7 @@ class GossipRouter:
         self._choose(channel, self._ourself, None, data)
 
     def relay(self, channel: str, source: PeerName, data: GossipData) -> None:
-        """Pass on a broadcast of ``source`` that the channel's owner had held back."""
+        """Forward a broadcast of ``source`` that the channel's owner had held back."""
         self._choose(channel, source, None, data)
 
     def gossip(self, channel: str, data: GossipData) -> None:

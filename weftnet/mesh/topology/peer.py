@@ -1,4 +1,4 @@
-"""The record of one peer, as gossip carries it, and our references to it.
+"""The record of one peer, as it is gossiped, and our references to it.
 
 We change only our own record; every other one is a copy of its owner's.
 Source of truth: docs/protocol/mesh.md#identity, docs/protocol/mesh.md#topology.

@@ -32,7 +32,7 @@ VERSION_END: Final = (1 << 64) - 1
 
 
 class Merge(msgspec.Struct, frozen=True):
-    """The result of an update: ``names`` of all peers in it, ``changed`` those with news.
+    """The result of an update: ``names`` of all peers in it, ``changed`` those that were newer.
 
     ``self_modified``: our own record changed and has to be sent. ``other_selves`` are records with
     our name and another UID.
@@ -165,7 +165,7 @@ class Peers:
                 continue
             peer = self._by_name[record.name]
             if connections is None or not (
-                record.name in unknown or _is_news(record.summary, peer)
+                record.name in unknown or _is_newer(record.summary, peer)
             ):
                 continue
             unknown -= {record.name}  # a second record of one update is compared with the first
@@ -179,10 +179,10 @@ class Peers:
         return Merge(names, frozenset(changed), self_modified, tuple(other_selves))
 
     def _list_to_read(self, record: PeerRecord) -> Connections | None:
-        """Return the record's connections; None if its first fields show that it has no news."""
+        """Return the record's connections; None if its first fields show that it is not newer."""
         peer = self._by_name.get(record.name)
         if record.name == self.ourself.name or (
-            peer is not None and not _is_news(record.summary, peer)
+            peer is not None and not _is_newer(record.summary, peer)
         ):
             return None
         return record.connections()
@@ -198,7 +198,7 @@ class Peers:
         return True
 
     def _replace(self, peer: Peer, record: Summary, connections: Connections) -> bool:
-        """Take over a record; return True if its peer took our short ID."""
+        """Copy a record; return True if its peer took our short ID."""
         peer.version, peer.uid, peer.nick = record.version, record.uid, record.nick
         peer.set_connections(connections)
         if record.short_id == peer.short_id:
@@ -268,7 +268,7 @@ class Peers:
         return Collected(removed, False if owned else self._reassign_short_id())
 
 
-def _is_news(record: Summary, peer: Peer) -> bool:
+def _is_newer(record: Summary, peer: Peer) -> bool:
     if record.version != peer.version:
         return record.version > peer.version
     if record.uid != peer.uid:

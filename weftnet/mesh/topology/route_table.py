@@ -21,7 +21,7 @@ from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import Graph, broadcast_route, broadcast_routes, unicast_routes
 
 DEFERRAL_S: Final = 0.1
-_NOBODY: Final[frozenset[PeerName]] = frozenset()
+_NO_PEERS: Final[frozenset[PeerName]] = frozenset()
 
 
 class _Table:
@@ -39,7 +39,7 @@ class _Table:
         return self._broadcast[source]
 
 
-class _BothWays:
+class _Bidirectional:
     """The connections that both ends report as established.
 
     An update only processes changes: the number of connections grows with the square of the number
@@ -47,32 +47,32 @@ class _BothWays:
     """
 
     def __init__(self) -> None:
-        self._told: dict[PeerName, frozenset[PeerName]] = {}
+        self._reported: dict[PeerName, frozenset[PeerName]] = {}
         self._both: dict[PeerName, set[PeerName]] = {}
         self._frozen: dict[PeerName, frozenset[PeerName]] = {}
 
     def update(self, peers: Peers) -> dict[PeerName, frozenset[PeerName]]:
         """Return the neighbours of every peer."""
-        told = {peer.name: peer.neighbours_established for peer in peers}
-        touched = set(told.keys() ^ self._told.keys())
+        reported = {peer.name: peer.neighbours_established for peer in peers}
+        touched = set(reported.keys() ^ self._reported.keys())
         # a record's set of neighbours is always replaced as a whole, so identity shows a change
-        changed = [name for name in told if told[name] is not self._told.get(name)]
-        for name in (*changed, *(self._told.keys() - told.keys())):
-            before = self._told.get(name, _NOBODY)
-            after = told.get(name, _NOBODY)
+        changed = [name for name in reported if reported[name] is not self._reported.get(name)]
+        for name in (*changed, *(self._reported.keys() - reported.keys())):
+            before = self._reported.get(name, _NO_PEERS)
+            after = reported.get(name, _NO_PEERS)
             both = self._both.setdefault(name, set())
             for end in (before - after) & both:
                 both.discard(end)
                 self._both[end].discard(name)
                 touched |= {name, end}
             for end in after - before:
-                if name in told.get(end, _NOBODY):
+                if name in reported.get(end, _NO_PEERS):
                     both.add(end)
                     self._both.setdefault(end, set()).add(name)
                     touched |= {name, end}
-        self._told = told
+        self._reported = reported
         for name in touched:
-            if name in told:
+            if name in reported:
                 self._frozen[name] = frozenset(self._both.get(name, ()))
             else:
                 self._both.pop(name, None)
@@ -88,7 +88,7 @@ class RouteTable:
         self._gossip: _Table | None = None
         self._frames: _Table | None = None
         self._generation = -1
-        self._both_ways = _BothWays()
+        self._bidirectional = _Bidirectional()
 
     def recalculate(self) -> bool:
         """Discard the tables if any connection has changed; return True in this case."""
@@ -103,7 +103,7 @@ class RouteTable:
         return self._gossip_table().unicast.get(destination)
 
     def gossip_broadcast(self, source: PeerName) -> frozenset[PeerName]:
-        """Return the neighbours to which we pass on gossip that ``source`` broadcasts."""
+        """Return the neighbours to which we forward gossip that ``source`` broadcasts."""
         return self._gossip_table().broadcast(source)
 
     def frame_hop(self, destination: PeerName) -> PeerName | None:
@@ -115,7 +115,7 @@ class RouteTable:
         return dict(self._frame_table().unicast)
 
     def frame_broadcasts(self) -> dict[PeerName, frozenset[PeerName]]:
-        """Return, by source, the neighbours to which we pass on the frames that it floods."""
+        """Return, by source, the neighbours to which we forward the frames that it floods."""
         return broadcast_routes(self._frame_table().graph, self._peers.ourself.name)
 
     def random_neighbours(
@@ -146,7 +146,7 @@ class RouteTable:
 
     def _frame_table(self) -> _Table:
         if self._frames is None:
-            self._frames = self._table(dict(self._both_ways.update(self._peers)))
+            self._frames = self._table(dict(self._bidirectional.update(self._peers)))
         return self._frames
 
     def _table(self, neighbours: dict[PeerName, frozenset[PeerName]]) -> _Table:

@@ -19,7 +19,7 @@ import msgspec
 
 from weftnet.base.names import UNKNOWN_PEER, PeerName
 
-_NOBODY: Final[frozenset[PeerName]] = frozenset()
+_NO_PEERS: Final[frozenset[PeerName]] = frozenset()
 #: Sort key for ascending names; comparing the name objects themselves is many times slower.
 _ORDER: Final = operator.attrgetter("octets")
 
@@ -58,7 +58,7 @@ class Graph(msgspec.Struct, frozen=True):
 
     def of(self, peer: PeerName) -> frozenset[PeerName]:
         """Return the neighbours of ``peer``; an unknown peer has none."""
-        return self.neighbours.get(peer, _NOBODY)
+        return self.neighbours.get(peer, _NO_PEERS)
 
 
 def unicast_routes(graph: Graph, ourself: PeerName) -> dict[PeerName, PeerName]:
@@ -72,7 +72,7 @@ def unicast_routes(graph: Graph, ourself: PeerName) -> dict[PeerName, PeerName]:
         following: list[PeerName] = []
         for peer in sorted(level, key=_ORDER):
             if len(first_hop) == len(graph.neighbours):
-                return first_hop  # nothing left to reach; spares O(n^2) in a full mesh
+                return first_hop  # nothing left to reach; saves O(n^2) in a full mesh
             for neighbour in graph.of(peer).difference(first_hop):
                 first_hop[neighbour] = neighbour if peer == ourself else first_hop[peer]
                 following.append(neighbour)
@@ -81,20 +81,20 @@ def unicast_routes(graph: Graph, ourself: PeerName) -> dict[PeerName, PeerName]:
 
 
 def broadcast_route(graph: Graph, ourself: PeerName, source: PeerName) -> frozenset[PeerName]:
-    """Return the neighbours to which we pass on a broadcast of ``source``.
+    """Return the neighbours to which we forward a broadcast of ``source``.
 
     The tree is built from the source until our own turn comes. Peers that it has reached by then
     get the broadcast from others. The result is empty if the source is unknown or cannot reach us.
     """
     if source not in graph.neighbours:
-        return _NOBODY
+        return _NO_PEERS
     reached = {source}
     for peer in _processing_order(graph, source, reached):
         if peer == ourself:
             return graph.of(ourself) - reached
         if len(reached) == len(graph.neighbours):
-            return _NOBODY  # nothing left to pass on; spares O(n^2) per source in a full mesh
-    return _NOBODY
+            return _NO_PEERS  # nothing left to forward; saves O(n^2) per source in a full mesh
+    return _NO_PEERS
 
 
 def _processing_order(graph: Graph, source: PeerName, reached: set[PeerName]) -> Iterator[PeerName]:

@@ -32,12 +32,12 @@ _ADDRESSES_MAX: Final = 64
 class PodChannel:
     """The connection between the mesh and the announcements.
 
-    ``on_news`` is called when other nodes have told something new.
+    ``on_update`` is called when other nodes have announced something new.
     """
 
-    def __init__(self, mesh: Mesh, on_news: Callable[[], None]) -> None:
+    def __init__(self, mesh: Mesh, on_update: Callable[[], None]) -> None:
         self._mesh = mesh
-        self._on_news = on_news
+        self._on_update = on_update
         self.heard = Announcements()
         self._own: tuple[Attached, ...] = ()
         self._awaited = Awaited()
@@ -47,13 +47,13 @@ class PodChannel:
         self._gossip = mesh.channel(CHANNEL, self)
 
     def set_pods(self, pods: Iterable[Attached]) -> None:
-        """Set the pods of this host, and tell all nodes about the new ones."""
+        """Set the pods of this host, and announce the new ones to all nodes."""
         known, self._own = set(self._own), tuple(pods)
         if new := [each for each in self._own if each not in known]:
             self._broadcast(encode(new))
 
     def tell_host(self, address: str, hosts: Iterable[str]) -> None:
-        """Tell all nodes the address of this host's Node, and its addresses in the pod network."""
+        """Announce the address of this host's Node, and its addresses in the pod network."""
         self._broadcast(encode((), address, hosts))
 
     async def until_confirmed(self, pods: Iterable[Attached]) -> None:
@@ -98,7 +98,7 @@ class PodChannel:
             self._gossip.send(each.peer, data)
 
     def forget_old(self, *, api_is_away: bool) -> bool:
-        """Forget announcements that do not count any more; return whether there were some."""
+        """Expire stale announcements; return whether there were any."""
         if api_is_away:
             self.heard.keep_pods(self._mesh.now())
         return self.heard.forget_old(self._mesh.now())
@@ -106,38 +106,38 @@ class PodChannel:
     def _broadcast(self, messages: list[bytes]) -> None:
         self._gossip.broadcast(Blobs(tuple(messages)))
 
-    def _hear(self, data: bytes, now: float, source: PeerName | None = None) -> None:
+    def _receive(self, data: bytes, now: float, source: PeerName | None = None) -> None:
         try:
             found = decode(data)
         except RemoteProtocolError as err:
-            log.debug("announcement not read", extra=kv(peer=source, err=str(err)))
+            log.debug("announcement not decoded", extra=kv(peer=source, err=str(err)))
             return
         if found is None:
             return
         if self.heard.hear(found, now):
             self._owed.news += 1
-            self._on_news()
+            self._on_update()
         if found.request and source is not None:
             addresses = tuple(address for pod in found.pods for address in pod.addresses)
             self._owed.add(Request(source, found.request, addresses[:_ADDRESSES_MAX]))
             self._may_be_due.notify_all()
 
-    # --- from the mesh (mesh.gossip.gossip.Gossiper and PartGossiper) ----------------------------
+    # --- from the mesh (Gossiper and PartGossiper) -----------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
-        """Take a confirmation."""
+        """Handle a confirmation."""
         number = announcements.decode_confirmation(data)
         if number is not None and self._awaited.confirmed(source, number):
             self._complete[number].set()
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> GossipData | None:
-        """Take in an announcement, and pass it on even if it cannot be read."""
-        self._hear(data, now, source)
+        """Merge an announcement, and forward it even if it cannot be read."""
+        self._receive(data, now, source)
         return Blobs((data,))
 
     def on_gossip(self, data: bytes, now: float) -> GossipData | None:
-        """Take in the pods of a new neighbour."""
-        self._hear(data, now)
+        """Merge the pods of a new neighbour."""
+        self._receive(data, now)
         return None
 
     def complete(self) -> GossipData | None:

@@ -1,12 +1,13 @@
-"""Addresses of peers that are kept after their connections end, and across restarts.
+"""The cache of peers' addresses, which are kept after their connections end, and across restarts.
 
 The user gives a node one or two direct peers, and it learns of the others from the mesh. It must
 find the mesh again when the direct peers are gone, and so must two halves of the mesh that had lost
 each other. So the addresses of neighbours are kept:
 
 - those of this run are dialled for a day after the neighbour can no longer be reached;
-- those of the run before are dialled only while no other peer answers, since the node may belong to
-  another mesh by now. For the same reason a host must still have the peer name that it had.
+- those of the previous run are dialled only while no other peer is reachable, since the node may
+  belong to another mesh by now. For the same reason a host must still have the peer name that it
+  had.
 
 A node with few connections may need more than its neighbours to find all parts of the mesh, so the
 addresses of other peers, known from gossip, are kept too.
@@ -24,64 +25,66 @@ NEIGHBOURS_MAX: Final = 256
 LOST_S: Final = 24 * 3600.0
 
 
-class Remembered:
-    """The kept addresses (``IP:port``) by peer name, the last used at the end."""
+class AddressCache:
+    """The cached addresses (``IP:port``) by peer name, the last used at the end."""
 
     def __init__(self) -> None:
-        self._earlier: dict[PeerName, str] = {}
+        self._previous: dict[PeerName, str] = {}
         self._addrs: dict[PeerName, str] = {}
         #: Addresses at which others are connected to peers that are not our neighbours.
-        self._heard: dict[PeerName, str] = {}
+        self._discovered: dict[PeerName, str] = {}
         self._lost_at: dict[PeerName, float] = {}
-        #: Addresses of other peers, learned from a peer that had no room for us.
-        self.told: set[str] = set()
+        #: Addresses of other peers, learned from a peer that is at its connection limit.
+        self.referrals: set[str] = set()
 
     def __contains__(self, peer: object) -> bool:
-        return peer in self._addrs or peer in self._heard or peer in self._earlier
+        return peer in self._addrs or peer in self._discovered or peer in self._previous
 
     @property
     def addrs(self) -> dict[PeerName, str]:
         """The addresses to store for the next run."""
-        return {**self._earlier, **self._heard, **self._addrs}
+        return {**self._previous, **self._discovered, **self._addrs}
 
     def load(self, addrs: Mapping[PeerName, str]) -> None:
-        """Take over the addresses that the run before stored."""
-        self._earlier = dict(addrs)
+        """Load the addresses that the previous run stored."""
+        self._previous = dict(addrs)
 
     def connected(self, peer: PeerName, addr: str) -> None:
         """Keep the address at which a neighbour can be dialled."""
-        if peer in self._earlier:
-            self._addrs = {**self._earlier, **self._addrs}
-        self._earlier = {}
-        self.told = set()
+        if peer in self._previous:
+            self._addrs = {**self._previous, **self._addrs}
+        self._previous = {}
+        self.referrals = set()
         self._addrs.pop(peer, None)
         self._addrs[peer] = addr
         if len(self._addrs) > NEIGHBOURS_MAX:
             del self._addrs[next(iter(self._addrs))]
 
-    def heard(self, peers: Mapping[str, PeerName]) -> None:
+    def add_discovered(self, peers: Mapping[str, PeerName]) -> None:
         """Keep the addresses at which others reach peers that we are not connected to."""
         for addr, peer in peers.items():
-            if peer in self._heard or len(self._heard) < NEIGHBOURS_MAX:
-                self._heard[peer] = addr
+            if peer in self._discovered or len(self._discovered) < NEIGHBOURS_MAX:
+                self._discovered[peer] = addr
 
     def forget_host(self, ip: str) -> None:
         """Remove all peers at this IP address."""
-        for addrs in (self._earlier, self._heard, self._addrs):
+        for addrs in (self._previous, self._discovered, self._addrs):
             for peer in [peer for peer, addr in addrs.items() if addr.rpartition(":")[0] == ip]:
                 del addrs[peer]
 
     def lost(self, known: Container[PeerName], now: float, *, alone: bool) -> set[str]:
-        """Return the addresses to dial: those of kept peers that are not in ``known``.
+        """Return the addresses to dial: those of cached peers that are not in ``known``.
 
-        ``alone``: no peer answers, so the addresses of the run before are tried too.
+        ``alone``: no peer is reachable, so the addresses of the previous run are tried too.
         """
-        lost = {peer for peer in (*self._addrs, *self._heard) if peer not in known}
+        lost = {peer for peer in (*self._addrs, *self._discovered) if peer not in known}
         self._lost_at = {peer: self._lost_at.get(peer, now) for peer in lost}
         for peer, at in self._lost_at.items():
             if now > at + LOST_S and not alone:
                 lost.remove(peer)
                 self._addrs.pop(peer, None)
-                self._heard.pop(peer, None)
-        addrs = {kept[peer] for kept in (self._addrs, self._heard) for peer in lost if peer in kept}
-        return {*addrs, *self.told, *(self._earlier.values() if alone else ())}
+                self._discovered.pop(peer, None)
+        addrs = {
+            kept[peer] for kept in (self._addrs, self._discovered) for peer in lost if peer in kept
+        }
+        return {*addrs, *self.referrals, *(self._previous.values() if alone else ())}

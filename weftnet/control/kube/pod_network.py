@@ -2,7 +2,7 @@
 
 A kubelet calls the network ready once the list is there. So the list is written only after the
 bridge has got an address, and if nothing else is wrong. It is never removed: without it no pod
-could be taken down. Each step is tried again until it succeeds.
+could be torn down. Each step is retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ log = logging.getLogger(__name__)
 _RETRY_FIRST_S: Final = 0.1
 _RETRY_MAX_S: Final = 5.0
 #: While the node does not serve pods, the log gives the reason at this interval.
-_PATIENCE_S: Final = 30.0
+_LOG_INTERVAL_S: Final = 30.0
 
 Expose = Callable[[list[AddressSpec]], Awaitable[object]]
 
 
-class Opening:
+class PodNetworkSetup:
     """The steps until a node serves pods.
 
     ``problem`` returns what is wrong with the node, "" for nothing.
@@ -45,20 +45,20 @@ class Opening:
         self._expose = expose
         self._problem = problem
         #: Why pods are not served yet; "" once they are.
-        self.waits_for = "the node starts"
+        self.waits_for = "the node is starting"
         self.done = anyio.Event()
 
     async def run(self) -> None:
-        """Carry out all steps, however long they take."""
-        for step in (self._look, self._give_address, self._look, self._write):
-            await self._finish(step)
+        """Run all steps, however long they take."""
+        for step in (self._check, self._expose_bridge, self._check, self._write):
+            await self._retry(step)
         self.waits_for = ""
         self.done.set()
         log.info("pods are served", extra=kv(node=self._settings.node))
 
-    async def _finish(self, step: Callable[[], Awaitable[str]]) -> None:
+    async def _retry(self, step: Callable[[], Awaitable[str]]) -> None:
         """Repeat a step until it returns no reason for another attempt."""
-        backoff, told_at = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S), anyio.current_time()
+        backoff, logged_at = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S), anyio.current_time()
         while True:
             try:
                 reason = await step()
@@ -67,15 +67,15 @@ class Opening:
             if not reason:
                 return
             self.waits_for = reason
-            if anyio.current_time() - told_at >= _PATIENCE_S:
-                told_at = anyio.current_time()
+            if anyio.current_time() - logged_at >= _LOG_INTERVAL_S:
+                logged_at = anyio.current_time()
                 log.warning("pods are not served yet", extra=kv(reason=reason))
             await anyio.sleep(backoff.next_delay())
 
-    async def _look(self) -> str:
+    async def _check(self) -> str:
         return self._problem()
 
-    async def _give_address(self) -> str:
+    async def _expose_bridge(self) -> str:
         """Give the bridge an address, by which the host reaches pods.
 
         Pods reach the host and the networks beyond it by the same address.
@@ -95,9 +95,9 @@ class Opening:
         return ""
 
     def _install(self, into: install.Installed) -> None:
-        folder = install.plugin_folder(self._settings.plugins)
-        versions = install.portmap_versions(folder, os.environ.get("CNI_PATH", ""))
+        directory = install.plugin_folder(self._settings.plugins)
+        versions = install.portmap_versions(directory, os.environ.get("CNI_PATH", ""))
         if not versions:
-            into.warnings.append(f"there is no portmap plugin in {folder}: no host ports")
+            into.warnings.append(f"there is no portmap plugin in {directory}: no host ports")
         shape = install.conflist(self._settings.wishes, versions)
         install.write_conflist(self._settings.networks, shape, into)
