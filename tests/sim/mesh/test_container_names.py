@@ -15,7 +15,7 @@ from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.gossip.dns_wire import CHANNEL, TOMBSTONE_LIFE_S, Name, State, decode
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.nameserver.channel import NameChannel
-from weftnet.nameserver.service import RETRY_S, TELL_S
+from weftnet.nameserver.service import RETRY_S, GOSSIP_DELAY_S
 
 pytestmark = pytest.mark.sim
 
@@ -55,7 +55,7 @@ class Names:
     def _wake(self) -> None:
         if self._told:
             self._told = False
-            self.net.later(TELL_S, self._tell)
+            self.net.later(GOSSIP_DELAY_S, self._tell)
 
     def _tell(self) -> None:
         self._told = True

@@ -33,13 +33,17 @@ class ClusterMember:
         self._mtu = mtu
         self._mesh = mesh
         self._ipam = ipam
-        self.warnings = warnings
+        self._warnings = warnings
         self.peer = str(mesh.node.options.name)
 
     @property
     def mtu(self) -> int:
         """The bridge's MTU, 0 while there is no router."""
         return self._mtu()
+
+    async def warnings(self) -> list[NodeWarning]:
+        """Return the warnings that are worth an Event."""
+        return await self._warnings()
 
     def knows_division(self) -> bool:
         """Return whether the node has a ring, or needs none."""
