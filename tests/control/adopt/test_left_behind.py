@@ -94,6 +94,6 @@ def test_a_damaged_file_is_refused_and_left(damage: str, root: Path) -> None:
         ring[ring.index(end if damage == "no CIDR" else start) + 4] += 1
         leave(path, VALUES | {b"ring": bytes(ring)})
     before = path.read_bytes()
-    with pytest.raises(ConfigError, match=r"weavedata.db is damaged .*; move it away, or do with"):
+    with pytest.raises(ConfigError, match=r"weavedata.db is damaged .*; move it away, or skip it"):
         LeftBehind.open(path)
     assert path.read_bytes() == before

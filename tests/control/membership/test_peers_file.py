@@ -157,7 +157,7 @@ def test_who_we_are() -> None:
     assert identify(table, "f", None, "host2").name == _name(2)
     assert identify(table, "f", "ce:1::1", "host2").name == _name(1)
     with pytest.raises(
-        ConfigError, match=r'^--nickname: f has no peer with nickname "me"; say who'
+        ConfigError, match=r'^--nickname: f has no peer with nickname "me"; select an entry'
     ):
         identify(table, "f", None, "me")
     with pytest.raises(ConfigError, match=r"^--name: f has no peer ce:09:00:00:00:09; add a"):
