@@ -119,17 +119,17 @@ class Neighbour:
             if self._done.key is None:
                 raise RuntimeError("the node has no password")
             self._session = SleeveSession(self._done.key, outbound=True)
-            tasks.start_soon(self._hear_datagrams, udp)
+            tasks.start_soon(self._receive_datagrams, udp)
             tasks.start_soon(self._heartbeats, udp)
-            await self._hear_messages(stream)
+            await self._receive_messages(stream)
             tasks.cancel_scope.cancel()
 
-    async def say(self, message: bytes) -> None:
+    async def send(self, message: bytes) -> None:
         """Send a message over TCP. Only one task may call at a time."""
         if self._done is not None and self._out is not None:
             await self._out.send(frame(self._done.sealer.seal(message)))
 
-    async def _hear_messages(self, stream: SocketStream) -> None:
+    async def _receive_messages(self, stream: SocketStream) -> None:
         if (done := self._done) is None:
             return
         while True:
@@ -155,9 +155,9 @@ class Neighbour:
             with anyio.move_on_after(0.5 if not self.established.is_set() else 10.0):
                 await anyio.sleep_forever()
             if self.established.is_set():
-                await self.say(bytes((Tag.HEARTBEAT,)))
+                await self.send(bytes((Tag.HEARTBEAT,)))
 
-    async def _hear_datagrams(self, udp: UDPSocket) -> None:
+    async def _receive_datagrams(self, udp: UDPSocket) -> None:
         async for datagram, _ in udp:
             if self._session is None:
                 return
@@ -175,7 +175,7 @@ class Neighbour:
                 await self._control(_MTU_ACK, (length - _ETH_LEN).to_bytes(2, "big"))
 
     async def _control(self, kind: int, data: bytes = b"") -> None:
-        await self.say(bytes((Tag.OVERLAY_CONTROL, 0, kind)) + data)
+        await self.send(bytes((Tag.OVERLAY_CONTROL, 0, kind)) + data)
 
 
 async def _gossip(crowd: list[Neighbour], node_ip: str, how: str) -> None:
@@ -192,7 +192,7 @@ async def _gossip(crowd: list[Neighbour], node_ip: str, how: str) -> None:
             first = rng.randrange(len(mesh))
             part = [mesh[(first + step) % len(mesh)] for step in range(length)]
             envelope = Envelope(CHANNEL, name(neighbour.number), encode_update(part))
-            await neighbour.say(bytes((Tag.GOSSIP,)) + encode_envelope(envelope))
+            await neighbour.send(bytes((Tag.GOSSIP,)) + encode_envelope(envelope))
             await anyio.sleep(GOSSIP_INTERVAL_S / senders)
 
 

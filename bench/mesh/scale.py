@@ -97,7 +97,7 @@ def stable_mesh(count: int, received: str, intervals: int = 3) -> Stable:
         core.receive(idents[names[1]], _gossip(names[1], update), now)
     for ident in idents.values():
         core.overlay_established(ident, now)
-    _settle(core, now, now + 3)
+    _advance(core, now, now + 3)
     now += 3
     core.peers.generation += 1
     start = time.process_time()
@@ -124,7 +124,7 @@ def stable_mesh(count: int, received: str, intervals: int = 3) -> Stable:
             making += time.process_time() - made
             got += len(message)
             core.receive(idents[sender], message, now)
-            sent += _settle(core, now, now + GOSSIP_INTERVAL_S / senders)
+            sent += _advance(core, now, now + GOSSIP_INTERVAL_S / senders)
             now += GOSSIP_INTERVAL_S / senders
     used = time.process_time() - start - making
     seconds = intervals * GOSSIP_INTERVAL_S
@@ -147,7 +147,7 @@ def _gossip(sender: PeerName, update: bytes) -> bytes:
     return frame(bytes((Tag.GOSSIP,)) + encode_envelope(Envelope(CHANNEL, sender, update)))
 
 
-def _settle(core: MeshCore, now: float, until: float) -> int:
+def _advance(core: MeshCore, now: float, until: float) -> int:
     """Let time pass, with heartbeats of all neighbours; return the bytes that the core sent."""
     sent = 0
     while (deadline := core.next_deadline()) is not None and deadline <= until:

@@ -148,7 +148,7 @@ def test_report(control: Control) -> None:
     assert control.get("/nothing").text == "404 page not found\n"
 
 
-def test_a_router_that_does_not_answer_costs_two_seconds_not_the_api(control: Control) -> None:
+def test_an_unresponsive_router_delays_the_api_by_two_seconds(control: Control) -> None:
     with FakeRouter(control.link) as router:
         assert isinstance(router.receive(), Snapshot)
         router.send(READY)
@@ -171,7 +171,7 @@ def test_a_new_router_replaces_the_old_one(control: Control) -> None:
             assert isinstance(new.receive(), Delta)
 
 
-def test_what_is_no_router_is_turned_away(control: Control) -> None:
+def test_a_client_that_is_no_router_is_rejected(control: Control) -> None:
     with FakeRouter(control.link) as good:
         assert isinstance(good.receive(), Snapshot)
         with FakeRouter(control.link, schema=99) as other_release:
@@ -188,7 +188,7 @@ def test_what_is_no_router_is_turned_away(control: Control) -> None:
         assert isinstance(good.receive(), Snapshot), "the good one did not notice"
 
 
-def test_kill_minus_nine_and_back(tmp_path: Path) -> None:
+def test_restart_after_sigkill(tmp_path: Path) -> None:
     with Control(tmp_path) as first:
         first.until_told("READY=1")
         router = FakeRouter(first.link)
@@ -224,7 +224,7 @@ def test_stop_removes_the_sockets_and_modes_are_tight(control: Control) -> None:
     assert control.stderr == "", "nothing to say before a router was ever ready"
 
 
-def test_a_second_control_is_told_so(control: Control, tmp_path: Path) -> None:
+def test_a_second_control_is_refused(control: Control, tmp_path: Path) -> None:
     done = weft(
         *("control", "--static", str(control.peers), "--nickname", "host1"),
         *("--control-socket", str(control.link), "--http-addr", str(tmp_path / "other.sock")),
@@ -287,7 +287,7 @@ def test_no_wake_ups_while_nothing_happens(control: Control) -> None:
         assert switches() - before <= 2
 
 
-def test_a_router_that_stops_reading_is_cut_off(control: Control) -> None:
+def test_a_router_that_stops_reading_is_disconnected(control: Control) -> None:
     many = "".join(
         f'[[peer]]\nname = "ce:ff::{n // 250:x}:{n % 250:x}"\n'
         f'address = "10.1.{n // 250}.{n % 250}"\n'

@@ -120,14 +120,14 @@ def test_the_first_of_each_counts(tmp_path: Path) -> None:
         (((MACHINE_IDS[0] + "/x", b""),), "--adopt: /etc/machine-id cannot be read .Is a direct"),
     ],
 )
-def test_nothing_to_make_a_name_of(
+def test_no_name_is_derived_without_host_ids(
     tmp_path: Path, files: tuple[tuple[str, bytes], ...], complaint: str
 ) -> None:
     with pytest.raises(ConfigError, match=complaint):
         weave_name(_host(tmp_path, *files))
 
 
-def test_it_is_made_once(tmp_path: Path) -> None:
+def test_a_name_is_generated_once(tmp_path: Path) -> None:
     files = _host(tmp_path / "host", (MACHINE_IDS[0], MACHINE_ID.encode()))
     with StateStore.open(f"{tmp_path}/adopted-") as store:
         assert str(settle_name(store, None, "none", lambda: weave_name(files))) == MACHINE_NAME
@@ -139,7 +139,7 @@ def test_it_is_made_once(tmp_path: Path) -> None:
         assert again == first, "it has a name already"
 
 
-def test_a_multicast_name_is_only_for_who_has_it(tmp_path: Path) -> None:
+def test_a_multicast_name_is_accepted_only_if_stored(tmp_path: Path) -> None:
     with StateStore.open(f"{tmp_path}/x-") as store:
         with pytest.raises(ConfigError, match=r"^--name: cf:.* is a multicast address; make the"):
             settle_name(store, ODD, "none")

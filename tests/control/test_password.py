@@ -89,7 +89,7 @@ def test_the_variable_counts_as_it_is() -> None:
         (b"correct horse", None),
     ],
 )
-def test_what_nobody_sees_is_named(tmp_path: Path, value: bytes, says: str | None) -> None:
+def test_invisible_characters_are_warned_of(tmp_path: Path, value: bytes, says: str | None) -> None:
     password = find_password(None, {"WEAVE_PASSWORD": os.fsdecode(value)})
     assert password.value == value
     assert [says in str(text) for text in password.warnings if says] == [True] * (says is not None)
@@ -126,7 +126,7 @@ def test_without_one_there_is_a_warning() -> None:
         assert password.warnings == (NO_PASSWORD,)
 
 
-def test_it_is_not_shown() -> None:
+def test_repr_hides_the_password() -> None:
     assert "variable" not in repr(find_password(None, {"WEAVE_PASSWORD": "variable"}))
 
 

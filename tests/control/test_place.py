@@ -28,7 +28,7 @@ async def test_a_weave_net_router_is_waited_for(tmp_path: Path) -> None:
                 await place.wait()
 
 
-async def test_without_standby_nobody_is_waited_for(tmp_path: Path) -> None:
+async def test_without_standby_there_is_no_wait(tmp_path: Path) -> None:
     with Place(tmp_path / "router.sock", standby=False) as place:
         assert not place.is_taken()
         assert not place.is_wanted()

@@ -55,7 +55,7 @@ def sock(tmp_path: Path) -> Path:
     return tmp_path / "run" / "router.sock"
 
 
-def test_nobody_holds_it(sock: Path) -> None:
+def test_a_free_lock_has_no_holder(sock: Path) -> None:
     lock = RunLock(sock)
     assert lock.holder() is None
     with lock:
@@ -85,7 +85,7 @@ def test_children_do_not_keep_it(sock: Path) -> None:
         assert RunLock(sock).holder() is None
 
 
-def test_no_place_for_it(tmp_path: Path) -> None:
+def test_a_lock_file_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match=r"--control-socket: cannot lock .*; run as root or name"):
         RunLock(tmp_path / "file" / "router.sock").acquire()

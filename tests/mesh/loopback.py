@@ -73,5 +73,5 @@ async def running_nodes(count: int, password: bytes | None = None) -> AsyncItera
 async def until(condition: object, limit_s: float = 15) -> None:
     assert callable(condition)
     with anyio.fail_after(limit_s):
-        while not condition():  # noqa: ASYNC110 - nothing tells when a core has changed
+        while not condition():  # noqa: ASYNC110 - nothing signals when a core has changed
             await anyio.sleep(0.02)

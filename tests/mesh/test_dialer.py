@@ -98,7 +98,7 @@ def test_nonsense_addresses_are_not_dialled(addr: str) -> None:
     assert _dialer().evaluate([], [_told(True, addr)], 0)[0] == []
 
 
-def test_discovered_targets_are_forgotten_when_nobody_tells_of_them() -> None:
+def test_discovered_targets_are_removed_with_their_gossip() -> None:
     dialer = _dialer()
     dialer.evaluate([], [_told(True, "192.0.2.3:6783")], 0)
     dialer.attempt_failed("192.0.2.3:6783", "x", 0)
@@ -106,7 +106,7 @@ def test_discovered_targets_are_forgotten_when_nobody_tells_of_them() -> None:
     assert dialer.targets == {}
 
 
-def test_lies_of_others_cost_a_bounded_number_of_dials() -> None:
+def test_forged_addresses_cost_a_bounded_number_of_dials() -> None:
     peer = Peer(TWO)
     liars = [
         ConnectionRecord(
@@ -152,7 +152,7 @@ def test_interval_grows_to_its_maximum_and_starts_again(answered: bool, most_s: 
     assert dialer.targets[ADDR].try_after == now
 
 
-def test_a_connection_that_held_is_tried_again_at_once() -> None:
+def test_a_long_lived_connection_is_redialled_at_once() -> None:
     dialer = _dialer()
     dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
     for held_s, at_once in ((10, False), (100, True)):
@@ -165,7 +165,7 @@ def test_a_connection_that_held_is_tried_again_at_once() -> None:
         assert dialer.targets[ADDR].last_error == "gone"
 
 
-def test_never_again_until_the_user_says_so() -> None:
+def test_no_redial_until_the_user_adds_the_peer_again() -> None:
     dialer = _dialer()
     peer = DirectPeer("two", "192.0.2.2")
     dialer.add([peer], replace=False, now=0)

@@ -1,4 +1,4 @@
-"""Names of weaveDNS that pass a router without DNS: kept, and told to new neighbours."""
+"""Names of weaveDNS that pass a router without DNS: cached, and sent to new neighbours."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def entries(shapes: Iterable[dict[str, Any]]) -> list[tuple[Name, State]]:
 
 
 def told(relay: DnsRelay) -> list[tuple[Name, State]]:
-    """Return the names that a new neighbour hears."""
+    """Return the names that a new neighbour receives."""
     data = relay.complete()
     if data is None:
         return []
@@ -95,14 +95,14 @@ def test_merges_of_the_vectors(vector: dict[str, Any], clock: Clock) -> None:
     assert [each for each in told(relay) if each in after] == after[: len(spellings)]
 
 
-def test_of_two_spellings_the_living_one_is_told(clock: Clock) -> None:
+def test_of_two_spellings_the_live_one_is_sent(clock: Clock) -> None:
     relay = make(clock)
     other = WEB._replace(hostname="Web.weave.local.")
     hear(relay, (other, State(7, NOW)), (WEB, State(2, 0)))
     assert told(relay) == [(WEB, State(2, 0))]
 
 
-def test_broadcasts_pass_unread_and_are_remembered(clock: Clock) -> None:
+def test_broadcasts_are_forwarded_and_cached(clock: Clock) -> None:
     relay = make(clock)
     data = encode(NOW, [(WEB, State(0, 0))])
     for message in (data, b"\x07damaged", data):
@@ -142,14 +142,16 @@ def test_names_go_with_their_router_and_deleted_ones_in_time(clock: Clock) -> No
         (WEB._replace(addr=1 << 32), State(0, 0), NOW),
     ],
 )
-def test_what_is_not_kept_passes(clock: Clock, name: Name, state: State, at: int) -> None:
+def test_entries_that_are_not_cached_are_forwarded(
+    clock: Clock, name: Name, state: State, at: int
+) -> None:
     relay = make(clock)
     assert hear(relay, (name, state), at=at)
     assert told(relay) == []
 
 
-def test_our_own_names_of_before(clock: Clock) -> None:
-    """This router had weaveDNS once; nobody is to hear of these names from us."""
+def test_records_of_our_previous_run_are_not_cached(clock: Clock) -> None:
+    """This router had weaveDNS once; it must not gossip these names."""
     relay = make(clock)
     assert not hear(relay, (WEB._replace(origin=int(US)), State(0, 0)))
     assert told(relay) == []

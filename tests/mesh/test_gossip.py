@@ -46,7 +46,7 @@ def test_surrogate_relays_what_it_has_not_seen() -> None:
             assert relayed.encode() == [update]
 
 
-def test_surrogate_tells_long_payloads_apart_and_forgets_the_oldest(
+def test_surrogate_distinguishes_long_payloads_and_evicts_the_oldest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     surrogate = Surrogate()
@@ -140,7 +140,7 @@ def test_topology_unicast_and_damaged_gossip_are_the_senders_fault() -> None:
     assert router.unicasts_lost == 1
 
 
-def test_news_of_the_unreachable_waits_until_something_leads_there() -> None:
+def test_updates_of_an_unreachable_peer_are_held_back() -> None:
     peers, router = _router(1)
     two, three, four = (PeerName.from_int(number) for number in (2, 3, 4))
 
@@ -183,7 +183,7 @@ def test_periodic_topology_of_a_small_mesh_is_complete_of_a_large_one_a_part() -
     assert set(seen) == peers.names()
 
 
-def test_large_topologies_are_cut_into_messages() -> None:
+def test_large_topologies_are_split_into_messages() -> None:
     peers, _ = _router(400)
     for peer in list(peers):
         records = [

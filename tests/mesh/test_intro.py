@@ -100,7 +100,7 @@ def test_recorded_sessions(session: dict[str, Any], side: str, step: int) -> Non
 
 
 def _compare_sent(session: dict[str, Any], side: str, sent: bytes) -> None:
-    """Byte for byte where the original's are not random; feature maps by what they say."""
+    """Byte for byte where Weave Net's are not random; feature maps by what they say."""
     header, *more = [bytes.fromhex(write) for write in session["intro_writes"][side]]
     assert sent.startswith(header)
     if session[f"{side}_side"]["negotiated_version"] == 1:
@@ -166,7 +166,7 @@ def test_our_two_ends_agree(encrypted: bool, version: int) -> None:
 
 
 def _through(ends: dict[str, Intro], liar: str, change: Callable[[bytearray], None]) -> list[Any]:
-    """Results of both ends when what ``liar`` sends is changed on its way; None where it failed."""
+    """Results of both ends when what ``liar`` sends is changed in transit; None where it failed."""
     results: dict[str, IntroDone | None] = {}
     position = 0
     for _ in range(4):
@@ -189,8 +189,8 @@ def _through(ends: dict[str, Intro], liar: str, change: Callable[[bytearray], No
 
 
 @pytest.mark.parametrize("liar", SIDES)
-def test_nobody_in_the_middle_changes_what_was_agreed(liar: str) -> None:
-    """Whatever bit is changed on the way: no result, or the one that both ends meant."""
+def test_a_man_in_the_middle_cannot_change_the_handshake(liar: str) -> None:
+    """Whatever bit is changed in transit: no result, or the one that both ends meant."""
     lengths: list[int] = []
     untouched = _through(_ends(b"p"), liar, lambda data: lengths.append(len(data)))
     assert None not in untouched
@@ -241,7 +241,7 @@ def test_other_password_is_named() -> None:
         intro.receive(theirs)
 
 
-def test_a_stranger_cannot_make_us_hold_much() -> None:
+def test_buffering_before_authentication_is_bounded() -> None:
     intro = _intro(SESSIONS[0], "inbound")
     with pytest.raises(RemoteProtocolError, match="exceeds maximum size"):
         intro.receive(encode_header(2, 2) + b"\0" + (FEATURES_LEN_MAX + 1).to_bytes(4, "big"))
@@ -263,7 +263,7 @@ def test_keys_of_version_1(key: str, error: str) -> None:
         intro.receive(encode_header(1, 2) + stream)
 
 
-def test_a_stranger_of_version_1_cannot_make_us_hold_much() -> None:
+def test_buffering_before_authentication_is_bounded_in_version_1() -> None:
     for stream in (
         gob.encode_uint(FEATURES_LEN_MAX + 100),
         b"".join(gob.define_slice(65 + n, gob.INT, "x" * 30_000) for n in range(3)),

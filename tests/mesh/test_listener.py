@@ -84,7 +84,7 @@ async def test_a_port_that_somebody_else_took_meanwhile(
 
 @pytest.mark.netns
 def test_a_host_that_has_no_ipv4_address_yet() -> None:
-    """The card is up and DHCP has not answered: the host has an address of IPv6 alone."""
+    """The link is up and DHCP has not responded: the host has an address of IPv6 alone."""
     script = """
 import anyio, subprocess
 from weftnet.base.names import PeerName

@@ -33,7 +33,7 @@ async def test_three_nodes_from_one_target(password: bytes | None) -> None:
         assert first.encrypted == (password is not None)
 
 
-async def test_a_connection_that_has_just_closed_can_be_asked_for_its_silence() -> None:
+async def test_the_idle_time_of_a_closed_socket_can_be_read() -> None:
     with socket.create_server((HOST.format(1), 0)) as listener:
         async with await anyio.connect_tcp(*listener.getsockname()) as stream:
             assert _silent_s(stream) < 30
@@ -78,7 +78,7 @@ async def test_noise_is_refused_and_the_node_lives() -> None:
         await until(lambda: len(nodes[0].node.core.connections()) == 1)
 
 
-async def test_who_is_refused_hears_who_refuses() -> None:
+async def test_a_refused_peer_receives_our_introduction() -> None:
     """Even one whose whole introduction comes at once, before we have said any of ours."""
     async with running_nodes(1) as (victim,):
         ours = Features(victim.node.options.name, "namesake", 5, 6)
@@ -96,7 +96,7 @@ async def test_who_is_refused_hears_who_refuses() -> None:
         assert [event.nick for event in collisions] == ["namesake"]
 
 
-async def test_a_port_in_use_is_told_in_one_line() -> None:
+async def test_a_port_in_use_is_reported_in_one_line() -> None:
     async with running_nodes(1) as nodes:
         twin = Recorder(1, nodes[0].node.port, None)
         with pytest.raises(ConfigError, match="in use; is another router running here"):
@@ -135,7 +135,7 @@ async def test_names_are_resolved_to_ipv4() -> None:
 
 
 @pytest.mark.parametrize("text", ["192.0.2", "10.1", "192.0.513:6783", "0x7f.1", "3232235777"])
-async def test_an_address_that_lacks_a_part_is_not_filled_up(text: str) -> None:
+async def test_an_incomplete_address_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a complete IPv4 address"):
         await resolve(text)
 
@@ -152,7 +152,7 @@ async def test_a_flood_from_one_address_does_not_keep_a_peer_out() -> None:
             for count in range(400):
                 sock = opened.enter_context(socket.socket())
                 sock.bind(("127.0.7.200", 0))
-                sock.connect((HOST.format(1), victim.node.port))  # the kernel answers
+                sock.connect((HOST.format(1), victim.node.port))  # the kernel responds
                 if count % 20 == 0:
                     await anyio.lowlevel.checkpoint()
             await peer.node.connect([HOST.format(1)])
@@ -160,13 +160,13 @@ async def test_a_flood_from_one_address_does_not_keep_a_peer_out() -> None:
             await until(lambda: victim.node.refused > 200)
 
 
-async def test_a_living_peer_keeps_its_place() -> None:
-    """Keep a peer whose kernel answers when another process with its name connects."""
+async def test_a_live_peer_keeps_its_connection() -> None:
+    """Keep a peer whose kernel responds when another process with its name connects."""
     async with running_nodes(2) as (one, two):
         await two.node.connect([HOST.format(1)])
         await until(lambda: one.established() == 1)
         (conn,) = one.node.core.connections()
-        conn.alive_at -= 10  # nothing was heard for a while
+        conn.alive_at -= 10  # nothing was received for a while
         clone = Recorder(3, one.node.port, None, name=two.node.options.name)
         async with anyio.create_task_group() as tasks:
             await tasks.start(clone.node.run)

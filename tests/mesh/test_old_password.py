@@ -18,7 +18,7 @@ def _intro(number: int, password: bytes, old: bytes | None, *, outbound: bool) -
 
 
 def _meet(one: Intro, two: Intro, step: int) -> list[IntroDone]:
-    """Carry bytes between both, in pieces, until nobody has anything to say."""
+    """Pass bytes between both, in pieces, until neither has any to send."""
     done: list[IntroDone] = []
     while one.has_bytes or two.has_bytes:
         for here, there in ((one, two), (two, one)):

@@ -130,7 +130,7 @@ def test_merges(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", VECTORS["decode_errors"], ids=lambda case: str(len(case["bytes"])))
-def test_cut_updates(case: dict[str, Any]) -> None:
+def test_truncated_updates(case: dict[str, Any]) -> None:
     update = bytes.fromhex(case["bytes"])
     if case["error"] is None:
         decode_update(update)
@@ -170,7 +170,7 @@ def _described(number: int, version: int, *remotes: int, uid: int = 7, short: in
     return peer
 
 
-def test_the_same_update_twice_is_no_news() -> None:
+def test_a_repeated_update_changes_nothing() -> None:
     peers = Peers(Peer(PeerName.from_int(1), uid=1), random.Random(1))
     update = encode_update([_described(2, 3, 1, 3), _described(3, 4, 2)])
     assert len(peers.apply_update(update).changed) == 2
@@ -197,7 +197,7 @@ def test_encoding_follows_every_change() -> None:
     assert peers.encode([PeerName.from_int(77)]) == b""
 
 
-def test_a_version_at_its_end_stays_there() -> None:
+def test_the_highest_version_does_not_wrap() -> None:
     peers = Peers(_described(1, 5), random.Random(1))
     stale = encode_update([_described(1, VERSION_END, uid=6)])
     assert peers.apply_update(stale).self_modified

@@ -36,7 +36,7 @@ def test_every_tag_is_in_the_vectors() -> None:
     assert {tag for vector in VECTORS for tag in vector["tags"]} == {4, 5, 6}
 
 
-def test_a_name_that_is_no_name() -> None:
+def test_an_invalid_peer_name() -> None:
     payload = gob.string_value("x") + gob.uint_value(1 << 48) + gob.bytes_value(b"")
     with pytest.raises(RemoteProtocolError, match="48-bit"):
         decode_envelope(Tag.GOSSIP, payload)

@@ -57,7 +57,7 @@ def test_there_are_vectors() -> None:
     assert len(TOPOLOGIES) == 18
 
 
-def test_unknown_source_is_passed_on_to_nobody() -> None:
+def test_broadcasts_of_an_unknown_source_are_not_forwarded() -> None:
     graph = Graph.established([_name(1), _name(2)], [])
     assert broadcast_route(graph, _name(1), _name(9)) == frozenset()
 

@@ -43,7 +43,7 @@ def test_what_the_other_end_offers_besides() -> None:
     assert set(connection.offered) == {"fastdp", "sleeve"}
 
 
-def test_without_a_password_nothing_is_sealed_and_never_is_never() -> None:
+def test_status_without_a_password_and_without_a_retry() -> None:
     net = Net(2)
     one = net.add(1)
     net.add(2, name=name_of(1))

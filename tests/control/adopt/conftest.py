@@ -11,7 +11,7 @@ from weftnet.host.files import HostFiles
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """Make the empty root folder of a host."""
+    """Make the empty root directory of a host."""
     root = tmp_path / "host"
     root.mkdir()
     return root
@@ -25,5 +25,5 @@ def files(root: Path) -> HostFiles:
 
 @pytest.fixture
 def prefix(tmp_path: Path) -> str:
-    """Return the prefix of our own state, in another folder."""
+    """Return the prefix of our own state, in another directory."""
     return f"{tmp_path}/state/weft-"

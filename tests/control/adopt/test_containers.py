@@ -83,12 +83,14 @@ async def test_every_link_of_weave_net_is_a_container(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_the_state_file_says_whose_they_are(tmp_path: Path, stored: dict[str, str]) -> None:
+async def test_the_state_file_identifies_the_containers(
+    tmp_path: Path, stored: dict[str, str]
+) -> None:
     containers = []
     for number, (name, container) in enumerate(LINKS, 1):
         stored[f"10.32.1.{number}"] = container
         containers.append(attached_by_weave(name, f"10.32.1.{number}/24"))
-    # what was held for nobody in particular, or for the bridge, is no container's name
+    # what was held for no particular owner, or for the bridge, is no container's name
     for number, ident in ((8, "10.32.1.8"), (9, "weave:expose"), (10, "e" * 64)):
         stored[f"10.32.1.{number}"] = ident
         containers.append(attached_by_weave(f"vethwepl77{number}a", f"10.32.1.{number}/24"))
@@ -104,7 +106,7 @@ async def test_the_state_file_says_whose_they_are(tmp_path: Path, stored: dict[s
             assert shown["ifalias"] == f"{found[link]} ethwe"
     stored.clear()
     lose(tmp_path)
-    async with running(tmp_path) as node:  # the aliases are left to tell
+    async with running(tmp_path) as node:  # the aliases identify them
         assert names(node) == found
         await node.clean()
     for netns in containers:
@@ -150,7 +152,7 @@ async def test_an_adopted_container_that_is_started_again(
 
 
 @on_a_host
-async def test_detached_whatever_its_host_end_says(tmp_path: Path) -> None:
+async def test_an_adopted_container_is_detached_whatever_its_alias(tmp_path: Path) -> None:
     """The address is free only when the interface is gone."""
     async with running(tmp_path) as node:
         changes: tuple[tuple[str, str], ...] = (

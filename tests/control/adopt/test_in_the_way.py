@@ -12,7 +12,7 @@ from weftnet.control.adopt.in_the_way import check_place, has_weave_net
 from weftnet.host.files import HostFiles
 
 
-def test_nothing_and_our_own_port_are_not_in_the_way(tmp_path: Path) -> None:
+def test_no_device_and_our_own_port_do_not_conflict(tmp_path: Path) -> None:
     check_place(None, net=tmp_path)
     (tmp_path / "vethwe-bridge").mkdir()
     (tmp_path / "vethwe-bridge" / "tun_flags").touch()
@@ -20,7 +20,7 @@ def test_nothing_and_our_own_port_are_not_in_the_way(tmp_path: Path) -> None:
     check_place("tap", net=tmp_path)
 
 
-def test_a_pair_is_unless_we_use_it_ourselves(tmp_path: Path) -> None:
+def test_a_veth_pair_conflicts_unless_we_use_it(tmp_path: Path) -> None:
     (tmp_path / "vethwe-bridge").mkdir()
     check_place("packet", net=tmp_path)
     for capture in (None, "tap"):
@@ -29,7 +29,7 @@ def test_a_pair_is_unless_we_use_it_ourselves(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("capture", [None, "packet"])
-def test_a_fast_datapath_always_is(capture: str | None, tmp_path: Path) -> None:
+def test_a_fast_datapath_always_conflicts(capture: str | None, tmp_path: Path) -> None:
     (tmp_path / "datapath").mkdir()
     with pytest.raises(ConfigError, match=r"^--adopt: datapath is here"):
         check_place(capture, net=tmp_path)

@@ -29,14 +29,14 @@ def test_found_where_weave_net_keeps_it(place: str, root: Path, files: HostFiles
     assert names(path.parent) == [path.name]
 
 
-def test_one_file_at_two_places_is_one(root: Path, files: HostFiles) -> None:
+def test_one_file_at_two_paths_counts_once(root: Path, files: HostFiles) -> None:
     path = leave(root / "var/lib/weave/weave-netdata.db")
     (root / "weavedb").mkdir()
     (root / "weavedb/weave-netdata.db").hardlink_to(path)
     assert find(files, None) == root / "weavedb/weave-netdata.db"
 
 
-def test_several_are_for_the_user_to_choose_from(root: Path, files: HostFiles) -> None:
+def test_several_files_need_adopt_db(root: Path, files: HostFiles) -> None:
     first = leave(root / "weavedb/weavedata.db")
     second = leave(root / "var/lib/weave/weavedata.db")
     with pytest.raises(ConfigError, match=f"{first}, {second}; name the right one, or '' for"):
@@ -44,9 +44,7 @@ def test_several_are_for_the_user_to_choose_from(root: Path, files: HostFiles) -
     assert find(files, "/weavedb/weavedata.db") == first
 
 
-def test_what_a_container_could_have_written_is_for_the_user_to_name(
-    root: Path, files: HostFiles
-) -> None:
+def test_a_file_in_a_docker_volume_needs_adopt_db(root: Path, files: HostFiles) -> None:
     leave(root / VOLUME / "named" / "_data" / "weavedata.db")
     assert find(files, None) is None
     path = leave(root / VOLUME / ("0f" * 32) / "_data" / "weavedata.db")
@@ -56,7 +54,9 @@ def test_what_a_container_could_have_written_is_for_the_user_to_name(
 
 
 @pytest.mark.parametrize("content", [None, b"", b"SQLite format 3\0" * 9])
-def test_what_was_named_has_to_be_one(content: bytes | None, root: Path, files: HostFiles) -> None:
+def test_adopt_db_must_name_a_state_file(
+    content: bytes | None, root: Path, files: HostFiles
+) -> None:
     if content is not None:
         (root / "some.db").write_bytes(content)
     with pytest.raises(ConfigError, match=r"--adopt-db: /some.db is not a state file of Weave Net"):
@@ -72,13 +72,13 @@ def test_pipes_and_links_are_not_opened(root: Path, tmp_path: Path) -> None:
             LeftBehind.open(root / name)
 
 
-def test_a_router_that_runs_is_not_robbed(root: Path) -> None:
+def test_the_file_of_a_running_router_is_refused(root: Path) -> None:
     path = leave(root / "weavedb/weavedata.db")
     with path.open("rb") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         with pytest.raises(ConfigError, match=r"Weave Net is running, it has .* open; stop it"):
             LeftBehind.open(path)
-        LeftBehind.open(path, stopped=False).close()  # to look is free
+        LeftBehind.open(path, stopped=False).close()  # reading needs no lock
     with LeftBehind.open(path), path.open("rb") as router, pytest.raises(BlockingIOError):
         fcntl.flock(router, fcntl.LOCK_EX | fcntl.LOCK_NB)
 

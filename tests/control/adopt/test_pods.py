@@ -20,7 +20,7 @@ from weftnet.ipam.store import Holding
 GONE, LIVES, ENDED = ("a" * 64, "b" * 64, "c" * 64)
 
 
-def test_whoever_is_no_sandbox_any_more_is_released(tmp_path: Path) -> None:
+def test_addresses_of_removed_sandboxes_are_released(tmp_path: Path) -> None:
     holdings = [Holding(number, 12, ident, False) for number, ident in enumerate((GONE, LIVES))]
     record_pods(tmp_path, [*holdings, Holding(9, 12, ENDED, False)])
     (tmp_path / FOLDER).rename(tmp_path / "pods")
@@ -31,7 +31,7 @@ def test_whoever_is_no_sandbox_any_more_is_released(tmp_path: Path) -> None:
     assert one.look(GRACE_S) == [GONE]
 
 
-def test_only_pods_are_followed(tmp_path: Path) -> None:
+def test_only_pods_are_recorded(tmp_path: Path) -> None:
     """Neither the bridge, nor a container that `weave attach` was called for, nor a name."""
     idents = {"weave:expose": False, "_": False, "web": False, GONE: True}
     record_pods(tmp_path, [Holding(n, 12, *item) for n, item in enumerate(idents.items())])
@@ -49,7 +49,7 @@ def test_the_state_file_of_a_node_of_kubernetes(
     assert followed == ([CONTAINER] if has_pods else [])
 
 
-def test_a_disk_that_takes_nothing(tmp_path: Path) -> None:
+def test_an_unwritable_disk_is_reported(tmp_path: Path) -> None:
     (tmp_path / FOLDER).write_text("in the way")
     with pytest.raises(ConfigError, match="--db-prefix: cannot write to"):
         record_pods(tmp_path, [Holding(1, 12, GONE, False)])

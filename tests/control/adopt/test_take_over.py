@@ -62,7 +62,9 @@ def left(request: pytest.FixtureRequest, root: Path, prefix: str) -> Path:
     return leave(path)
 
 
-def test_all_of_it_is_ours_and_the_file_renamed(left: Path, files: HostFiles, prefix: str) -> None:
+def test_the_state_is_imported_and_the_file_renamed(
+    left: Path, files: HostFiles, prefix: str
+) -> None:
     before = left.read_bytes()
     open_state(prefix, wanted(files)).close()
     aside = left.with_name(left.name + ".adopted")
@@ -73,7 +75,7 @@ def test_all_of_it_is_ours_and_the_file_renamed(left: Path, files: HostFiles, pr
     assert left.name not in names(left.parent) or left == state_path(prefix)
 
 
-def test_a_file_in_our_place_is_not_ours_unasked(files: HostFiles, prefix: str) -> None:
+def test_a_file_at_our_path_needs_adopt(files: HostFiles, prefix: str) -> None:
     path = leave(state_path(prefix))
     with pytest.raises(ConfigError, match="belongs to Weave Net; launch with --adopt"):
         open_state(prefix, None)
@@ -110,7 +112,7 @@ def _only_once(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("at", STEPS)
 @pytest.mark.parametrize("undone", [True, False], ids=["an error", "power is cut"])
-def test_whoever_dies_in_between_goes_on_from_there(
+def test_an_interrupted_take_over_resumes(
     at: str,
     undone: bool,
     left: Path,
@@ -135,7 +137,7 @@ def test_whoever_dies_in_between_goes_on_from_there(
 
 
 @pytest.mark.parametrize("at", ["before our file is there", "within the transaction"])
-def test_what_fails_in_our_place_is_undone(
+def test_a_failed_take_over_in_place_is_undone(
     at: str, files: HostFiles, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = leave(state_path(prefix))
@@ -157,7 +159,7 @@ def test_what_fails_in_our_place_is_undone(
         ),
     ],
 )
-def test_what_would_not_be_used_is_not_taken(
+def test_state_of_another_name_or_range_is_refused(
     adoption: dict[str, object], complaint: str, left: Path, files: HostFiles, prefix: str
 ) -> None:
     with pytest.raises(ConfigError, match=complaint):
@@ -186,7 +188,7 @@ def test_a_node_with_an_allocation_of_its_own_keeps_it(
     assert elsewhere.exists()
 
 
-def test_doing_without(left: Path, files: HostFiles, prefix: str) -> None:
+def test_an_empty_adopt_db_skips_the_file(left: Path, files: HostFiles, prefix: str) -> None:
     if left == state_path(prefix):
         with pytest.raises(ConfigError, match="or choose another prefix"):
             open_state(prefix, wanted(files, ""))
@@ -227,7 +229,7 @@ def test_after_reset_nothing_comes_back(left: Path, files: HostFiles, prefix: st
     assert left.with_name(left.name + ".adopted").exists() or left == state_path(prefix)
 
 
-def test_what_cannot_be_renamed_is_not_taken(
+def test_a_file_that_cannot_be_renamed_is_not_imported(
     elsewhere: Path, files: HostFiles, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.access", lambda *_: False)  # root may write wherever it is possible
@@ -255,7 +257,7 @@ def test_on_the_command_line(elsewhere: Path, root: Path, tmp_path: Path) -> Non
 def test_weave_net_has_served_a_node_of_kubernetes_in_between(
     root: Path, files: HostFiles, prefix: str
 ) -> None:
-    """On the way back and forth: the division and the addresses are those that it knew last."""
+    """After a rollback and a second migration the ring and the addresses are those that it knew last."""
     place = root / "var/lib/weave/weave-netdata.db"
     pods = wanted(files, has_pods=True)
     leave(place)

@@ -61,12 +61,12 @@ def test_several_addresses_and_containers_that_docker_knew() -> None:
     assert list(decoded(ownedAddresses=owned(holdings)).holdings) == holdings
 
 
-def test_an_address_has_one_holder() -> None:
+def test_an_address_has_one_owner() -> None:
     twice = owned([held("10.40.0.9/16", "a"), held("10.40.0.9/24", "b")])
     assert list(decoded(ownedAddresses=twice).holdings) == [held("10.40.0.9/16", "a")]
 
 
-def test_before_the_first_division_nothing_is_held() -> None:
+def test_without_a_ring_nothing_is_allocated() -> None:
     fields = [("Start", gob.UINT), ("End", gob.UINT), ("Peer", gob.UINT)]
     kind = gob.FIRST_TYPE_ID
     numbers = map(gob.encode_uint, (0x0A280000, 0x0A290000, 0xCE0100000001))
@@ -82,7 +82,7 @@ def test_a_router_that_never_had_peers_or_addresses(values: dict[bytes, bytes]) 
     assert WeaveState.decode(bolt_file(values)) == WeaveState()
 
 
-def test_without_a_name_the_ring_tells_it() -> None:
+def test_a_missing_name_is_taken_from_the_ring() -> None:
     assert decoded(peername=None) == decoded()
 
 
@@ -96,7 +96,7 @@ def test_addresses_that_are_no_list() -> None:
 
 
 @pytest.mark.parametrize("version", [None, b"", b"\2\0"])
-def test_a_format_that_nobody_knows(version: bytes | None) -> None:
+def test_an_unknown_format_is_refused(version: bytes | None) -> None:
     with pytest.raises(BoltError, match="format"):
         decoded(version=version)
 
@@ -105,6 +105,6 @@ def test_a_format_that_nobody_knows(version: bytes | None) -> None:
 @pytest.mark.parametrize(
     "value", [b"", b"\xff", gob.bytes_value(b"x"), gob.int_value(-3), gob.uint_value(1 << 60)]
 )
-def test_values_that_are_something_else(key: str, value: bytes) -> None:
+def test_values_of_the_wrong_type_are_refused(key: str, value: bytes) -> None:
     with pytest.raises(gob.GobError):
         decoded(**{key: value})

@@ -1,4 +1,4 @@
-"""Control processes that form a mesh on loopback and divide a range; there are no routers."""
+"""Control processes that form a mesh on loopback and share a range; there are no routers."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Member(Running):
         return answer.text
 
     def text_of(self, page: str) -> str:
-        """Return a status page, even if the node is not ready and answers with code 503."""
+        """Return a status text, even if the node is not ready and responds with 503."""
         return self.ask("GET", page).text
 
     def ipam(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Members of a mesh on loopback: what their routers are told, and what is remembered.
+"""Members of a mesh on loopback: what their routers receive, and what is stored.
 
 Routers are stood in for by :class:`Router`, which says what a router's forwarders would: the real
 ones run in tests/netns.
@@ -68,7 +68,7 @@ def _free_port() -> int:
 
 
 class Router(LinkServer):
-    """A link with a router that is not there: it keeps what a router would have been told."""
+    """A link with a router that is not there: it keeps what a router would have received."""
 
     def __init__(self, service: MeshService) -> None:
         super().__init__(service.snapshot(), lambda _: None, service.handle_router_message)
@@ -202,7 +202,7 @@ async def _mesh(folder: Path, password: bytes | None = None) -> AsyncIterator[Me
 
 async def _until(condition: Callable[[], object], limit_s: float = 10) -> None:
     with anyio.fail_after(limit_s):
-        while not condition():  # noqa: ASYNC110 - nothing tells when a service has changed
+        while not condition():  # noqa: ASYNC110 - nothing signals when a service has changed
             await anyio.sleep(0.01)
 
 
@@ -231,7 +231,7 @@ async def test_both_ends_have_the_same_key_and_cipher(
         assert (here.outbound, there.outbound) == (False, True)
         # datagrams leave from the address that the other end knows
         assert (here.source, there.source) == (HOST.format(1), HOST.format(2))
-        # who dialled knows the other's address; who was dialled has to hear it
+        # the dialer knows the other's address; the acceptor has to learn it
         assert (there.addr, there.port) == (HOST.format(1), mesh.port)
         assert (here.addr, here.port) == ("", 0)
 
@@ -253,7 +253,7 @@ async def test_only_subnets_that_both_trust_go_in_clear(tmp_path: Path, both: bo
         assert bool(one.to(two).key) is not both  # type: ignore[union-attr]
 
 
-async def test_the_sleeve_side_comes_to_life_and_routes_follow(tmp_path: Path) -> None:
+async def test_routes_appear_once_sleeve_is_established(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
         await _until(lambda: one.to(two) and two.to(one))
@@ -264,7 +264,7 @@ async def test_the_sleeve_side_comes_to_life_and_routes_follow(tmp_path: Path) -
             here.router.say(OverlayMessage(connection.peer, connection.conn, 1))
         for here, there in ((one, two), (two, one)):
             await _until(lambda here=here, there=there: here.to(there).heard_us)  # type: ignore[misc]
-            # a router that was away just then hears of it as well
+            # a router that was down just then learns of it as well
             here.router.join(1)
             said = here.to(there)
             assert said is not None
@@ -297,7 +297,7 @@ async def test_a_fresh_router_gets_new_keys(tmp_path: Path) -> None:
         assert len(keys) == 2
 
 
-async def test_connections_in_clear_outlive_the_router_once_their_life_is_complete(
+async def test_established_connections_in_clear_survive_a_router_restart(
     tmp_path: Path,
 ) -> None:
     async with _mesh(tmp_path) as mesh:
@@ -336,7 +336,7 @@ async def test_a_name_that_is_taken_ends_the_start(tmp_path: Path) -> None:
         assert "has the name" in one.service.membership().warnings[0].text
 
 
-async def test_peers_are_remembered_as_the_original_does(tmp_path: Path) -> None:
+async def test_peers_are_stored_as_in_weave_net(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, 2, 3)
         assert await one.service.connect([HOST.format(4)], replace=False) == []
@@ -388,15 +388,15 @@ async def test_a_nickname_that_others_refuse_is_refused_here(tmp_path: Path) -> 
             MeshService(settings, Password(None), store, MeshSignals())
 
 
-async def test_alone_its_broadcasts_go_to_nobody(tmp_path: Path) -> None:
-    """Which a report says, as the original's; not that there are no routes."""
+async def test_a_lone_node_has_an_empty_broadcast_route(tmp_path: Path) -> None:
+    """A report shows that, as Weave Net's does, and not that there are no routes."""
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
         ours = BroadcastRoute(one.service.snapshot().name, ())
         assert one.service.snapshot().broadcast == (ours,)
 
 
-async def test_connect_tells_of_each_peer_it_refuses(tmp_path: Path) -> None:
+async def test_connect_reports_each_refused_peer(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
         errors = await one.service.connect(
@@ -426,7 +426,7 @@ async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Pa
         assert one.store.peers() == both
 
 
-async def test_neighbours_are_remembered_for_a_start_without_the_peers_given(
+async def test_stored_neighbours_are_dialled_when_direct_peers_are_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mesh_service, "_STORE_AFTER_S", 0.01)
@@ -448,7 +448,7 @@ async def test_neighbours_are_remembered_for_a_start_without_the_peers_given(
         assert any(f"peer {HOST.format(9)} was never reached" in each.text for each in warnings)
 
 
-async def test_a_name_that_nobody_can_be_asked_about_does_not_end_the_start(
+async def test_a_resolver_outage_does_not_fail_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer: list[object] = []
@@ -484,7 +484,7 @@ class Names(Surrogate):
         return super().on_gossip(data, now)
 
 
-async def test_a_new_neighbour_hears_the_names_of_those_behind_us(tmp_path: Path) -> None:
+async def test_a_new_neighbour_receives_relayed_dns_records(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, discovery=False)
         entry = dns_wire.Name("web.weave.local.", int(one.name), "c1", 1), dns_wire.State(0, 0)

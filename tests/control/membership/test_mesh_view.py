@@ -1,4 +1,4 @@
-"""The records of peers that are kept between two looks."""
+"""The records of peers that are cached between two requests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from weftnet.control.membership.mesh_view import PeerViews
 from weftnet.control.node import PeerView
 
 
-def test_records_follow_every_change_and_are_else_kept() -> None:
+def test_records_are_cached_until_they_change() -> None:
     net = Net(1)
     views = PeerViews()
     first = net.add(1)

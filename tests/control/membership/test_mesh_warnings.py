@@ -30,7 +30,7 @@ def test_a_blocked_port_is_named_as_long_as_it_is_blocked() -> None:
     assert list(silent.warnings(250.0)) == []
 
 
-def test_a_peer_that_went_away_is_no_warning() -> None:
+def test_the_warning_expires_after_the_peer_disconnects() -> None:
     silent = SilentNeighbours(6783)
     silent.handle(events.ConnectionAdded(1, TWO, "two", "192.0.2.2:6783", True, 1, None), 0.0)
     silent.handle(events.ConnectionGone(1, TWO, Closure(CloseReason.END_OF_STREAM)), 1.0)
@@ -38,7 +38,7 @@ def test_a_peer_that_went_away_is_no_warning() -> None:
     assert list(silent.warnings(40.0)) == []
 
 
-def test_rmpeer_names_the_addresses_that_are_dialled_in_vain() -> None:
+def test_rmpeer_names_the_unreachable_targets() -> None:
     states = {
         "192.0.2.1:6783": ("failed", "cannot connect to ourself"),
         "192.0.2.2:6783": ("established", None),

@@ -152,7 +152,7 @@ def test_files_as_editors_save_them(tmp_path: Path) -> None:
         read_file(path)
 
 
-def test_who_we_are() -> None:
+def test_identify_finds_this_host() -> None:
     table = parse(PEERS)
     assert identify(table, "f", None, "host2").name == _name(2)
     assert identify(table, "f", "ce:1::1", "host2").name == _name(1)

@@ -19,7 +19,7 @@ ROUTE = ("ip", "route", "add", "default", "via")
 @pytest.mark.system
 @in_new_netns
 @pytest.mark.timeout(240)
-def test_nobody_gets_a_gateway_and_the_dead_keep_nothing(tmp_path: Path) -> None:
+def test_gateways_stay_reserved_and_dead_containers_are_released(tmp_path: Path) -> None:
     make_bridge("weave")
     with Daemon(tmp_path, *ALLOCATE) as node:
         gateway = node.says("expose").strip()

@@ -99,7 +99,7 @@ def test_a_change_that_fails_changes_nothing(state: StateStore) -> None:
 
 
 @pytest.mark.parametrize(("key", "value"), [("ipam_name", "nobody"), ("ipam_range", "10.0.0.1/8")])
-def test_what_makes_no_sense_is_refused(state: StateStore, key: str, value: str) -> None:
+def test_inconsistent_stored_state_is_refused(state: StateStore, key: str, value: str) -> None:
     store = IpamStore(state)
     store.commit(Change(identity=IDENTITY))
     with state.change() as connection:
@@ -121,7 +121,7 @@ def test_what_makes_no_sense_is_refused(state: StateStore, key: str, value: str)
         "UPDATE ipam_owned SET is_container = 256",
     ],
 )
-def test_numbers_that_cannot_be_are_refused(state: StateStore, statement: str) -> None:
+def test_numbers_out_of_range_are_refused(state: StateStore, statement: str) -> None:
     store = IpamStore(state)
     entry, holding = Entry(1, 2, 3, 4), Holding(5, 12, "c1", True)
     store.commit(Change(identity=IDENTITY, seeds=(NAME,), entries=(entry,), holdings=(holding,)))

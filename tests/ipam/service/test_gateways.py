@@ -1,4 +1,4 @@
-"""An address that containers have as gateway is nobody else's, though the bridge gave it up."""
+"""An address that containers have as gateway stays reserved, though the bridge released it."""
 
 from __future__ import annotations
 

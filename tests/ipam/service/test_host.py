@@ -114,7 +114,7 @@ async def test_what_is_on_the_bridge_and_free_is_recorded() -> None:
 
 
 @in_netns
-async def test_what_is_a_containers_leaves_the_bridge() -> None:
+async def test_a_containers_address_is_removed_from_the_bridge() -> None:
     sh(BRIDGE)
     with tempfile.TemporaryDirectory() as folder:
         async with node(folder) as it:

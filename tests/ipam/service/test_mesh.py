@@ -1,4 +1,4 @@
-"""Nodes that divide a range, as a user sees them: commands, refusals, the dead and the leaving."""
+"""Nodes that share a range, as a user sees them: commands, refusals, dead and drained peers."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def test_nothing_is_left_on_a_node_of_kubernetes(tmp_path: Path) -> None:
     assert not list(state.iterdir())
 
 
-def test_nodes_that_divided_the_range_alone_become_one_cluster(tmp_path: Path) -> None:
+def test_nodes_that_seeded_their_rings_alone_become_one_cluster(tmp_path: Path) -> None:
     port = free_port()
     alone = (*_RANGE, "--ipalloc-init", "consensus=1")
     with Member(tmp_path, 1, port, *alone) as one, Member(tmp_path, 2, port, *alone) as two:
@@ -231,7 +231,7 @@ def test_help_has_examples(command: str) -> None:
     assert f"weft {command}" in done.stdout.split("Examples:")[1]
 
 
-def test_nobody_there() -> None:
+def test_commands_fail_in_one_line_without_a_node() -> None:
     nowhere = ("--http-addr", f"/nonexistent/{os.getpid()}.sock")
     for command in (["prime"], ["rmpeer", "x"], ["drain"]):
         done = weft(*command, *nowhere)

@@ -55,7 +55,7 @@ def test_changes_are_followed(start: list[Entry], changes: list[Change]) -> None
         assert moved or ranges == before
 
 
-def test_what_is_merely_free_moves_nothing() -> None:
+def test_a_change_of_free_counts_changes_no_range() -> None:
     owned = OwnedTokens(PeerName.from_int(US), UNIVERSE, [Entry(100, US, 0, 100)])
     assert not owned.apply(Change(entries=(Entry(100, US, 1, 99),)))
     assert owned.apply(Change(entries=(Entry(150, THEM, 0, 50),)))

@@ -44,7 +44,7 @@ def unchanged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
 
 
 async def _crowd(member: Member, count: int, kill_after: int | None) -> dict[str, str]:
-    """Return the addresses that ``count`` clients got; kill the process after so many answers.
+    """Return the addresses that ``count`` clients got; kill the process after so many responses.
 
     So many at once that they share commits, and so few that not all are answered before the kill.
     """
@@ -96,7 +96,7 @@ def test_killed_among_a_thousand_requests(tmp_path: Path) -> None:
     }
 
 
-def test_who_hangs_up_withdraws(tmp_path: Path) -> None:
+def test_a_disconnect_cancels_the_request(tmp_path: Path) -> None:
     with Member(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
         member.until_ready()
         for method, path in (("POST", "/ip/c1"), ("POST", "/ip/c2?check-alive=true")):
@@ -130,7 +130,7 @@ def test_cancelled_by_a_shutdown(tmp_path: Path) -> None:
         assert answer.endswith(b"\r\n\r\ncancelled")
 
 
-def test_whoever_waits_is_told_of_a_stop(tmp_path: Path) -> None:
+def test_waiting_requests_fail_at_a_stop(tmp_path: Path) -> None:
     with Member(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
         member.until_ready()
         with ExitStack() as held:
@@ -178,7 +178,7 @@ def test_prime_ends_with_a_shutdown(tmp_path: Path) -> None:
         ("/nothing/../x/./status?a=b", "/x/status?a=b"),
     ],
 )
-def test_doubled_slashes_are_sent_elsewhere(unchanged: Member, path: str, where: str) -> None:
+def test_doubled_slashes_are_redirected(unchanged: Member, path: str, where: str) -> None:
     with socket.socket(socket.AF_UNIX) as client:  # httpx would tidy up
         client.settimeout(20)
         client.connect(str(unchanged.api))
@@ -190,7 +190,7 @@ def test_doubled_slashes_are_sent_elsewhere(unchanged: Member, path: str, where:
     assert f"location: {where}\r\n".encode() in answer
 
 
-def test_what_is_no_address(unchanged: Member) -> None:
+def test_invalid_addresses(unchanged: Member) -> None:
     answer = unchanged.ask("DELETE", "/ip/c1/junk")
     assert (answer.status_code, answer.text) == (400, "invalid IP Address: junk\n")
 
@@ -222,7 +222,7 @@ def test_parameters_in_a_form(alone: Member) -> None:
         ("POST", "/ip/c1/10.32.0.0/33", 400),
     ],
 )
-def test_what_is_no_request_of_ours(unchanged: Member, method: str, path: str, status: int) -> None:
+def test_unknown_requests(unchanged: Member, method: str, path: str, status: int) -> None:
     answer = unchanged.ask(method, path)
     assert answer.status_code == status
     assert unchanged.ask("GET", "/ip").text == '{"owned":null}\n'
@@ -234,7 +234,7 @@ _segment = st.sampled_from(
 
 
 def test_any_request(alone: Member) -> None:
-    """Whatever is asked, the answer is no error of ours, and it goes on."""
+    """No request causes an internal error or stops the process."""
 
     @settings(max_examples=300, deadline=None)
     @given(
@@ -283,7 +283,7 @@ def test_no_range_no_allocation(tmp_path: Path) -> None:
         assert "IPAM" not in report
 
 
-def test_pages_elsewhere_change_nothing(tmp_path: Path) -> None:
+def test_other_endpoints_change_nothing(tmp_path: Path) -> None:
     status, metrics = tmp_path / "status.sock", tmp_path / "metrics.sock"
     more = ("--status-addr", str(status), "--metrics-addr", str(metrics), *_ALONE)
     with Member(tmp_path, 1, free_port(), *more) as member:
@@ -311,7 +311,7 @@ def _foreign(path: Path) -> None:
 
 
 @pytest.mark.parametrize("spoil", [_damaged, _foreign])
-def test_a_file_that_is_not_as_it_was_is_refused(tmp_path: Path, spoil: object) -> None:
+def test_a_damaged_state_file_is_refused(tmp_path: Path, spoil: object) -> None:
     assert callable(spoil)
     with Member(tmp_path, 1, free_port(), *_ALONE) as member:
         member.until_ready()
@@ -376,7 +376,7 @@ def test_a_full_disk(tmp_path: Path) -> None:
 
 
 @pytest.mark.root
-def test_a_read_only_folder(tmp_path: Path) -> None:
+def test_a_read_only_directory(tmp_path: Path) -> None:
     with _Confined(tmp_path, "ro", *_ALONE) as member:
         assert member.wait() == 1
         assert "weft: --db-prefix: cannot open " in member.stderr

@@ -68,7 +68,7 @@ def held(service: IpamService) -> dict[str, list[str]]:
     return {ident: [str(cidr) for cidr in cidrs] for ident, cidrs in service.owned()}
 
 
-async def test_what_was_given_is_given_again_after_a_restart(tmp_path: Path) -> None:
+async def test_allocations_survive_a_restart(tmp_path: Path) -> None:
     async with serving(tmp_path) as (service, _):
         first = await service.allocate("c1")
         assert await service.allocate("c1") == first
@@ -89,7 +89,7 @@ async def test_what_was_given_is_given_again_after_a_restart(tmp_path: Path) -> 
         assert "c1" not in held(service)
 
 
-async def test_a_crowd_shares_commits(tmp_path: Path) -> None:
+async def test_concurrent_requests_share_commits(tmp_path: Path) -> None:
     async with serving(tmp_path) as (service, state):
         before = service.commits
         found: list[Cidr] = []
@@ -105,7 +105,7 @@ async def test_a_crowd_shares_commits(tmp_path: Path) -> None:
         assert state.rows("SELECT count(*) FROM ipam_owned") == [(200,)]
 
 
-async def test_who_leaves_gets_nothing(tmp_path: Path) -> None:
+async def test_a_cancelled_request_allocates_nothing(tmp_path: Path) -> None:
     async with serving(tmp_path, init="observer") as (service, _):
         for _ in range(3):
             with anyio.move_on_after(0.02):
@@ -117,8 +117,8 @@ async def test_who_leaves_gets_nothing(tmp_path: Path) -> None:
         assert held(service) == {}
 
 
-async def test_who_leaves_in_the_moment_of_the_answer_gets_it(tmp_path: Path) -> None:
-    """Else nobody would know what to give back."""
+async def test_a_request_cancelled_as_it_completes_gets_its_address(tmp_path: Path) -> None:
+    """Otherwise the caller could not release the address."""
     async with serving(tmp_path) as (service, _):
         scopes: list[anyio.CancelScope] = []
         release = service._release
@@ -140,7 +140,7 @@ async def test_who_leaves_in_the_moment_of_the_answer_gets_it(tmp_path: Path) ->
         assert held(service) == {"c1": [str(each) for each in got]}
 
 
-async def test_a_limit_of_time(tmp_path: Path) -> None:
+async def test_requests_time_out(tmp_path: Path) -> None:
     async with serving(tmp_path, init="observer") as (service, _):
         with pytest.raises(NoAddressError):
             await service.allocate("c1", timeout_s=0.02)
@@ -149,7 +149,7 @@ async def test_a_limit_of_time(tmp_path: Path) -> None:
         assert held(service) == {}
 
 
-async def test_a_full_disk_is_told_and_the_service_goes_on(tmp_path: Path) -> None:
+async def test_a_full_disk_is_reported_and_the_service_continues(tmp_path: Path) -> None:
     async with serving(tmp_path) as (service, state):
         first = await service.allocate("c1")
         with state.change() as connection:
@@ -181,7 +181,7 @@ async def test_a_full_disk_is_told_and_the_service_goes_on(tmp_path: Path) -> No
         assert held(service) == promised
 
 
-async def test_who_waits_for_a_disk_that_hangs_is_told(
+async def test_requests_fail_when_the_disk_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ipam_service, "EXPLAIN_AFTER_S", 0.02)
@@ -235,7 +235,7 @@ async def test_what_is_in_use_is_claimed_at_the_start(tmp_path: Path) -> None:
         assert held(service)["weave:expose"] == ["10.32.0.1/16"]
 
 
-async def test_ranges_of_ours_are_told_when_they_change(tmp_path: Path) -> None:
+async def test_owned_ranges_are_reported_when_they_change(tmp_path: Path) -> None:
     told: list[list[str]] = []
     settings = parse_ipam("10.32.0.0/16", "", "consensus=1")
     assert settings is not None
@@ -282,7 +282,7 @@ async def test_identifiers_that_cannot_be_recorded(tmp_path: Path, ident: str) -
         assert held(service) == {}
 
 
-async def test_the_face_for_the_rest_of_control(tmp_path: Path) -> None:
+async def test_the_addresses_interface(tmp_path: Path) -> None:
     async with serving(tmp_path) as (service, _):
         addresses: Addresses = IpamAddresses(service)
         assert addresses.universe == addresses.default_subnet == IPv4Network("10.32.0.0/16")

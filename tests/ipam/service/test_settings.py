@@ -51,7 +51,9 @@ def test_defaults() -> None:
         ("seed=ce:1::1", Mode.SEED, 0, (A,)),
     ],
 )
-def test_ways_to_begin(text: str, mode: Mode, expected: int, seeds: tuple[PeerName, ...]) -> None:
+def test_modes_of_ipalloc_init(
+    text: str, mode: Mode, expected: int, seeds: tuple[PeerName, ...]
+) -> None:
     found = parse_ipam("10.0.0.0/8", "", text)
     assert found is not None
     assert (found.mode, found.expected, found.seeds) == (mode, expected, seeds)

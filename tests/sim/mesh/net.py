@@ -175,7 +175,7 @@ class Host:
             self.net.later(HEARTBEAT_S, self.heartbeat, conn)
 
     def ask(self, conn: int) -> None:
-        """Tell the core that the other end still acknowledges data, if it does."""
+        """Notify the core that the other end still acknowledges data, if it does."""
         link = self.links.get(conn)
         if self.alive and link is not None:
             other, other_conn = link.other(self, conn)
@@ -278,7 +278,7 @@ class Net:
         host.sync()
 
     def part(self, *groups: set[int]) -> None:
-        """Divide the network into groups, without ending the connections between them."""
+        """Partition the network into groups, without ending the connections between them."""
         self._parts = {number: index for index, group in enumerate(groups) for number in group}
 
     def heal(self) -> None:

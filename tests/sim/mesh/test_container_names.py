@@ -15,7 +15,7 @@ from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.gossip.dns_wire import CHANNEL, TOMBSTONE_LIFE_S, Name, State, decode
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.nameserver.channel import NameChannel
-from weftnet.nameserver.service import RETRY_S, GOSSIP_DELAY_S
+from weftnet.nameserver.service import GOSSIP_DELAY_S, RETRY_S
 
 pytestmark = pytest.mark.sim
 
@@ -75,7 +75,7 @@ class Names:
         self.channel.remove(gone)
 
     def known(self) -> set[str]:
-        """Return the names that this host answers."""
+        """Return the names that this host resolves."""
         found = self.channel.table.entries()
         return {name.container for name, state in found if not state.tombstone}
 
@@ -149,7 +149,7 @@ def test_the_names_of_a_dead_host_go_after_a_minute() -> None:
     hosts[3].add("lost")
     hosts[0].add("web")
     net.run(1)
-    net.part({1, 2, 3}, {4})  # nobody hears of its end
+    net.part({1, 2, 3}, {4})  # no peer sees its connections close
     assert within(net, 63, lambda: agree(*hosts[:3], names={"web"}))
 
 
@@ -161,7 +161,7 @@ def test_a_partition_heals_without_old_names(seed: int) -> None:
         host.add(*(f"n{number}-{at}" for at in range(5)))
     net.run(2)
     net.part({1, 2, 3}, {4, 5, 6})
-    # some hear of the partition before others, and may still pass old names on
+    # some detect the partition before others, and may still forward old names
     net.run(rng.choice([1, 10, 40, 400, 2 * TOMBSTONE_LIFE_S]))
     for number, host in enumerate(hosts):
         host.remove(f"n{number}-0", f"n{number}-1")

@@ -89,7 +89,7 @@ def test_loss_of_the_middle_with_and_without_discovery() -> None:
         assert net.hosts[1].seen(events.PeersGone)
 
 
-def test_flood_of_strangers_does_not_keep_peers_out() -> None:
+def test_a_connection_flood_does_not_keep_peers_out() -> None:
     net = Net(51)
     one, two = net.add(1), net.add(2)
     for port in range(1000):
@@ -136,7 +136,7 @@ def test_bad_overlay_control_and_unknown_tags_are_passed_over() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_any_order_of_troubles_ends_in_one_topology(seed: int) -> None:
+def test_any_order_of_faults_converges(seed: int) -> None:
     net = Net(100 + seed)
     count = 8
     _mesh(net, count)

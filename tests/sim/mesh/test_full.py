@@ -19,7 +19,7 @@ def _whole(net: Net) -> bool:
     return all(_knows(host, *net.hosts) for host in net.alive())
 
 
-def test_a_newcomer_gets_in_by_way_of_others() -> None:
+def test_a_newcomer_is_redirected_to_other_peers() -> None:
     net = Net(1)
     full = net.add(1, conn_limit=1)
     net.add(2).connect(1)
@@ -36,7 +36,7 @@ def test_a_newcomer_gets_in_by_way_of_others() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_somebody_makes_room_where_all_are_full(seed: int) -> None:
+def test_a_connection_is_evicted_when_all_peers_are_at_their_limit(seed: int) -> None:
     net = Net(seed)
     for number in range(1, 4):
         net.add(number, conn_limit=2).connect(*range(1, number))

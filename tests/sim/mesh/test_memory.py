@@ -11,7 +11,7 @@ pytestmark = pytest.mark.sim
 
 
 def _mesh(net: Net, count: int) -> None:
-    """Connect all hosts by way of host 1, which then ends for good."""
+    """Connect all hosts through host 1, which then stops permanently."""
     for number in range(1, count + 1):
         host = net.add(number)
         if number > 1:
@@ -21,7 +21,7 @@ def _mesh(net: Net, count: int) -> None:
     net.run(5)
 
 
-def test_a_restarted_node_remembers_its_neighbours() -> None:
+def test_a_restarted_node_dials_its_stored_neighbours() -> None:
     net = Net(1)
     _mesh(net, 4)
     before = net.hosts[4].core.address_cache.addrs
@@ -49,7 +49,7 @@ def test_a_host_that_was_set_up_anew_for_another_network_stays_there() -> None:
 
 
 @pytest.mark.parametrize("limit", [200, 2])
-def test_halves_that_lost_the_one_they_all_knew_join_again(limit: int) -> None:
+def test_partitions_rejoin_without_their_common_direct_peer(limit: int) -> None:
     net = Net(3)
     for number in range(1, 8):
         host = net.add(number, conn_limit=limit)
@@ -64,26 +64,26 @@ def test_halves_that_lost_the_one_they_all_knew_join_again(limit: int) -> None:
     assert net.agree(2, 3, 4)
     assert net.agree(5, 6, 7)
     net.heal()
-    # where nobody has room for the other half, each side has to give up a connection first
+    # if all peers are at their limit, each side has to give up a connection first
     most_s = 200 if limit > 7 else 1800
     assert net.run_until(net.agree, most_s, every_s=1) < most_s
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_node_remembers_those_it_only_heard_of(seed: int) -> None:
+def test_discovered_addresses_are_cached(seed: int) -> None:
     net = Net(seed)
     for number in range(1, 8):
         host = net.add(number, conn_limit=2)
         if number > 1:
             host.connect(1)
     assert net.run_until(net.agree, 300) < 300
-    net.run(60)  # news that came too late for the dialer
+    net.run(60)  # an update that came too late for the dialer
     everybody = {name_of(number) for number in range(1, 8)}
     for host in net.alive():
         assert set(host.core.address_cache.addrs) | {host.name} == everybody
 
 
-def test_who_was_removed_is_dialled_for_a_day_and_not_shown() -> None:
+def test_a_removed_peer_is_dialled_for_a_day_and_not_shown() -> None:
     net = Net(4)
     _mesh(net, 3)
     two = net.hosts[2]

@@ -41,7 +41,7 @@ def test_every_address_of_a_name_counts(living: int) -> None:
     assert spoke.dials == 3  # the others are left alone from then on
 
 
-def test_a_name_that_nobody_knows_yet_is_looked_up_again() -> None:
+def test_an_unresolved_name_is_looked_up_again() -> None:
     net = Net(3)
     hub, spoke = net.add(1), net.add(2)
     spoke.connect_to("hub")

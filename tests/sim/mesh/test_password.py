@@ -11,7 +11,7 @@ pytestmark = pytest.mark.sim
 OLD, NEW = b"correct horse", b"battery staple"
 
 
-def test_a_change_of_the_password_cuts_nobody_off() -> None:
+def test_a_password_rotation_disconnects_no_peer() -> None:
     net = Net(1)
     for number in range(1, 5):
         net.add(number, password=OLD).connect(*range(1, number))
@@ -24,7 +24,7 @@ def test_a_change_of_the_password_cuts_nobody_off() -> None:
             assert len(net.pairs()) == 6
 
 
-def test_nodes_that_were_apart_for_their_passwords_are_together_soon_after() -> None:
+def test_nodes_reconnect_soon_after_a_password_mismatch_is_fixed() -> None:
     net = Net(2)
     net.add(1, password=OLD)
     net.add(2, password=NEW).connect(1)

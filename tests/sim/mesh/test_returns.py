@@ -11,7 +11,7 @@ pytestmark = pytest.mark.sim
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_who_lost_its_connection_is_let_in_at_once(seed: int) -> None:
+def test_a_peer_that_lost_its_connection_is_admitted_at_once(seed: int) -> None:
     net = Net(seed)
     centre, site = net.add(1), net.add(2)
     site.connect(1)
@@ -28,7 +28,7 @@ def test_who_lost_its_connection_is_let_in_at_once(seed: int) -> None:
         net.run(5)
 
 
-def test_a_host_that_lost_power_is_let_in_at_once() -> None:
+def test_a_host_that_lost_power_is_admitted_at_once() -> None:
     net = Net(5)
     centre = net.add(1)
     net.add(2).connect(1)
@@ -43,7 +43,7 @@ def test_a_host_that_lost_power_is_let_in_at_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_another_router_of_its_name_takes_no_connection_away(seed: int) -> None:
+def test_a_router_with_a_duplicate_name_does_not_replace_the_connection(seed: int) -> None:
     net = Net(seed)
     centre, site = net.add(1), net.add(2)
     site.connect(1)
