@@ -27,11 +27,11 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ipc import RouterReport, Snapshot
 from weftnet.base.signals import Signal
 from weftnet.cni.codes import Code
+from weftnet.cni.dispatch import Admission
 from weftnet.cni.gateway import HostExposure
 from weftnet.cni.leftovers import Leftovers
 from weftnet.cni.records import AddressRecords
 from weftnet.cni.request import Problem
-from weftnet.cni.server import Admission
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.gateways import is_gateway

@@ -257,7 +257,7 @@ def test_on_the_command_line(elsewhere: Path, root: Path, tmp_path: Path) -> Non
 def test_weave_net_has_served_a_node_of_kubernetes_in_between(
     root: Path, files: HostFiles, prefix: str
 ) -> None:
-    """After a rollback and a second migration the ring and the addresses are those that it knew last."""
+    """After a rollback and a second migration the state is the one that Weave Net had last."""
     place = root / "var/lib/weave/weave-netdata.db"
     pods = wanted(files, has_pods=True)
     leave(place)
