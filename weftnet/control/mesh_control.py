@@ -118,21 +118,21 @@ class MeshControl(Control):
         self._store = store
         self._router_ready = anyio.Event()
 
-        allocations = IpamStore(store)
+        ipam_store = IpamStore(store)
         remember_bridge(store, options.bridge)
         attacher = Attacher()
         held.callback(attacher.close)
         attached = AttachmentStore(store)
-        found = prepare(attached, attacher, options.bridge, allocations.holder)
+        found = prepare(attached, attacher, options.bridge, ipam_store.holder)
         self.ipam: IpamService | None = None
         unknown = []
         if allocation is not None:
             ours = self.mesh.node.options
             on_bridge = _on_bridge(options.bridge)
-            unknown = _unknown(on_bridge, allocations, allocation.universe.range)
+            unknown = _unknown(on_bridge, ipam_store, allocation.universe.range)
             self.ipam = IpamService(
                 allocation.options(ours.name, ours.nick, ours.uid),
-                allocations,
+                ipam_store,
                 found.holdings(),
                 on_bridge,
                 mesh=self.mesh.node,
@@ -168,7 +168,7 @@ class MeshControl(Control):
             signals.duplicate_name.connect(ipam.set_duplicate_name)
             attachments.watch(lambda _: ipam.gateways.look_soon())
             runtimes = RuntimeContainers(
-                ipam, allocations.containers, attachments.has_ident, sockets_of(files)
+                ipam, ipam_store.containers, attachments.has_ident, sockets_of(files)
             )
             self._ipam_parts = [
                 Part(ipam.run, awaited=True, stop=ipam.stop),
@@ -366,16 +366,16 @@ def _on_bridge(bridge: str) -> list[Holding]:
 
 
 def _unknown(
-    on_bridge: list[Holding], allocations: IpamStore, universe: Range
+    on_bridge: list[Holding], ipam_store: IpamStore, universe: Range
 ) -> list[IPv4Interface]:
     """Return the bridge's addresses outside the range that the range's records do not mention."""
-    identity = allocations.identity()
+    identity = ipam_store.identity()
     is_known = identity is not None and identity.universe == universe
     return [
         IPv4Interface((one.addr, one.prefix_len))
         for one in on_bridge
         if not universe.contains(one.addr)
-        and not (is_known and allocations.holder(one.addr) is not None)
+        and not (is_known and ipam_store.holder(one.addr) is not None)
     ]
 
 
