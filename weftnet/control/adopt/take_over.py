@@ -126,7 +126,8 @@ def may_take_over(store: StateStore) -> bool:
 
 def _take_over(store: StateStore, adoption: Adoption) -> None:
     aside = aside_of(store.path)
-    if adoption.given is None and is_left(aside):  # an earlier take-over ended after the renaming
+    if adoption.given is None and is_left(aside):
+        # an earlier take-over ended after the renaming
         with LeftBehind.open(aside) as left:
             adoption.check(left)
             _import(store, left, adoption, renamed=aside)
@@ -183,9 +184,8 @@ def _import(
             entries=state.ring.entries,
             holdings=state.holdings,
         )
-        if (
-            adoption.has_pods
-        ):  # before the transaction: after a crash here, the next start does this again
+        if adoption.has_pods:
+            # before the transaction: after a crash here, the next start does this again
             record_pods(store.path.parent, state.holdings)
     IpamStore(store).commit(change, also_write)
     log.warning(
