@@ -52,7 +52,7 @@ class Broadcast(msgspec.Struct, frozen=True):
 
 
 class TellOutside(msgspec.Struct, frozen=True):
-    """A request to broadcast our addresses outside the range (``Outside.encode``) to all peers."""
+    """A request to broadcast the result of ``Outside.encode`` to all peers."""
 
 
 class Notice(msgspec.Struct, frozen=True):

@@ -149,9 +149,9 @@ class IpamStatus(msgspec.Struct, frozen=True):
 class IpamView(msgspec.Struct, frozen=True):
     """A snapshot of address allocation: its status, its counters, and the last failure to record.
 
-    ``counters`` are the messages ignored and merges refused, by reason. ``trouble`` is the reason
-    why nothing can be recorded, None if the last commit succeeded. ``gateways`` are addresses
-    removed from the bridge that containers still use as their gateway.
+    ``counters`` are the messages ignored and merges refused, by reason.
+    ``trouble`` is the reason why nothing can be stored, None if the last commit succeeded.
+    ``gateways`` are addresses removed from the bridge that containers still use as their gateway.
     """
 
     status: IpamStatus

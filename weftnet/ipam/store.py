@@ -73,10 +73,10 @@ class Stored(msgspec.Struct, frozen=True):
 class Change(msgspec.Struct, frozen=True):
     """The content of one transaction, applied in the order of the fields.
 
-    ``reset``: delete everything first. ``identity``: set it unless None. ``seeds``: set them unless
-    None. ``tokens_gone``: delete these entries. ``entries``: insert or replace them.
-    ``addrs_gone``: delete these holdings. ``holdings``: insert or replace them. ``drained``: set it
-    unless None.
+    - ``reset``: delete everything first.
+    - ``identity``, ``seeds``, ``drained``: set each unless it is None.
+    - ``tokens_gone``: delete these entries. ``entries``: insert or replace these.
+    - ``addrs_gone``: delete the allocations of these. ``holdings``: insert or replace these.
     """
 
     reset: bool = False

@@ -260,7 +260,7 @@ class PolicyService:
             self._urgent.clear()
             if self._attached is None or not self._cache.is_known:
                 continue
-            number, synced, news = self._requested, self._cache.synced, self._channel.news
+            number, synced, updates = self._requested, self._cache.synced, self._channel.news
             node, own = self._own_addresses()
             announced = self._channel.heard.pods
             aliases = {**self._channel.heard.hosts, **dict.fromkeys(own if node else (), node)}
@@ -274,7 +274,7 @@ class PolicyService:
                 continue
             self._result = result
             self._done = number
-            self._channel.set_in_force(news)
+            self._channel.set_in_force(updates)
             if synced:
                 self.established.set()
             self._finished.notify_all()

@@ -4,10 +4,9 @@ Its inputs are requests, messages of other peers, the topology and the time. Its
 (:mod:`weftnet.ipam.events`), changes to make durable (:mod:`weftnet.ipam.store`) and the next
 deadline.
 
-The caller chooses the number of a request (any int not in use) and gets exactly one
-:class:`weftnet.ipam.events.Answered` for it. ``now`` is monotonic time in seconds. ``deadline`` of
-a request is on the same clock: when it passes, the result is a NoAddressError that names what the
-request waited for.
+The caller chooses the number of a request (any int not in use) and gets exactly one result event
+for it. ``now`` is monotonic time in seconds. ``deadline`` of a request is on the same clock: when
+it passes, the result is a NoAddressError that names what the request waited for.
 
 Source of truth: docs/protocol/addresses.md#address-allocation.
 """

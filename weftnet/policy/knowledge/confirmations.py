@@ -74,8 +74,8 @@ class Request(msgspec.Struct, frozen=True):
 class Owed:
     """The confirmations that other nodes wait for.
 
-    ``news`` counts the announcements that have changed something. A request is due when all updates
-    up to its arrival are enforced.
+    ``news`` counts the announcements that have changed something. A request is due when all
+    updates up to its arrival are enforced.
     """
 
     def __init__(self) -> None:

@@ -156,7 +156,7 @@ Port = PortRange | NamedPort
 class Rule(msgspec.Struct, frozen=True):
     """A rule for one direction.
 
-    ``peers`` None stands foreverybody, an empty tuple for nobody. ``ports`` None stands for all
+    ``peers`` None stands for everybody, an empty tuple for nobody. ``ports`` None stands for all
     protocols and ports. ``number`` counts from 1; ``name`` is the user's, if there is one.
     """
 
