@@ -1,5 +1,5 @@
 # Every target does all of its own set-up; see tools/setup.sh. The second run is quick.
-.PHONY: help demo demo-kubernetes image deb wheel install uninstall bench lint clean
+.PHONY: help demo demo-kubernetes image deb wheel install uninstall bench docs reference lint clean
 .PHONY: check test test-all test-rest test-kubernetes test-upstream test-package
 .NOTPARALLEL:
 
@@ -15,8 +15,10 @@ Build; ARCH=arm64 for that CPU family
   image            the image for Kubernetes, build/weftnet.tar (root)
   wheel            the Python package, dist/weftnet-*.whl
   install          for this host, without a package: PREFIX=/usr/local (root); also uninstall
+  docs             the manual as a site with search, build/site/index.html
+  reference        write the manual's pages of commands, metrics, counters and warnings again
   clean            remove everything that the others made
-Test: docs/testing.md
+Test: docs/internals/testing.md
   lint             ruff and mypy
   check            lint, and every test that needs no root
   test             that, and real nodes for every feature (root runs all of it)
@@ -26,7 +28,7 @@ Test: docs/testing.md
   test-delivery    source distribution, zip, git URL, wheel, image, musl, workflows (root)
   test-arm64       the wheel for arm64 and the tests of its C code, under qemu-user
   test-upstream    Kubernetes' own suites for networks and policies (root)
-Release: docs/releasing.md
+Release: docs/internals/releasing.md
   lock             renew requirements.lock; UPGRADE=1 takes the newest versions
   version          set the version everywhere: NEW=1.2.3
   release          every file of a release, into dist/release (root); publish uploads them
@@ -40,7 +42,7 @@ demo:
 	@tools/setup.sh demo
 	@.venv/bin/weft demo $(DEMO_ARGS)
 
-# The tiers of docs/testing.md. With PYTEST_ARGS, make test runs lint and only those tests.
+# The tiers of docs/internals/testing.md. With PYTEST_ARGS, make test runs lint and only those tests.
 TIERS = $(PYTHON) -m tests.tiers $(if $(COVERAGE),--coverage)
 
 check:
@@ -106,16 +108,24 @@ bench: image
 	@tools/kubernetes.sh
 	@$(PYTHON) -m bench
 
+docs:
+	@tools/setup.sh docs
+	@build/docs/bin/zensical build --clean --strict
+
+reference:
+	@tools/setup.sh lint
+	@$(PYTHON) tools/reference.py docs
+
 lint:
 	@tools/setup.sh lint
 	@tools/lint.sh
 
 clean:
-	rm -rf .venv build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks
+	rm -rf .venv build dist *.egg-info .cache .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks
 	rm -rf bench/results native/_datapath.* cni/stub/weft-cni
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# ---- delivery and releases: docs/releasing.md ----------------------------------------------------
+# ---- delivery and releases: docs/internals/releasing.md ----------------------------------------------------
 .PHONY: test-delivery test-arm64 lock version release publish
 
 test-delivery: image

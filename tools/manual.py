@@ -1,4 +1,4 @@
-"""Write the manual pages of ``weft`` and its commands: ``python tools/manual.py FOLDER``.
+"""Write the man pages of ``weft`` and its commands: ``python tools/manual.py DIRECTORY``.
 
 Everything in the pages comes from the command line itself, so they have what ``--help`` shows.
 """
@@ -29,19 +29,24 @@ _EXIT_CODES: Final = (
 )
 
 
-def main(folder: Path) -> None:
-    """Write all pages into ``folder``."""
-    folder.mkdir(parents=True, exist_ok=True)
-    commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
-    shown = {name: command for name, command in commands.items() if not command.hidden}
-    (folder / "weft.1").write_text(_lines(_overview(shown)), encoding="utf-8")
-    for name, command in _flat(shown):
+def main(directory: Path) -> None:
+    """Write all pages into ``directory``."""
+    directory.mkdir(parents=True, exist_ok=True)
+    shown = visible_commands()
+    (directory / "weft.1").write_text(_lines(_overview(shown)), encoding="utf-8")
+    for name, command in leaves(shown):
         page = _lines(_page(name, command))
-        (folder / f"weft-{name.replace(' ', '-')}.1").write_text(page, encoding="utf-8")
+        (directory / f"weft-{name.replace(' ', '-')}.1").write_text(page, encoding="utf-8")
 
 
-def _flat(commands: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield each command; of one that has commands of its own, these."""
+def visible_commands() -> dict[str, Any]:
+    """Return the commands that ``weft --help`` lists, in its order."""
+    commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
+    return {name: command for name, command in commands.items() if not command.hidden}
+
+
+def leaves(commands: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield each command with its name, and a group's subcommands in place of the group."""
     for name, command in commands.items():
         if inner := getattr(command, "commands", None):
             yield from ((f"{name} {each}", found) for each, found in inner.items())
@@ -81,10 +86,9 @@ def _overview(commands: dict[str, Any]) -> Iterator[str]:
 
 def _page(name: str, command: Any) -> Iterator[str]:
     yield from _head(f"weft-{name.replace(' ', '-')}", command.short_help)
-    arguments = " ".join(p.metavar or "" for p in command.params if _is_argument(p))
-    options = [param for param in command.params if not _is_argument(param) and not param.hidden]
+    options = options_of(command)
     yield from (".SH SYNOPSIS", f".B weft {_text(name)}")
-    yield _text(f"{'[OPTION]... ' if options else ''}{arguments}".strip()) or "\\&"
+    yield _text(synopsis(command)) or "\\&"
     yield ".SH DESCRIPTION"
     for paragraph in command.help.split("\n\n"):
         if paragraph == "Examples:":
@@ -96,24 +100,36 @@ def _page(name: str, command: Any) -> Iterator[str]:
     if options:
         yield ".SH OPTIONS"
     for option in sorted(options, key=lambda each: each.rich_help_panel or ""):
-        value = f" {option.metavar}" if option.metavar else ""
-        names = ", ".join(f"{each}{value}" for each in (*option.opts, *option.secondary_opts))
-        yield from _item(names, f"{option.help or ''}{_default(option)}")
+        default = f" Default: {shown}." if (shown := default_of(option)) else ""
+        yield from _item(", ".join(spellings(option)), f"{option.help or ''}{default}")
     yield from (".SH SEE ALSO", ".BR weft (1)")
 
 
-def _is_argument(param: Any) -> bool:
-    return bool(param.param_type_name == "argument")
+def options_of(command: Any) -> list[Any]:
+    """Return the options that a command's help lists."""
+    return [p for p in command.params if p.param_type_name != "argument" and not p.hidden]
 
 
-def _default(option: Any) -> str:
-    """Return the default value of an option as a sentence; "" if it has none."""
+def synopsis(command: Any) -> str:
+    """Return what follows a command's name on the command line."""
+    arguments = [p.metavar or "" for p in command.params if p.param_type_name == "argument"]
+    return " ".join(["[OPTION]..." if options_of(command) else "", *arguments]).strip()
+
+
+def spellings(option: Any) -> list[str]:
+    """Return each name of an option, with the placeholder for its value."""
+    value = f" {option.metavar}" if option.metavar else ""
+    return [f"{name}{value}" for name in (*option.opts, *option.secondary_opts)]
+
+
+def default_of(option: Any) -> str:
+    """Return the default of an option as the help shows it; "" if it shows none."""
     shown = option.show_default
     if isinstance(shown, str):
-        return f" Default: {shown}."
+        return shown
     if option.is_flag or shown is False or option.default in (None, "") or callable(option.default):
         return ""
-    return f" Default: {option.default}."
+    return str(option.default)
 
 
 def _item(term: str, about: str) -> tuple[str, ...]:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Make every file of a release in dist/release; docs/releasing.md lists them. Needs root, for the images.
+# Make every file of a release in dist/release; docs/internals/releasing.md lists them. Needs root, for the images.
 #
 # IMAGE is the name, without a tag, under which the image will be published; the manifest gets it. TAG, if
 # set, is the git tag that is being released. ARCHES are the CPU families, by default amd64 and arm64.
@@ -11,7 +11,7 @@ image=${IMAGE:-localhost/weftnet}
 image=${image,,} # registries want lower case, and the name of a repository need not have it
 
 [[ $image =~ ^[a-z0-9.-]+(:[0-9]+)?(/[a-z0-9._-]+)+$ ]] || die "IMAGE=$IMAGE: write REGISTRY/NAME, without a tag"
-[[ ${TAG:-v$version} == "v$version" ]] || die "the tag is $TAG, but the version is $version; see docs/releasing.md"
+[[ ${TAG:-v$version} == "v$version" ]] || die "the tag is $TAG, but the version is $version; see docs/internals/releasing.md"
 [[ $version == *.dev* ]] || grep -qxF "## $version" CHANGELOG.md || die "CHANGELOG.md has no section \"## $version\""
 [[ $(maintainer) == *@* ]] || die "the package needs a maintainer's address: set DEBFULLNAME and DEBEMAIL"
 [[ ! -e .git || -z $(git_here status --porcelain) ]] || die "the tree has changes that are not committed"

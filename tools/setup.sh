@@ -4,6 +4,7 @@
 #   tools/setup.sh demo|lint|test|sanitize|bench|kubernetes        .venv, with this tree installed in it
 #   tools/setup.sh test-delivery|test-package                      the same, and the tools of these suites
 #   tools/setup.sh install|package|wheel|release|test-arm64|lock   build/tools, for making what is delivered
+#   tools/setup.sh docs                                            build/docs, with the manual's site generator
 #   tools/setup.sh image|publish                                   Debian packages only
 #
 # With ARCH of another CPU family, it also installs the cross compiler and tools/sysroot.sh's files.
@@ -41,8 +42,9 @@ install | wheel) packages+=(binutils) ;;
 package) packages+=(binutils dpkg-dev) ;;
 release) packages+=(binutils dpkg-dev git) ;;
 test-delivery) packages+=(binutils dpkg-dev ethtool git iperf3 iproute2 iputils-ping musl-tools nftables) ;;
-test-package) packages+=(binutils debootstrap dpkg-dev iproute2 systemd-container) ;;
+test-package) packages+=(binutils debootstrap dpkg-dev iproute2 systemd-container tcpdump) ;;
 test-arm64) packages+=(binutils) ;;
+docs) packages=(python3 python3-venv python3-dev) ;;
 lint | lock | sanitize) ;;
 *) die "unknown target $target" ;;
 esac
@@ -96,15 +98,15 @@ install_optional() {
 
 # Unpack a package in build/packages without installing it.
 unpack_package() {
-    local name=$1 folder=build/packages/$1
-    [[ ! -d $folder ]] || return 0
+    local name=$1 directory=build/packages/$1
+    [[ ! -d $directory ]] || return 0
     mkdir -p build/packages/.new
     if ! knows_package "$name" || ! (cd build/packages/.new && apt-get -qq download "$name" >../.log 2>&1); then
         say "continuing without the optional Debian package $name"
         return 0
     fi
-    dpkg-deb -x build/packages/.new/"$name"_*.deb "$folder.new"
-    mv "$folder.new" "$folder"
+    dpkg-deb -x build/packages/.new/"$name"_*.deb "$directory.new"
+    mv "$directory.new" "$directory"
     rm -r build/packages/.new
 }
 
@@ -117,10 +119,10 @@ if command -v dpkg-query >/dev/null; then
     [[ -z $cross && $target != test-arm64 ]] || unpack_package qemu-user-static
     [[ $target != image && $target != publish ]] || exit 0 # the image has its own Python and compiler
     [[ -z $cross ]] || tools/sysroot.sh
-    install_optional libipsec-mb-dev # faster AES-GCM with wide vectors; without it OpenSSL is used
+    [[ $target == docs ]] || install_optional libipsec-mb-dev # faster AES-GCM with wide vectors; without it OpenSSL is used
     [[ $target != test && $target != bench ]] || install_optional user-mode-linux # Debian's own kernel
     if [[ $target == test ]]; then
-        install_optional ebtables chromium chromium-driver fonts-dejavu-core # for tests of packet filter and page
+        install_optional ebtables chromium chromium-driver fonts-dejavu-core # for tests of packet filter and web UI
         unpack_package systemd-resolved # installed, it would change this machine's /etc/resolv.conf
         install_optional dbus-daemon python3-dbus python3-gi python3-nftables # what firewalld needs
         unpack_package firewalld # installed, it would filter this machine's traffic
@@ -198,6 +200,7 @@ if [[ $target == lock ]]; then
     exec build/lock/bin/pip --disable-pip-version-check install --quiet --require-hashes -r build/.requirements
 fi
 case $target in
+docs) install_locked build/docs docs ;;
 install | package | test-package) install_locked build/tools pack ;;
 wheel | test-arm64) install_locked build/tools pack repair ;;
 release | test-delivery) install_locked build/tools pack repair sbom ;;
@@ -205,7 +208,7 @@ esac
 # by its own name, since a later release of the system may give python3 to another version
 "$python" -c 'import os, sys; print(os.path.realpath(sys.executable))' >build/.python.new
 mv build/.python.new build/.python
-case $target in install | package | wheel | release | test-arm64) exit 0 ;; esac
+case $target in docs | install | package | wheel | release | test-arm64) exit 0 ;; esac
 
 if [[ $target == test-delivery && ! -x build/tools/bin/actionlint ]]; then
     say "building actionlint"

@@ -164,7 +164,7 @@ def readme_regions(found: Selection) -> dict[str, str]:
         ours, theirs = series.median("weft"), series.median("vxlan")
         rows.append([series.title, series.text(ours), series.text(theirs), f"{ours / theirs:.2f}"])
     table = _table(["Between two containers, in clear", "Weftnet", "Kernel VXLAN", "Ratio"], rows)
-    link = "[Method, encryption, wireguard-go and Nebula](docs/benchmarks.md)."
+    link = "[All results, also encrypted and next to wireguard-go and Nebula](docs/benchmarks.md)."
     return {"results": f"{table}\n\n{_machine(found)}\n{link}"}
 
 

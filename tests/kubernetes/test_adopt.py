@@ -1,4 +1,4 @@
-"""From Weave Net to Weftnet, back, and again, by the commands of docs/kubernetes-migration.md.
+"""From Weave Net to Weftnet, back, and again, by the commands of docs/migrate/.
 
 These come before the tests that share a cluster, so that there is one cluster at a time.
 """
@@ -6,13 +6,13 @@ These come before the tests that share a cluster, so that there is one cluster a
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from tests.control.processes import ROOT
+from tests.docs.pages import Page
 from tests.kubernetes import weave_net
 from tests.kubernetes.checks import all_answer
 from tests.netns.support import has_interface, until
@@ -23,7 +23,11 @@ from weftnet.lab.kubernetes.node import KubeNode
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(1800)]
 
-DOCUMENT = (ROOT / "docs" / "kubernetes-migration.md").read_text(encoding="utf-8")
+BEFORE = Page("migrate/kubernetes.md", "Before you begin")
+ALL_NODES = Page("migrate/kubernetes.md", "Replace all nodes")
+ONE_AT_A_TIME = Page("migrate/kubernetes.md", "Or replace one node at a time")
+ROLLBACK = Page("migrate/rollback.md", "Kubernetes")
+WITHOUT_PACKAGE = Page("migrate/rollback.md", "A node without the package")
 ROLLOUT_S = 300
 ON_NODE = "# on the node"
 POLICY = {
@@ -41,11 +45,10 @@ class Reader:
         self.cluster = cluster
         cluster.nodes[0].write("/run/weave-net-2.8.yaml", weave_net.manifest(cluster))
 
-    async def follow(self, heading: str, node: KubeNode, *, first: int = 0, last: int = 99) -> None:
-        """Carry out the commands below a heading, for one node."""
-        section = re.split(r"(?m)^## ", DOCUMENT.partition(f"\n## {heading}\n")[2])[0]
-        lines = re.findall(r"(?m)^    (.+)$", section)
-        assert lines, heading
+    async def follow(self, part: Page, node: KubeNode, *, first: int = 0, last: int = 99) -> None:
+        """Run the commands of a section, for one node."""
+        lines = [line for block in part.blocks() for line in block]
+        assert lines, part
         for line in lines[first:last]:
             await self._carry_out(line, node)
 
@@ -115,15 +118,15 @@ async def test_there_and_back_and_there_again(reader: Reader) -> None:
     await all_answer(cluster, servers)
     before = await pods(cluster)
 
-    await reader.follow("Before", first)
-    await reader.follow("Replace one node after the other yourself", first, last=3)
+    await reader.follow(BEFORE, first)
+    await reader.follow(ONE_AT_A_TIME, first, last=3)
     await until_ours(first)
     assert await is_weaves(second)
     assert has_interface(second.host, "vethwe-bridge")
     assert await weave_net_may(cluster, "watch", "networkpolicies.networking.k8s.io")
     assert await weave_net_may(cluster, "update", "configmaps/weave-net")
     await all_answer(cluster, servers)
-    await reader.follow("Replace one node after the other yourself", second, first=3)
+    await reader.follow(ONE_AT_A_TIME, second, first=3)
     await cluster.rolled_out()
     await until_ours(second)
     assert not await weave_net_may(cluster, "update", "configmaps/weave-net")
@@ -131,19 +134,19 @@ async def test_there_and_back_and_there_again(reader: Reader) -> None:
     assert await pods(cluster) == before, "they are the same, with the same addresses"
 
     await cluster.apply(json.dumps(POLICY))
-    await reader.follow("The way back", first, last=1)
+    await reader.follow(ROLLBACK, first, last=1)
     for node in cluster.nodes:
         assert await is_ours(node)
         await until(lambda node=node: has_policy_tables(node), "the policy is enforced", 60.0)
-    await reader.follow("The way back", first, first=1, last=-1)
-    await reader.follow("The way back", second, first=1, last=3)
-    await reader.follow("A node without the package", second)
-    await reader.follow("The way back", second, first=4, last=-1)
+    await reader.follow(ROLLBACK, first, first=1, last=-1)
+    await reader.follow(ROLLBACK, second, first=1, last=3)
+    await reader.follow(WITHOUT_PACKAGE, second)
+    await reader.follow(ROLLBACK, second, first=4, last=-1)
     for node in cluster.nodes:
         assert await is_weaves(node)
         assert not await has_policy_tables(node)
     await cluster.kubectl("delete", "networkpolicy", "closed")
-    await reader.follow("The way back", first, first=-1)
+    await reader.follow(ROLLBACK, first, first=-1)
     await cluster.rolled_out()
     await cluster.until_ready()
     servers = await web.start(cluster)
@@ -155,8 +158,8 @@ async def test_there_and_back_and_there_again(reader: Reader) -> None:
         *("annotate", "daemonset/weave-net", "--namespace=kube-system"),
         "kubectl.kubernetes.io/last-applied-configuration-",
     )
-    await reader.follow("Replace all nodes", first, first=2)
-    await reader.follow("Replace all nodes", first, last=2)
+    await reader.follow(ALL_NODES, first, first=2)
+    await reader.follow(ALL_NODES, first, last=2)
     for node in cluster.nodes:
         await until_ours(node)
     await all_answer(cluster, servers)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.control.processes import ROOT
+from tests.docs.pages import Page
 from weftnet.lab.kubernetes import programs
 from weftnet.lab.kubernetes.cluster import Cluster
 
@@ -15,7 +16,6 @@ pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(600)]
 
 MANIFEST = programs.MANIFEST.read_text(encoding="utf-8")
 ACCOUNT = "system:serviceaccount:kube-system:weave-net"
-DOCUMENT = (ROOT / "docs" / "kubernetes.md").read_text(encoding="utf-8")
 
 
 async def test_every_field_is_known(cluster: Cluster) -> None:
@@ -51,11 +51,9 @@ async def test_the_account_may_do_what_it_needs(
 
 
 async def test_a_kustomization_of_ones_own(cluster: Cluster, tmp_path: Path) -> None:
-    """The one that docs/kubernetes.md shows."""
-    match = re.search(r"```yaml\n(# kustomization.yaml\n.*?)```", DOCUMENT, re.DOTALL)
-    assert match is not None
+    (kustomization,) = Page("operate/kubernetes.md").listings("yaml")
     (tmp_path / "weave-passwd").write_text("correct horse battery staple")
-    (tmp_path / "kustomization.yaml").write_text(match[1])
+    (tmp_path / "kustomization.yaml").write_text(kustomization)
     (tmp_path / "weftnet").symlink_to(ROOT)
     made = await cluster.kubectl(
         *("kustomize", "--load-restrictor=LoadRestrictionsNone", str(tmp_path))

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import json
 import os
-import re
 
 import anyio
 
-from tests.control.processes import ROOT
+from tests.docs.pages import Page
 from tests.kubernetes.checks import all_answer, owners
 from tests.netns.support import netns, until
 from weftnet.lab.kubernetes import programs, settings, web
@@ -22,8 +21,6 @@ API_AWAY_S = int(os.environ.get("WEFT_API_AWAY_S", "10"))
 REPLACED_NODES = int(os.environ.get("WEFT_REPLACED_NODES", "2"))
 pytestmark = netns(600 + API_AWAY_S + 60 * REPLACED_NODES)
 
-DOCUMENT = (ROOT / "docs" / "kubernetes.md").read_text(encoding="utf-8")
-
 
 async def ready_since(cluster: Cluster) -> list[str]:
     nodes = (await cluster.get("nodes"))["items"]
@@ -32,9 +29,8 @@ async def ready_since(cluster: Cluster) -> list[str]:
 
 
 async def test_the_commands_for_a_pod_without_network(cluster: Cluster, servers: web.Web) -> None:
-    section = DOCUMENT.partition("\n## When a pod has no network\n")[2].partition("\n## ")[0]
     node = cluster.nodes[1].name
-    script = "\n".join(re.findall(r"(?m)^    (.+)$", section))
+    script = "\n".join(Page("troubleshoot/kubernetes.md").commands())
     script = script.replace("NODE", node).replace("POD", servers.pods[node])
     environment = programs.environment() | {"KUBECONFIG": settings.KUBECONFIG}
     done = await cluster.nodes[0].host.run("sh", "-ec", script, env=environment, timeout_s=120)

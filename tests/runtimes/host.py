@@ -7,7 +7,6 @@ lab host's: cgroups and overlay mounts are the machine's business.
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
 from collections.abc import Mapping
@@ -17,13 +16,13 @@ from typing import Any
 import pytest
 
 from tests.cni.calls.runtime import REFERENCE, inside
-from tests.control.processes import ROOT
+from tests.docs.pages import Page
 from weftnet.lab.host import Host, weft_argv, weft_environment
 
 SOURCE = Path(__file__).with_name("server.c")
+GUIDE = Page("guides/cni.md")
+DOCUMENT = GUIDE.text
 TIMEOUT_S = 90
-DOCUMENT = (ROOT / "docs" / "cni.md").read_text(encoding="utf-8")
-_JSON = re.compile("```json\\n(.*?)```", re.DOTALL)
 
 
 class Node:
@@ -76,8 +75,8 @@ class Node:
         (self.configs / f"20-{name}.conflist").write_text(json.dumps(shape))
 
     def add_documented(self, name: str, changes: Mapping[str, str] | None = None) -> None:
-        """Add the network of this name from docs/cni.md, with some texts replaced."""
-        (text,) = [block for block in _JSON.findall(DOCUMENT) if f'"name": "{name}"' in block]
+        """Add the network of this name from docs/guides/cni.md, with some texts replaced."""
+        (text,) = [block for block in GUIDE.listings("json") if f'"name": "{name}"' in block]
         for old, new in (changes or {}).items():
             assert old in text
             text = text.replace(old, new)

@@ -1,7 +1,7 @@
-"""The first example of each user guide, taken from its page, on hosts with the Debian package.
+"""The examples of the manual, taken from their pages, on hosts with the Debian package.
 
-Each guide has one test here, named after its page. The test prepares what the example takes for
-granted, runs every command, and checks the effect that the page promises.
+A test prepares what its page takes for granted, runs the commands, and checks the output or the
+effect that the page promises.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 import re
 import socket
-from collections.abc import Iterator
+import subprocess
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,11 +18,11 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.server import NAMESPACES, PODS, POLICIES, ApiServer, listen
+from tests.docs.pages import Page, Step
 from tests.runtimes.containerd import CONFIG, IMAGE
 from tests.runtimes.cri import Cri, Sandbox
 from tests.systemd import roots
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch, until
-from tests.tree import ROOT
 from weftnet.base.version import described
 from weftnet.lab import syscalls
 from weftnet.lab.oci_image import layer_of, write_images
@@ -29,14 +30,6 @@ from weftnet.lab.oci_image import layer_of, write_images
 pytestmark = NEEDS_MACHINES
 guide = pytest.mark.xdist_group("guides")
 
-DOCS = ROOT / "docs"
-#: Pages for look-up and for contributors. Every other page in docs/ is a user guide.
-NO_GUIDES = {"architecture", "benchmarks", "compatibility", "glossary", "releasing", "testing"}
-#: Guides that use the image and no package, and the tests that follow them on a real cluster.
-ON_A_CLUSTER = {
-    "kubernetes": "tests/kubernetes/test_manifest.py",
-    "kubernetes-migration": "tests/kubernetes/test_adopt.py",
-}
 #: Names and addresses that the examples use.
 ADDRESSES = {"host1": "192.0.2.1", "host2": "192.0.2.10"}
 #: For podman in a container, which may not raise its limits and may lack cgroup controllers.
@@ -57,12 +50,22 @@ runroot = "/run/podman-storage"
 """
 
 
-def example(page: str) -> list[str]:
-    """Return the commands of a page's first indented block, without the remarks next to them."""
-    text = (DOCS / f"{page}.md").read_text(encoding="utf-8")
-    block = re.search(r"\n\n((?:    \S.*\n)+)", text)
-    assert block, f"{page}.md has no example"
-    return [re.split(r"  +", line.strip())[0] for line in block[1].splitlines()]
+def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
+    """Return a function that runs a step on the host of its prompt, or else on the first."""
+
+    def run(step: Step) -> str:
+        host = next(each for each in hosts if step.host in ("", each.name))
+        script = f"exec 2>&1; {step.command}"
+        if step.command.startswith("tcpdump"):  # this machine's, since the hosts have none
+            network = f"--net={host.path('/proc/1/ns/net')}"
+            argv = ["nsenter", network, "timeout", "30", "sh", "-c", script]
+            done = subprocess.run(argv, capture_output=True, text=True, check=False)
+        else:
+            done = host.ask("bash", "-c", f"cd /root; {script}")
+        assert may_fail or done.returncode == 0, f"{step.command}: {done.stdout}"
+        return done.stdout
+
+    return run
 
 
 def follow(host: Machine, commands: list[str], **placeholders: str) -> str:
@@ -120,11 +123,25 @@ def hosts(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[Machi
 two_hosts = pytest.mark.parametrize("hosts", [2], indirect=True, ids=["two hosts"])
 
 
-def test_every_guide_has_its_test() -> None:
-    guides = {page.stem for page in DOCS.glob("*.md")} - NO_GUIDES - set(ON_A_CLUSTER)
-    assert [page for page in guides if f"test_{page.replace('-', '_')}" not in globals()] == []
-    for page, test in ON_A_CLUSTER.items():
-        assert f'"{page}.md"' in (ROOT / test).read_text(encoding="utf-8")
+def connect(first: Machine, second: Machine) -> None:
+    """Launch two nodes with exposed addresses, and wait until they reach each other."""
+    first.shell("echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
+    second.shell(f"echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach {first.address}")
+    second.run("weft", "prime")
+    first.run("weft", "expose", "10.32.0.1/12")
+    second.run("weft", "expose", "10.40.0.1/12")
+    first.run("ping", "-c", "1", "-w", "30", "10.40.0.1")
+
+
+def drop(host: Machine, *matches: str) -> None:
+    """Have a host drop these incoming packets of the underlay, and no others."""
+    rules = "".join(f"iifname host0 {match} drop;" for match in matches)
+    chain = f"chain input {{ type filter hook prerouting priority -500; {rules} }};"
+    host.run("nft", f"table ip fault; delete table ip fault; table ip fault {{ {chain} }}")
+
+
+def shows(host: Machine, command: str, text: str) -> None:
+    until(lambda: text in host.ask(*command.split()).stdout, f"{text} in {command}", 120)
 
 
 @guide
@@ -133,16 +150,78 @@ def test_install(hosts: list[Machine]) -> None:
     host.run("dpkg", "--purge", "weftnet")
     host.path("/root", roots.package().name).write_bytes(roots.package().read_bytes())
     host.write("/etc/apt/apt.conf.d/yes", 'APT::Get::Assume-Yes "true";')
-    assert f"weft {described()}\n" in follow(host, example("install"))
+    assert f"weft {described()}\n" in follow(host, Page("start/install.md").commands())
     assert host.is_active("weft")
+    follow(host, Page("operate/uninstall.md").commands())
+    assert "weave" not in host.shell("ip link; ls /etc /usr/bin")
 
 
 @guide
 @two_hosts
-def test_control(hosts: list[Machine]) -> None:
+def test_two_hosts(hosts: list[Machine]) -> None:
+    for host in hosts:
+        host.run("podman", "tag", IMAGE, "docker.io/library/busybox")
+    Page("start/two-hosts.md").replay(shell_on(*hosts))
+
+
+@guide
+@two_hosts
+def test_encryption_and_addresses(hosts: list[Machine]) -> None:
+    Page("guides/encryption.md").replay(shell_on(*hosts))
+    for host in hosts:
+        host.run("weft", "reset", "--yes")
+    Page("guides/addresses.md").replay(shell_on(*hosts))
+
+
+@guide
+@two_hosts
+def test_monitoring(hosts: list[Machine]) -> None:
+    connect(*hosts)
+    shows(hosts[0], "weft status connections", "fastdp")
+    Page("operate/monitoring.md").replay(shell_on(*hosts))
+    served = re.findall(r"# TYPE (wea?\w+)", hosts[0].run("curl", "-s", "127.0.0.1:6784/metrics"))
+    documented = set(re.findall(r"`(\w+)`", Page("reference/metrics.md").text))
+    counters = re.findall(r"(?m)^\| `(\w+)`", Page("reference/counters.md").text)
+    assert len(served) > 50
+    assert set(served) - documented - {f"weft_{name}_total" for name in counters} == set()
+    assert "Service: router" in follow(hosts[0], Page("reference/http-api.md").commands())
+
+
+@guide
+@two_hosts
+def test_remove_node(hosts: list[Machine]) -> None:
+    first, second = hosts
+    page = Page("operate/remove-node.md")
+    connect(first, second)
+    page.section("A host that still runs").replay(shell_on(*hosts))
+    second.shell(f"weft launch --detach {first.address}; weft expose; weft stop")
+    shows(first, "weft status ipam", "unreachable")
+    page.section("A host that is gone").replay(shell_on(*hosts))
+    assert "100.0%" in first.run("weft", "status", "ipam")
+
+
+@guide
+def test_service_firewalls_and_lans(hosts: list[Machine]) -> None:
+    (host,) = hosts
+    host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward")
+    *running, stop = Page("operate/service.md").commands()
+    follow(host, running)
+    assert "192.0.2.10" in host.shell("cat /etc/weft/weft.env")
+    assert "chain forward" in follow(host, Page("guides/firewalls.md").commands())
+    host.shell("ip link add lan up type bridge")
+    join, undo = Page("guides/lans.md").commands()
+    follow(host, [join])
+    assert "vethwebglan" in host.shell("ip link show master lan")
+    follow(host, [undo, stop])
+    assert not is_up(host)
+
+
+@guide
+@two_hosts
+def test_peers(hosts: list[Machine]) -> None:
     """Its first lines are alternatives; the last of them runs while the others follow."""
     host, peer = hosts
-    commands = example("control")
+    commands = Page("guides/peers.md").commands()
     *alternatives, last = launches = [each for each in commands if each.startswith("weft launch")]
     peer.run("weft", "launch", "--detach")
     for command in alternatives:
@@ -168,7 +247,7 @@ def test_control(hosts: list[Machine]) -> None:
 
 
 @guide
-def test_attach(hosts: list[Machine]) -> None:
+def test_containers(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("weft launch --detach; ip netns add blue")
     container(host, "web1")
@@ -177,7 +256,7 @@ def test_attach(hosts: list[Machine]) -> None:
     other_ipam = {"type": "host-local", "subnet": "10.77.0.0/24"}
     host.write("/etc/cni/net.d/00-other.conf", json.dumps(other | {"ipam": other_ipam}))
     pod(host, "web-0")
-    *attaching, listing, detaching = example("attach")
+    *attaching, listing, detaching = Page("guides/containers.md").commands()
     follow(host, attaching, **{"4711": job})
     before = follow(host, [listing])
     assert len(re.findall(r"^(?!weave:expose).* 10\.32\.", before, re.MULTILINE)) == 4
@@ -193,7 +272,7 @@ def test_attach(hosts: list[Machine]) -> None:
 def test_cni(hosts: list[Machine]) -> None:
     host, peer = hosts
     peer.run("weft", "launch", "--detach")
-    follow(host, ["exec >launch.log 2>&1", *example("cni")])
+    follow(host, Page("guides/cni.md").commands())
     address = pod(host, "web-0")
     peer.run("weft", "expose")
     peer.run("ping", "-c", "1", "-w", "30", address)
@@ -203,7 +282,7 @@ def test_cni(hosts: list[Machine]) -> None:
 def test_dns(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.run("weft", "launch", "--detach")
-    expose, *others = example("dns")
+    expose, *others = Page("guides/dns.md").commands()
     follow(host, [expose])
     until(lambda: "--dns=" in host.run("weft", "dns-args"), "the DNS listener", 30)
     container(host, "db1", *host.run("weft", "dns-args").split())
@@ -215,10 +294,10 @@ def test_dns(hosts: list[Machine]) -> None:
 
 
 @guide
-def test_host(hosts: list[Machine]) -> None:
+def test_host_access(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
-    expose, *others = example("host")
+    expose, *others = Page("guides/host-access.md").commands()
     address = follow(host, [expose]).strip()
     assert f"inet {address}/12" in host.shell("ip address show weave")
     follow(host, others)
@@ -228,9 +307,9 @@ def test_host(hosts: list[Machine]) -> None:
 @guide
 def test_peers_file(hosts: list[Machine]) -> None:
     (host,) = hosts
-    (peers,) = re.findall(r"```toml\n(.*?)```", (DOCS / "peers-file.md").read_text(), re.DOTALL)
+    (peers,) = Page("guides/peers-file.md").listings("toml")
     host.write("/etc/weft/peers.toml", peers)
-    (command,) = example("peers-file")
+    (command,) = Page("guides/peers-file.md").commands()
     host.start(command)
     until(lambda: is_up(host), command, 120)
     assert "ce:02:00:00:00:02(host2)" in host.run("weft", "status", "peers")
@@ -264,7 +343,7 @@ def test_policy(hosts: list[Machine], tmp_path: Path) -> None:
             host.write(f"{file}", file.read_text())
         settings = " ".join(f"{name}={value}" for name, value in api.environ.items())
         host.start(f"NODE_NAME={host.name} {settings} weft kube-node")
-        explain, listing, watch = example("policy")
+        explain, listing, watch = Page("guides/policy.md").commands()
         until(lambda: "shop/db" in host.ask(*listing.split()).stdout, "the policy", 120)
         until(lambda: host.ask(*explain.split()).returncode == 0, "the pods", 120)
         assert "TCP 5432: allowed" in follow(host, [explain])
@@ -273,24 +352,90 @@ def test_policy(hosts: list[Machine], tmp_path: Path) -> None:
 
 
 @guide
+def test_policy_from_a_file(hosts: list[Machine]) -> None:
+    page = Page("guides/policy.md")
+    hosts[0].write("/root/policies.yaml", *page.listings("yaml"))
+    page.replay(shell_on(*hosts, may_fail=True))
+
+
+@guide
 def test_troubleshooting(hosts: list[Machine]) -> None:
     (host,) = hosts
+    host.shell("ip route add 10.40.1.0/24 dev host0")
+    Page("troubleshoot/README.md").replay(shell_on(host, may_fail=True))
+    host.shell("ip route delete 10.40.1.0/24")
     host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
-    said = follow(host, example("troubleshooting"))
+    said = follow(host, Page("troubleshoot/README.md").commands())
     assert "Service: router" in said
     assert "Started weft.service" in said
+    follow(host, Page("troubleshoot/bugs.md").commands())
+    assert json.loads(host.shell("cat /root/report.json"))["Ready"]
 
 
 @guide
 @two_hosts
-def test_ui(hosts: list[Machine]) -> None:
+def test_troubleshooting_connections_and_containers(hosts: list[Machine]) -> None:
+    first, second = hosts
+    run = shell_on(*hosts, may_fail=True)
+    connections, containers = (
+        Page("troubleshoot/connections.md"),
+        Page("troubleshoot/containers.md"),
+    )
+    second.run("weft", "launch", "--detach", first.address)
+    connections.section("A connection fails").replay(run)
+    second.start("weft prime")
+    containers.section("A container gets no address").replay(run)
+
+    drop(first, "udp dport { 6783, 6784 }")
+    first.shell("echo 0 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
+    second.run("weft", "connect", first.address)
+    shows(second, "weft status connections", "pending")
+    connections.section("A connection stays pending").replay(run)
+    drop(first)
+
+    first.run("weft", "expose", "-h", "gate")
+    shows(first, "weft status", "forwarding-disabled")
+    containers.section("No route out of the overlay").replay(run)
+    containers.section("A name does not resolve").replay(run)
+
+    for host, peer in ((first, ""), (second, first.address)):
+        host.shell(f"weft stop; umask 077; echo password-of-{host.name} >/etc/weft/password")
+        host.shell(f"weft launch --detach --password-file /etc/weft/password {peer}")
+    connections.section("The passwords differ").replay(run)
+
+
+@guide
+@two_hosts
+def test_troubleshooting_packets(hosts: list[Machine]) -> None:
+    first, second = hosts
+    page, run = Page("troubleshoot/packets.md"), shell_on(*hosts, may_fail=True)
+    connect(first, second)
+    first.start("ping -i 0.5 10.40.0.1")
+    shows(first, "weft status connections", " fastdp")
+    page.section("Trace packets with tcpdump").replay(run)
+
+    drop(second, "udp dport 6784")
+    shows(first, "weft status connections", "not-fastdp")
+    page.section("Traffic is slow").replay(run)
+
+    drop(second, "meta length > 1400")
+    shows(first, "weft status connections", "mtu=13")
+    page.section("Large packets vanish").replay(run)
+    page.section("Packets are lost").replay(run)
+
+
+@guide
+@two_hosts
+def test_web_ui(hosts: list[Machine]) -> None:
     """The line with kubectl is left out: it needs a cluster, and no program of the package."""
     desktop, host = hosts
     host.shell("weft launch --detach; systemctl start ssh")
     desktop.shell("ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519")
     desktop.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\nSessionType none\n")
     host.write("/root/.ssh/authorized_keys", desktop.shell("cat /root/.ssh/id_ed25519.pub"))
-    commands = [each for each in example("ui") if not each.startswith("kubectl")]
+    commands = [
+        each for each in Page("operate/web-ui.md").commands() if not each.startswith("kubectl")
+    ]
     (forward,) = (each for each in commands if each.startswith("ssh"))
     address = follow(host, [each for each in commands if each != forward]).strip()
     assert "<svg" in host.shell("cat /root/network.svg")
@@ -302,7 +447,10 @@ def test_ui(hosts: list[Machine]) -> None:
 def test_demo(hosts: list[Machine]) -> None:
     """The demo exits with 0 only if all pairs pass traffic. Two run at a time, to save a minute."""
     (host,) = hosts
+    page = Page("start/demo.md")
     with ThreadPoolExecutor(2) as threads:
-        tables = list(threads.map(lambda command: follow(host, [command]), example("demo")))
+        shown = threads.submit(page.replay, shell_on(host))
+        tables = list(threads.map(lambda command: follow(host, [command]), page.commands()))
+        shown.result()
     assert "raw veth" in tables[0]
     assert len(json.loads(host.shell("cat /root/figures.json"))["pairs"]) == 6

@@ -1,4 +1,4 @@
-"""``python -m tests.tiers [--coverage] TIER`` runs a tier of tests; see docs/testing.md."""
+"""``python -m tests.tiers [--coverage] TIER`` runs a tier of docs/internals/testing.md."""
 
 from __future__ import annotations
 

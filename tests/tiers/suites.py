@@ -1,4 +1,4 @@
-"""The suites, and the tiers that they form. docs/testing.md describes both for users."""
+"""The suites, and the tiers that they form. docs/internals/testing.md describes both for users."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ def _pytest(name: str, markers: str, workers: int, *, needs_root: bool = True) -
     return Suite(name, (*_PYTEST, "-m", markers, *parallel), needs_root, coverable)
 
 
-def _make(target: str) -> Suite:
+def _make(target: str, *, needs_root: bool = True) -> Suite:
     command = ("make", "--no-print-directory", target)
-    return Suite(target.removeprefix("test-"), command, needs_root=True)
+    return Suite(target.removeprefix("test-"), command, needs_root)
 
 
 def _idle(suite: Suite) -> Suite:
@@ -48,7 +48,11 @@ _SOME_WAIT: Final = min(_CORES + 1, 8)
 _MOST_WAIT: Final = min(2 * _CORES, 8)
 
 CHECK: Final[tuple[Stage, ...]] = (
-    (_pytest("unit", "not root", _SOME_WAIT, needs_root=False), Suite("lint", ("tools/lint.sh",))),
+    (
+        _pytest("unit", "not root", _SOME_WAIT, needs_root=False),
+        Suite("lint", ("tools/lint.sh",)),
+        _make("docs", needs_root=False),
+    ),
 )
 ROOT: Final[tuple[Stage, ...]] = (
     (_pytest("root", "root and not system or smoke and not alone", _SOME_WAIT),),

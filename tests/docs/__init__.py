@@ -1,0 +1,1 @@
+"""Tests of the manual, and the reader of its examples."""
