@@ -15,7 +15,7 @@ from weftnet.native.datapath import Batch, Datapath
 class FramePort(Protocol):
     """The bridge's port to the router. One thread may read while another writes."""
 
-    #: The way of capturing: "tap", "packet" or "fake".
+    #: The capture method: "tap" or "packet".
     kind: str
     #: Name of the network interface that is a port of the bridge.
     interface: str

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.capture.fake_port import FakePort
 from tests.native.encapsulation.test_encap import ip4_frame
 from tests.native.world import (
     BROADCAST,
@@ -25,7 +26,6 @@ from tests.native.world import (
 from tests.router.fakes import Arrival, FakeSocket
 from weftnet.base.ipc import Peer
 from weftnet.base.log import setup
-from weftnet.capture.fake import FakePort
 from weftnet.crypto.sealed import SealedBox
 from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake
 from weftnet.router.pipeline.packet_log import LINES_PER_S, PacketLog

@@ -8,6 +8,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
+from tests.capture.fake_port import FakePort
 from tests.native.encapsulation.test_encap import ip4_frame
 from tests.native.flows import Segment
 from tests.native.world import (
@@ -20,7 +21,6 @@ from tests.native.world import (
 )
 from tests.router.fakes import Arrival, FakeSocket
 from weftnet.base.errors import CaptureError
-from weftnet.capture.fake import FakePort
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Event

@@ -11,12 +11,12 @@ from collections import Counter as Tally
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from tests.capture.fake_port import FakePort
 from tests.native.world import split_datagram
 from tests.router.fakes import Arrival, FakeSocket
 from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.base.names import PeerName
-from weftnet.capture.fake import FakePort
 from weftnet.crypto.sealed import SealedBox
 from weftnet.mesh.topology.routes import Graph, Link, broadcast_routes, unicast_routes
 from weftnet.native import lib

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from tests.capture.fake_port import FakePort
 from tests.native.world import frame_infos, frame_of
 from weftnet.capture.device import FramePort
-from weftnet.capture.fake import FakePort
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 

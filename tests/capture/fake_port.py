@@ -1,4 +1,4 @@
-"""An in-memory bridge port for tests and simulations of the rooms above this one.
+"""An in-memory bridge port for tests and simulations.
 
 :meth:`FakePort.feed` queues frames to capture; written frames collect in ``delivered``.
 """
