@@ -8,6 +8,7 @@
  * The order within a flow is kept: a frame that cannot join closes the flow's group.
  * Only those kinds of super-frames are made that the port accepts. Behind VLAN tags only TCP is joined.
  */
+#include "inject.h"
 #include "io/sockets.h"
 #include "packets/bytes.h"
 #include "stages.h"
@@ -154,40 +155,6 @@ static bool join(wn_batch *batch, group *g, wn_frame *frame, const wn_view *view
     return true;
 }
 
-static void put_iov(wn_batch *batch, void *base, size_t len)
-{
-    batch->iovs[batch->n_iovs++] = (struct iovec){.iov_base = base, .iov_len = len};
-}
-
-static wn_inject *new_inject(wn_batch *batch, uint32_t frames)
-{
-    wn_inject *inject = &batch->injects[batch->n_injects++];
-    *inject = (wn_inject){.iov = batch->n_iovs, .frames = frames, .first = -1};
-    put_iov(batch, &inject->vnet, WN_VNET_LEN);
-    return inject;
-}
-
-bool wn_inject_frame(wn_batch *batch, const wn_frame *frame)
-{
-    if (batch->n_injects == WN_FRAMES || batch->n_iovs + 2 > WN_IOVS)
-        return false;
-    wn_inject *inject = new_inject(batch, 1);
-    put_iov(batch, frame->data, frame->len);
-    inject->n_iov = 2;
-    inject->len = frame->len;
-    return true;
-}
-
-void wn_inject_parts(wn_batch *batch, uint8_t *head, uint32_t head_len, const uint8_t *rest,
-                     uint32_t rest_len)
-{
-    wn_inject *inject = new_inject(batch, 1);
-    put_iov(batch, head, head_len);
-    put_iov(batch, (uint8_t *)(uintptr_t)rest, rest_len);
-    inject->n_iov = 3;
-    inject->len = head_len + rest_len;
-}
-
 /* Turn the headers of the first frame into those of the super-frame. */
 static void write_headers(const group *g, wn_vnet *vnet)
 {
@@ -265,14 +232,14 @@ static void emit(wn_datapath *dp, wn_batch *batch, const group *g, uint32_t othe
         wn_inject_frame(batch, g->first);
         return;
     }
-    wn_inject *inject = new_inject(batch, g->count);
+    wn_inject *inject = wn_inject_new(batch, g->count);
     inject->first = (int32_t)(g->first - batch->frames);
     write_headers(g, &inject->vnet);
-    put_iov(batch, g->first->data, g->first->len);
+    wn_put_iov(batch, g->first->data, g->first->len);
     inject->len = g->first->len;
     for (int32_t at = g->first->next; at >= 0; at = batch->frames[at].next) {
         wn_frame *frame = &batch->frames[at];
-        put_iov(batch, frame->data + g->view.payload_off, frame->len - g->view.payload_off);
+        wn_put_iov(batch, frame->data + g->view.payload_off, frame->len - g->view.payload_off);
         inject->len += frame->len - g->view.payload_off;
     }
     inject->n_iov = batch->n_iovs - inject->iov;

@@ -19,6 +19,7 @@
  * A unit of work is one frame to one neighbour. When the batch has no room for the next unit, the call ends with
  * WN_MORE, and the next call continues there.
  */
+#include "inject.h"
 #include "packets/bytes.h"
 #include "packets/too_big.h"
 #include "stages.h"

@@ -9,6 +9,7 @@
  *                                     (docs/protocol/sleeve.md#icmp-answers)
  *   anything else                     deliver it unchanged: it may be for a port that takes more
  */
+#include "inject.h"
 #include "packets/bytes.h"
 #include "packets/too_big.h"
 #include "stages.h"

@@ -29,11 +29,6 @@ void wn_pack_finish(wn_datapath *dp, wn_batch *batch);
 int wn_join_kind(const wn_vnet *vnet);
 /* Restore the headers of the first frame of a super-frame; those of the other frames were not changed. */
 void wn_split(wn_frame *first, const wn_vnet *vnet);
-/* Add an inject for one frame, unchanged. False: no room. */
-bool wn_inject_frame(wn_batch *batch, const wn_frame *frame);
-/* Add an inject for a frame in two parts; the caller has checked that there is room. */
-void wn_inject_parts(wn_batch *batch, uint8_t *head, uint32_t head_len, const uint8_t *rest,
-                     uint32_t rest_len);
 
 /* encap.c: return true while too-big answers are below their limit per second. */
 bool wn_may_answer(wn_datapath *dp, uint32_t now_s);

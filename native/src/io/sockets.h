@@ -18,7 +18,7 @@ static inline void wn_refusal_clear(wn_refusal *refusal)
     }
 }
 
-/* udp.c: open a socket on the sleeve port; -1 and errno if it fails. */
+/* socket.c: open a socket on the sleeve port; -1 and errno if it fails. */
 int wn_udp_socket(const struct sockaddr_in *at, int discover, int buffer_bytes);
 
 /* lanes.c. Return the socket for a neighbour's datagrams. */

@@ -28,28 +28,6 @@
 #define BULK_BYTES 8192u
 #define BULK_VLEN 16u
 
-int wn_udp_socket(const struct sockaddr_in *at, int discover, int buffer_bytes)
-{
-    int one = 1;
-    int fd = socket(AF_INET, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-    if (fd < 0)
-        return -1;
-    if (setsockopt(fd, SOL_SOCKET, SO_REUSEPORT, &one, sizeof one) ||
-        setsockopt(fd, IPPROTO_IP, IP_MTU_DISCOVER, &discover, sizeof discover) ||
-        bind(fd, (const struct sockaddr *)at, sizeof *at)) {
-        int err = errno;
-        close(fd);
-        errno = err;
-        return -1;
-    }
-    /* the FORCE options may exceed net.core.[rw]mem_max, but need a capability */
-    if (setsockopt(fd, SOL_SOCKET, SO_RCVBUFFORCE, &buffer_bytes, sizeof buffer_bytes))
-        setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &buffer_bytes, sizeof buffer_bytes);
-    if (setsockopt(fd, SOL_SOCKET, SO_SNDBUFFORCE, &buffer_bytes, sizeof buffer_bytes))
-        setsockopt(fd, SOL_SOCKET, SO_SNDBUF, &buffer_bytes, sizeof buffer_bytes);
-    return fd;
-}
-
 /* Check the port without SO_REUSEPORT, which would let a second router of the same user share it. */
 static bool port_is_free(const struct sockaddr_in *at)
 {

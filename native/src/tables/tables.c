@@ -208,19 +208,6 @@ void wn_datapath_count(wn_datapath *dp, int counter, uint64_t n)
         wn_count(dp, counter, n);
 }
 
-static void set_mtu(wn_forwarder *f, uint32_t mtu, uint32_t overhead)
-{
-    f->mtu = mtu;
-    f->overhead = overhead;
-    uint32_t payload = mtu + overhead - WN_IP_UDP_LEN;
-    f->max_payload = payload > WN_PAYLOAD_MAX ? WN_PAYLOAD_MAX : payload;
-}
-
-void wn_forwarder_overhead(wn_forwarder *forwarder, uint32_t overhead)
-{
-    set_mtu(forwarder, forwarder->mtu, overhead);
-}
-
 int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const uint8_t name[6],
                      uint32_t addr, uint16_t port)
 {
@@ -231,7 +218,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
     if (!f->in_use || f->peer != peer) {
         wn_session_free(f->session);
         memset(f, 0, sizeof *f);
-        set_mtu(f, WN_MTU_INITIAL, WN_OVERHEAD_PLAIN);
+        wn_forwarder_size(f, WN_MTU_INITIAL, WN_OVERHEAD_PLAIN);
     }
     if (f->addr.sin_addr.s_addr != addr) { /* another path may accept trains, and may be fast */
         wn_refusal_clear(&f->segments);
@@ -272,7 +259,7 @@ int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint
         return WN_ERR_RANGE;
     pthread_rwlock_wrlock(&dp->lock);
     wn_forwarder *f = &dp->forwarders[forwarder];
-    set_mtu(f, mtu, overhead);
+    wn_forwarder_size(f, mtu, overhead);
     f->stack_frag = stack_frag;
     pthread_rwlock_unlock(&dp->lock);
     return WN_OK;
