@@ -23,6 +23,7 @@ import anyio.to_thread
 from weftnet.base.errors import PlatformError
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
+from weftnet.base.trigger import Trigger
 from weftnet.capture.bridge import (
     BridgeLayout,
     ensure_bridge,
@@ -60,7 +61,7 @@ _FILTER: Final = (
     socket_filter.DROP,
 )
 #: Links change in bursts: wait this long after the first event, then check once.
-_SETTLE_S: Final = 0.02
+_DEBOUNCE_S: Final = 0.02
 _RETRY_S: Final = 1.0
 _CHECK_INTERVAL_S: Final = 30.0
 
@@ -113,7 +114,7 @@ class BridgeRepair:
         self._repair_more = repair_more
         self._index = index_of(layout.port)
         self._bridge_index = index_of(layout.bridge)
-        self._check = anyio.Event()
+        self._check = Trigger()
         #: Number of checks that had to repair something.
         self.repairs = 0
 
@@ -126,10 +127,7 @@ class BridgeRepair:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._listen)
             while True:
-                with anyio.move_on_after(_CHECK_INTERVAL_S):
-                    await self._check.wait()
-                    await anyio.sleep(_SETTLE_S)
-                self._check = anyio.Event()
+                await self._check.wait(_CHECK_INTERVAL_S, debounce_s=_DEBOUNCE_S)
                 await self._repair()
 
     async def _listen(self) -> None:

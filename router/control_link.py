@@ -14,6 +14,7 @@ from typing import Final
 import anyio
 from anyio.abc import SocketStream
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.ipc import (
     SCHEMA_VERSION,
@@ -25,12 +26,16 @@ from weftnet.base.ipc import (
     encode,
 )
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.router.outbox import Outbox
 
 log = logging.getLogger(__name__)
 
-#: Pauses between attempts to connect; the last one repeats.
-RETRY_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
+#: First and longest pause between attempts to connect.
+RETRY_FIRST_S: Final = 0.05
+RETRY_MAX_S: Final = 1.0
+#: Failed attempts before a warning is logged.
+_QUIET_ATTEMPTS: Final = 5
 #: Longest pause while nothing listens: neighbours change to new keys as soon as control is back.
 ABSENT_S: Final = 0.05
 
@@ -48,7 +53,7 @@ class ControlLink:
         self._handle = handle
         self.instance = random.getrandbits(63) if instance is None else instance
         self._outbox = Outbox()
-        self._filled = anyio.Event()
+        self._filled = Trigger()
         self._connected = False
         self._heard = False
 
@@ -67,19 +72,20 @@ class ControlLink:
 
     async def run(self) -> None:
         """Stay connected until cancelled, with longer pauses while control sends nothing valid."""
-        attempt = 0
+        attempt, backoff = 0, Backoff(RETRY_FIRST_S, RETRY_MAX_S)
         try:
             while True:
-                pause_s = RETRY_S[min(attempt, len(RETRY_S) - 1)]
                 try:
                     stream = await anyio.connect_unix(self._path)
                 except OSError as err:
-                    pause_s = min(pause_s, ABSENT_S)
-                    if attempt == len(RETRY_S):
+                    pause_s = min(backoff.next_delay(), ABSENT_S)
+                    if attempt == _QUIET_ATTEMPTS:
                         log.warning("control is not there", extra=kv(addr=self._path, err=str(err)))
                 else:
                     if await self._talk(stream):
-                        attempt, pause_s = 0, RETRY_S[0]
+                        attempt = 0
+                        backoff.reset()
+                    pause_s = backoff.next_delay()
                 await anyio.sleep(pause_s)
                 attempt += 1
         finally:
@@ -122,7 +128,6 @@ class ControlLink:
 
     async def _write(self, stream: SocketStream) -> None:
         while True:
-            self._filled = anyio.Event()
             while (message := self._outbox.take()) is not None:
                 await stream.send(encode(message))
             await self._filled.wait()

@@ -12,6 +12,7 @@ import anyio
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.ipc import Delta, Snapshot
 from weftnet.base.log import kv
+from weftnet.base.trigger import Notification
 from weftnet.native.datapath import Datapath
 from weftnet.router.control_link import ControlLink
 from weftnet.router.fast_path.fast_path import FastPath
@@ -45,7 +46,7 @@ class ControlState:
         self._connections = connections
         self._fast = fast
         self._packets = packets
-        self._changed = anyio.Event()
+        self._changed = Notification()
         self._first_snapshot = anyio.Event()
         #: True if the network has a password.
         self.sealed = False
@@ -97,12 +98,11 @@ class ControlState:
         self._fast.update()
         if self._packets is not None:
             self._packets.peers = self._table.peers_by_index()
-        self._changed.set()
+        self._changed.notify_all()
 
     async def expire(self) -> None:
         """Drop each kept connection whose neighbour's control did not come back in time."""
         while True:
-            self._changed = anyio.Event()
             deadline = self._table.deadline
             wait_s = math.inf if deadline is None else max(0.0, deadline - time.monotonic())
             with anyio.move_on_after(wait_s) as waiting:

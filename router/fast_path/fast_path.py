@@ -29,6 +29,7 @@ from weftnet.base.ipc import Connection, OverlayFailed, OverlayMessage, ToContro
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.overlays import FAST, FAST_OFFER, FAST_SILENCE, VXLAN_PORT_STEP
+from weftnet.base.trigger import Trigger
 from weftnet.linux import tc
 from weftnet.linux.event_socket import watch_route_events
 from weftnet.linux.routes import ADDRESS_GROUP
@@ -93,7 +94,7 @@ class FastPath:
         self._short_ids: dict[int, bytes] = {}
         #: The kernel's verdict on the path of each connection, renewed with the slow heartbeats.
         self._paths: dict[tuple[int, Direction], str] = {}
-        self._rearm = anyio.Event()
+        self._rearm = Trigger()
         self.kernel = KernelPath(datapath, table, port + VXLAN_PORT_STEP, host)
 
     def start(self) -> None:
@@ -324,10 +325,9 @@ class FastPath:
 
     async def _send_heartbeats(self) -> None:
         while True:
-            self._rearm = anyio.Event()
+            self._rearm.clear()
             earliest = min((each.link.deadline for each in self._links.values()), default=math.inf)
-            with anyio.move_on_after(max(0.0, earliest - time.monotonic())):
-                await self._rearm.wait()
+            await self._rearm.wait(max(0.0, earliest - time.monotonic()))
             now = time.monotonic()
             for name, carried in list(self._links.items()):
                 if carried.link.deadline <= now:

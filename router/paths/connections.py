@@ -32,6 +32,7 @@ from weftnet.base.ipc import (
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.overlays import HEARTBEAT_ACK
+from weftnet.base.trigger import Trigger
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import put_records
 from weftnet.linux.event_socket import watch_route_events
@@ -111,7 +112,7 @@ class SleeveConnections:
         self._unreached: dict[bytes, float] = {}
         self._batch = Batch()
         self._connections: dict[bytes, SleeveConnection] = {}
-        self._rearm = anyio.Event()
+        self._rearm = Trigger()
         #: Called with each neighbour whose forwarder has another state, address or MTU.
         self._on_change = on_change
 
@@ -309,11 +310,10 @@ class SleeveConnections:
 
     async def _run_timers(self) -> None:
         while True:
-            self._rearm = anyio.Event()
+            self._rearm.clear()
             deadlines = (sleeve.forwarder.deadline for sleeve in self._connections.values())
             earliest = min((at for at in deadlines if at is not None), default=math.inf)
-            with anyio.move_on_after(max(0.0, earliest - time.monotonic())):
-                await self._rearm.wait()
+            await self._rearm.wait(max(0.0, earliest - time.monotonic()))
             now = time.monotonic()
             for name, sleeve in list(self._connections.items()):
                 deadline = sleeve.forwarder.deadline

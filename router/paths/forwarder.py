@@ -28,6 +28,7 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.overlays import FRAGMENTS_ACK, HEARTBEAT_ACK, MTU_ACK
 from weftnet.base.timer_scale import scaled
 from weftnet.native import lib
@@ -142,7 +143,7 @@ class Forwarder:
         self._heartbeat_at: float | None = now if addr else None
         self._first_heartbeat_at: float | None = None
         self._frag_test_at: float | None = None
-        self._frag_wait_s = FRAG_AGAIN_S
+        self._frag_backoff = Backoff(FRAG_AGAIN_S, FRAG_TEST_S)
         self._frag_silent_since: float | None = None
         self._probed: tuple[int, float | None] | None = None
         self._rtts: deque[float] = deque(maxlen=_RTT_SAMPLES)
@@ -328,10 +329,9 @@ class Forwarder:
     def _test_fragments(self, now: float) -> None:
         # a test this long is easily lost: only repeated silence proves anything
         if self._frag_silent_since is None:
-            self._frag_silent_since, self._frag_wait_s = now, FRAG_AGAIN_S
-        else:
-            self._frag_wait_s = min(2 * self._frag_wait_s, FRAG_TEST_S)
-        self._frag_test_at = now + self._frag_wait_s
+            self._frag_silent_since = now
+            self._frag_backoff.reset()
+        self._frag_test_at = now + self._frag_backoff.next_delay()
         if self.stack_frag:
             self.stack_frag = False
             self._set_mtu()

@@ -29,6 +29,8 @@ import enum
 from collections.abc import Iterator
 from typing import Final
 
+from weftnet.base.backoff import Backoff
+
 #: IPv4's own minimum.
 MTU_MIN: Final = 68
 #: Longest outer IP packet, in bytes.
@@ -88,7 +90,8 @@ class PathMtu:
         self._small: set[int] = set()  # tests that may still be answered
         self._small_sent = 0
         self._wider_at = 0.0
-        self._wider_wait_s = WIDER_FIRST_S
+        self._backoff = Backoff(WIDER_FIRST_S, WIDER_MAX_S)
+        self._wider_wait_s = self._backoff.next_delay()
         self._tests: list[int] = []
 
     @property
@@ -120,7 +123,7 @@ class PathMtu:
         if self._most_tested > size:
             self._rest(now)
         if news and size > self.mtu and not self.searching:
-            self._wider_wait_s = WIDER_FIRST_S
+            self._reset_backoff()
             self._widen(now)
         return False
 
@@ -177,6 +180,10 @@ class PathMtu:
         else:
             self._rest(now)  # an MTU this small needs no proof
 
+    def _reset_backoff(self) -> None:
+        self._backoff.reset()
+        self._wider_wait_s = self._backoff.next_delay()
+
     def _widen(self, now: float) -> None:
         self._begin(_Aim.WIDENING, max(self.mtu, SMALL[-1]) + 1, now)
 
@@ -204,7 +211,7 @@ class PathMtu:
 
     def _failed(self, now: float) -> bool:
         if self._aim is _Aim.WIDENING:
-            self._wider_wait_s = min(2 * self._wider_wait_s, WIDER_MAX_S)
+            self._wider_wait_s = self._backoff.next_delay()
             self._rest(now)
             return False
         return self._next(self._good, self._candidate, (self._good + self._candidate) // 2, now)
@@ -217,7 +224,7 @@ class PathMtu:
         changed = self.mtu != good
         if changed:
             self.mtu = good
-            self._wider_wait_s = WIDER_FIRST_S
+            self._reset_backoff()
             self._wider_at = now + WIDER_FIRST_S
         self._rest(now)
         return changed

@@ -17,7 +17,6 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-import anyio
 import msgspec
 
 from weftnet.base.errors import UnderlayError
@@ -25,6 +24,7 @@ from weftnet.base.ipc import Connection
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.timer_scale import scaled
+from weftnet.base.trigger import Trigger
 from weftnet.linux.routes import is_local
 from weftnet.native.datapath import Datapath
 from weftnet.router.paths.path_mtu import fitting, too_narrow
@@ -80,7 +80,7 @@ class StaticLinks:
         self._on_change = on_change
         self._neighbours: dict[bytes, Neighbour] = {}
         self._states: dict[bytes, StaticMtu] = {}
-        self._narrowed = anyio.Event()
+        self._narrowed = Trigger()
 
     def update(self, neighbours: dict[bytes, Neighbour], changed: set[bytes]) -> None:
         """Follow a change of neighbours; those in ``changed`` are new or have another address."""
@@ -107,9 +107,7 @@ class StaticLinks:
     async def run(self) -> None:
         """Read a path MTU again from time to time while it is lower than it was."""
         while True:
-            await self._narrowed.wait()
-            await anyio.sleep(RECHECK_S)
-            self._narrowed = anyio.Event()
+            await self._narrowed.wait(debounce_s=RECHECK_S)
             for name in [name for name, state in self._states.items() if state.narrowed]:
                 self._read(name)
 

@@ -14,8 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-import anyio
-
+from weftnet.base.trigger import Trigger
 from weftnet.native.datapath import Batch
 
 
@@ -40,7 +39,7 @@ class Channel:
         self._waiting: deque[Batch] = deque()
         self._busy = False
         self._blocked = False
-        self._wakeup = anyio.Event()
+        self._wakeup = Trigger()
 
     @property
     def waiting(self) -> int:
@@ -70,7 +69,6 @@ class Channel:
         while True:
             await self._wakeup.wait()
             await self._stage.ready()
-            self._wakeup = anyio.Event()
             self._blocked = False
             self.send(self._waiting.popleft())
 

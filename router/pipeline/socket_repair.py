@@ -18,6 +18,7 @@ import anyio
 
 from weftnet.base.counters import COUNTER_NAMES, Counter
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.native.datapath import Datapath
 from weftnet.router.pipeline.udp import SleeveSocket
 
@@ -37,7 +38,7 @@ class SocketRepair:
         self._datapath = datapath
         self._udp = udp
         self._on_reopened = on_reopened
-        self._failed = anyio.Event()
+        self._failed = Trigger()
         self._reason = ""
 
     def failed(self, code: int) -> None:
@@ -56,7 +57,6 @@ class SocketRepair:
             tasks.start_soon(self._watch, guard)
             while True:
                 await self._failed.wait()
-                self._failed = anyio.Event()
                 self._datapath.count(_COUNTER, 1)
                 self._udp.reopen(self._datapath)
                 log.warning("sleeve sockets opened again", extra=kv(reason=self._reason))

@@ -13,6 +13,7 @@ import anyio.abc
 import pytest
 
 from tests.native.io.test_udp import free_port
+from weftnet.base.backoff import Backoff
 from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.ipc import (
@@ -41,6 +42,13 @@ from weftnet.router.settings import parse
 pytestmark = pytest.mark.anyio
 
 NAME = b"\xce\0\0\0\0\1"
+
+
+class QuickThenEndless(Backoff):
+    """A back-off whose first delay is short, and all others an hour."""
+
+    def next_delay(self) -> float:
+        return 0.01 if super().next_delay() == control_link.RETRY_FIRST_S else 3600.0
 
 
 class Control:
@@ -284,7 +292,7 @@ async def test_a_control_that_only_talks_nonsense_is_not_dialled_without_pause(
 async def test_after_a_good_message_the_next_dial_is_quick_again(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control_link, "RETRY_S", (0.01, 3600.0))
+    monkeypatch.setattr(control_link, "Backoff", QuickThenEndless)
     handled: list[ToRouter] = []
     async with control_at(path) as control, dialling(path, handled.append):
         for _ in range(4):
@@ -299,7 +307,7 @@ async def test_after_a_good_message_the_next_dial_is_quick_again(
 async def test_a_control_that_is_not_there_is_never_waited_for_long(
     path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(control_link, "RETRY_S", (0.01, 0.01, 3600.0))
+    monkeypatch.setattr(control_link, "Backoff", QuickThenEndless)
     async with dialling(path):
         await until(lambda: "control is not there" in caplog.text)  # the pause is the longest now
         async with control_at(path) as control:
