@@ -84,9 +84,7 @@ class Pool:
     def __init__(self, size: int) -> None:
         self._free = [Batch() for _ in range(size)]
         self.size = size
-        #: Called when a batch comes back to an empty pool.
-        self.on_refill = _nothing
-        self._on_idle: Callable[[], object] = _nothing
+        self._waiters: dict[int, Callable[[], object]] = {}
 
     def take(self) -> Batch | None:
         """Return a free batch, which the caller then owns; None if capture must wait."""
@@ -95,21 +93,14 @@ class Pool:
     def give(self, batch: Batch) -> None:
         """Put a batch back into the pool."""
         self._free.append(batch)
-        if len(self._free) == 1:
-            self.on_refill()
-        if len(self._free) == self.size:
-            on_idle, self._on_idle = self._on_idle, _nothing
-            on_idle()
+        if self._waiters and (call := self._waiters.pop(len(self._free), None)):
+            call()
 
-    def when_idle(self, call: Callable[[], object]) -> None:
-        """Call ``call`` once, when the last batch in use comes back."""
-        self._on_idle = call
+    def when_free(self, count: int, call: Callable[[], object]) -> None:
+        """Call ``call`` once, when ``count`` batches are free again; one waiter for each count."""
+        self._waiters[count] = call
 
     @property
     def free(self) -> int:
         """Number of free batches."""
         return len(self._free)
-
-
-def _nothing() -> None:
-    """Do nothing, as the default of a pool's callbacks."""

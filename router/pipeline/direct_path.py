@@ -19,7 +19,7 @@ from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake, Turn
 from weftnet.router.pipeline.pipeline import Pipeline
-from weftnet.router.pipeline.reader import REST_S, Reader
+from weftnet.router.pipeline.reader import REST_S, Owner, Reader
 from weftnet.router.pipeline.stages import PortHolder
 from weftnet.router.pipeline.udp import SleeveSocket
 
@@ -95,7 +95,7 @@ class DirectPath:
         lib.wn_direct_free(self._c)
         self._c = None
         for direction, result in zip(self._directions, results, strict=True):
-            batch, direction.batch = direction.batch, None
+            batch = self._take_back(direction)
             if direction.rest is not None:
                 direction.rest.cancel()
             if batch is not None and result > 0:
@@ -120,14 +120,21 @@ class DirectPath:
             return
         pool = direction.intake.pool
         if pool.free < pool.size:
-            self._reader.resume(direction.intake)
+            self._reader.assign(direction.intake, Owner.EVENT_LOOP)
             # not at once: the reader may be in the middle of its turns
-            pool.when_idle(partial(self._loop.call_soon, self._resume, direction))
+            pool.when_free(pool.size, partial(self._loop.call_soon, self._resume, direction))
             return
-        self._reader.pause(direction.intake)
+        self._reader.assign(direction.intake, Owner.DIRECT_PATH)
         direction.batch = pool.take()
         assert direction.batch is not None
         lib.wn_direct_give(self._c, direction.number, direction.batch.c)
+
+    def _take_back(self, direction: _Direction) -> Batch | None:
+        """Take a source from the threads, which have stopped reading it; return their batch."""
+        batch, direction.batch = direction.batch, None
+        if batch is not None:
+            self._reader.assign(direction.intake, Owner.NOBODY)
+        return batch
 
     def _on_results(self) -> None:
         os.eventfd_read(lib.wn_direct_fd(self._c))
@@ -135,7 +142,7 @@ class DirectPath:
             batch, result = direction.batch, lib.wn_direct_result(self._c, direction.number)
             if batch is None or result == 0:
                 continue
-            direction.batch = None
+            self._take_back(direction)
             if result > 0:
                 _pass_on(direction.intake.pipeline, batch, result)
             elif direction.intake.failed(batch) is Turn.FAILED:

@@ -1,18 +1,20 @@
-"""The reader of all intakes of an event loop.
+"""Reads sources on the event loop, and records who owns each source.
 
-A :class:`Reader` keeps a reader per descriptor registered: that costs 0.7 µs per event on uvloop,
-while a new wait for each batch costs 14-20 µs. An intake gets further turns while there is more to
-read. Without traffic nothing runs.
+A source has one :class:`Owner` at a time, so its frames stay in order without a lock. The loop's
+sources stay registered with it, which is much cheaper than a new wait for each batch. Without
+traffic nothing runs.
 
-An intake reads a descriptor's error like a frame, and then pauses. The code that repairs the
-descriptor calls :meth:`Reader.rewatch`.
+After an error on its descriptor a source pauses. The code that repairs the descriptor calls
+:meth:`Reader.rewatch`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import enum
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from weftnet.base.readiness import Readiness
@@ -26,67 +28,62 @@ BUSY_S: Final = 100e-6
 REST_S: Final = 1.0
 
 
+class Owner(enum.Enum):
+    """Who reads a source."""
+
+    #: Frames queue in the kernel: before the start, after the stop, and after a thread's error.
+    NOBODY = enum.auto()
+    EVENT_LOOP = enum.auto()
+    DIRECT_PATH = enum.auto()
+
+
 class Reader:
-    """The reader of intakes on the event loop that calls :meth:`start`."""
+    """Reads the sources that the event loop owns, as long as their pools have a free batch."""
 
     def __init__(self, intakes: Sequence[Intake]) -> None:
-        self._intakes = tuple(intakes)
-        self._paused: set[Intake] = set()
+        self._loop = asyncio.get_running_loop()
+        self._owners = dict.fromkeys(intakes, Owner.NOBODY)
         self._watched: dict[Intake, Readiness] = {}
-        self._loop: asyncio.AbstractEventLoop | None = None
         self._last_s = 0.0
 
     def start(self) -> None:
-        """Begin to watch all descriptors that are not paused."""
-        self._loop = asyncio.get_running_loop()
-        for intake in self._intakes:
-            intake.pool.on_refill = self._watch
-        self._watch()
+        """Give all sources without an owner to the event loop."""
+        for intake, owner in self._owners.items():
+            if owner is Owner.NOBODY:
+                self.assign(intake, Owner.EVENT_LOOP)
 
     def stop(self) -> None:
-        """Stop watching all descriptors."""
-        self._paused.update(self._intakes)
-        self.rewatch()
+        """Leave all sources without an owner."""
+        for intake in self._owners:
+            self.assign(intake, Owner.NOBODY)
+
+    def assign(self, intake: Intake, owner: Owner) -> None:
+        """Give a source to ``owner``. The previous owner must not be reading it."""
+        self._owners[intake] = owner
+        if owner is Owner.EVENT_LOOP:
+            self._watch(intake)
+        else:
+            self._unwatch(intake)
 
     def rewatch(self) -> None:
-        """Watch the intakes' present descriptors, after some were replaced or repaired."""
-        for intake in list(self._watched):
+        """Watch the sources' current descriptors, after some were replaced or repaired."""
+        for intake in self._owners:
             self._unwatch(intake)
-        self._watch()
+            self._watch(intake)
 
-    def pause(self, intake: Intake) -> None:
-        """Stop reading an intake until :meth:`resume`."""
-        self._paused.add(intake)
-        if intake in self._watched:
-            self._unwatch(intake)
-
-    def resume(self, intake: Intake) -> None:
-        """Read a paused intake again."""
-        self._paused.discard(intake)
-        self._watch()
-
-    def _watch(self) -> None:
-        if self._loop is None:
+    def _watch(self, intake: Intake) -> None:
+        if self._owners[intake] is not Owner.EVENT_LOOP or intake in self._watched:
             return
-        for intake in self._intakes:
-            fd = intake.fileno()
-            if fd >= 0 and intake not in self._watched and self._open(intake):
-                readiness = self._watched[intake] = Readiness(fd)
-                self._loop.add_reader(readiness.fileno(), self._on_readable, intake)
+        if not intake.pool.free:  # back-pressure: frames queue in the kernel meanwhile
+            intake.pool.when_free(1, partial(self._watch, intake))
+        elif (fd := intake.fileno()) >= 0:
+            readiness = self._watched[intake] = Readiness(fd)
+            self._loop.add_reader(readiness.fileno(), self._on_readable, intake)
 
     def _unwatch(self, intake: Intake) -> None:
-        readiness = self._watched.pop(intake)
-        if self._loop is not None:
+        if (readiness := self._watched.pop(intake, None)) is not None:
             self._loop.remove_reader(readiness.fileno())
-        readiness.close()
-
-    def _rest(self, intake: Intake) -> None:
-        if self._loop is not None and intake in self._watched:
-            self._unwatch(intake)
-            self._loop.call_later(REST_S, self._watch)
-
-    def _open(self, intake: Intake) -> bool:
-        return intake not in self._paused and intake.pool.free > 0
+            readiness.close()
 
     def _on_readable(self, intake: Intake) -> None:
         """Give a readable intake its turns.
@@ -101,8 +98,10 @@ class Reader:
             turn = intake.turn(burst=burst)
             if turn is not Turn.MORE or not burst:
                 break
-        if turn is Turn.FAILED:
-            self._rest(intake)
         self._last_s = time.monotonic()
-        if not intake.pool.free and intake in self._watched:
-            self._unwatch(intake)  # back-pressure: the kernel's queue holds the rest
+        if turn is Turn.FAILED:
+            self._unwatch(intake)
+            self._loop.call_later(REST_S, self._watch, intake)
+        elif not intake.pool.free:
+            self._unwatch(intake)
+            self._watch(intake)  # waits for a free batch

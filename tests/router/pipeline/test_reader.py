@@ -13,7 +13,7 @@ import pytest
 from weftnet.native.datapath import Batch
 from weftnet.router.pipeline.channel import Pool
 from weftnet.router.pipeline.intake import Turn
-from weftnet.router.pipeline.reader import TURNS_MAX, Reader
+from weftnet.router.pipeline.reader import TURNS_MAX, Owner, Reader
 
 Ends = tuple[socket.socket, socket.socket]
 
@@ -182,34 +182,36 @@ async def test_one_starving_intake_leaves_the_other_alone(ends: Ends) -> None:
 
 
 @pytest.mark.anyio
-async def test_pause_and_resume(ends: Ends) -> None:
+async def test_a_source_is_read_only_while_the_event_loop_owns_it(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near)
+    intake = FakeIntake(near, size=1)
+    batch = intake.pool.take()
+    assert batch is not None
     reader = Reader([intake])
     reader.start()
-    reader.pause(intake)
+    reader.assign(intake, Owner.DIRECT_PATH)
     far.send(b"x")
     await quiet()
     assert intake.got == []
-    intake.pool.on_refill()  # a batch came back meanwhile: still paused
+    intake.pool.give(batch)  # the reader waited for it, but does not own the source
     await quiet()
     assert intake.got == []
-    reader.resume(intake)
+    reader.assign(intake, Owner.EVENT_LOOP)
     await until(intake, 1)
     reader.stop()
 
 
 @pytest.mark.anyio
-async def test_paused_before_the_start(ends: Ends) -> None:
+async def test_the_start_leaves_a_source_with_its_owner(ends: Ends) -> None:
     near, far = ends
     intake = FakeIntake(near)
     reader = Reader([intake])
-    reader.pause(intake)
+    reader.assign(intake, Owner.DIRECT_PATH)
     reader.start()
     far.send(b"x")
     await quiet()
     assert intake.got == []
-    reader.resume(intake)
+    reader.assign(intake, Owner.EVENT_LOOP)
     await until(intake, 1)
     reader.stop()
 
