@@ -1,122 +1,109 @@
-"""The state that control sends, applied to all parts of this router that depend on it."""
+"""Applies the state that control sends to every part of the router that depends on it."""
 
 from __future__ import annotations
 
 import logging
 import math
 import time
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import anyio
 
-from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.ipc import Delta, Snapshot
 from weftnet.base.log import kv
 from weftnet.base.trigger import Notification
-from weftnet.native.datapath import Datapath
+from weftnet.crypto.sealed import Progress
 from weftnet.router.control_link import ControlLink
-from weftnet.router.fast_path.fast_path import FastPath
-from weftnet.router.handover import HandoverData
+from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.paths.connections import SleeveConnections
 from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
+from weftnet.router.retention import State
 
-#: A little longer than the state of a lost control stays in force (router/retention.py).
-_SETTLE_S: Final = 15.0
+#: A little longer than connections are retained (:mod:`weftnet.router.retention`).
+_CONVERGE_S: Final = 15.0
 
 log = logging.getLogger(__name__)
 
 
 class ControlState:
-    """The peer table with its users: links, connections, fast path and packet log."""
+    """The peer table with its users: static links, connections, fast path and packet log.
+
+    ``fast`` is replaced once, when the router has opened its port.
+    """
 
     def __init__(
         self,
-        datapath: Datapath,
         table: PeerTable,
         static_links: StaticLinks,
         connections: SleeveConnections,
-        fast: FastPath,
+        fast: FastPath | NoFastPath,
         packets: PacketLog | None,
     ) -> None:
-        self._datapath = datapath
         self._table = table
         self._static_links = static_links
         self._connections = connections
-        self._fast = fast
+        self.fast = fast
         self._packets = packets
         self._changed = Notification()
-        self._first_snapshot = anyio.Event()
-        #: True if the network has a password.
-        self.sealed = False
 
-    async def wait(self) -> None:
-        """Wait until there is a state to forward by."""
-        await self._first_snapshot.wait()
-
-    def apply_snapshot(self, snapshot: Snapshot) -> None:
-        """Replace the whole state.
+    def apply(self, update: Snapshot | Delta, used: Mapping[int, Progress] | None = None) -> None:
+        """Apply a snapshot or a delta. ``used`` is for a handover; see :meth:`PeerTable.swap`.
 
         Raises:
-            RemoteProtocolError: the snapshot contradicts itself; the old state stays in force.
+            RemoteProtocolError: the update is inconsistent; the old state stays applied.
         """
-        self._follow_snapshot(snapshot, self._table.apply_snapshot(snapshot, time.monotonic()))
+        states = self._table.plan(update, time.monotonic())
+        self._apply(states, used, snapshot=isinstance(update, Snapshot))
+        log.debug("state applied", extra=kv(seq=update.seq, peers=len(self._table.peers)))
 
-    def apply_delta(self, delta: Delta) -> None:
-        """Apply a change to the state before it.
+    def _apply(
+        self,
+        states: Iterable[State],
+        used: Mapping[int, Progress] | None = None,
+        *,
+        snapshot: bool = False,
+    ) -> None:
+        """Withdraw, swap, offer. Only in this order does no frame leave in clear.
 
-        Raises:
-            RemoteProtocolError: there is no state yet, or the result contradicts itself.
+        1. Withdraw from the kernel each neighbour whose connection ends or gets a key.
+        2. Swap in the keys and tables.
+        3. Offer neighbours to the kernel, once their sleeve side matches the new state.
         """
-        if self._table.seq < 0:
-            raise RemoteProtocolError("control link: a delta before the first snapshot")
-        self._follow_table(self._table.apply_delta(delta, time.monotonic()), whole=False)
-        log.debug("delta in force", extra=kv(seq=delta.seq))
-
-    def take_over(self, data: HandoverData) -> None:
-        """Continue from the state of the router that hands over to this one."""
-        now = time.monotonic()
-        changed = self._table.take_over(data.state, data.used, now)
-        self._fast.kernel.protection.take_over(data.state.connections)
-        self._follow_snapshot(data.state, changed)
-        known = self._table.peers
-        self._datapath.fill_fdb(
-            ((mac, self._table.index_of(peer)) for mac, peer in data.macs if peer in known),
-            int(now),
-        )
-
-    def _follow_snapshot(self, snapshot: Snapshot, changed: set[bytes]) -> None:
-        self.sealed = snapshot.sealed
-        self._follow_table(changed, whole=True)
-        log.debug("snapshot in force", extra=kv(seq=snapshot.seq, peers=len(snapshot.peers)))
-        self._first_snapshot.set()
-
-    def _follow_table(self, changed: set[bytes], *, whole: bool) -> None:
+        changed: set[bytes] = set()
+        for state in states:
+            self.fast.withdraw(state.connections)
+            changed |= self._table.swap(state, used)
         self._static_links.update(self._table.neighbours, changed)
-        self._connections.update(whole=whole)
-        self._fast.update()
+        self._connections.update(whole=snapshot)
+        self.fast.offer()
         if self._packets is not None:
             self._packets.peers = self._table.peers_by_index()
         self._changed.notify_all()
 
+    async def wait_for_snapshot(self) -> None:
+        """Wait until there is a state to forward by."""
+        while self._table.seq < 0:
+            await self._changed.wait()
+
     async def expire(self) -> None:
-        """Drop each kept connection whose neighbour's control did not come back in time."""
+        """Drop each retained connection whose neighbour's control did not come back in time."""
         while True:
             deadline = self._table.deadline
             wait_s = math.inf if deadline is None else max(0.0, deadline - time.monotonic())
             with anyio.move_on_after(wait_s) as waiting:
                 await self._changed.wait()
             if waiting.cancelled_caught:
-                self._table.expire(time.monotonic())
-                self._follow_table(set(), whole=False)
+                self._apply([self._table.plan_expiry(time.monotonic())])
 
-    async def settled(self, link: ControlLink) -> None:
-        """Wait until control is connected and has connections to all neighbours again."""
-
-        def settled() -> bool:
-            return link.connected and self._table.deadline is None
-
-        with anyio.move_on_after(_SETTLE_S):
-            while not settled() or self._connections.beginning:
+    async def wait_until_converged(self, link: ControlLink) -> None:
+        """Wait, with a timeout, until control is connected and has all its connections again."""
+        with anyio.move_on_after(_CONVERGE_S):
+            while (
+                not link.connected
+                or self._table.deadline is not None
+                or self._connections.beginning
+            ):
                 await self._changed.wait()

@@ -22,6 +22,7 @@ import logging
 import os
 import socket
 import struct
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -92,7 +93,6 @@ def handover_data(
     table: PeerTable,
     connections: SleeveConnections,
     joins: int,
-    sealed: bool,
 ) -> HandoverData:
     """Return the state to hand over. This router must not send any more, since its keys go on.
 
@@ -117,7 +117,7 @@ def handover_data(
         ),
         known.unicast,
         known.broadcast,
-        sealed,
+        table.sealed,
         clear=table.may_be_clear,
         not_fast=table.not_fast,
     )
@@ -149,6 +149,11 @@ class Handover(msgspec.Struct, frozen=True):
     #: The TAP for frames that the kernel hands up; None if there was no fast path.
     upcalls: int | None
     stream: UNIXSocketStream
+
+    def fill_fdb(self, datapath: Datapath, table: PeerTable) -> None:
+        """Learn the old router's MAC addresses, after its state was applied."""
+        macs = ((mac, table.index_of(peer)) for mac, peer in self.data.macs if peer in table.peers)
+        datapath.fill_fdb(macs, int(time.monotonic()))
 
     async def done(self) -> None:
         """Let the old router end, since the new one forwards."""

@@ -9,7 +9,7 @@ neighbour's, are added to it for a while (:mod:`router.retention`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from ipaddress import ip_network
 from typing import Final
 
@@ -31,9 +31,7 @@ _MTU_MIN: Final = 68
 class _Indices:
     """Small numbers for names, the lowest free one first."""
 
-    def __init__(self, most: int, what: str) -> None:
-        self._most = most
-        self._what = what
+    def __init__(self) -> None:
         self.of: dict[bytes, int] = {}
         self._taken: set[int] = set()
         self._next = 0
@@ -48,18 +46,6 @@ class _Indices:
         self.of[name] = self._next
         self._taken.add(self._next)
         return self._next
-
-    def check_room(self, names: Iterable[bytes]) -> None:
-        """Check that there are enough numbers for these names.
-
-        Names that are about to be released count as well, since they keep their numbers until the
-        new tables are in force.
-
-        Raises:
-            RemoteProtocolError: there are more names than numbers.
-        """
-        if len(self.of.keys() | set(names)) > self._most:
-            raise RemoteProtocolError(f"control link: more than {self._most} {self._what}")
 
     def release(self, name: bytes) -> int:
         """Free the name's number and return it."""
@@ -84,30 +70,23 @@ class Neighbour(msgspec.Struct, frozen=True):
 class PeerTable:
     """The peers, connections and routes behind the data path's tables."""
 
-    def __init__(
-        self,
-        datapath: Datapath,
-        before_change: Callable[[Mapping[bytes, Connection]], None] = lambda _: None,
-        retention: Retention | None = None,
-    ) -> None:
+    def __init__(self, datapath: Datapath, retention: Retention | None = None) -> None:
         self._datapath = datapath
-        self._peers = _Indices(lib.WN_PEERS_MAX, "peers")
-        self._forwarders = _Indices(lib.WN_FORWARDERS_MAX, "neighbours")
+        self._peers = _Indices()
+        self._forwarders = _Indices()
         self._retention = retention or Retention()
         self._wanted = self._in_force = State(b"", {}, {})
         self.nick = ""
         #: Reason why the kernel may not carry frames; "" if it may.
         self.not_fast = ""
+        #: True if the network has a password.
+        self.sealed = False
         #: True if future neighbours may be unencrypted.
         self.may_be_clear = True
         #: Number of the state in force; -1 before the first.
         self.seq = -1
         #: Neighbours whose session key was already used: nothing may be sent to them.
         self.keys_refused: set[bytes] = set()
-        #: During a handover: how far the old router has used each key, by connection number.
-        self._used: Mapping[int, Progress] | None = None
-        #: Called with all connections, by peer name, before they come into force.
-        self._before_change = before_change
 
     @property
     def name(self) -> bytes:
@@ -116,7 +95,7 @@ class PeerTable:
 
     @property
     def deadline(self) -> float | None:
-        """Time at which :meth:`expire` is due; None if nothing is kept."""
+        """Time at which :meth:`plan_expiry` is due; None if nothing is kept."""
         return self._retention.deadline
 
     @property
@@ -157,102 +136,68 @@ class PeerTable:
                 return name
         return None
 
-    def apply_snapshot(self, snapshot: Snapshot, now: float) -> set[bytes]:
-        """Replace the whole state; return the neighbours that are new or have another address.
+    def plan(self, update: Snapshot | Delta, now: float) -> list[State]:
+        """Accept an update from control; return the states that the caller must :meth:`swap` in.
+
+        There is one, or two if retained peers must first give up their indices.
 
         Raises:
-            RemoteProtocolError: the snapshot contradicts itself; the old state stays in force.
+            RemoteProtocolError: the update is inconsistent; the old state stays applied.
         """
-        known = {peer.name: peer for peer in snapshot.peers}
-        known.setdefault(snapshot.name, Peer(snapshot.name, snapshot.nick))
-        connections = {connection.peer: connection for connection in snapshot.connections}
-        wanted = State(snapshot.name, known, connections, snapshot.unicast, snapshot.broadcast)
-        if snapshot.name != self.name:
-            self._retention.clear()
-            kept: Iterable[bytes] = ()
+        if isinstance(update, Delta):
+            if self.seq < 0:
+                raise RemoteProtocolError("control link: a delta before the first snapshot")
+            states = self._plan(_with_delta(self._wanted, update), update.cut, now)
         else:
-            kept = self._in_force.connections if snapshot.young else snapshot.cut
-        changed = self._want(wanted, kept, snapshot.seq, now)
-        self.nick = snapshot.nick
-        self.not_fast = snapshot.not_fast
-        self.may_be_clear = snapshot.clear
-        return changed
+            lost: Iterable[bytes] = self._in_force.connections if update.young else update.cut
+            if update.name != self.name:
+                self._retention.clear()
+                lost = ()
+            states = self._plan(_of_snapshot(update), lost, now)
+            self.nick, self.not_fast = update.nick, update.not_fast
+            self.sealed, self.may_be_clear = update.sealed, update.clear
+        self.seq = update.seq
+        return states
 
-    def take_over(self, snapshot: Snapshot, used: Mapping[int, Progress], now: float) -> set[bytes]:
-        """Apply the state of a router that hands over to this one; see :meth:`apply_snapshot`.
+    def plan_expiry(self, now: float) -> State:
+        """Return the state without the connections and routes that were retained long enough."""
+        return self._retention.apply(self._wanted, now)
 
-        ``used`` says how far the old router has used the key of each connection, by connection
-        number. A key without an entry is refused.
-        """
-        self._used = used
-        try:
-            return self.apply_snapshot(snapshot, now)
-        finally:
-            self._used = None
-
-    def apply_delta(self, delta: Delta, now: float) -> set[bytes]:
-        """Apply a change to the state before it; return the same as :meth:`apply_snapshot`.
-
-        Raises:
-            RemoteProtocolError: the result contradicts itself; the old state stays in force.
-        """
-        before = self._wanted
-        known = {k: v for k, v in before.known.items() if k not in set(delta.peers_gone)}
-        known.update({peer.name: peer for peer in delta.peers})
-        connections = {
-            k: v for k, v in before.connections.items() if k not in set(delta.connections_gone)
-        }
-        connections.update({connection.peer: connection for connection in delta.connections})
-        unicast = before.unicast if delta.unicast is None else delta.unicast
-        broadcast = before.broadcast if delta.broadcast is None else delta.broadcast
-        wanted = State(before.name, known, connections, unicast, broadcast)
-        return self._want(wanted, delta.cut, delta.seq, now)
-
-    def expire(self, now: float) -> None:
-        """Drop the connections and routes that were kept long enough."""
-        self._install(self._retention.apply(self._wanted, now))
-
-    def _want(self, wanted: State, cut: Iterable[bytes], seq: int, now: float) -> set[bytes]:
-        """Bring a state into force; keep lost connections to neighbours in ``cut``."""
+    def _plan(self, wanted: State, retain: Iterable[bytes], now: float) -> list[State]:
+        """Return the states that lead to ``wanted``, with lost connections to ``retain`` added."""
         _check(wanted)
-        try:
-            self._check_room(wanted)
-        except RemoteProtocolError:
-            if self._retention.deadline is None:
-                raise
-            self._retention.clear()  # wanted peers need the numbers of kept ones
-            self._install(self._wanted)
-            self._check_room(wanted)
-        lost = self._lost(wanted)
-        for name in lost - set(cut):
+        purge = bool(_overflow(self._in_force, wanted)) and self.deadline is not None
+        before = self._wanted if purge else self._in_force
+        if error := _overflow(before, wanted):
+            raise RemoteProtocolError(f"control link: {error}")
+        if purge:
+            self._retention.clear()
+        lost = self._lost(before, wanted)
+        for name in lost - set(retain):
             self._retention.drop(name)
-        self._retention.keep(lost & set(cut), self._in_force, now)
+        self._retention.keep(lost & set(retain), before, now)
         state = self._retention.apply(wanted, now)
-        try:
-            self._check_room(state)
-        except RemoteProtocolError:
+        if _overflow(before, state):
             self._retention.clear()
             state = wanted
-        changed = self._install(state)
         self._wanted = wanted
-        self.seq = seq
-        return changed
+        return [before, state] if purge else [state]
 
-    def _lost(self, wanted: State) -> set[bytes]:
-        """Return the neighbours whose connection ends with this state, except kept ones."""
+    def _lost(self, before: State, wanted: State) -> set[bytes]:
+        """Return the neighbours whose connection ends with ``wanted``, except retained ones."""
         return {
             name
-            for name, before in self._in_force.connections.items()
-            if ((after := wanted.connections.get(name)) is None or after.conn != before.conn)
-            and not self._retention.is_kept(name, before)
+            for name, connection in before.connections.items()
+            if ((after := wanted.connections.get(name)) is None or after.conn != connection.conn)
+            and not self._retention.is_kept(name, connection)
         }
 
-    def _check_room(self, state: State) -> None:
-        self._peers.check_room(state.known)
-        self._forwarders.check_room(state.connections)
+    def swap(self, state: State, used: Mapping[int, Progress] | None = None) -> set[bytes]:
+        """Install a planned state's keys and tables; return the neighbours that are new or changed.
 
-    def _install(self, state: State) -> set[bytes]:
-        self._before_change(state.connections)
+        In a handover, ``used`` has the old router's sequence numbers for each key, by connection
+        number. A key without an entry is then refused.
+        """
         before = self._in_force
         gone_peers = [name for name in before.known if name not in state.known]
         gone_forwarders = [name for name in before.connections if name not in state.connections]
@@ -265,7 +210,7 @@ class PeerTable:
             self._peers.assign(name)
         for name in changed:
             with self._datapath.held():
-                self._set_forwarder(name, state.connections[name])
+                self._set_forwarder(name, state.connections[name], used)
         self._datapath.swap(self._build(state))
         # release numbers only now that no table in force uses them
         for name in gone_peers:
@@ -276,7 +221,9 @@ class PeerTable:
         self._in_force = state
         return changed
 
-    def _set_forwarder(self, name: bytes, connection: Connection) -> None:
+    def _set_forwarder(
+        self, name: bytes, connection: Connection, used: Mapping[int, Progress] | None
+    ) -> None:
         before = self._in_force.connections.get(name)
         if before is not None and before.conn == connection.conn != 0:
             return  # the same connection, whose address heartbeats keep up to date
@@ -295,19 +242,14 @@ class PeerTable:
         cipher = Cipher.of_label(connection.cipher)
         try:
             set_key(self._datapath, index, cipher, connection.key, outbound=connection.outbound)
-            self._resume(index, connection)
+            if used is not None and connection.key:
+                if connection.conn not in used:
+                    raise CryptoError("the sequence numbers of this session key are unknown")
+                resume(self._datapath, index, used[connection.conn])
         except CryptoError:
             self.keys_refused.add(name)
             return
         self._datapath.set_forwarder(index, peer, name, addr, port)
-
-    def _resume(self, index: int, connection: Connection) -> None:
-        """Continue a key's use after a handover; raise CryptoError if its progress is unknown."""
-        if self._used is None or not connection.key:
-            return
-        if (used := self._used.get(connection.conn)) is None:
-            raise CryptoError("it is unknown how far this session key was used")
-        resume(self._datapath, index, used)
 
     def set_address(self, name: bytes, addr: str, port: int) -> None:
         """Send a neighbour's datagrams to this address, unless its key was refused."""
@@ -329,6 +271,33 @@ class PeerTable:
         for route in state.broadcast:
             tables.set_broadcast(peers[route.src], [forwarders[via] for via in route.via])
         return tables
+
+
+def _of_snapshot(snapshot: Snapshot) -> State:
+    known = {peer.name: peer for peer in snapshot.peers}
+    known.setdefault(snapshot.name, Peer(snapshot.name, snapshot.nick))
+    connections = {connection.peer: connection for connection in snapshot.connections}
+    return State(snapshot.name, known, connections, snapshot.unicast, snapshot.broadcast)
+
+
+def _with_delta(before: State, delta: Delta) -> State:
+    known = {k: v for k, v in before.known.items() if k not in set(delta.peers_gone)}
+    known.update({peer.name: peer for peer in delta.peers})
+    gone = set(delta.connections_gone)
+    connections = {k: v for k, v in before.connections.items() if k not in gone}
+    connections.update({connection.peer: connection for connection in delta.connections})
+    unicast = before.unicast if delta.unicast is None else delta.unicast
+    broadcast = before.broadcast if delta.broadcast is None else delta.broadcast
+    return State(before.name, known, connections, unicast, broadcast)
+
+
+def _overflow(before: State, after: State) -> str:
+    """Return which indices run out during a swap, when both states hold theirs; "" if none."""
+    if len(before.known.keys() | after.known.keys()) > lib.WN_PEERS_MAX:
+        return f"more than {lib.WN_PEERS_MAX} peers"
+    if len(before.connections.keys() | after.connections.keys()) > lib.WN_FORWARDERS_MAX:
+        return f"more than {lib.WN_FORWARDERS_MAX} neighbours"
+    return ""
 
 
 def _check(state: State) -> None:

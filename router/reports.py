@@ -13,7 +13,7 @@ from weftnet.base.ipc import ForwarderReport, MacReport, Peer
 from weftnet.base.overlays import FAST
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath
-from weftnet.router.fast_path.fast_path import FastPath
+from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.udp import SleeveSocket
@@ -63,7 +63,10 @@ def join_names(kinds: int) -> tuple[str, ...]:
 
 
 def forwarder_reports(
-    datapath: Datapath, table: PeerTable, connections: SleeveConnections, fast: FastPath
+    datapath: Datapath,
+    table: PeerTable,
+    connections: SleeveConnections,
+    fast: FastPath | NoFastPath,
 ) -> tuple[ForwarderReport, ...]:
     """Return the report on each neighbour's datagrams, by router and kernel together."""
     peers = {peer.name: peer for peer in table.peers_by_index().values()}

@@ -43,6 +43,11 @@ class RouterSettings(msgspec.Struct, frozen=True):
     adopt: bool = False
     packet_debug: bool = False
 
+    @property
+    def buffer_bytes(self) -> int:
+        """The size of each socket buffer."""
+        return self.buffer_mb * 1024 * 1024
+
 
 class _Parser(argparse.ArgumentParser):
     """A parser that raises ConfigError instead of printing the usage and exiting."""

@@ -100,7 +100,7 @@ class Protection:
     """The router's use of IPsec, with the neighbours for which the kernel does not encrypt."""
 
     def __init__(self, vxlan_port: int) -> None:
-        self._port = vxlan_port
+        self.vxlan_port = vxlan_port
         self.ipsec: Ipsec | None = None
         #: Why this kernel has no IPsec; "" before :meth:`open`.
         self.refused = ""
@@ -115,7 +115,7 @@ class Protection:
         """
         ipsec: Ipsec | None = None
         try:
-            ipsec = Ipsec(self._port)
+            ipsec = Ipsec(self.vxlan_port)
             if remove_old:
                 ipsec.remove_all()
             ipsec.test_support()

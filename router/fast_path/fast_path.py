@@ -37,8 +37,8 @@ from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts
 from weftnet.router.fast_path import narrowing
-from weftnet.router.fast_path.esp import EspLink, esp_mtu
-from weftnet.router.fast_path.kernel import NO_IPSEC, KernelPath
+from weftnet.router.fast_path.esp import EspLink, Protection, esp_mtu
+from weftnet.router.fast_path.kernel import KernelPath
 from weftnet.router.fast_path.link import (
     SLOW_HEARTBEAT_S,
     FastLink,
@@ -73,53 +73,86 @@ class _Carried(msgspec.Struct):
     untrusted: str = ""
 
 
+class NoFastPath:
+    """Stands in for :class:`FastPath` where the router forwards all frames itself.
+
+    With ``lacks_ipsec`` the reason for each neighbour comes from ``protection``.
+    """
+
+    def __init__(
+        self, reason: str, table: PeerTable, protection: Protection, *, lacks_ipsec: bool = False
+    ) -> None:
+        self.reason = reason
+        self._table = table
+        self._protection = protection
+        self._lacks_ipsec = lacks_ipsec
+
+    def withdraw(self, connections: Mapping[bytes, Connection]) -> None:
+        """Do nothing: the kernel has no neighbours."""
+
+    def offer(self) -> None:
+        """Do nothing: the kernel takes no neighbours."""
+
+    def counts(self, name: bytes) -> FastCounts:  # noqa: ARG002
+        """Return zero counts."""
+        return FastCounts()
+
+    def not_fast(self, name: bytes) -> str:
+        """Return why the kernel does not forward a neighbour's frames."""
+        if self._lacks_ipsec and (neighbour := self._table.neighbour(name)) is not None:
+            return self._protection.obstacle(name, neighbour.connection)
+        return self.reason
+
+    def close(self) -> None:
+        """Close IPsec, if it was opened. Blocking."""
+        self._protection.close()
+
+
 class FastPath:
-    """The VXLAN links of a router. ``host`` and ``port`` are those of the sleeve's socket."""
+    """The VXLAN links of a router."""
 
     def __init__(
         self,
+        kernel: KernelPath,
         datapath: Datapath,
         table: PeerTable,
         connections: SleeveConnections,
         emit: Callable[[ToControl], None],
-        port: int,
-        host: str = "",
     ) -> None:
+        self.kernel = kernel
         self._datapath = datapath
         self._table = table
         self._connections = connections
         self._emit = emit
-        self._port = port
+        self._port = kernel.protection.vxlan_port - VXLAN_PORT_STEP
         self._links: dict[bytes, _Carried] = {}
         self._short_ids: dict[int, bytes] = {}
         #: The kernel's verdict on the path of each connection, renewed with the slow heartbeats.
         self._paths: dict[tuple[int, Direction], str] = {}
         self._rearm = Trigger()
-        self.kernel = KernelPath(datapath, table, port + VXLAN_PORT_STEP, host)
 
     def start(self) -> None:
-        """Begin to carry frames. Call it after :meth:`KernelPath.open`."""
+        """Let the kernel begin to forward frames."""
         kernel = self.kernel
-        if kernel.maps is None:
-            log.info("no fast path; the router carries all frames", extra=kv(reason=kernel.refused))
-            return
-        kernel.follow_fdb()
+        kernel.maps.follow(self._datapath)
         for neighbour in self._table.neighbours.values():
             # after a handover, neighbours go on with the old router's associations for a moment
             addr = neighbour.connection.addr
             if neighbour.connection.key and addr and kernel.protection.admits_only_esp(addr):
                 self._datapath.set_vxlan(neighbour.forwarder, addr)
         kernel.run_programs()
-        self.update()
+        self._connections.subscribe(self._reconcile)
+        self.offer()
 
     def close(self) -> None:
         """Leave all frames to the sleeve and remove devices and programs. Blocking."""
+        self.kernel.maps.leave(self._datapath)
         self.kernel.close()
 
     # --- links begin and end ---------------------------------------------------------------------
 
-    def leave(self, connections: Mapping[bytes, Connection]) -> None:
-        """End the links that are not allowed by the connections about to come into force."""
+    def withdraw(self, connections: Mapping[bytes, Connection]) -> None:
+        """End the links that these connections, which are about to be applied, do not allow."""
         for name, carried in list(self._links.items()):
             after = connections.get(name)
             sealed = carried.esp is not None
@@ -128,15 +161,14 @@ class FastPath:
 
     def _end(self, name: bytes) -> None:
         carried = self._links.pop(name)
-        if self.kernel.maps is not None:
-            self.kernel.maps.clear_peer(carried.peer)
+        self.kernel.maps.clear_peer(carried.peer)
         self._datapath.set_vxlan(carried.forwarder, "")
         if carried.esp is not None:
             carried.esp.close()
             conn = carried.connection.conn
             self.kernel.protection.give_up(name, conn, "its IPsec keys were used before")
 
-    def _withdraw(self, name: bytes) -> None:
+    def _fall_back(self, name: bytes) -> None:
         """End the link of a connection that goes on, and keep the neighbour from using it."""
         carried = self._links[name]
         self._end(name)
@@ -152,29 +184,25 @@ class FastPath:
         # Weave Net keeps the flows in its kernel until routes change, as with a new connection.
         self._emit(OverlayFailed(name, carried.connection.conn, reason))
 
-    def update(self) -> None:
-        """Adapt all links to changed tables or connections."""
-        if self.kernel.maps is None:
-            return
+    def offer(self) -> None:
+        """Begin, update or end all links, to match the applied state."""
         self._update_short_ids()
         for name in dict.fromkeys((*self._links, *self._table.neighbours)):
-            self.follow(name)
+            self._reconcile(name)
 
-    def follow(self, name: bytes) -> None:
+    def _reconcile(self, name: bytes) -> None:
         """Begin, change or end one neighbour's link, by the state of its connection."""
-        if self.kernel.maps is None:
-            return
         neighbour = self._table.neighbour(name)
         sleeve = self._connections.get(name)
         if neighbour is None or sleeve is None or self._obstacle(name, neighbour):
             if name in self._links:
-                self._withdraw(name)
+                self._fall_back(name)
             return
         now = time.monotonic()
         carried = self._links.get(name)
         if carried is not None and carried.direction != _direction(sleeve):
             self._move(name, carried, _direction(sleeve))
-            self.follow(name)
+            self._reconcile(name)
             return
         try:
             if carried is None:
@@ -187,7 +215,7 @@ class FastPath:
                 carried.esp.accept(neighbour.connection.fast_offer)
         except (PlatformError, RemoteProtocolError) as err:
             if carried is not None:
-                self._withdraw(name)
+                self._fall_back(name)
             self._leave_to_router(name, neighbour.connection.conn, str(err))
             return
         carried.ids = self._ids(name)
@@ -197,13 +225,12 @@ class FastPath:
 
     def _begin(self, neighbour: Neighbour, sleeve: SleeveConnection, now: float) -> _Carried:
         kernel, connection, direction = self.kernel, neighbour.connection, _direction(sleeve)
-        assert kernel.maps is not None
         name = connection.peer
         esp: EspLink | None = None
         if _in_clear(connection):
             kernel.maps.close_to(direction.target, 0)
         else:
-            kernel.maps.close_to(direction.target, kernel.vxlan_port)
+            kernel.maps.close_to(direction.target, kernel.protection.vxlan_port)
             esp = kernel.protection.begin(connection, direction, self._table.name, kernel.guard)
             self._datapath.set_vxlan(neighbour.forwarder, direction.target)
             self._emit(OverlayMessage(name, connection.conn, FAST_OFFER, esp.offer, overlay=FAST))
@@ -215,7 +242,7 @@ class FastPath:
     def _move(self, name: bytes, carried: _Carried, direction: Direction) -> None:
         """Follow the sleeve to other addresses. Associations cannot move."""
         if carried.esp is not None:
-            self._withdraw(name)
+            self._fall_back(name)
             return
         carried.direction = direction
         self._datapath.set_vxlan(carried.forwarder, "")
@@ -226,7 +253,6 @@ class FastPath:
         return peers[self._table.name].short_id, peers[name].short_id
 
     def _update_short_ids(self) -> None:
-        assert self.kernel.maps is not None
         peers = self._table.peers
         owners = {peer.short_id: name for name, peer in peers.items() if peer.short_id >= 0}
         # a short ID stays its old owner's until another peer has it: neighbours may still use it
@@ -285,10 +311,9 @@ class FastPath:
     async def run(self) -> None:
         """Send heartbeats and watch hooks, paths and IPsec, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            if self.kernel.maps is not None:
-                tasks.start_soon(narrowing.watch, self._doubt_paths)
-                groups = tc.GROUP | ADDRESS_GROUP
-                tasks.start_soon(watch_route_events, groups, self._check_host, SLOW_HEARTBEAT_S)
+            tasks.start_soon(narrowing.watch, self._doubt_paths)
+            groups = tc.GROUP | ADDRESS_GROUP
+            tasks.start_soon(watch_route_events, groups, self._check_host, SLOW_HEARTBEAT_S)
             if self.kernel.protection.ipsec is not None:
                 tasks.start_soon(self.kernel.protection.watch, self.check_esp)
             await self._send_heartbeats()
@@ -301,7 +326,7 @@ class FastPath:
                 if not carried.connection.bridge_loses:
                     carried.link.probe(time.monotonic())
         self._paths.clear()
-        self.update()
+        self.offer()
 
     def _doubt_paths(self, targets: Set[bytes]) -> None:
         # The kernel may ignore an ICMP message: by a setting, or since it quotes too little. So a
@@ -315,7 +340,7 @@ class FastPath:
         for name, carried in list(self._links.items()):
             if carried.esp is None or carried.esp.intact():
                 continue
-            self._withdraw(name)
+            self._fall_back(name)
             conn = carried.connection.conn
             self._leave_to_router(name, conn, "IPsec was removed from the kernel")
 
@@ -346,7 +371,6 @@ class FastPath:
                     self._emit(OverlayMessage(name, carried.connection.conn, kind, overlay=FAST))
 
     def _tell_kernel(self, name: bytes, carried: _Carried) -> None:
-        assert self.kernel.maps is not None
         sleeve = self._connections.get(name)
         mtu = 0
         if carried.link.mtu and carried.connection.bridge_loses:
@@ -374,12 +398,12 @@ class FastPath:
 
     def _send_heartbeat(self, name: bytes, carried: _Carried) -> None:
         """Send a heartbeat as long as the longest data; a lost one is repeated soon."""
-        sleeve, sender = self._connections.get(name), self.kernel.heartbeats
-        if sender is None or sleeve is None or (carried.esp and not carried.esp.ready):
+        sleeve = self._connections.get(name)
+        if sleeve is None or (carried.esp and not carried.esp.ready):
             return
         mtu = min(self.kernel.port_mtu, self._path_mtu(carried, sleeve))
         try:
-            sender.send(carried.peer, carried.link.uid, mtu)
+            self.kernel.heartbeats.send(carried.peer, carried.link.uid, mtu)
         except OSError as err:
             log.debug("VXLAN heartbeat not sent", extra=kv(peer=PeerName(name), err=str(err)))
 
@@ -393,20 +417,15 @@ class FastPath:
     def counts(self, name: bytes) -> FastCounts:
         """Return the counts of frames that the kernel carried on a neighbour's connection."""
         carried = self._links.get(name)
-        if carried is None or self.kernel.maps is None:
+        if carried is None:
             return FastCounts()
         return self.kernel.maps.counts(carried.peer).since(carried.before)
 
     def not_fast(self, name: bytes) -> str:
         """Return the reason why the kernel does not carry a neighbour's frames; "" if it does."""
-        neighbour = self._table.neighbour(name)
-        if self.kernel.refused == NO_IPSEC and neighbour is not None:
-            return self.kernel.protection.obstacle(name, neighbour.connection)
-        if self.kernel.refused:
-            return self.kernel.refused
         carried = self._links.get(name)
         if carried is None:
-            return self._obstacle(name, neighbour)
+            return self._obstacle(name, self._table.neighbour(name))
         if carried.link.state is FastState.UP:
             return ""
         if carried.untrusted:

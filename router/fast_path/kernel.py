@@ -1,13 +1,12 @@
 """The host's side of the fast path: devices, BPF programs and IPsec.
 
-The fast path is optional: without it :attr:`KernelPath.refused` has the reason, and the router
-carries all frames. Ref: native/bpf/fast.bpf.c.
+Ref: native/bpf/fast.bpf.c.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import Final
+from typing import Self
 
 from weftnet.base.errors import PlatformError
 from weftnet.base.ipc import Connection
@@ -18,85 +17,74 @@ from weftnet.linux.guards import Guards
 from weftnet.linux.links import find_link_of
 from weftnet.linux.routes import is_local, route
 from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.native.datapath import Datapath
 from weftnet.native.fast import FastMaps
 from weftnet.router.fast_path.esp import Protection
 from weftnet.router.fast_path.heartbeats import HeartbeatSender
 from weftnet.router.peer_table import PeerTable
 
-NO_IPSEC: Final = "the network is encrypted, and the kernel has no IPsec"
-
 log = logging.getLogger(__name__)
 
 
 class KernelPath:
-    """The devices, programs and tables by which the kernel carries frames over VXLAN.
+    """The devices, programs and maps by which the kernel forwards frames over VXLAN.
 
-    ``host`` is the setting ``--host``.
+    ``port_mtu`` is the longest packet that the router's port takes; ``host`` is ``--host``.
     """
 
-    def __init__(self, datapath: Datapath, table: PeerTable, vxlan_port: int, host: str) -> None:
-        self._datapath = datapath
-        self._table = table
-        self._host = host
-        self._devices: FastDevices | None = None
-        self._guards = Guards(vxlan_port)
-        self.heartbeats: HeartbeatSender | None = None
-        #: What of another program may keep frames from the programs; "" if there is nothing.
-        self.obstruction = ""
-        self.vxlan_port = vxlan_port
-        #: Longest packet that the router's port on the bridge takes.
-        self.port_mtu = 0
-        self.protection = Protection(vxlan_port)
-        self.maps: FastMaps | None = None
-        #: Reason why this host has no fast path; "" if it has one.
-        self.refused = "the router has not begun"
-
-    def open(
+    def __init__(
         self,
+        table: PeerTable,
+        protection: Protection,
+        maps: FastMaps,
+        heartbeats: HeartbeatSender,
+        devices: FastDevices,
+        port_mtu: int,
+        host: str,
+    ) -> None:
+        self._table = table
+        self.protection = protection
+        self.maps = maps
+        self.heartbeats = heartbeats
+        self._devices = devices
+        self.port_mtu = port_mtu
+        self._host = host
+        self._guards = Guards(protection.vxlan_port)
+        #: The third-party tc filter that may keep frames from the programs; "" if there is none.
+        self.obstruction = ""
+
+    @classmethod
+    def open(
+        cls,
+        table: PeerTable,
+        protection: Protection,
         interface: str,
         port_mtu: int,
+        host: str = "",
         upcalls: TapDevice | None = None,
-        *,
-        sealed: bool = False,
-        clear: bool = True,
-    ) -> None:
-        """Load programs and create devices; on failure ``refused`` has the reason. Blocking.
+    ) -> Self:
+        """Load the programs and create the devices. Blocking.
 
-        ``interface`` is the router's port on the bridge, which takes packets of ``port_mtu`` bytes.
-        ``upcalls``: as for :class:`~capture.vxlan.FastDevices`. ``sealed``: some neighbours may be
-        encrypted. ``clear``: some may be unencrypted.
+        ``interface`` is the router's port on the bridge. ``upcalls``: see :class:`FastDevices`.
+
+        Raises:
+            PlatformError: this host cannot have a fast path.
         """
-        self.port_mtu = port_mtu
-        if sealed:
-            self.protection.open(remove_old=upcalls is None)
-            if self.protection.ipsec is None and not clear:
-                self.refused = NO_IPSEC
-                return
+        maps, heartbeats = FastMaps(), HeartbeatSender(interface)
         try:
-            maps = FastMaps()
-            self.heartbeats = HeartbeatSender(interface)
-            devices = FastDevices(self.vxlan_port, interface, maps.hooks, upcalls)
-        except PlatformError as err:
-            self.refused = str(err)
-            return
-        self.maps, self._devices = maps, devices
-        self.refused = ""
-
-    def follow_fdb(self) -> None:
-        """Copy the router's FDB into the kernel, now and after each change."""
-        if self.maps is not None:
-            self.maps.follow(self._datapath)
+            devices = FastDevices(protection.vxlan_port, interface, maps.hooks, upcalls)
+        except PlatformError:
+            heartbeats.close()
+            raise
+        return cls(table, protection, maps, heartbeats, devices, port_mtu, host)
 
     def run_programs(self) -> None:
-        """Make the programs carry frames by the tables that :attr:`maps` has."""
-        if self.maps is not None and self._devices is not None:
-            ourself = self._table.index_of(self._table.name)
-            self.maps.start(ourself, *self._devices.indices, self.port_mtu, self._host)
+        """Let the programs forward frames by the entries in :attr:`maps`."""
+        ourself = self._table.index_of(self._table.name)
+        self.maps.start(ourself, *self._devices.indices, self.port_mtu, self._host)
 
     def repair(self) -> list[str]:
         """Restore devices and programs removed from the host; return the repairs. Blocking."""
-        if self._devices is None or self._devices.intact():
+        if self._devices.intact():
             return []
         self._devices.ensure()
         self.run_programs()
@@ -107,8 +95,6 @@ class KernelPath:
 
         ``guarded``: a neighbour uses ESP, so that the underlay needs its guards.
         """
-        if self._devices is None or self.maps is None:
-            return False
         before = self.obstruction
         try:
             repaired, self.obstruction = self._devices.check_hooks()
@@ -128,26 +114,20 @@ class KernelPath:
         Raises:
             NetlinkError: the kernel refused.
         """
-        if interface not in self._guards.interfaces and self.maps is not None:
+        if interface not in self._guards.interfaces:
             self._guards.attach(self.maps.guard)
         return interface in self._guards.interfaces
 
     def close(self) -> None:
-        """Leave all frames to the sleeve and remove devices and programs. Blocking."""
-        if self.maps is not None:
-            self.maps.stop()
-            self.maps.leave(self._datapath)
+        """Stop the programs, then remove IPsec and the devices, and the guards last. Blocking."""
+        self.maps.stop()
         self.protection.close()
-        if self.heartbeats is not None:
-            self.heartbeats.close()
-        if self._devices is not None:
-            self._devices.close()
-            self._guards.remove()
+        self.heartbeats.close()
+        self._devices.close()
+        self._guards.remove()
 
     def path_obstacle(self, connection: Connection, addr: str, source: str) -> str:
         """Return why VXLAN must not take the path from ``source`` to ``addr``; "" if it may."""
-        if self._devices is None or self.maps is None:
-            return ""
         if source and not is_local(source):  # the kernel would use it all the same, on any link
             return f"this host has lost the connection's address {source}"
         try:
@@ -168,5 +148,5 @@ class KernelPath:
 
     @property
     def upcall_fd(self) -> int:
-        """Descriptor of frames that the kernel hands up; -1 without a fast path."""
-        return -1 if self._devices is None else self._devices.upcall_fd
+        """Descriptor of the TAP on which upcalls arrive."""
+        return self._devices.upcall_fd

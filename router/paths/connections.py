@@ -97,8 +97,6 @@ class SleeveConnections:
         kernel_mtu: Callable[[str, int, str], int],
         port: int = 6783,
         host: str = "",
-        *,
-        on_change: Callable[[bytes], None],
     ) -> None:
         self._datapath = datapath
         self._table = table
@@ -113,8 +111,15 @@ class SleeveConnections:
         self._batch = Batch()
         self._connections: dict[bytes, SleeveConnection] = {}
         self._rearm = Trigger()
-        #: Called with each neighbour whose forwarder has another state, address or MTU.
-        self._on_change = on_change
+        self._subscribers: list[Callable[[bytes], None]] = []
+
+    def subscribe(self, on_change: Callable[[bytes], None]) -> None:
+        """Call ``on_change`` with a neighbour's name whenever its state, address or MTU changes."""
+        self._subscribers.append(on_change)
+
+    def _notify(self, name: bytes) -> None:
+        for on_change in self._subscribers:
+            on_change(name)
 
     def get(self, name: bytes) -> SleeveConnection | None:
         """Return the datagram side of the connection to a neighbour; None for a static link."""
@@ -270,7 +275,7 @@ class SleeveConnections:
                 self._datapath.set_source(sleeve.index, source, only=bool(connection.trusted))
                 sleeve.forwarder.announce()
                 self._carry_out(name, sleeve, now)
-                self._on_change(name)
+                self._notify(name)
 
     def ask_kernel(self, index: int) -> None:
         """Read the kernel's path MTU for a forwarder; ignore one of a static link."""
@@ -331,7 +336,7 @@ class SleeveConnections:
                 changed |= isinstance(action, SetAddress | SetMtu | Established | Failed)
         self._rearm.set()
         if changed:
-            self._on_change(name)
+            self._notify(name)
 
     def _do(self, name: bytes, sleeve: SleeveConnection, action: Action, now: float) -> None:
         match action:

@@ -1,4 +1,4 @@
-"""Stand-in for what the pipelines touch: a sleeve socket without a kernel."""
+"""A sleeve socket without a kernel, and updates of a peer table without a router."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from dataclasses import dataclass
 import anyio
 import anyio.lowlevel
 
+from weftnet.base.ipc import Delta, Snapshot
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Message
+from weftnet.router.peer_table import PeerTable
 
 
 @dataclass(slots=True, frozen=True)
@@ -71,3 +73,8 @@ class FakeSocket:
         self.full = False
         self._room.set()
         self._room = anyio.Event()
+
+
+def apply(table: PeerTable, update: Snapshot | Delta, now: float) -> set[bytes]:
+    """Plan an update and swap it in; return the neighbours that are new or changed."""
+    return set().union(*(table.swap(state) for state in table.plan(update, now)))

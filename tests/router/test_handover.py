@@ -12,6 +12,7 @@ import anyio.lowlevel
 import msgspec
 import pytest
 
+from tests.router.fakes import apply
 from tests.router.test_peer_table import P1, SNAPSHOT, US, connection
 from weftnet.base.ipc import Snapshot
 from weftnet.crypto.ciphers import Cipher
@@ -37,7 +38,9 @@ KEY = bytes(range(32))
 def sealed(key: bytes = KEY) -> Snapshot:
     label = Cipher.SECRETBOX.label
     one = connection(P1, conn=7, cipher=label, key=key)
-    return msgspec.structs.replace(SNAPSHOT, connections=(one, *SNAPSHOT.connections[1:]))
+    return msgspec.structs.replace(
+        SNAPSHOT, sealed=True, connections=(one, *SNAPSHOT.connections[1:])
+    )
 
 
 class NoLives:
@@ -54,9 +57,9 @@ def settings_in(folder: Path, *more: str) -> RouterSettings:
 def data(snapshot: Snapshot) -> HandoverData:
     datapath = Datapath()
     table = PeerTable(datapath)
-    table.apply_snapshot(snapshot, 0.0)
+    apply(table, snapshot, 0.0)
     datapath.fill_fdb([(b"\2\0\0\0\0\1", table.index_of(P1))], 1)
-    return handover_data(5, datapath, table, cast("SleeveConnections", NoLives()), 3, sealed=True)
+    return handover_data(5, datapath, table, cast("SleeveConnections", NoLives()), 3)
 
 
 async def listening(path: Path) -> None:
@@ -127,12 +130,12 @@ def test_a_key_goes_on_only_where_its_use_is_known() -> None:
     datapath = Datapath()
     table = PeerTable(datapath)
     used = {7: msgspec.structs.replace(given.used[7], next_df=41)}
-    table.take_over(given.state, used, 0.0)
+    table.swap(table.plan(given.state, 0.0)[0], used)
     assert not table.keys_refused
     found = progress(datapath, table.neighbours[P1].forwarder)
     assert found is not None
     assert found.next_df == 41
 
     table = PeerTable(Datapath())
-    table.take_over(given.state, {}, 0.0)
+    table.swap(table.plan(given.state, 0.0)[0], {})
     assert table.keys_refused == {P1}

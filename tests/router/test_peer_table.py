@@ -19,6 +19,7 @@ from tests.native.world import (
     record,
     split_datagram,
 )
+from tests.router.fakes import apply
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.native import lib
@@ -64,11 +65,11 @@ class Router:
         self.now = 0.0
 
     def snapshot(self, snapshot: Snapshot = SNAPSHOT, /, **changes: object) -> set[bytes]:
-        return self.table.apply_snapshot(msgspec.structs.replace(snapshot, **changes), self.now)
+        return apply(self.table, msgspec.structs.replace(snapshot, **changes), self.now)
 
     def delta(self, **changes: object) -> set[bytes]:
         delta = msgspec.structs.replace(Delta(self.table.seq + 1), **changes)
-        return self.table.apply_delta(delta, self.now)
+        return apply(self.table, delta, self.now)
 
     def send(self, dst: int | bytes) -> list[tuple[bytes | None, bytes]]:
         """Neighbour and destination peer of every copy of a frame to this MAC."""

@@ -56,13 +56,13 @@ def test_a_neighbour_whose_control_is_away_is_served() -> None:
     router = running()
     router.delta(cut=(P1,), peers_gone=(P1, P3), **WITHOUT_P1)
     for router.now in (0.0, PREFERRED_S, RETENTION_S - 0.1):
-        router.table.expire(router.now)
+        router.table.swap(router.table.plan_expiry(router.now))
         assert router.send(11) == [(P1, P1)]
         assert router.send(33) == [(P1, P3)]
         assert flooded(router) == BOTH
         assert router.receive(P1, P3, 34)
     assert deadline(router) == RETENTION_S
-    router.table.expire(RETENTION_S)
+    router.table.swap(router.table.plan_expiry(RETENTION_S))
     assert deadline(router) is None
     assert router.table.neighbours.keys() == {P2}
     assert flooded(router) == [(P2, P2)]
@@ -88,7 +88,7 @@ def test_a_way_round_is_taken_once_it_can_be_trusted() -> None:
     assert router.send(11) == [(P1, P1)], "the others may still take us for the way"
     assert router.send(33) == [(P2, P3)]
     assert flooded(router) == [(P2, P2)], "or P1 would get it twice"
-    router.table.expire(PREFERRED_S)
+    router.table.swap(router.table.plan_expiry(PREFERRED_S))
     assert router.send(11) == [(P2, P1)]
     assert router.receive(P1, P1, 12), "it may not know the way round yet"
 
@@ -122,7 +122,7 @@ def test_a_way_round_is_not_taken_any_more_once_the_neighbour_is_back() -> None:
         unicast=tuple(UnicastRoute(dst, P2) for dst in (P1, P2)),
     )
     assert router.send(11) == [(P1, P1)]
-    router.table.expire(RETENTION_S)
+    router.table.swap(router.table.plan_expiry(RETENTION_S))
     assert router.send(11) == [(P2, P1)]
 
 
@@ -163,7 +163,7 @@ def test_a_control_that_has_just_begun_takes_nothing_away() -> None:
     )
     assert router.table.neighbours[P2].connection == again
     assert flooded(router) == BOTH
-    router.table.expire(RETENTION_S)
+    router.table.swap(router.table.plan_expiry(RETENTION_S))
     assert router.table.neighbours.keys() == {P2}
     assert router.send(33) == [(P2, P2)], "nobody knows where it is"
 
@@ -177,7 +177,7 @@ def test_a_control_that_has_neighbours_again_before_we_heard_of_it() -> None:
     assert router.send(11) == [(P1, P1)]
     assert router.send(33) == [(P1, P3)]
     assert flooded(router) == BOTH
-    router.table.expire(RETENTION_S)
+    router.table.swap(router.table.plan_expiry(RETENTION_S))
     assert router.table.neighbours.keys() == {P1, P2}
     assert flooded(router) == [], "it never told of a route"
 

@@ -165,7 +165,7 @@ def test_what_was_flushed_is_the_routers_at_once_and_for_good(
     assert node.kernel.carried == {}
     assert "IPsec was removed" in node.fast.not_fast(P1)
     assert OverlayMessage(P1, 5, 2, overlay="fastdp") in node.said
-    node.fast.update()
+    node.fast.offer()
     node.beat()
     assert node.kernel.carried == {}  # the same keys would count from zero again
     assert node.ipsec.keys == {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -23,8 +24,11 @@ from weftnet.crypto.sealed import SealedBox
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts, FastMaps
-from weftnet.router.fast_path.fast_path import FastPath
+from weftnet.router.control_state import ControlState
+from weftnet.router.fast_path.esp import Protection
+from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.paths.connections import SleeveConnections
+from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.peer_table import PeerTable
 
 US, P1, P2 = (b"\xce\0\0\0\0" + bytes([number]) for number in range(3))
@@ -80,11 +84,23 @@ class RecordedMaps(FastMaps):
     def follow(self, datapath: Datapath) -> None:
         assert datapath is self._datapath
 
-    def leave(self, datapath: Datapath) -> None:
-        assert datapath is self._datapath
 
-    def stop(self) -> None:
-        """There are no programs."""
+class FakeKernel:
+    """The host's side of the fast path, without devices; VXLAN may take every path."""
+
+    port_mtu = 1438
+    obstruction = ""
+
+    def __init__(self, maps: RecordedMaps) -> None:
+        self.maps = maps
+        self.protection = Protection(6784)
+        self.heartbeats = SimpleNamespace(send=lambda *_: None)
+
+    def run_programs(self) -> None:
+        """Do nothing: there are no programs."""
+
+    def path_obstacle(self, *_: object) -> str:
+        return ""
 
 
 class Node:
@@ -92,33 +108,25 @@ class Node:
 
     def __init__(self, snapshot: Snapshot = SNAPSHOT) -> None:
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath, lambda coming: self.fast.leave(coming))
+        self.table = PeerTable(self.datapath)
         self.said: list[ToControl] = []
         box = SealedBox(self.datapath)
         self.connections = SleeveConnections(
-            self.datapath,
-            self.table,
-            FakeSocket(),
-            box,
-            self.said.append,
-            lambda *_: 1500,
-            on_change=lambda name: self.fast.follow(name),
+            self.datapath, self.table, FakeSocket(), box, self.said.append, lambda *_: 1500
         )
-        self.fast: FastPath = FastPath(
-            self.datapath, self.table, self.connections, self.said.append, 6783
+        self.kernel = RecordedMaps(self.datapath)
+        kernel = FakeKernel(self.kernel)
+        starting = NoFastPath("starting", self.table, kernel.protection)
+        static_links = StaticLinks(self.datapath, "", lib.WN_OVERHEAD_PLAIN, lambda *_: None)
+        self.state = ControlState(self.table, static_links, self.connections, starting, None)
+        self.state.apply(snapshot)
+        self.fast = self.state.fast = FastPath(
+            kernel, self.datapath, self.table, self.connections, self.said.append
         )
-        self.kernel = self.fast.kernel.maps = RecordedMaps(self.datapath)
-        self.fast.kernel.refused = ""
-        self.table.apply_snapshot(snapshot, time.monotonic())
-        self.connections.update(whole=True)
         self.fast.start()
-        self.fast.close()  # it needs no socket here
 
     def delta(self, **changes: object) -> None:
-        delta = msgspec.structs.replace(Delta(self.table.seq + 1), **changes)
-        self.table.apply_delta(delta, time.monotonic())
-        self.connections.update(whole=False)
-        self.fast.update()
+        self.state.apply(msgspec.structs.replace(Delta(self.table.seq + 1), **changes))
 
     def heartbeat(self, uid: int = UID, length: int = 1452, addr: str = ADDR) -> None:
         self.fast.heard(
@@ -145,7 +153,7 @@ def test_a_connection_that_becomes_encrypted_leaves_the_kernel_before_its_key_is
     assert node.kernel.sealed_when_cleared == [False]
     assert has_key(node.datapath)
     node.heartbeat()
-    node.fast.update()
+    node.fast.offer()
     assert node.kernel.carried == {}
     assert node.fast.not_fast(P1) == "it is encrypted"
 
@@ -247,7 +255,7 @@ def test_after_a_loss_of_vxlan_only_weave_net_is_connected_to_again(weave_net, m
     node.heartbeat()
     later = time.monotonic() + 3600
     monkeypatch.setattr(time, "monotonic", lambda: later)
-    node.fast.update()
+    node.fast.offer()
     assert node.kernel.carried == {}
     assert any(isinstance(said, OverlayFailed) for said in node.said) == weave_net
     assert (OverlayMessage(P1, 5, 2, overlay="fastdp") in node.said) != weave_net

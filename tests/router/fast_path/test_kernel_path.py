@@ -10,6 +10,7 @@ from tests.native.namespace import in_new_netns
 from tests.router.fast_path.test_fast_path import CLEAR
 from weftnet.capture.tap import open_tap
 from weftnet.native.datapath import Datapath
+from weftnet.router.fast_path.esp import Protection
 from weftnet.router.fast_path.kernel import KernelPath
 from weftnet.router.peer_table import PeerTable
 
@@ -31,8 +32,7 @@ def test_paths(binds, connection, source, obstacle) -> None:
     sh("ip link add eth0 up type veth; ip address add 192.0.2.9/24 dev eth0")
     sh("ip address add 192.0.2.8/24 dev eth0")
     datapath, port = Datapath(), open_tap("port0")
-    kernel = KernelPath(datapath, PeerTable(datapath), 6784, "")
-    kernel.open("port0", 1438)
+    kernel = KernelPath.open(PeerTable(datapath), Protection(6784), "port0", 1438)
     kernel.maps.binds = binds
     found = kernel.path_obstacle(connection, "192.0.2.1", source)
     kernel.close()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from tests.capture.fake_port import FakePort
 from tests.native.world import split_datagram
-from tests.router.fakes import Arrival, FakeSocket
+from tests.router.fakes import Arrival, FakeSocket, apply
 from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.base.names import PeerName
@@ -124,7 +124,7 @@ class Mesh:
         self._held: list[tuple[Node, Arrival]] = []
         graph = self.graph()
         for node in self.nodes:
-            node.table.apply_snapshot(self.snapshot(node, graph), 0.0)
+            apply(node.table, self.snapshot(node, graph), 0.0)
         self.set_mtu(MTU)
 
     def graph(self) -> Graph:
@@ -164,7 +164,8 @@ class Mesh:
         for node in self.nodes:
             whole = self.snapshot(node, graph)
             kept = {connection.peer for connection in whole.connections}
-            node.table.apply_delta(
+            apply(
+                node.table,
                 Delta(
                     seq=node.table.seq + 1,
                     connections=whole.connections,

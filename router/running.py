@@ -1,0 +1,178 @@
+"""A router whose port is open: pipelines, direct path, fast path and bridge repair."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from weftnet.base.errors import CaptureError, LocalProtocolError
+from weftnet.base.ipc import BridgeRepaired, RouterReady, ToControl
+from weftnet.base.log import kv
+from weftnet.base.sdnotify import Notifier
+from weftnet.capture.bridge import BridgeLayout
+from weftnet.capture.device import FramePort
+from weftnet.native.datapath import Datapath
+from weftnet.router.bridge_repair import BridgeRepair
+from weftnet.router.datapath_events import DatapathEvents
+from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.moved_macs import follow_moves
+from weftnet.router.pipeline.direct_path import DirectPath
+from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake, UpcallIntake
+from weftnet.router.pipeline.packet_log import PacketLog
+from weftnet.router.pipeline.pipeline import build_egress, build_ingress
+from weftnet.router.pipeline.reader import Reader
+from weftnet.router.pipeline.socket_repair import SocketRepair
+from weftnet.router.pipeline.stages import Box, PortHolder
+from weftnet.router.pipeline.udp import SleeveSocket
+from weftnet.router.settings import NO_THREADS, RouterSettings
+
+log = logging.getLogger(__name__)
+
+
+class Running:
+    """Everything that exists only once the port is open. It owns ``port`` and ``fast``."""
+
+    def __init__(
+        self,
+        settings: RouterSettings,
+        layout: BridgeLayout,
+        port: FramePort,
+        fast: FastPath | NoFastPath,
+        datapath: Datapath,
+        udp: SleeveSocket,
+        box: Box,
+        events: DatapathEvents,
+        packets: PacketLog | None,
+        emit: Callable[[ToControl], None],
+    ) -> None:
+        self._settings = settings
+        self._fast = fast
+        self._datapath = datapath
+        self._udp = udp
+        self._emit = emit
+        self._holder = holder = PortHolder(port)
+        self._sockets = SocketRepair(datapath, udp, self._sockets_reopened)
+        repair_fast = fast.kernel.repair if isinstance(fast, FastPath) else list
+        self.bridge = BridgeRepair(
+            layout, holder, settings.buffer_bytes, self._repaired, self._port_checked, repair_fast
+        )
+        parts = (datapath, holder, udp, box, events.handle, packets)
+        self._egress = build_egress(*parts)
+        capture = CaptureIntake(datapath, holder, self._egress, self._capture_failed)
+        datagrams = DatagramIntake(datapath, udp, build_ingress(*parts), self._sockets.failed)
+        self._intakes: list[CaptureIntake | DatagramIntake | UpcallIntake] = [capture, datagrams]
+        if isinstance(fast, FastPath):
+            maps, fd = fast.kernel.maps, fast.kernel.upcall_fd
+            self._intakes.append(
+                UpcallIntake(datapath, maps, fd, build_ingress(*parts), fast.heard)
+            )
+        self._reader = Reader(self._intakes)
+        self._direct_path = (
+            None  # only the pipeline can log each frame
+            if settings.loops == NO_THREADS or packets is not None
+            else DirectPath(datapath, holder, udp, capture, datagrams, self._reader, settings.loops)
+        )
+
+    @property
+    def port(self) -> FramePort:
+        """The bridge port in use."""
+        return self._holder.port
+
+    @property
+    def descriptors(self) -> list[int]:
+        """The descriptors for a handover: sleeve sockets, port, and the upcall TAP if any."""
+        upcalls = [self._fast.kernel.upcall_fd] if isinstance(self._fast, FastPath) else []
+        return [*self._udp.descriptors, self.port.fileno(), *upcalls]
+
+    @asynccontextmanager
+    async def forwarding(self) -> AsyncIterator[None]:
+        """Forward frames during the block. Afterwards no thread sends any more.
+
+        Raises:
+            LocalProtocolError: a callback of the event loop failed.
+        """
+        failures: list[str] = []
+
+        def callback_failed(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+            # a reader that failed once fails every time: a restart is better than a silent stop
+            loop.default_exception_handler(context)
+            failures.append(str(context.get("exception") or context.get("message")))
+            tasks.cancel_scope.cancel()
+
+        async with anyio.create_task_group() as tasks:
+            asyncio.get_running_loop().set_exception_handler(callback_failed)
+            try:
+                tasks.start_soon(self._sockets.run)
+                tasks.start_soon(follow_moves, self._datapath, self._egress)
+                for intake in self._intakes:
+                    tasks.start_soon(intake.pipeline.serve)
+                self._reader.start()
+                if self._direct_path is not None:
+                    self._direct_path.start()
+                tasks.start_soon(self.bridge.run)
+                if isinstance(self._fast, FastPath):
+                    self._fast.start()
+                    tasks.start_soon(self._fast.run)
+                else:
+                    log.info(
+                        "no fast path; the router carries all frames",
+                        extra=kv(reason=self._fast.reason),
+                    )
+                yield
+                tasks.cancel_scope.cancel()
+            finally:
+                if self._direct_path is not None:
+                    self._direct_path.stop()
+                self._reader.stop()
+        if failures:
+            raise LocalProtocolError(f"the data path failed: {failures[0]}")
+
+    async def close(self) -> None:
+        """Remove the fast path and close the port; not after a handover."""
+        await anyio.to_thread.run_sync(self._fast.close)
+        self.port.close()
+
+    def set_bridge_mac(self, mac: str) -> None:
+        """Change the bridge's MAC address, if it has another."""
+        if mac != self.bridge.layout.mac:
+            self.bridge.layout = msgspec.structs.replace(self.bridge.layout, mac=mac)
+            self.bridge.check_soon()
+
+    def announce(self) -> None:
+        """Notify control and systemd that the router forwards."""
+        layout = self.bridge.layout
+        self._emit(RouterReady(layout.bridge, layout.port, self._udp.port, layout.mtu))
+        log.info(
+            "forwarding",
+            extra=kv(
+                bridge=layout.bridge,
+                mtu=layout.mtu,
+                capture=layout.capture,
+                loops=self._settings.loops,
+            ),
+        )
+        Notifier().ready("forwarding")
+
+    def _repaired(self, what: str, repairs: int) -> None:
+        self._emit(BridgeRepaired(what, repairs))
+
+    def _capture_failed(self, err: CaptureError) -> None:
+        log.warning("capture stopped", extra=kv(err=str(err)))
+        self.bridge.check_soon()
+
+    def _port_checked(self) -> None:
+        self._reader.rewatch()
+        if self._direct_path is not None:
+            self._direct_path.follow_port()
+
+    def _sockets_reopened(self) -> None:
+        self._reader.rewatch()
+        if self._direct_path is not None:
+            self._direct_path.restart()
