@@ -1,1 +1,1 @@
-"""The way of frames in and out of the kernel: Ethernet and devices, without peers."""
+"""Frame I/O with the kernel: the bridge and its devices. Knows nothing of peers."""

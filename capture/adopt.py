@@ -35,7 +35,7 @@ def adopt(layout: BridgeLayout) -> list[str]:
         if port is not None and _is_theirs(ip, port, layout):
             _refuse_if_read(layout)
             ip.link("del", index=port["index"])
-            done.append(f"{layout.port} of the router before us removed")
+            done.append(f"{layout.port} of the previous router removed")
         if (datapath := find_link(ip, FAST_DATAPATH)) is not None:
             remove_link(ip, datapath)
             done.append(f"{FAST_DATAPATH} removed")

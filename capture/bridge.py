@@ -29,7 +29,7 @@ MTU_MAX: Final = 65535
 
 
 class BridgeLayout(msgspec.Struct, frozen=True):
-    """The wanted bridge and port. ``mac`` is the peer name with the multicast bit masked."""
+    """The desired bridge and port. ``mac`` is the peer name with the multicast bit masked."""
 
     bridge: str
     mac: str
@@ -43,16 +43,16 @@ class BridgeLayout(msgspec.Struct, frozen=True):
 
         A bridge silently drops packets that are longer than the MTU of the port they leave by. A
         container may have a larger MTU than the bridge, set by hand or by a previous router. The
-        router fragments its packets, or answers them with an error.
+        router fragments its packets, or returns an ICMP error.
         """
         return TAP_MTU_MAX if self.capture == "tap" else MTU_MAX
 
 
 def check_foreign(layout: BridgeLayout) -> None:
-    """Refuse a host on which foreign devices have the layout's names; change nothing.
+    """Check that no third-party device has one of the layout's names; change nothing.
 
     Raises:
-        CaptureError: a foreign device has one of the names; the text says which, and the remedy.
+        CaptureError: another device has one of the names; the message names it and the remedy.
         NetlinkError: netlink itself failed.
     """
     with netlink("configure", layout.bridge) as ip:
@@ -69,7 +69,7 @@ def check_foreign(layout: BridgeLayout) -> None:
                 "use",
                 layout.bridge,
                 f"a device of that name exists and is a {kind_of(bridge) or 'plain link'}, not a"
-                " bridge; name another with --weave-bridge",
+                " bridge; choose another name with --weave-bridge",
             )
         port = find_link(ip, layout.port)
         if port is None:
@@ -87,12 +87,12 @@ def check_foreign(layout: BridgeLayout) -> None:
         if master and (bridge is None or master != bridge["index"]):
             owner = name_of(ip, master)
             raise CaptureError(
-                "use", layout.port, f"it is a port of {owner}; that bridge has a router already"
+                "use", layout.port, f"it is a port of {owner}; that bridge already has a router"
             )
 
 
 def ensure_bridge(layout: BridgeLayout) -> list[str]:
-    """Make or repair the bridge itself; return the changes for log and counters.
+    """Create or repair the bridge itself; return the changes for log and counters.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -106,13 +106,13 @@ def ensure_bridge(layout: BridgeLayout) -> list[str]:
             changed.append("bridge created")
             bridge = find_link(ip, layout.bridge)
             if bridge is None:
-                raise NetlinkError("find", layout.bridge, "gone just after it was made")
+                raise NetlinkError("find", layout.bridge, "it was deleted right after its creation")
         mark_device(ip, bridge, layout.bridge)
         index = bridge["index"]
         if bridge.get_attr("IFLA_ADDRESS") != layout.mac:
             ip.link("set", index=index, address=layout.mac)
         if bridge.get_attr("IFLA_MTU") != layout.mtu:
-            # an MTU set explicitly no longer follows those of the ports
+            # an MTU set explicitly is independent of the ports' MTUs
             ip.link("set", index=index, mtu=layout.mtu)
         if _has(bridge, "MCAST_SNOOPING"):
             # with snooping and any querier, multicast would not reach the router's port
@@ -121,7 +121,7 @@ def ensure_bridge(layout: BridgeLayout) -> list[str]:
             # containers may use any VLAN, and no port is configured for one
             ip.link("set", index=index, kind="bridge", br_vlan_filtering=0)
             changed.append("VLAN filtering off")
-        changed += _settle_interface(ip, bridge)
+        changed += _configure_interface(ip, bridge)
         if not _is_up(bridge):
             ip.link("set", index=index, state="up")
             if not changed:
@@ -130,7 +130,7 @@ def ensure_bridge(layout: BridgeLayout) -> list[str]:
 
 
 def ensure_port(layout: BridgeLayout) -> list[str]:
-    """Join the existing port to the bridge and bring it up; return the changes.
+    """Attach the existing port to the bridge and bring it up; return the changes.
 
     Raises:
         NetlinkError: the port or the bridge is missing, or the kernel refused.
@@ -155,7 +155,7 @@ def ensure_port(layout: BridgeLayout) -> list[str]:
             if wrong:
                 ip.brport("set", index=index, **{each.attribute: each.value for each in wrong})
             changed += [f"{layout.port}: {each.words}" for each in wrong]
-        _settle_interface(ip, port)  # not reported: a port of a bridge receives no IP packets
+        _configure_interface(ip, port)  # not reported: a port of a bridge receives no IP packets
         if not _is_up(port):
             ip.link("set", index=index, state="up")
             if not changed:
@@ -172,7 +172,7 @@ def ensure_port(layout: BridgeLayout) -> list[str]:
 
 
 def ensure_pair(layout: BridgeLayout) -> list[str]:
-    """Make the veth pair of the packet capture if it is missing.
+    """Create the veth pair of the packet capture if it is missing.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -200,7 +200,7 @@ def _ensure_far_end(ip: Any, mtu: int) -> list[str]:
         raise NetlinkError("find", PACKET_END, "no such device", errno.ENODEV)
     if end.get_attr("IFLA_MTU") != mtu:
         ip.link("set", index=end["index"], mtu=mtu)
-    changed = _settle_interface(ip, end)
+    changed = _configure_interface(ip, end)
     if not _is_up(end):
         ip.link("set", index=end["index"], state="up")
         changed.append(f"{PACKET_END} set up")
@@ -218,7 +218,7 @@ def _is_up(link: Any) -> bool:
     return bool(link["flags"] & 1)
 
 
-def _settle_interface(ip: Any, link: Any) -> list[str]:
+def _configure_interface(ip: Any, link: Any) -> list[str]:
     """Set neighbour timing and refuse router advertisements.
 
     Returns the settings that had allowed advertisements.

@@ -1,7 +1,7 @@
-"""Limits on the work that the kernel may leave undone in frames for a packet socket.
+"""Limits the offloads of the veth pair that a packet socket reads.
 
 Containers hand their veth pairs frames whose checksum or segmentation is still to be done. A TAP
-tells the kernel which of this work its reader can do. A veth pair accepts every frame, even one
+declares to the kernel which offloads its reader supports. A veth pair accepts every frame, even one
 that a virtio header cannot describe (SCTP's CRC32c, tunnels in super-frames, UDP super-frames
 before Linux 6.2). For such a frame the packet socket gets an error, or a wrong checksum. Therefore
 these features are switched off at the bridge's port, and the kernel does the work before the frame
@@ -36,7 +36,7 @@ _OFFLOADS: Final = re.compile(r"tx-(checksum|gso)-|tx-.*-segmentation$")
 
 
 def disable_unsupported_offloads(interface: str) -> bool:
-    """Switch off offloads whose work the router cannot do; return whether any was on.
+    """Disable offloads that the router does not support; return whether any was on.
 
     Raises:
         NetlinkError: the interface is gone, or the kernel refused.

@@ -33,7 +33,7 @@ _MOST: Final = 1 << 20
 
 
 class PacketPort:
-    """A :class:`~capture.device.FramePort` on an AF_PACKET socket."""
+    """A :class:`~weftnet.capture.device.FramePort` on an AF_PACKET socket."""
 
     kind = "packet"
 

@@ -1,4 +1,4 @@
-"""Recovery of the node's devices that somebody has renamed.
+"""Restores the names of the node's devices after they were renamed.
 
 A new device in the place of a renamed one would have no containers, so the old one gets its name
 back. A running router knows each device by its index. A starting router finds a device by its

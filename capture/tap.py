@@ -7,7 +7,7 @@ fixed:
   - It is persistent: the port, its settings and the bridge's MTU outlive the router, and local
     traffic continues.
   - It has ``IFF_VNET_HDR`` with a 10-byte header, and checksum, TSO4, TSO6 and USO offload. These
-    are set on each open, since a former owner may have left others.
+    are set on each open, since a previous owner may have left others.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class HandedTap:
 
 
 class TapPort:
-    """A :class:`~capture.device.FramePort` on a persistent TAP."""
+    """A :class:`~weftnet.capture.device.FramePort` on a persistent TAP."""
 
     kind = "tap"
 
@@ -170,5 +170,5 @@ def _explain(code: int) -> str:
     if code == errno.ENOENT:
         return "/dev/net/tun is missing; load the tun module or use --capture packet"
     if code == errno.EINVAL:
-        return "a device of that name exists with another kind or flags; delete it first"
+        return "a device of that name has another type or other flags; delete it first"
     return os.strerror(code) if code else "unknown error"

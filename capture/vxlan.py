@@ -2,7 +2,7 @@
 
 The VXLAN device accepts all network identifiers, learns nothing and joins no bridge: BPF programs
 forward its frames (native/bpf/fast.bpf.c). Frames from the underlay that these programs cannot
-forward reach the router by the TAP. Functions that make or remove devices block on netlink; call
+forward reach the router by the TAP. Functions that create or remove devices block on netlink; call
 them from a worker thread.
 """
 
@@ -30,7 +30,7 @@ _MTU: Final = 65470
 
 
 def upcall_name(udp_port: int) -> str:
-    """Return the name of the TAP by which the kernel hands frames to the router."""
+    """Return the name of the TAP on which the kernel passes upcalls to the router."""
     return f"vethwe-up{udp_port}"
 
 
@@ -71,7 +71,7 @@ class FastDevices:
         return self.indices == tuple(link.index for link in usable) and usable[0].mtu == _MTU
 
     def ensure(self) -> None:
-        """Make or repair devices and hooks.
+        """Create or repair devices and hooks.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -86,15 +86,15 @@ class FastDevices:
                 try:
                     hook.attach(host, program)
                 except NetlinkError as err:
-                    if err.errno != errno.EEXIST:  # that one may go away; check_hooks names it
+                    if err.errno != errno.EEXIST:  # a conflicting filter; see check_hooks
                         raise
 
     def check_hooks(self) -> tuple[list[str], str]:
         """Attach the programs again where they were removed; does not block.
 
-        Returns the interfaces that were repaired, and what of another program may be in the way.
+        Returns the interfaces that were repaired, and a conflicting tc filter, if any.
         """
-        repaired, obstacle = [], ""
+        repaired, conflict = [], ""
         with RouteSocket() as host:
             for hook, program in self._places().items():
                 try:
@@ -102,13 +102,13 @@ class FastDevices:
                         hook.attach(host, program)
                         repaired.append(hook.name)
                     if (first := hook.ahead(host)) is not None:
-                        obstacle = (
+                        conflict = (
                             f"a tc filter of another program comes first on {hook.name} "
                             f"{hook.side.name.lower()} ({first.kind}, pref {first.priority})"
                         )
                 except NetlinkError as err:
-                    obstacle = str(err)
-        return repaired, obstacle
+                    conflict = str(err)
+        return repaired, conflict
 
     def _places(self) -> dict[Hook, int]:
         vxlan, port, _ = self.indices
@@ -126,7 +126,7 @@ class FastDevices:
 
 
 def ensure_vxlan(ip: Any, udp_port: int) -> int:
-    """Make the VXLAN device if it is missing, and bring it up; return its index.
+    """Create the VXLAN device if it is missing, and bring it up; return its index.
 
     Raises:
         NetlinkError: another program has the UDP port, or the name.
@@ -146,14 +146,14 @@ def ensure_vxlan(ip: Any, udp_port: int) -> int:
                 vxlan_udp_zero_csum6_rx=1,
             )
         except KernelRefusal as err:
-            raise NetlinkError("make", name, _explain(err.code, udp_port), err.code) from err
+            raise NetlinkError("create", name, _explain(err.code, udp_port), err.code) from err
         link = find_link(ip, name)
     if link is None or kind_of(link) != "vxlan":
         raise NetlinkError("use", name, "it is not a VXLAN device; remove it")
     index = int(link["index"])
     if link.get_attr("IFLA_MTU") != _MTU:
         ip.link("set", index=index, mtu=_MTU)
-    # without an address on the device, this drops all that comes while the hook is gone
+    # without an address on the device, this drops all packets while the hook is missing
     sysctl.settle(sysctl.NET / "ipv4" / "conf" / name / "rp_filter", "1")
     if not link["flags"] & 1:
         sysctl.settle(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")

@@ -23,7 +23,7 @@ from typing import Final
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.native import lib
 
-#: Key in the feature map; its value is a list of cipher names separated by blanks.
+#: Key in the feature map; its value is a list of cipher names separated by spaces.
 FEATURE: Final = "WeftCiphers"
 _OFFER_MAX: Final = 256
 _KEY_INFO: Final = b"weftnet sleeve key 1 "

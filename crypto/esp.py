@@ -1,7 +1,7 @@
-"""Keys of the IPsec associations that encrypt VXLAN datagrams, as Weave Net makes them.
+"""Keys of the IPsec security associations (SAs) for VXLAN, derived as in Weave Net.
 
-Each direction has its own association (ESP, transport mode). The receiver chooses the association's
-index (SPI) and a nonce, and sends both in a sealed message over TCP:
+Each direction has its own SA (ESP, transport mode). The receiver chooses the SA's index (SPI) and a
+nonce, and sends both in a sealed message over TCP:
 
      0                    32       36                          64
     +--------------------+--------+---------------------------+
@@ -9,7 +9,7 @@ index (SPI) and a nonce, and sends both in a sealed message over TCP:
     +--------------------+--------+---------------------------+
 
 Key and salt are HKDF-SHA256(session key, salt = nonce, info = the receiver's name in 8 bytes). The
-nonce is random and the session key belongs to one connection, so no key is ever made twice.
+nonce is random and the session key belongs to one connection, so no key is ever derived twice.
 
 Source of truth: docs/protocol/sleeve.md#esp; RFC 4106, RFC 5869.
 """

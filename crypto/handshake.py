@@ -5,7 +5,7 @@
 
 Each connection has a new key pair. An end knows that the other has the same password once the first
 sealed message opens, and not before. One session key serves both TCP messages and sleeve datagrams:
-their nonces are never equal (:mod:`crypto.tcp`, :mod:`crypto.session`).
+their nonces are never equal (:mod:`weftnet.crypto.tcp`, :mod:`weftnet.crypto.session`).
 
 Ref: docs/protocol/mesh.md#session-key; Weave Net 2.8.1 mesh/crypto.go, formSessionKey.
 """

@@ -17,7 +17,7 @@ from weftnet.native.datapath import Batch, Datapath
 
 
 class SealedBox:
-    """An encrypter and decrypter of whole batches, with one C call for each batch."""
+    """Encrypts and decrypts whole batches, with one C call for each batch."""
 
     def __init__(self, datapath: Datapath) -> None:
         self._datapath = datapath
@@ -33,7 +33,7 @@ class SealedBox:
     def open(self, batch: Batch) -> None:
         """Open the batch's sealed datagrams.
 
-        Datagrams that do not open, and repeated ones, are counted; decapsulation skips them.
+        Datagrams that fail authentication, and replays, are counted; decapsulation skips them.
         """
         lib.wn_open(self._datapath.c, batch.c)
 
@@ -69,7 +69,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 def progress(datapath: Datapath, forwarder: int) -> Progress | None:
-    """Return how far a neighbour's key has been used; None if its datagrams are in clear."""
+    """Return the sequence numbers of a neighbour's key; None if its datagrams are in clear."""
     info = ffi.new("wn_session_info *")
     if lib.wn_forwarder_get_session(datapath.c, forwarder, info) != lib.WN_OK or not info.cipher:
         return None
@@ -80,11 +80,12 @@ def resume(datapath: Datapath, forwarder: int, at: Progress) -> None:
     """Continue with a neighbour's key where another process has stopped using it.
 
     Raises:
-        CryptoError: the neighbour has no key, or this process has used the key further than ``at``.
+        CryptoError: the neighbour has no key, or this process has already passed the numbers in
+            ``at``.
     """
     info = ffi.new("wn_session_info *", msgspec.structs.asdict(at))
     if lib.wn_forwarder_resume(datapath.c, forwarder, info) != lib.WN_OK:
-        raise CryptoError(f"forwarder {forwarder} has no key, or has used it further")
+        raise CryptoError(f"forwarder {forwarder} has no key, or its sequence numbers are higher")
 
 
 def put_records(

@@ -33,7 +33,7 @@ _DF_BIT: Final = 1 << 63
 
 
 class ReplayWindow:
-    """The record of one channel's used sequence numbers, in two windows of 2^20 numbers each.
+    """The set of one channel's used sequence numbers, in two windows of 2^20 numbers each.
 
     Ref: docs/protocol/sleeve.md#replay-window.
     """
@@ -65,7 +65,7 @@ class ReplayWindow:
 
 
 class SleeveSession:
-    """An encrypter and decrypter of single datagrams of one connection.
+    """Encrypts and decrypts single datagrams of one connection.
 
     ``outbound`` is true if this end dialled the TCP connection.
     """
@@ -102,7 +102,7 @@ class SleeveSession:
 
         Raises:
             NonceExhaustedError: the channel has no sequence number left.
-            ValueError: the datagram would be longer than UDP can carry.
+            ValueError: the datagram would be longer than the UDP maximum.
         """
         sequence = self._next[df]
         if sequence >= SEQUENCE_END:
@@ -123,7 +123,8 @@ class SleeveSession:
 
         Raises:
             DecryptError: the datagram is too short, was altered, or was not sealed for this end.
-            ReplayError: the datagram is authentic but was received before, or is too old to tell.
+            ReplayError: the datagram is authentic but was received before, or is older than the
+                replay window.
         """
         size = len(datagram)
         buffer = ffi.new("uint8_t[]", max(size, 1))
@@ -132,7 +133,7 @@ class SleeveSession:
         if code == lib.WN_ERR_TRUNCATED:
             raise DecryptError(f"{size} bytes are too few for a sealed datagram")
         if code != lib.WN_OK:
-            raise DecryptError("datagram does not open")
+            raise DecryptError("datagram failed authentication")
         field = int.from_bytes(datagram[NAME_LEN : NAME_LEN + 8], "big")
         df = bool(field & _DF_BIT)
         sequence = field & ~_DF_BIT

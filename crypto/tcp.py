@@ -7,11 +7,11 @@
     D = 1 when the sender of the message dialled
 
 Each direction counts its messages from 0; in version 2 message 0 is the feature map. A sealed
-message, called box, has a 16-byte authenticator and then the ciphertext. The framing (:mod:`mesh`)
-adds the length prefix and limits the size.
+message, called box, has a 16-byte authenticator and then the ciphertext. The framing
+(:mod:`weftnet.mesh`) adds the length prefix and limits the size.
 
-TCP keeps the order, so one box that does not open ends the connection: the counter would be wrong
-for every box after it.
+TCP keeps the order, so one box that fails to authenticate ends the connection: the counter would be
+wrong for every box after it.
 
 Ref: docs/protocol/mesh.md#sealed-messages; Weave Net 2.8.1 mesh/crypto.go, encryptTCPMsg.
 """
@@ -48,7 +48,7 @@ class _Counter:
 
 
 class TcpSealer:
-    """An encrypter of the messages that this end sends.
+    """Encrypts the messages that this end sends.
 
     ``outbound`` is true if this end dialled the connection.
     """
@@ -76,7 +76,7 @@ class TcpSealer:
 
 
 class TcpOpener:
-    """A decrypter of the messages that the peer sends.
+    """Decrypts the messages that the peer sends.
 
     ``outbound`` is true if this end, and not the peer, dialled the connection.
     """
@@ -101,10 +101,10 @@ class TcpOpener:
         """
         nonce = self._counter.nonce()
         if len(box) < TAG_LEN:
-            raise DecryptError(f"message {self._counter.next}: {len(box)} bytes are not a box")
+            raise DecryptError(f"message {self._counter.next}: {len(box)} bytes are too short")
         try:
             message = nacl.bindings.crypto_secretbox_open(box, nonce, self._key)
         except nacl.exceptions.CryptoError as err:
-            raise DecryptError(f"message {self._counter.next} does not open") from err
+            raise DecryptError(f"message {self._counter.next} failed authentication") from err
         self._counter.next += 1
         return message

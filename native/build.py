@@ -3,7 +3,7 @@
 The binding uses cffi's API mode: cffi compiles a small C file of its own together with ours into
 one extension module, so sizes and constants come from the compiler, and the GIL is released around
 every call. Only the headers in ``native/include`` declare functions, types and constants:
-:func:`declarations` reads them for cffi, and :func:`typed_face` for the type checker.
+:func:`declarations` reads them for cffi, and :func:`type_stub` for the type checker.
 
 Our C code is compiled with many warnings on, and ``WEFT_WERROR=1`` turns them into errors. This is
 for tests: a user's compiler may be newer and have more warnings. The file that cffi writes follows
@@ -112,7 +112,7 @@ def declarations() -> str:
     return COUNTERS + re.sub(r"\[WN_\w+\]", "[]", text)
 
 
-def typed_face() -> str:
+def type_stub() -> str:
     """Return a stub file with the types of all constants and functions of the module.
 
     Pointers are ``Any``, because cffi's handles have no types of their own.
@@ -154,15 +154,15 @@ def make_builder(sanitize: str, root: Path = Path()) -> FFI:
         compile_flags.append("-DWEFT_IPSEC_MB")
     found = sorted(
         path.relative_to(ROOT)
-        for folder in ("include", "src")
-        for path in (NATIVE / folder).rglob("*.[ch]")
+        for directory in ("include", "src")
+        for path in (NATIVE / directory).rglob("*.[ch]")
     )
     builder.set_source(
         "weftnet.native._datapath",
         PREAMBLE,
         sources=[str(root / path) for path in found if path.suffix == ".c"],
         depends=[str(root / path) for path in found if path.suffix == ".h"],
-        include_dirs=[str(root / "native" / folder) for folder in ("include", "src")],
+        include_dirs=[str(root / "native" / directory) for directory in ("include", "src")],
         libraries=libraries,
         extra_compile_args=compile_flags,
         extra_link_args=link_flags,
@@ -178,9 +178,9 @@ def link_twin() -> None:
     for link in [*package.iterdir(), *twin.iterdir()]:
         if link.is_symlink():
             link.unlink()
-    for room in (ROOT / "weftnet").iterdir():
-        if room.name not in (NATIVE.name, "__pycache__"):
-            (package / room.name).symlink_to(room)
+    for entry in (ROOT / "weftnet").iterdir():
+        if entry.name not in (NATIVE.name, "__pycache__"):
+            (package / entry.name).symlink_to(entry)
     for path in NATIVE.iterdir():
         if path.suffix in (".py", ".pyi"):
             (twin / path.name).symlink_to(path)
@@ -188,7 +188,7 @@ def link_twin() -> None:
 
 def main() -> None:
     """Build the variant that ``WEFT_SANITIZE`` names; intermediate files stay in ``build``."""
-    (NATIVE / "_datapath.pyi").write_text(typed_face(), encoding="utf-8")
+    (NATIVE / "_datapath.pyi").write_text(type_stub(), encoding="utf-8")
     if sys.argv[1:] == ["types"]:
         return
     sanitize = os.environ.get("WEFT_SANITIZE", "")

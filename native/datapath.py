@@ -37,7 +37,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class Message(msgspec.Struct, frozen=True):
-    """A message that is ready to send, cut into its datagrams; for fakes and tests."""
+    """A message that is ready to send, split into its datagrams; for fakes and tests."""
 
     forwarder: int
     df: bool
@@ -57,11 +57,11 @@ class ForwarderStats(msgspec.Struct, frozen=True):
     mtu: int
     addr: str
     port: int
-    #: errno with which the kernel refused trains of datagrams; 0: it takes them.
+    #: errno with which the kernel refused UDP GSO; 0: it accepts them.
     segments_err: int = 0
     #: Source and time of the last frame that had the neighbour's name, but another address.
-    stray_addr: str = ""
-    stray_s: int = 0
+    wrong_addr: str = ""
+    wrong_addr_s: int = 0
 
 
 class Batch:
@@ -96,7 +96,7 @@ class Batch:
     def put_datagram(
         self, data: bytes, addr: str = "127.0.0.1", port: int = 6783, gso_size: int = 0
     ) -> int:
-        """Add a datagram, or a train of them, as if it were received."""
+        """Add a datagram, or a GRO batch, as if it were received."""
         return int(
             lib.wn_batch_put_datagram(self.c, data, len(data), gso_size, addr_to_c(addr), port)
         )
@@ -124,7 +124,7 @@ class Batch:
         return out
 
     def messages(self) -> list[Message]:
-        """Return copies of all messages that are ready to send, cut into their datagrams."""
+        """Return copies of all messages that are ready to send, split into their datagrams."""
         out = []
         info = ffi.new("wn_msg_info *")
         buffer = ffi.new("uint8_t[]", _COPY_MAX)
@@ -149,7 +149,7 @@ class Batch:
 
 
 class Tables:
-    """New tables of peers and routes; :meth:`Datapath.swap` puts them in force."""
+    """New tables of peers and routes; :meth:`Datapath.swap` applies them."""
 
     __slots__ = ("c",)
 
@@ -180,7 +180,7 @@ class Tables:
 
 
 class Datapath:
-    """The FDB, the tables in force, the forwarders and the counters; safe for several threads."""
+    """The FDB, the current tables, the forwarders and the counters; safe for several threads."""
 
     __slots__ = ("c",)
 
@@ -192,7 +192,7 @@ class Datapath:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Let frames of the direct path wait in the kernel, so that none meets half a change."""
+        """Pause the direct path, so that no frame sees a half-applied change."""
         lib.wn_direct_hold(self.c)
         try:
             yield
@@ -200,7 +200,7 @@ class Datapath:
             lib.wn_direct_release(self.c)
 
     def swap(self, tables: Tables) -> None:
-        """Put new tables in force; the caller must not use them afterwards."""
+        """Apply new tables; the caller must not use them afterwards."""
         handle = tables.c
         tables.c = ffi.NULL
         ffi.gc(handle, None)  # the datapath frees them from now on
@@ -239,7 +239,7 @@ class Datapath:
         lib.wn_datapath_set_port_mtu(self.c, mtu)
 
     def clear_forwarder(self, forwarder: int) -> None:
-        """Free the place of a forwarder, which no table in force may refer to any more."""
+        """Free a forwarder's slot; the current tables must not refer to it."""
         _check(lib.wn_forwarder_clear(self.c, forwarder), "forwarder")
 
     def forwarder_stats(self, forwarder: int) -> ForwarderStats:
@@ -257,13 +257,13 @@ class Datapath:
             addr_from_c(out.addr),
             out.port,
             out.segments_err,
-            addr_from_c(out.stray_addr),
-            out.stray_s,
+            addr_from_c(out.wrong_addr),
+            out.wrong_addr_s,
         )
 
     @property
     def joins_refused(self) -> int:
-        """The super-frame kinds (WN_JOIN_) that the bridge port refused and has not taken since."""
+        """The super-frame kinds (WN_JOIN_) that the port refused and has not accepted since."""
         return int(lib.wn_datapath_joins_refused(self.c))
 
     def counters(self) -> list[int]:

@@ -21,7 +21,7 @@ _STEPS: Final = {
 
 
 class FastCounts(msgspec.Struct, frozen=True):
-    """The numbers of frames and bytes that the kernel carried to and from a neighbour."""
+    """The numbers of frames and bytes that the kernel forwarded to and from a neighbour."""
 
     tx_frames: int = 0
     tx_bytes: int = 0
@@ -29,7 +29,7 @@ class FastCounts(msgspec.Struct, frozen=True):
     rx_bytes: int = 0
 
     def since(self, before: FastCounts) -> FastCounts:
-        """Return the growth since an earlier count."""
+        """Return the increase since an earlier count."""
         return FastCounts(
             self.tx_frames - before.tx_frames,
             self.tx_bytes - before.tx_bytes,
@@ -67,10 +67,10 @@ class FastMaps:
 
     @property
     def guard(self) -> int:
-        """The descriptor of the program for underlay interfaces; see :meth:`close_to`."""
+        """The descriptor of the program for underlay interfaces; see :meth:`block_cleartext`."""
         return int(lib.wn_fast_hook(self.c, lib.WN_FAST_HOOK_GUARD))
 
-    def close_to(self, addr: str, port: int) -> None:
+    def block_cleartext(self, addr: str, port: int) -> None:
         """Block unencrypted VXLAN datagrams to an address and UDP port; port 0 ends the block.
 
         Raises:
@@ -133,16 +133,16 @@ class FastMaps:
         """Set the name of a short ID's owner; None if it has no owner."""
         lib.wn_fast_set_short_id(self.c, short_id, ffi.NULL if name is None else name)
 
-    def follow(self, datapath: Datapath) -> None:
-        """Copy the FDB to the kernel now and at each change, until :meth:`leave` is called."""
+    def start_fdb_sync(self, datapath: Datapath) -> None:
+        """Copy the FDB to the kernel now and at each change, until :meth:`stop_fdb_sync`."""
         lib.wn_datapath_set_fast(datapath.c, self.c)
 
-    def leave(self, datapath: Datapath) -> None:
+    def stop_fdb_sync(self, datapath: Datapath) -> None:
         """Stop copying the FDB; call this before the maps are freed."""
         lib.wn_datapath_set_fast(datapath.c, ffi.NULL)
 
     def read(self, datapath: Datapath, batch: Batch, fd: int, now_s: int) -> int:
-        """Read frames and heartbeats that the kernel handed up into a batch.
+        """Read upcalls, both frames and heartbeats, into a batch.
 
         Return their number, 0 for none, or a negative error code.
         """

@@ -1,4 +1,4 @@
-"""The router process: moves frames between the bridge and other peers.
+"""The router process: forwards frames between the bridge and other peers.
 
-Peers, routes and keys come over the control link. Frames go on moving while that link is down.
+Peers, routes and keys come over the control link. Forwarding continues while that link is down.
 """

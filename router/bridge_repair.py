@@ -38,7 +38,7 @@ from weftnet.capture.tap import open_tap
 from weftnet.linux import socket_filter
 from weftnet.linux.devices import PACKET_END, PORT, index_of
 from weftnet.linux.event_socket import EventSocket
-from weftnet.router.pipeline.stages import PortHolder
+from weftnet.router.pipeline.stages import PortRef
 
 log = logging.getLogger(__name__)
 
@@ -94,19 +94,19 @@ def open_port(layout: BridgeLayout, buffer_bytes: int) -> FramePort:
 
 
 class BridgeRepair:
-    """Watcher of the host's links that repairs the layout. One per router, on the egress loop."""
+    """Watches the host's links and repairs the layout. One per router."""
 
     def __init__(
         self,
         layout: BridgeLayout,
-        holder: PortHolder,
+        port_ref: PortRef,
         buffer_bytes: int,
         on_repair: Callable[[str, int], None],
         rewatch: Callable[[], None],
         repair_more: Callable[[], list[str]],
     ) -> None:
         self.layout = layout
-        self._holder = holder
+        self._port_ref = port_ref
         self._buffer_bytes = buffer_bytes
         self._on_repair = on_repair
         self._rewatch = rewatch
@@ -118,7 +118,7 @@ class BridgeRepair:
         #: Number of checks that had to repair something.
         self.repairs = 0
 
-    def check_soon(self) -> None:
+    def request_check(self) -> None:
         """Request a check without waiting for a link event."""
         self._check.set()
 
@@ -132,13 +132,13 @@ class BridgeRepair:
 
     async def _listen(self) -> None:
         with EventSocket(socket.NETLINK_ROUTE, _GROUPS, program=_FILTER) as links:
-            self.check_soon()  # for changes before the socket was bound
+            self.request_check()  # for changes before the socket was bound
             while True:
                 await wait_readable(links.fileno())
                 _, lost = links.take()
                 if lost:  # lost events need a check too
                     log.debug("link events lost", extra=kv(err=os.strerror(errno.ENOBUFS)))
-                self.check_soon()
+                self.request_check()
 
     async def _repair(self) -> None:
         try:
@@ -147,7 +147,7 @@ class BridgeRepair:
         except PlatformError as err:
             log.error("bridge cannot be repaired; trying again", extra=kv(err=str(err)))
             await anyio.sleep(_RETRY_S)
-            self.check_soon()
+            self.request_check()
             return
         # The event loop stops watching a descriptor that reported an error. A packet socket reports
         # one when its interface was down for a moment.
@@ -172,8 +172,8 @@ class BridgeRepair:
         # compare indices, since another device may have taken the name
         if self._index and index_of(self.layout.port) == self._index:
             return changed + ensure_port(self.layout)
-        old = self._holder.port
-        self._holder.port = open_port(self.layout, self._buffer_bytes)
+        old = self._port_ref.port
+        self._port_ref.port = open_port(self.layout, self._buffer_bytes)
         self._index = index_of(self.layout.port)
         anyio.from_thread.run_sync(self._replaced, old)
         return [*changed, f"{PORT} created again"]

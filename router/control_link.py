@@ -1,6 +1,6 @@
-"""The router's end of the control link, which connects again after each loss.
+"""The router's end of the control link, which reconnects after each loss.
 
-While control is away, the state that it last sent stays in force. Ref: weftnet/base/ipc.py.
+While control is down, the state that it last sent stays applied. Ref: weftnet/base/ipc.py.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from weftnet.base.ipc import (
 )
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
-from weftnet.router.outbox import Outbox
+from weftnet.router.event_queue import EventQueue
 
 log = logging.getLogger(__name__)
 
@@ -52,23 +52,23 @@ class ControlLink:
         self._path = path
         self._handle = handle
         self.instance = random.getrandbits(63) if instance is None else instance
-        self._outbox = Outbox()
-        self._filled = Trigger()
+        self._events = EventQueue()
+        self._pending = Trigger()
         self._connected = False
-        self._heard = False
+        self._received = False
 
     @property
     def connected(self) -> bool:
         """True while control is connected and has sent a valid message on this connection."""
-        return self._connected and self._heard
+        return self._connected and self._received
 
     def emit(self, message: ToControl) -> None:
         """Queue an event for control, or drop the event while control is not connected."""
         if not self._connected:
             return
-        if not self._outbox.put(message):
-            log.debug("answer for control dropped", extra=kv(reason="backlog full"))
-        self._filled.set()
+        if not self._events.put(message):
+            log.debug("message for control dropped", extra=kv(reason="backlog full"))
+        self._pending.set()
 
     async def run(self) -> None:
         """Stay connected until cancelled, with longer pauses while control sends nothing valid."""
@@ -80,9 +80,11 @@ class ControlLink:
                 except OSError as err:
                     pause_s = min(backoff.next_delay(), ABSENT_S)
                     if attempt == _QUIET_ATTEMPTS:
-                        log.warning("control is not there", extra=kv(addr=self._path, err=str(err)))
+                        log.warning(
+                            "cannot connect to control", extra=kv(addr=self._path, err=str(err))
+                        )
                 else:
-                    if await self._talk(stream):
+                    if await self._connection(stream):
                         attempt = 0
                         backoff.reset()
                     pause_s = backoff.next_delay()
@@ -91,18 +93,18 @@ class ControlLink:
         finally:
             self._connected = False
 
-    async def _talk(self, stream: SocketStream) -> bool:
+    async def _connection(self, stream: SocketStream) -> bool:
         """Serve one connection until it ends; return True if control sent a valid message."""
-        self._heard = False
+        self._received = False
         async with stream:
             await self._serve(stream)
         self._connected = False
-        log.warning("control link lost; forwarding goes on", extra=kv(addr=self._path))
-        return self._heard
+        log.warning("control link lost; forwarding continues", extra=kv(addr=self._path))
+        return self._received
 
     async def _serve(self, stream: SocketStream) -> None:
         """Exchange messages until the connection breaks or an invalid message arrives."""
-        self._outbox.clear()  # its events were meant for the previous connection
+        self._events.clear()  # its events were meant for the previous connection
         self._connected = True
         try:
             await stream.send(encode(RouterHello(SCHEMA_VERSION, os.getpid(), self.instance)))
@@ -124,10 +126,10 @@ class ControlLink:
                 return
             for body in reader.feed(data):
                 self._handle(decode_for_router(body))
-                self._heard = True
+                self._received = True
 
     async def _write(self, stream: SocketStream) -> None:
         while True:
-            while (message := self._outbox.take()) is not None:
+            while (message := self._events.take()) is not None:
                 await stream.send(encode(message))
-            await self._filled.wait()
+            await self._pending.wait()

@@ -20,7 +20,7 @@ from weftnet.router.paths.connections import SleeveConnections
 from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
-from weftnet.router.retention import State
+from weftnet.router.retention import RoutingState
 
 #: A little longer than connections are retained (:mod:`weftnet.router.retention`).
 _CONVERGE_S: Final = 15.0
@@ -61,7 +61,7 @@ class ControlState:
 
     def _apply(
         self,
-        states: Iterable[State],
+        states: Iterable[RoutingState],
         used: Mapping[int, Progress] | None = None,
         *,
         snapshot: bool = False,

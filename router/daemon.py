@@ -2,7 +2,8 @@
 
 The start has this order:
 
-1. Bind the sleeve port and look for foreign devices. Either may fail, before the host is changed.
+1. Bind the sleeve port and check for conflicting devices. Either may fail, before the host is
+changed.
 2. Wait for control's first snapshot.
 3. Set up bridge and port, then forward frames.
 
@@ -49,7 +50,7 @@ from weftnet.router.bridge_repair import open_port
 from weftnet.router.control_link import ControlLink
 from weftnet.router.control_state import ControlState
 from weftnet.router.datapath_events import DatapathEvents
-from weftnet.router.fast_path.esp import Protection
+from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath
 from weftnet.router.handover import (
@@ -112,8 +113,8 @@ class Router:
             settings.port,
             settings.host,
         )
-        self._protection = Protection(settings.port + VXLAN_PORT_STEP)
-        starting = NoFastPath("the router is starting", self._table, self._protection)
+        self._esp_manager = EspManager(settings.port + VXLAN_PORT_STEP)
+        starting = NoFastPath("the router is starting", self._table, self._esp_manager)
         self._state = ControlState(
             self._table, self._static_links, self._connections, starting, self._packets
         )
@@ -132,7 +133,7 @@ class Router:
             await anyio.to_thread.run_sync(self._prepare_host)
             async with anyio.create_task_group() as tasks:
                 if (handover := self._handover) is not None:
-                    self._protection.take_over(handover.data.state.connections)
+                    self._esp_manager.take_over(handover.data.state.connections)
                     self._state.apply(handover.data.state, handover.data.used)
                     handover.fill_fdb(self._datapath, self._table)
                 tasks.start_soon(self._link.run)
@@ -157,8 +158,8 @@ class Router:
                     await self._successor.close()
 
     def _prepare_host(self) -> None:
-        """Take over from Weave Net if asked to, and refuse a host with foreign devices."""
-        layout = self._wanted_layout("", 0)
+        """Take over from Weave Net if asked to, and refuse a host with conflicting devices."""
+        layout = self._desired_layout("", 0)
         if self._settings.adopt:
             for done in adopt(layout):
                 log.warning("host taken over", extra=kv(what=done))
@@ -169,7 +170,7 @@ class Router:
     async def _open(self) -> Running:
         """Set up the bridge, and open the port and the fast path."""
         mtu = await anyio.to_thread.run_sync(self._mtu)
-        layout = self._wanted_layout(_bridge_mac(self._table.name), mtu)
+        layout = self._desired_layout(_bridge_mac(self._table.name), mtu)
         port: FramePort
         if self._handover is None:
             port = await anyio.to_thread.run_sync(open_port, layout, self._settings.buffer_bytes)
@@ -193,24 +194,24 @@ class Router:
         )
 
     async def _open_fast_path(self, interface: str, port_mtu: int) -> FastPath | NoFastPath:
-        table, protection = self._table, self._protection
-        without = partial(NoFastPath, table=table, protection=protection)
+        table, esp_manager = self._table, self._esp_manager
+        without = partial(NoFastPath, table=table, esp_manager=esp_manager)
         if table.not_fast:
             return without(table.not_fast)
         if self._packets is not None:
-            return without("--pkt-debug looks at each frame")
+            return without("--pkt-debug logs every frame")
         if self._settings.loops == NO_THREADS:
             return without(f"--loops {NO_THREADS} sends each frame through the pipeline")
         upcalls = None if self._handover is None else self._handover.upcalls
         if table.sealed:
-            await anyio.to_thread.run_sync(partial(protection.open, remove_old=upcalls is None))
-            if protection.ipsec is None and not table.may_be_clear:
+            await anyio.to_thread.run_sync(partial(esp_manager.open, remove_old=upcalls is None))
+            if esp_manager.ipsec is None and not table.may_be_clear:
                 reason = "the network is encrypted, and the kernel has no IPsec"
                 return without(reason, lacks_ipsec=True)
         tap = None if upcalls is None else HandedTap(upcalls)
         try:
             kernel = await anyio.to_thread.run_sync(
-                KernelPath.open, table, protection, interface, port_mtu, self._settings.host, tap
+                KernelPath.open, table, esp_manager, interface, port_mtu, self._settings.host, tap
             )
         except PlatformError as err:
             return without(str(err))
@@ -226,7 +227,7 @@ class Router:
 
     def _hands_over(self, running: Running) -> bool:
         """Return whether another router takes over the descriptors that are open here."""
-        compatible = self._successor is not None and self._successor.fits
+        compatible = self._successor is not None and self._successor.compatible
         return compatible and isinstance(running.port, TapPort)
 
     async def _hand_over(self) -> None:
@@ -285,13 +286,13 @@ class Router:
 
     # --- helpers ---------------------------------------------------------------------------------
 
-    def _wanted_layout(self, mac: str, mtu: int) -> BridgeLayout:
+    def _desired_layout(self, mac: str, mtu: int) -> BridgeLayout:
         return BridgeLayout(self._settings.bridge, mac, mtu, self._settings.capture)
 
     def _mtu(self) -> int:
         if self._settings.mtu:
             return self._settings.mtu
-        known = self._static_links.narrowest()
+        known = self._static_links.lowest_pmtu()
         underlay = known or underlay_mtu(self._settings.host, self._settings.bridge)
         cipher = Cipher.SECRETBOX if self._table.sealed else Cipher.NONE
         return overlay_mtu(underlay, cipher.overhead)

@@ -1,4 +1,4 @@
-"""The reaction to events of the data path: special frames, refused datagrams, errors."""
+"""Handles events of the data path: special frames, refused datagrams, errors."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ class DatapathEvents:
                     "kernel refuses UDP segments; datagrams are sent one by one",
                     extra=kv(addr=event.addr, err=event.err),
                 )
-                self._connections.ask_kernel(event.forwarder)  # the path's MTU may be the reason
+                self._connections.refresh_kernel_mtu(
+                    event.forwarder
+                )  # the path's MTU may be the reason
 
     def _special(self, event: Event) -> None:
         name = self._table.neighbour_of_forwarder(event.forwarder)

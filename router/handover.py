@@ -1,12 +1,12 @@
 """The handover from one router process to the next on the same host, without a lost frame.
 
 The old router listens on a Unix socket next to control's. The new router connects there and sends
-its address, port, bridge and kind of capture. The old router waits until its table is settled,
+its address, port, bridge and kind of capture. The old router waits until its table has converged,
 stops forwarding and hands over:
 
 - its open descriptors: UDP sockets and TAPs, in which frames wait meanwhile;
 - its peers, connections and MAC addresses;
-- how far each session key was used.
+- the sequence numbers of each session key.
 
 The new router continues as the same router, and neither control nor neighbours notice the change.
 The old process ends only when the new one forwards, since frames on the fast path need its programs
@@ -75,9 +75,9 @@ class HandoverRequest(msgspec.Struct, frozen=True):
 class HandoverData(msgspec.Struct, frozen=True):
     """The state that a router hands over with its descriptors.
 
-    Control knows the router by ``instance``. ``used`` says how far the key of each connection was
-    used, by the connection's number. ``macs`` are pairs of MAC address and peer name. ``joins`` is
-    the mask of super-frames that the TAP takes.
+    Control knows the router by ``instance``. ``used`` has the sequence numbers of each key, by
+    connection number. ``macs`` are pairs of MAC address and peer name. ``joins`` is the mask of
+    super-frames that the TAP takes.
     """
 
     instance: int
@@ -98,7 +98,7 @@ def handover_data(
 
     A key that this router refused is left out of ``used``, so that the new router refuses it too.
     """
-    known, used = table.in_force, {}
+    known, used = table.applied, {}
     for name, neighbour in table.neighbours.items():
         if name not in table.keys_refused:
             found = progress(datapath, neighbour.forwarder)
@@ -140,13 +140,13 @@ def _with_current_state(connection: Connection, sleeve: SleeveConnection | None)
 
 
 class Handover(msgspec.Struct, frozen=True):
-    """An data and its descriptors, in the new router. Call :meth:`done` once it forwards."""
+    """Handed-over state and descriptors, in the new router. Call :meth:`done` once it forwards."""
 
     data: HandoverData
     #: The sleeve sockets with and without DF.
     sockets: tuple[int, int]
     tap: int
-    #: The TAP for frames that the kernel hands up; None if there was no fast path.
+    #: The upcall TAP; None if there was no fast path.
     upcalls: int | None
     stream: UNIXSocketStream
 
@@ -190,11 +190,11 @@ async def _receive(stream: UNIXSocketStream, length: int) -> bytes:
 
 
 class Successor:
-    """A router that asked to take this one's place. ``fits``: it can use our descriptors."""
+    """A router that asked to replace this one. ``compatible``: it can use our descriptors."""
 
-    def __init__(self, stream: UNIXSocketStream, *, fits: bool) -> None:
+    def __init__(self, stream: UNIXSocketStream, *, compatible: bool) -> None:
         self._stream = stream
-        self.fits = fits
+        self.compatible = compatible
 
     async def hand_over(self, data: HandoverData, descriptors: list[int]) -> None:
         """Hand over state and descriptors, and wait until the new router forwards."""
@@ -207,14 +207,14 @@ class Successor:
                 await self._stream.receive(1)
 
     async def close(self) -> None:
-        """Close the connection; without a handover that tells the new router to start."""
+        """Close the connection; without a handover the new router then starts as usual."""
         await self._stream.aclose()
 
 
 async def wait_for_successor(
-    settings: RouterSettings, settled: Callable[[], Awaitable[None]]
+    settings: RouterSettings, converged: Callable[[], Awaitable[None]]
 ) -> Successor:
-    """Return the next router that asks to take this one's place, after awaiting ``settled``."""
+    """Return the next router that asks to replace this one, after awaiting ``converged``."""
     path = _path(settings)
     try:
         listener = await anyio.create_unix_listener(path, mode=0o600)
@@ -228,8 +228,8 @@ async def wait_for_successor(
             assert isinstance(stream, UNIXSocketStream)
             request = await _request(stream)
             if request is not None:
-                await settled()
-                return Successor(stream, fits=request == HandoverRequest.of(settings))
+                await converged()
+                return Successor(stream, compatible=request == HandoverRequest.of(settings))
             await stream.aclose()
     finally:
         with anyio.CancelScope(shield=True):
@@ -238,9 +238,9 @@ async def wait_for_successor(
 
 
 async def _request(stream: UNIXSocketStream) -> HandoverRequest | None:
-    """Return the request that a process sends; None if it has no right to one, or sends none.
+    """Return the request that a process sends; None if it is not authorised, or sends none.
 
-    An unreadable request may come from another release. It counts as a request that does not fit.
+    An unreadable request may come from another release. It counts as incompatible.
     """
     raw = stream.extra_attributes[anyio.abc.SocketAttribute.raw_socket]()
     _, uid, _ = struct.unpack("3i", raw.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))

@@ -12,11 +12,11 @@ from weftnet.native import lib
 from weftnet.native.datapath import Datapath
 from weftnet.router.pipeline.pipeline import Pipeline
 
-#: Time in which the overlay brings its copy of a frame that came here by a loop.
+#: Time to wait for the overlay's copy of a frame, which would prove a loop.
 COPY_WAIT_S: Final = 0.2
 
 
-async def follow_moves(datapath: Datapath, egress: Pipeline) -> None:
+async def announce_moves(datapath: Datapath, egress: Pipeline) -> None:
     """Send the first frames of moved containers, by which other routers learn of the move."""
     kept = os.eventfd(0)
     lib.wn_moves_watch(datapath.c, kept)

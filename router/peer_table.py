@@ -3,8 +3,8 @@
 Each known peer and neighbour has a small index, which never changes because FDB entries and
 forwarders refer to it. Each change builds new tables and swaps them in at once.
 
-The state in force is the one that control wants. Connections lost with a control process, ours or a
-neighbour's, are added to it for a while (:mod:`router.retention`).
+The applied state is control's desired state. Connections lost with a control process, ours or a
+neighbour's, are added to it for a while (:mod:`weftnet.router.retention`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import Progress, resume, set_key
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, Tables, addr_to_c
-from weftnet.router.retention import Retention, State
+from weftnet.router.retention import Retention, RoutingState
 
 _PORT_MAX: Final = 65535
 #: IPv4's own minimum (RFC 791).
@@ -29,7 +29,7 @@ _MTU_MIN: Final = 68
 
 
 class _Indices:
-    """Small numbers for names, the lowest free one first."""
+    """Assigns small indices to names, the lowest free one first."""
 
     def __init__(self) -> None:
         self.of: dict[bytes, int] = {}
@@ -75,15 +75,15 @@ class PeerTable:
         self._peers = _Indices()
         self._forwarders = _Indices()
         self._retention = retention or Retention()
-        self._wanted = self._in_force = State(b"", {}, {})
+        self._desired = self._applied = RoutingState(b"", {}, {})
         self.nick = ""
-        #: Reason why the kernel may not carry frames; "" if it may.
+        #: Reason why the fast path is disabled; "" if it is not.
         self.not_fast = ""
         #: True if the network has a password.
         self.sealed = False
         #: True if future neighbours may be unencrypted.
         self.may_be_clear = True
-        #: Number of the state in force; -1 before the first.
+        #: Number of the applied state; -1 before the first.
         self.seq = -1
         #: Neighbours whose session key was already used: nothing may be sent to them.
         self.keys_refused: set[bytes] = set()
@@ -91,34 +91,34 @@ class PeerTable:
     @property
     def name(self) -> bytes:
         """Name of this peer; b"" before the first snapshot."""
-        return self._in_force.name
+        return self._applied.name
 
     @property
     def deadline(self) -> float | None:
-        """Time at which :meth:`plan_expiry` is due; None if nothing is kept."""
+        """Time at which :meth:`plan_expiry` is due; None if nothing is retained."""
         return self._retention.deadline
 
     @property
-    def in_force(self) -> State:
-        """State by which frames are forwarded now."""
-        return self._in_force
+    def applied(self) -> RoutingState:
+        """The state by which frames are forwarded."""
+        return self._applied
 
     @property
     def neighbours(self) -> dict[bytes, Neighbour]:
         """All neighbours by peer name."""
         return {
             name: Neighbour(self._forwarders.of[name], connection)
-            for name, connection in self._in_force.connections.items()
+            for name, connection in self._applied.connections.items()
         }
 
     @property
     def peers(self) -> Mapping[bytes, Peer]:
         """All peers by name, this one included."""
-        return self._in_force.known
+        return self._applied.known
 
     def neighbour(self, name: bytes) -> Neighbour | None:
         """Return a neighbour by its peer name; None if the peer is not a neighbour."""
-        connection = self._in_force.connections.get(name)
+        connection = self._applied.connections.get(name)
         return None if connection is None else Neighbour(self._forwarders.of[name], connection)
 
     def index_of(self, name: bytes) -> int:
@@ -127,7 +127,7 @@ class PeerTable:
 
     def peers_by_index(self) -> dict[int, Peer]:
         """Return all peers by index."""
-        return {number: self._in_force.known[name] for name, number in self._peers.of.items()}
+        return {number: self._applied.known[name] for name, number in self._peers.of.items()}
 
     def neighbour_of_forwarder(self, forwarder: int) -> bytes | None:
         """Return the name of the neighbour with a forwarder index; None if the index is free."""
@@ -136,7 +136,7 @@ class PeerTable:
                 return name
         return None
 
-    def plan(self, update: Snapshot | Delta, now: float) -> list[State]:
+    def plan(self, update: Snapshot | Delta, now: float) -> list[RoutingState]:
         """Accept an update from control; return the states that the caller must :meth:`swap` in.
 
         There is one, or two if retained peers must first give up their indices.
@@ -147,9 +147,9 @@ class PeerTable:
         if isinstance(update, Delta):
             if self.seq < 0:
                 raise RemoteProtocolError("control link: a delta before the first snapshot")
-            states = self._plan(_with_delta(self._wanted, update), update.cut, now)
+            states = self._plan(_with_delta(self._desired, update), update.cut, now)
         else:
-            lost: Iterable[bytes] = self._in_force.connections if update.young else update.cut
+            lost: Iterable[bytes] = self._applied.connections if update.young else update.cut
             if update.name != self.name:
                 self._retention.clear()
                 lost = ()
@@ -159,46 +159,48 @@ class PeerTable:
         self.seq = update.seq
         return states
 
-    def plan_expiry(self, now: float) -> State:
+    def plan_expiry(self, now: float) -> RoutingState:
         """Return the state without the connections and routes that were retained long enough."""
-        return self._retention.apply(self._wanted, now)
+        return self._retention.apply(self._desired, now)
 
-    def _plan(self, wanted: State, retain: Iterable[bytes], now: float) -> list[State]:
-        """Return the states that lead to ``wanted``, with lost connections to ``retain`` added."""
-        _check(wanted)
-        purge = bool(_overflow(self._in_force, wanted)) and self.deadline is not None
-        before = self._wanted if purge else self._in_force
-        if error := _overflow(before, wanted):
+    def _plan(
+        self, desired: RoutingState, retain: Iterable[bytes], now: float
+    ) -> list[RoutingState]:
+        """Return the states that lead to ``desired``, with lost connections to ``retain`` added."""
+        _check(desired)
+        purge = bool(_overflow(self._applied, desired)) and self.deadline is not None
+        before = self._desired if purge else self._applied
+        if error := _overflow(before, desired):
             raise RemoteProtocolError(f"control link: {error}")
         if purge:
             self._retention.clear()
-        lost = self._lost(before, wanted)
+        lost = self._lost(before, desired)
         for name in lost - set(retain):
             self._retention.drop(name)
-        self._retention.keep(lost & set(retain), before, now)
-        state = self._retention.apply(wanted, now)
+        self._retention.retain(lost & set(retain), before, now)
+        state = self._retention.apply(desired, now)
         if _overflow(before, state):
             self._retention.clear()
-            state = wanted
-        self._wanted = wanted
+            state = desired
+        self._desired = desired
         return [before, state] if purge else [state]
 
-    def _lost(self, before: State, wanted: State) -> set[bytes]:
-        """Return the neighbours whose connection ends with ``wanted``, except retained ones."""
+    def _lost(self, before: RoutingState, desired: RoutingState) -> set[bytes]:
+        """Return the neighbours whose connection ends with ``desired``, except retained ones."""
         return {
             name
             for name, connection in before.connections.items()
-            if ((after := wanted.connections.get(name)) is None or after.conn != connection.conn)
-            and not self._retention.is_kept(name, connection)
+            if ((after := desired.connections.get(name)) is None or after.conn != connection.conn)
+            and not self._retention.is_retained(name, connection)
         }
 
-    def swap(self, state: State, used: Mapping[int, Progress] | None = None) -> set[bytes]:
+    def swap(self, state: RoutingState, used: Mapping[int, Progress] | None = None) -> set[bytes]:
         """Install a planned state's keys and tables; return the neighbours that are new or changed.
 
         In a handover, ``used`` has the old router's sequence numbers for each key, by connection
         number. A key without an entry is then refused.
         """
-        before = self._in_force
+        before = self._applied
         gone_peers = [name for name in before.known if name not in state.known]
         gone_forwarders = [name for name in before.connections if name not in state.connections]
         changed = {
@@ -212,19 +214,19 @@ class PeerTable:
             with self._datapath.held():
                 self._set_forwarder(name, state.connections[name], used)
         self._datapath.swap(self._build(state))
-        # release numbers only now that no table in force uses them
+        # release indices only after the swap, when no table uses them
         for name in gone_peers:
             self._peers.release(name)
         for name in gone_forwarders:
             self._datapath.clear_forwarder(self._forwarders.release(name))
             self.keys_refused.discard(name)
-        self._in_force = state
+        self._applied = state
         return changed
 
     def _set_forwarder(
         self, name: bytes, connection: Connection, used: Mapping[int, Progress] | None
     ) -> None:
-        before = self._in_force.connections.get(name)
+        before = self._applied.connections.get(name)
         if before is not None and before.conn == connection.conn != 0:
             return  # the same connection, whose address heartbeats keep up to date
         index, peer = self._forwarders.assign(name), self._peers.of[name]
@@ -257,7 +259,7 @@ class PeerTable:
             index, peer = self._forwarders.of[name], self._peers.of[name]
             self._datapath.set_forwarder(index, peer, name, addr, port)
 
-    def _build(self, state: State) -> Tables:
+    def _build(self, state: RoutingState) -> Tables:
         peers, forwarders = self._peers.of, self._forwarders.of
         hops = sum(len(route.via) for route in state.broadcast)
         tables = Tables(self._peers.span, peers[state.name], hops)
@@ -273,14 +275,14 @@ class PeerTable:
         return tables
 
 
-def _of_snapshot(snapshot: Snapshot) -> State:
+def _of_snapshot(snapshot: Snapshot) -> RoutingState:
     known = {peer.name: peer for peer in snapshot.peers}
     known.setdefault(snapshot.name, Peer(snapshot.name, snapshot.nick))
     connections = {connection.peer: connection for connection in snapshot.connections}
-    return State(snapshot.name, known, connections, snapshot.unicast, snapshot.broadcast)
+    return RoutingState(snapshot.name, known, connections, snapshot.unicast, snapshot.broadcast)
 
 
-def _with_delta(before: State, delta: Delta) -> State:
+def _with_delta(before: RoutingState, delta: Delta) -> RoutingState:
     known = {k: v for k, v in before.known.items() if k not in set(delta.peers_gone)}
     known.update({peer.name: peer for peer in delta.peers})
     gone = set(delta.connections_gone)
@@ -288,10 +290,10 @@ def _with_delta(before: State, delta: Delta) -> State:
     connections.update({connection.peer: connection for connection in delta.connections})
     unicast = before.unicast if delta.unicast is None else delta.unicast
     broadcast = before.broadcast if delta.broadcast is None else delta.broadcast
-    return State(before.name, known, connections, unicast, broadcast)
+    return RoutingState(before.name, known, connections, unicast, broadcast)
 
 
-def _overflow(before: State, after: State) -> str:
+def _overflow(before: RoutingState, after: RoutingState) -> str:
     """Return which indices run out during a swap, when both states hold theirs; "" if none."""
     if len(before.known.keys() | after.known.keys()) > lib.WN_PEERS_MAX:
         return f"more than {lib.WN_PEERS_MAX} peers"
@@ -300,7 +302,7 @@ def _overflow(before: State, after: State) -> str:
     return ""
 
 
-def _check(state: State) -> None:
+def _check(state: RoutingState) -> None:
     known, connections = state.known, state.connections
     if any(len(name) != 6 for name in known):
         raise RemoteProtocolError("control link: a peer name is not 6 bytes")
@@ -314,10 +316,14 @@ def _check(state: State) -> None:
         if uni.dst == state.name:
             continue
         if uni.dst not in known or uni.via not in connections:
-            raise RemoteProtocolError("control link: a unicast route leads nowhere")
+            raise RemoteProtocolError(
+                "control link: a unicast route has an unknown peer or next hop"
+            )
     for route in state.broadcast:
         if route.src not in known or not set(route.via) <= connections.keys():
-            raise RemoteProtocolError("control link: a broadcast route leads nowhere")
+            raise RemoteProtocolError(
+                "control link: a broadcast route has an unknown peer or next hop"
+            )
         if len(set(route.via)) < len(route.via):
             raise RemoteProtocolError("control link: a broadcast route names a neighbour twice")
 
@@ -332,7 +338,7 @@ def _check_connection(connection: Connection) -> None:
     except ValueError as err:
         raise RemoteProtocolError(f"control link: {err}") from err
     if len(connection.key) != (0 if cipher is Cipher.NONE else lib.WN_KEY_LEN):
-        raise RemoteProtocolError(f"control link: the key does not fit cipher {cipher.label}")
+        raise RemoteProtocolError(f"control link: wrong key length for cipher {cipher.label}")
     unknown = not connection.addr and connection.conn
     if not 0 < connection.port <= _PORT_MAX and not unknown:
         raise RemoteProtocolError(f"control link: {connection.port} is not a valid UDP port")

@@ -18,8 +18,8 @@ from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.udp import SleeveSocket
 
-#: Time for which status names the source of frames that had a neighbour's name.
-_STRAYS_SHOWN_S: Final = 60.0
+#: How long status shows the wrong address from which a neighbour's frames came.
+_WRONG_ADDR_SHOWN_S: Final = 60.0
 
 
 def count_all(datapath: Datapath, udp: SleeveSocket) -> dict[str, int]:
@@ -74,21 +74,21 @@ def forwarder_reports(
     out = []
     for name, neighbour in table.neighbours.items():
         stats = datapath.forwarder_stats(neighbour.forwarder)
-        carried = fast.counts(name)
+        kernel = fast.counts(name)
         not_fast = fast.not_fast(name)
         report = ForwarderReport(
             peer=name,
             nick=peers[name].nick,
             addr=f"{stats.addr}:{stats.port}" if stats.addr else "",
             mtu=stats.mtu,
-            tx_frames=stats.tx_frames + carried.tx_frames,
-            tx_datagrams=stats.tx_datagrams + carried.tx_frames,
-            tx_bytes=stats.tx_bytes + carried.tx_bytes,
-            rx_frames=stats.rx_frames + carried.rx_frames,
-            rx_datagrams=stats.rx_datagrams + carried.rx_frames,
-            rx_bytes=stats.rx_bytes + carried.rx_bytes,
-            kernel_tx_frames=carried.tx_frames,
-            kernel_rx_frames=carried.rx_frames,
+            tx_frames=stats.tx_frames + kernel.tx_frames,
+            tx_datagrams=stats.tx_datagrams + kernel.tx_frames,
+            tx_bytes=stats.tx_bytes + kernel.tx_bytes,
+            rx_frames=stats.rx_frames + kernel.rx_frames,
+            rx_datagrams=stats.rx_datagrams + kernel.rx_frames,
+            rx_bytes=stats.rx_bytes + kernel.rx_bytes,
+            kernel_tx_frames=kernel.tx_frames,
+            kernel_rx_frames=kernel.rx_frames,
             cipher=neighbour.connection.cipher,
             overlay="sleeve" if not_fast else FAST,
             not_fast=not_fast,
@@ -97,9 +97,13 @@ def forwarder_reports(
         sleeve = connections.get(name)
         if sleeve is not None:
             report = _with_sleeve(report, sleeve, now)
-        if not report.degraded and stats.stray_addr and now - stats.stray_s < _STRAYS_SHOWN_S:
-            strays = f"frames in its name are dropped, since they come from {stats.stray_addr}"
-            report = msgspec.structs.replace(report, degraded=strays)
+        if (
+            not report.degraded
+            and stats.wrong_addr
+            and now - stats.wrong_addr_s < _WRONG_ADDR_SHOWN_S
+        ):
+            reason = f"its frames are dropped: they come from the wrong address, {stats.wrong_addr}"
+            report = msgspec.structs.replace(report, degraded=reason)
         out.append(report)
     return tuple(out)
 

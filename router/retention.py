@@ -2,23 +2,24 @@
 
 When control is killed, its TCP connections end, but its router and ours can still exchange
 datagrams. Only the routes would be missing until control is back some seconds later. So when a
-connection was cut without being closed, its datagram side is kept, and the routes over it as well:
+connection was aborted rather than closed, its datagram side is retained, and the routes over it as
+well:
 
-- The datagram side is kept for up to RETENTION_S, until a new connection to the same neighbour
+- The datagram side is retained for up to RETENTION_S, until a new connection to the same neighbour
   exists.
-- The routes are kept for RETENTION_S even then. They come with the new connection, but disappear
-  again for a second, since the neighbour's own record of the connection arrives late.
+- The routes are retained for RETENTION_S even then. They come with the new connection, but
+  disappear again for a second, since the neighbour's own record of the connection arrives late.
 - The direct route to the neighbour takes precedence over a detour that control knows for the first
   PREFERRED_S, and again once the new connection exists. In these times neighbours take each other
-  for the way to the lost peer, and frames would go in circles.
-- Otherwise kept routes are used only where control knows no other way.
+  for the next hop to the lost peer, and frames would loop.
+- Otherwise retained routes are used only where control has no route.
 
-A new connection that is closed for a reason is not kept.
+A new connection that is closed for a reason is not retained.
 
 A restart of this node's own control is handled alike: the new process names no connections at
-first, and those of the old process are kept.
+first, and those of the old process are retained.
 
-A router that starts again has nothing to keep, but its neighbours have. For RETENTION_S it uses
+A restarted router has nothing to retain, but its neighbours have. For RETENTION_S it uses
 each established connection at once, a second before control has the routes.
 
 Ref: docs/design/mesh.md#when-a-nodes-control-is-away.
@@ -40,7 +41,7 @@ RETENTION_S: Final = 10.0
 PREFERRED_S: Final = 2.0
 
 
-class State(msgspec.Struct, frozen=True):
+class RoutingState(msgspec.Struct, frozen=True):
     """Peers and connections by name, and routes. ``name`` is this peer's own."""
 
     name: bytes
@@ -50,7 +51,7 @@ class State(msgspec.Struct, frozen=True):
     broadcast: tuple[BroadcastRoute, ...] = ()
 
 
-class _Kept(msgspec.Struct, frozen=True):
+class _Retained(msgspec.Struct, frozen=True):
     """One neighbour's connection and the routes over it when it was lost.
 
     ``reached`` are the neighbour and the peers behind it. ``sources`` are the peers whose
@@ -66,102 +67,102 @@ class _Kept(msgspec.Struct, frozen=True):
 
 
 class Retention:
-    """The kept connections. :meth:`apply` adds them to the state that control sends."""
+    """The retained connections. :meth:`apply` adds them to the state that control sends."""
 
     def __init__(self, restarted_at: float = -math.inf) -> None:
         self._restarted_at = restarted_at
-        self._kept: dict[bytes, _Kept] = {}
+        self._retained: dict[bytes, _Retained] = {}
         self._applied_at = 0.0
 
     @property
     def deadline(self) -> float | None:
-        """Time at which the result of :meth:`apply` changes without news from control."""
+        """Time at which the result of :meth:`apply` changes without an update from control."""
         ends = (
-            kept.since + after
-            for kept in self._kept.values()
+            retained.since + after
+            for retained in self._retained.values()
             for after in (PREFERRED_S, RETENTION_S)
         )
         return min((end for end in ends if end > self._applied_at), default=None)
 
-    def keep(self, names: Iterable[bytes], in_force: State, now: float) -> None:
-        """Keep the connections in force to these neighbours, which were lost without being closed.
+    def retain(self, names: Iterable[bytes], applied: RoutingState, now: float) -> None:
+        """Retain the applied connections to these neighbours, which were aborted, not closed.
 
-        A connection that is kept already stays as it is. If a newer one had replaced it and is lost
-        as well, the newer one is kept.
+        A connection that is already retained stays as it is. If a newer one had replaced it and is
+        lost as well, the newer one is retained.
         """
         for name in names:
-            connection = in_force.connections[name]
-            if not self.is_kept(name, connection):
-                self._kept[name] = _kept(connection, in_force, now)
+            connection = applied.connections[name]
+            if not self.is_retained(name, connection):
+                self._retained[name] = _retained(connection, applied, now)
 
     def drop(self, name: bytes) -> None:
-        """Stop keeping a neighbour's connection, because its new connection was closed."""
-        self._kept.pop(name, None)
+        """Stop retaining a neighbour's connection, because its new connection was closed."""
+        self._retained.pop(name, None)
 
-    def is_kept(self, name: bytes, connection: Connection) -> bool:
-        """Return True if this connection is in force only because it is kept."""
-        kept = self._kept.get(name)
-        return kept is not None and kept.connection is connection
+    def is_retained(self, name: bytes, connection: Connection) -> bool:
+        """Return True if this connection is applied only because it is retained."""
+        retained = self._retained.get(name)
+        return retained is not None and retained.connection is connection
 
     def clear(self) -> None:
-        """Drop all kept connections."""
-        self._kept.clear()
+        """Drop all retained connections."""
+        self._retained.clear()
 
-    def apply(self, wanted: State, now: float) -> State:
-        """Return the state that control wants, with the kept connections and routes added."""
-        state = self._with_kept(wanted, now)
+    def apply(self, desired: RoutingState, now: float) -> RoutingState:
+        """Return control's desired state, with the retained connections and routes added."""
+        state = self._with_retained(desired, now)
         return _with_direct_routes(state) if now < self._restarted_at + RETENTION_S else state
 
-    def _with_kept(self, wanted: State, now: float) -> State:
+    def _with_retained(self, desired: RoutingState, now: float) -> RoutingState:
         self._applied_at = now
-        via = {route.dst: route.via for route in wanted.unicast}
-        for name, kept in list(self._kept.items()):
-            if now >= kept.since + RETENTION_S:
-                del self._kept[name]
-        if not self._kept:
-            return wanted
-        known, connections = dict(wanted.known), dict(wanted.connections)
+        via = {route.dst: route.via for route in desired.unicast}
+        for name, retained in list(self._retained.items()):
+            if now >= retained.since + RETENTION_S:
+                del self._retained[name]
+        if not self._retained:
+            return desired
+        known, connections = dict(desired.known), dict(desired.connections)
         routed = set(via)
-        for name, kept in sorted(self._kept.items()):
-            again = connections.setdefault(name, kept.connection) is not kept.connection
-            if again or now < kept.since + PREFERRED_S:
+        for name, retained in sorted(self._retained.items()):
+            again = connections.setdefault(name, retained.connection) is not retained.connection
+            if again or now < retained.since + PREFERRED_S:
                 via[name] = name
-            for peer in kept.reached:
+            for peer in retained.reached:
                 known.setdefault(peer.name, peer)
                 via.setdefault(peer.name, name)
-        return State(
-            wanted.name,
+        return RoutingState(
+            desired.name,
             known,
             connections,
             tuple(UnicastRoute(dst, hop) for dst, hop in via.items()),
-            self._broadcast(wanted, routed, known, connections),
+            self._broadcast(desired, routed, known, connections),
         )
 
     def _broadcast(
         self,
-        wanted: State,
+        desired: RoutingState,
         routed: set[bytes],
         known: dict[bytes, Peer],
         connections: dict[bytes, Connection],
     ) -> tuple[BroadcastRoute, ...]:
-        """Return broadcast routes with the kept ones, except to peers that control has a route to.
+        """Return broadcast routes plus retained ones, except to peers that control routes to.
 
         Those peers would get each frame twice.
         """
-        hops = {route.src: list(route.via) for route in wanted.broadcast}
-        for name, kept in sorted(self._kept.items()):
+        hops = {route.src: list(route.via) for route in desired.broadcast}
+        for name, retained in sorted(self._retained.items()):
             if name in routed:
                 continue
-            for route in kept.flooded:
+            for route in retained.flooded:
                 hops.setdefault(route.src, [hop for hop in route.via if hop in connections])
-            for source in kept.sources:
+            for source in retained.sources:
                 before = hops.setdefault(source, [])
                 if source in known and name not in before:
                     before.append(name)
         return tuple(BroadcastRoute(src, tuple(to)) for src, to in hops.items() if src in known)
 
 
-def _with_direct_routes(state: State) -> State:
+def _with_direct_routes(state: RoutingState) -> RoutingState:
     """Return the state with a route to each established neighbour that has none."""
     routed = {route.dst for route in state.unicast}
     new = [
@@ -178,15 +179,15 @@ def _with_direct_routes(state: State) -> State:
     )
 
 
-def _kept(connection: Connection, in_force: State, now: float) -> _Kept:
+def _retained(connection: Connection, applied: RoutingState, now: float) -> _Retained:
     name = connection.peer
     reached = {
-        route.dst for route in in_force.unicast if route.via == name and route.dst != in_force.name
+        route.dst for route in applied.unicast if route.via == name and route.dst != applied.name
     } | {name}
-    return _Kept(
+    return _Retained(
         now,
         connection,
-        tuple(in_force.known[each] for each in sorted(reached)),
-        tuple(route.src for route in in_force.broadcast if name in route.via),
-        tuple(route for route in in_force.broadcast if route.src in reached),
+        tuple(applied.known[each] for each in sorted(reached)),
+        tuple(route.src for route in applied.broadcast if name in route.via),
+        tuple(route for route in applied.broadcast if route.src in reached),
     )

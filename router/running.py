@@ -22,14 +22,14 @@ from weftnet.native.datapath import Datapath
 from weftnet.router.bridge_repair import BridgeRepair
 from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
-from weftnet.router.moved_macs import follow_moves
+from weftnet.router.moved_macs import announce_moves
 from weftnet.router.pipeline.direct_path import DirectPath
-from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake, UpcallIntake
 from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
 from weftnet.router.pipeline.reader import Reader
 from weftnet.router.pipeline.socket_repair import SocketRepair
-from weftnet.router.pipeline.stages import Box, PortHolder
+from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, UpcallSource
+from weftnet.router.pipeline.stages import Box, PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
 from weftnet.router.settings import NO_THREADS, RouterSettings
 
@@ -57,33 +57,35 @@ class Running:
         self._datapath = datapath
         self._udp = udp
         self._emit = emit
-        self._holder = holder = PortHolder(port)
+        self._port_ref = port_ref = PortRef(port)
         self._sockets = SocketRepair(datapath, udp, self._sockets_reopened)
         repair_fast = fast.kernel.repair if isinstance(fast, FastPath) else list
         self.bridge = BridgeRepair(
-            layout, holder, settings.buffer_bytes, self._repaired, self._port_checked, repair_fast
+            layout, port_ref, settings.buffer_bytes, self._repaired, self._port_checked, repair_fast
         )
-        parts = (datapath, holder, udp, box, events.handle, packets)
+        parts = (datapath, port_ref, udp, box, events.handle, packets)
         self._egress = build_egress(*parts)
-        capture = CaptureIntake(datapath, holder, self._egress, self._capture_failed)
-        datagrams = DatagramIntake(datapath, udp, build_ingress(*parts), self._sockets.failed)
-        self._intakes: list[CaptureIntake | DatagramIntake | UpcallIntake] = [capture, datagrams]
+        capture = CaptureSource(datapath, port_ref, self._egress, self._capture_failed)
+        datagrams = DatagramSource(datapath, udp, build_ingress(*parts), self._sockets.failed)
+        self._sources: list[CaptureSource | DatagramSource | UpcallSource] = [capture, datagrams]
         if isinstance(fast, FastPath):
             maps, fd = fast.kernel.maps, fast.kernel.upcall_fd
-            self._intakes.append(
-                UpcallIntake(datapath, maps, fd, build_ingress(*parts), fast.heard)
+            self._sources.append(
+                UpcallSource(datapath, maps, fd, build_ingress(*parts), fast.handle_heartbeat)
             )
-        self._reader = Reader(self._intakes)
+        self._reader = Reader(self._sources)
         self._direct_path = (
             None  # only the pipeline can log each frame
             if settings.loops == NO_THREADS or packets is not None
-            else DirectPath(datapath, holder, udp, capture, datagrams, self._reader, settings.loops)
+            else DirectPath(
+                datapath, port_ref, udp, capture, datagrams, self._reader, settings.loops
+            )
         )
 
     @property
     def port(self) -> FramePort:
         """The bridge port in use."""
-        return self._holder.port
+        return self._port_ref.port
 
     @property
     def descriptors(self) -> list[int]:
@@ -110,9 +112,9 @@ class Running:
             asyncio.get_running_loop().set_exception_handler(callback_failed)
             try:
                 tasks.start_soon(self._sockets.run)
-                tasks.start_soon(follow_moves, self._datapath, self._egress)
-                for intake in self._intakes:
-                    tasks.start_soon(intake.pipeline.serve)
+                tasks.start_soon(announce_moves, self._datapath, self._egress)
+                for source in self._sources:
+                    tasks.start_soon(source.pipeline.serve)
                 self._reader.start()
                 if self._direct_path is not None:
                     self._direct_path.start()
@@ -122,7 +124,7 @@ class Running:
                     tasks.start_soon(self._fast.run)
                 else:
                     log.info(
-                        "no fast path; the router carries all frames",
+                        "no fast path; the router forwards all frames",
                         extra=kv(reason=self._fast.reason),
                     )
                 yield
@@ -143,7 +145,7 @@ class Running:
         """Change the bridge's MAC address, if it has another."""
         if mac != self.bridge.layout.mac:
             self.bridge.layout = msgspec.structs.replace(self.bridge.layout, mac=mac)
-            self.bridge.check_soon()
+            self.bridge.request_check()
 
     def announce(self) -> None:
         """Notify control and systemd that the router forwards."""
@@ -165,12 +167,12 @@ class Running:
 
     def _capture_failed(self, err: CaptureError) -> None:
         log.warning("capture stopped", extra=kv(err=str(err)))
-        self.bridge.check_soon()
+        self.bridge.request_check()
 
     def _port_checked(self) -> None:
         self._reader.rewatch()
         if self._direct_path is not None:
-            self._direct_path.follow_port()
+            self._direct_path.check_port()
 
     def _sockets_reopened(self) -> None:
         self._reader.rewatch()

@@ -61,8 +61,8 @@ def compile_object() -> bytes:
         ["clang", "-print-multiarch"], capture_output=True, text=True, check=False
     ).stdout.strip()
     include = f"/usr/include/{triplet or 'x86_64-linux-gnu'}"
-    with tempfile.TemporaryDirectory() as folder:
-        out = Path(folder, "fast.o")
+    with tempfile.TemporaryDirectory() as directory:
+        out = Path(directory, "fast.o")
         subprocess.run(
             ["clang", *_FLAGS, f"-I{include}", "-c", str(SOURCE), "-o", str(out)], check=True
         )

@@ -18,7 +18,7 @@ from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import set_key
 from weftnet.native import ffi, lib
 
-TRAIN_MAX = 60_000
+GRO_MAX = 60_000
 KEYS = numbers(1)
 
 
@@ -58,7 +58,7 @@ def keyed_rig(cipher: Cipher, size: int) -> tuple[Rig, bytes]:
     return rig, key
 
 
-def sealed_trains(size: int, count: int, cipher: Cipher, key: bytes) -> Iterator[list[bytes]]:
+def sealed_gso_batches(size: int, count: int, cipher: Cipher, key: bytes) -> Iterator[list[bytes]]:
     """Yield the neighbour's datagrams again and again, each time with new sequence numbers."""
     frame = udp_frame(size, dst_mac=OUR_MAC, src_mac=mac_of(0))
     record = peer_name(1) + OUR_NAME + len(frame).to_bytes(2, "big") + frame
@@ -75,14 +75,17 @@ def sealed_trains(size: int, count: int, cipher: Cipher, key: bytes) -> Iterator
         yield out
 
 
-def fill_trains(rig: Rig, datagrams: list[bytes]) -> None:
+def fill_gso_batches(rig: Rig, datagrams: list[bytes]) -> None:
     """Join datagrams of equal length as the kernel does, and put them into the batch."""
     rig.batch.reset()
     step = len(datagrams[0])
-    most = max(TRAIN_MAX // step, 1)
+    most = max(GRO_MAX // step, 1)
     for at in range(0, len(datagrams), most):
-        train = datagrams[at : at + most]
-        if rig.batch.put_datagram(b"".join(train), gso_size=step if len(train) > 1 else 0) < 0:
+        gso_batch = datagrams[at : at + most]
+        if (
+            rig.batch.put_datagram(b"".join(gso_batch), gso_size=step if len(gso_batch) > 1 else 0)
+            < 0
+        ):
             raise ValueError("a batch does not hold that many datagrams")
 
 
@@ -113,10 +116,10 @@ def test_open(
 ) -> None:
     """Measure authentication, replay check and decryption of datagrams in place."""
     rig, key = keyed_rig(cipher, size)
-    trains = sealed_trains(size, count, cipher, key)
+    gso_batches = sealed_gso_batches(size, count, cipher, key)
 
     def prepare() -> None:
-        fill_trains(rig, next(trains))
+        fill_gso_batches(rig, next(gso_batches))
 
     benchmark.extra_info["way"] = f"{cipher.label} {backend}"
     work = lambda: lib.wn_open(rig.datapath.c, rig.batch.c)  # noqa: E731

@@ -116,7 +116,7 @@ def _encapsulated(rig: Rig, frames: list[bytes]) -> None:
 def test_udp_send(
     benchmark: BenchmarkFixture, rig: Rig, sockets: SleeveSockets, size: int, count: int
 ) -> None:
-    """Measure the sending of messages to a real socket, which the kernel cuts into datagrams."""
+    """Measure sending messages to a real socket, which the kernel segments into datagrams."""
     sockets.lead_to(rig)
     frames = rig.captured(size, [0] * count)
 

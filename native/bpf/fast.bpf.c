@@ -3,11 +3,11 @@
  *   bridge -> port of the router -[out]-> vxlan device -> underlay
  *   underlay -> vxlan device -[in]-> port of the router -> bridge
  *
- * Both programs know what the router has learnt, and decide as the files lookup.c and decap.c in native/src would.
- * They neither learn nor flood: whatever is not plain goes to the router, from the bridge by its port as ever, from
+ * Both programs know what the router has learned, and decide as the files lookup.c and decap.c in native/src would.
+ * They neither learn nor flood: every other frame goes to the router, from the bridge by its port as usual, from
  * the underlay by a TAP device of its own ("upcall"), with the tunnel's key in front of the frame.
  *
- * Heartbeats take the way of the frames: the router sends them out of its port, where "out" gives them the same key.
+ * Heartbeats take the same path as frames: the router sends them out of its port, where "out" gives them the same key.
  *
  * A hook holds a stub that calls the program through an array. The kernel empties the array when the router
  * ends, however it ends. Frames from the bridge then stay with the port, and those from the underlay are dropped.
@@ -76,7 +76,7 @@ struct ipv4 {
 
 #define TTL 64
 #define IPV6_LEN 40
-/* Floods of small datagrams are faster through the router, which packs them: one VXLAN datagram carries one
+/* Floods of small datagrams are faster through the router, which packs them: one VXLAN datagram holds one
  * frame. So many in one ms are a flood, and it is over when there were fewer for so long: two ticks at least. */
 #define SMALL_LEN 400
 #define FLOOD_PER_MS 20
@@ -95,9 +95,9 @@ INLINE struct wn_fast_settings *find_settings(void)
     return map_lookup(&settings, &first);
 }
 
-/* Length of the longest IP packet that a frame becomes on the way, with its VLAN tag; 0 if that is for the router to
- * say. Stores the IP protocol in *carried. The kernel keeps one tag next to the frame. */
-INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, __u8 *carried)
+/* Length of the longest IP packet that a frame becomes on the wire, with its VLAN tag; 0 if that is for the router to
+ * say. Stores the IP protocol in *ip_protocol. The kernel keeps one tag next to the frame. */
+INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, __u8 *ip_protocol)
 {
     const __u32 tag = skb->vlan_present ? WN_FAST_TAG_LEN : 0;
     __u32 headers = 0;
@@ -116,7 +116,7 @@ INLINE __u32 packet_len(struct __sk_buff *skb, __u16 type, __u8 *carried)
     } else if (type == __builtin_bswap16(ETH_P_8021Q) || type == __builtin_bswap16(ETH_P_8021AD)) {
         return 0;
     }
-    *carried = protocol;
+    *ip_protocol = protocol;
     if (skb->gso_size == 0)
         return tag + skb->len - ETH_HLEN;
     if (protocol == IPPROTO_TCP) {
@@ -232,7 +232,7 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
     if (!via || len > via->mtu)
         return TC_ACT_UNSPEC;
     /* Some kernels drop a tagged super-frame that comes out of VXLAN whole, as malformed. Single
-     * TCP segments take the same way as those, to stay in order. */
+     * TCP segments take the same path as those, to stay in order. */
     if (skb->vlan_present && (skb->gso_size || protocol == IPPROTO_TCP))
         return TC_ACT_UNSPEC;
     if (address_to(skb, via))

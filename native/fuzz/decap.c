@@ -241,7 +241,7 @@ static void flush(builder *b, wn_batch *one, wn_batch *two, uint16_t gso_size, u
     b->size = 6;
 }
 
-/* Carry out the next operation: add a record with a built or raw frame, add raw bytes, or end the datagram. */
+/* Run the next operation: add a record with a built or raw frame, add raw bytes, or end the datagram. */
 static void add_record(builder *b, wn_batch *one, wn_batch *two)
 {
     const uint8_t op = take8(&b->from);

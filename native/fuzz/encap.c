@@ -157,7 +157,7 @@ static void visit(void *context, uint16_t forwarder, const uint8_t *frame, size_
     *len = 0;
 }
 
-/* Set the checksum as the kernel leaves it: only the pseudo header's sum; csum_start tells where to continue. */
+/* Set the checksum as the kernel leaves it: only the pseudo header's sum; csum_start says where to continue. */
 static void leave_open(uint8_t *frame, size_t size, const shape *s, wn_vnet *vnet)
 {
     const size_t l3 = 14u + 4u * s->tags;

@@ -1,4 +1,4 @@
-/* Builds too-big answers to any frame: each must be a correct and complete ICMP message about this frame, but
+/* Builds ICMP "too big" errors for any frame: each must be a correct and complete ICMP message about this frame, but
  * never about an ICMP error, and never to a multicast address.
  * Input: mtu (2) | room (2) | frame */
 #include "fuzz.h"
@@ -59,7 +59,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t data_size)
         CHECK(memcmp(out, frame + 6, 6) == 0 && memcmp(out + 6, frame, 6) == 0);
         CHECK((out[0] & 1) == 0 && (out[6] & 1) == 0);
         check4(frame, out, made, mtu);
-        CHECK(wn_icmp4_too_big(out, made, mtu, out, cap) == 0); /* no answer to an answer */
+        CHECK(wn_icmp4_too_big(out, made, mtu, out, cap) == 0); /* no error about an error */
     }
     made = wn_icmp6_too_big(frame, size, mtu * 3u, out, cap);
     CHECK(made <= cap && (made == 0 || made >= 60));

@@ -1,4 +1,4 @@
-/* Runs sealed datagrams through opening and decap: unchanged, cut, altered and repeated, between arbitrary bytes.
+/* Runs sealed datagrams through opening and decap: unchanged, truncated, altered and repeated, between arbitrary bytes.
  * Only unchanged datagrams may come out, each once.
  * Input: cipher, then operations, see LLVMFuzzerTestOneInput() */
 #include "packets/bytes.h"
@@ -17,7 +17,7 @@ typedef struct pair {
     size_t sizes[SEALED_MAX];
     uint8_t sent[SEALED_MAX];
     unsigned n_sealed;
-    unsigned given;         /* datagrams and trains waiting in A's batch */
+    unsigned given;         /* datagrams and GRO batches waiting in A's batch */
     unsigned expected;      /* of these: unchanged, for the first time, not too old */
     uint64_t current[2];    /* the windows that A must have by the protocol */
 } pair;
@@ -71,14 +71,14 @@ static void give(pair *p, const uint8_t *data, size_t size, uint16_t step)
     free(copy);
 }
 
-/* Give a sealed datagram to A unchanged, 1 to 8 times in one train. */
+/* Give a sealed datagram to A unchanged, 1 to 8 times in one GRO batch. */
 static void give_sealed(pair *p, unsigned at, unsigned times)
 {
-    static uint8_t train[8 * 2048];
+    static uint8_t gso_batch[8 * 2048];
     const size_t size = p->sizes[at];
     for (unsigned i = 0; i < times; i++)
-        memcpy(train + i * size, p->sealed[at], size);
-    give(p, train, times * size, (uint16_t)(times > 1 ? size : 0));
+        memcpy(gso_batch + i * size, p->sealed[at], size);
+    give(p, gso_batch, times * size, (uint16_t)(times > 1 ? size : 0));
     const uint64_t field = (uint64_t)wn_get32(p->sealed[at] + 6) << 32 | wn_get32(p->sealed[at] + 10);
     const uint64_t window = (field & (1ull << 63) - 1) >> 20;
     uint64_t *current = &p->current[field >> 63];

@@ -1,6 +1,6 @@
 /* weft_datapath.h - batches, tables and the stages that work on them. Included by weft_native.h.
  *
- * Egress:  wn_port_read -> wn_lookup -> wn_encap -> (seal) -> wn_udp_send [-> wn_port_write for answers]
+ * Egress:  wn_port_read -> wn_lookup -> wn_encap -> (seal) -> wn_udp_send [-> wn_port_write for ICMP errors]
  * Ingress: wn_udp_recv  -> (open) -> wn_decap -> wn_coalesce -> wn_port_write [-> wn_encap -> wn_udp_send]
  *
  * If the batch has no room for all results, a call adds WN_MORE to its count: pass the results on to the
@@ -33,7 +33,7 @@ typedef struct wn_batch wn_batch;
 wn_tables *wn_tables_new(uint16_t n_peers, uint16_t ourself, size_t broadcast_hops);
 void wn_tables_free(wn_tables *tables);
 int wn_tables_set_peer(wn_tables *tables, uint16_t peer, const uint8_t name[6]);
-/* The peer is a confirmed neighbour: datagrams that carry its name as sender are accepted. */
+/* The peer is a confirmed neighbour: datagrams that have its name as sender are accepted. */
 int wn_tables_set_neighbour(wn_tables *tables, uint16_t peer, uint16_t forwarder);
 int wn_tables_set_unicast(wn_tables *tables, uint16_t peer, uint16_t forwarder);
 /* Set the next hops for frames that `source` floods; WN_ERR_FULL beyond broadcast_hops in total. */
@@ -41,7 +41,7 @@ int wn_tables_set_broadcast(wn_tables *tables, uint16_t source, const uint16_t *
 
 wn_datapath *wn_datapath_new(void);
 void wn_datapath_free(wn_datapath *dp);
-/* Put new tables in force at once. The datapath now owns them, and frees the old ones. FDB entries of
+/* Apply new tables atomically. The datapath now owns them, and frees the old ones. FDB entries of
  * peers that are not in the new tables are removed. */
 void wn_datapath_swap(wn_datapath *dp, wn_tables *tables);
 /* The FDB itself, for filling and inspection while no other thread runs stages. */
@@ -59,8 +59,8 @@ typedef struct wn_forwarder_stats {
     uint32_t mtu;
     uint32_t addr; /* IPv4, network order */
     uint16_t port; /* host order */
-    int32_t segments_err; /* errno with which the kernel refused trains of datagrams; 0: it accepts them */
-    uint32_t stray_addr, stray_s; /* source and time of the last frame counted as drop_wrong_address; 0: none */
+    int32_t segments_err; /* errno with which the kernel refused UDP GSO; 0: it accepts them */
+    uint32_t wrong_addr, wrong_addr_s; /* source and time of the last frame counted as drop_wrong_address; 0: none */
 } wn_forwarder_stats;
 /* addr in network order, port in host order; addr 0: not known yet, so frames are dropped. */
 int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const uint8_t name[6],
@@ -76,12 +76,12 @@ int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint
                          int stack_frag);
 int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder);
 /* Set the length of the longest IP packet that the bridge takes. Longer ones are fragmented, or their sender
- * is told (encapsulation/narrow.c). 0: no limit. */
+ * gets an ICMP error (encapsulation/oversize.c). 0: no limit. */
 void wn_datapath_set_port_mtu(wn_datapath *dp, uint32_t mtu);
 /* Kinds of super-frames, a mask. */
 enum { WN_JOIN_TCP4 = 1, WN_JOIN_TCP6 = 2, WN_JOIN_UDP4 = 4, WN_JOIN_UDP6 = 8, WN_JOIN_ALL = 15 };
 #define WN_JOIN_KINDS 4
-/* The kinds that the bridge port refused and has not taken since. */
+/* The kinds that the bridge port refused and has not accepted since. */
 uint32_t wn_datapath_joins_refused(const wn_datapath *dp);
 int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_stats *out);
 
@@ -91,7 +91,7 @@ enum {
     WN_EVENT_PATH_MTU = 2,
     WN_EVENT_SEND_ERROR = 3,
     WN_EVENT_SEGMENTS = 4,
-    WN_EVENT_FAST_HEARTBEAT = 5
+    WN_EVENT_VXLAN_HEARTBEAT = 5
 };
 typedef struct wn_event {
     uint8_t kind;       /* WN_EVENT_ */
@@ -102,7 +102,7 @@ typedef struct wn_event {
     uint16_t port;      /* source port of the datagram, host order */
     uint32_t addr;      /* source address, network order */
     uint32_t frame_len; /* special: bytes of the frame; path MTU: bytes of the refused datagram */
-    int32_t err;        /* errno of a send error, or of a refused train, which then went datagram by datagram */
+    int32_t err;        /* errno of a send error, or of a refused GSO batch, which then went datagram by datagram */
     uint64_t uid;       /* heartbeat: connection UID */
 } wn_event;
 typedef struct wn_msg_info {
@@ -151,13 +151,13 @@ int wn_batch_transfer(wn_batch *from, wn_batch *to, uint32_t addr, uint16_t port
 /* Find the destination of each captured frame (docs/protocol/sleeve.md#captured-frames). Returns the number of
  * frames that were not dropped. */
 int wn_lookup(wn_datapath *dp, wn_batch *batch, uint32_t now_s);
-/* Segment, fragment and pack the frames for other peers (docs/protocol/sleeve.md#sending-frames), and make too-big
- * answers. Returns the number of messages now ready, plus WN_MORE. Earlier messages and injects are removed. */
+/* Segment, fragment and pack the frames for other peers (docs/protocol/sleeve.md#sending-frames), and build ICMP "too
+ * big" errors. Returns the number of messages now ready, plus WN_MORE. Earlier messages and injects are removed. */
 int wn_encap(wn_datapath *dp, wn_batch *batch, uint32_t now_s);
 /* Split received datagrams into frames and find the destination of each (docs/protocol/sleeve.md#received-frames).
  * Returns the number of frames, plus WN_MORE. */
 int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s);
-/* Join frames for the bridge into super-frames with a virtio header. `kinds` are the WN_JOIN_ kinds to join; those
+/* Coalesce frames for the bridge into super-frames with a virtio header. `kinds` are the WN_JOIN_ kinds to join; those
  * that the port refused lately are left out. Returns the number of injects now ready. */
 int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds);
 
@@ -177,11 +177,11 @@ int wn_port_read(wn_datapath *dp, wn_batch *batch, int fd, int kind, uint32_t mo
 /* Write all injects. Returns the number written; the others are counted by reason. A super-frame that the
  * kernel refuses is written frame by frame. */
 int wn_port_write(wn_datapath *dp, wn_batch *batch, int fd);
-/* Receive up to `most` datagrams, or trains of them. Returns their number, or WN_ERR_SYSCALL for an error that
+/* Receive up to `most` datagrams or GRO batches. Returns their number, or WN_ERR_SYSCALL for an error that
  * was pending on the socket. */
 int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t most);
 /* Send all messages. Returns WN_OK, or WN_ERR_AGAIN when the socket would block: call again when it is writable.
- * A train that the kernel refuses is sent datagram by datagram. A neighbour whose datagrams fill the socket gets a
+ * A GSO batch that the kernel refuses is sent datagram by datagram. A neighbour whose datagrams fill the socket gets a
  * socket of its own; while that is full as well, datagrams for the neighbour are dropped. */
 int wn_udp_send(wn_datapath *dp, wn_batch *batch, int fd_df, int fd_frag);
 /* Open the sleeve socket pair; see io/udp.c. Stores two descriptors, or returns WN_ERR_SYSCALL with
@@ -201,18 +201,18 @@ uint64_t wn_udp_drops(int fd);
  * WN_ERR_SYSCALL: the port, or the socket, has an error; DONE: the batch is free again. Else the batch has to continue
  * in the pipeline, at the stage that sends or delivers; with _MORE it has unfinished work, as with WN_MORE. */
 enum {
-    WN_EXPRESS_DONE = 1,
-    WN_EXPRESS_SEND = 2,
-    WN_EXPRESS_SEND_MORE = 3,
-    WN_EXPRESS_DELIVER = 4,
-    WN_EXPRESS_DELIVER_MORE = 5
+    WN_DIRECT_DONE = 1,
+    WN_DIRECT_SEND = 2,
+    WN_DIRECT_SEND_MORE = 3,
+    WN_DIRECT_DELIVER = 4,
+    WN_DIRECT_DELIVER_MORE = 5
 };
-int wn_express_out(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, int fd_df, int fd_frag,
-                   uint32_t now_s, uint32_t most);
-int wn_express_in(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, int fd_df, int fd_frag,
-                  uint32_t now_s, uint32_t most);
+int wn_direct_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, int fd_df, int fd_frag,
+                     uint32_t now_s, uint32_t most);
+int wn_direct_ingress(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, int fd_df, int fd_frag,
+                      uint32_t now_s, uint32_t most);
 
-/* ---- the direct path: threads that make these two calls whenever there is something to read ------------ */
+/* ---- the threads of the direct path, which make these two calls whenever there is something to read ------------ */
 typedef struct wn_direct wn_direct;
 enum { WN_DIRECT_OUT = 0, WN_DIRECT_IN = 1 };
 /* One thread for both directions, one for each, or one until it is busy. */
@@ -230,7 +230,7 @@ wn_direct *wn_direct_start(wn_datapath *dp, const wn_direct_settings *settings);
 void wn_direct_give(wn_direct *direct, int direction, wn_batch *batch);
 /* Return an eventfd that is readable when there is a result. */
 int wn_direct_fd(const wn_direct *direct);
-/* Take the result with which a direction stopped: as of wn_express_out, but never DONE. 0: there is none. */
+/* Take the result with which a direction stopped: as for wn_direct_egress, but never DONE. 0: there is none. */
 int wn_direct_result(wn_direct *direct, int direction);
 /* Wait until the threads have ended. Their results can still be taken. */
 void wn_direct_stop(wn_direct *direct);

@@ -1,4 +1,4 @@
-/* weft_fast.h - the fast path: programs in the kernel that carry known frames. Included by weft_native.h.
+/* weft_fast.h - the fast path: programs in the kernel that forward known frames. Included by weft_native.h.
  *
  * BPF maps hold copies of the router's tables: native/src/fast_path/fast_maps.h. Only the main loop's thread may
  * call these functions, but any thread that changes the FDB also writes its map.
@@ -18,7 +18,7 @@ typedef struct wn_fast wn_fast;
 #define WN_FAST_BY_ESP 0x20000
 #define WN_FAST_PEER_AT 24
 
-/* Make the maps and load the programs. NULL if the kernel refuses: *err is then its errno, and *step tells what
+/* Make the maps and load the programs. NULL if the kernel refuses: *err is then its errno, and *step says what
  * it refused (WN_FAST_STEP_). */
 enum { WN_FAST_STEP_MAP = 1, WN_FAST_STEP_PROGRAM = 2, WN_FAST_STEP_MEMORY = 3 };
 wn_fast *wn_fast_new(int *step, int *err);
@@ -46,15 +46,15 @@ int wn_fast_guard(wn_fast *fast, uint32_t addr, uint16_t port);
 typedef struct wn_fast_counts {
     uint64_t tx_frames, tx_bytes, rx_frames, rx_bytes;
 } wn_fast_counts;
-/* Return the counts of frames that the kernel carried to and from a peer index since it was last set to carry none. */
+/* Return the counts of frames that the kernel forwarded to and from a peer index since it was last cleared. */
 int wn_fast_get_counts(const wn_fast *fast, uint16_t peer, wn_fast_counts *out);
 /* Set the name of a short ID's owner; NULL: it has none. */
 int wn_fast_set_short_id(wn_fast *fast, uint16_t short_id, const uint8_t *name);
 /* Copy the FDB to the kernel, and all changes from now on; NULL: stop copying. */
 void wn_datapath_set_fast(wn_datapath *dp, wn_fast *fast);
-/* Read the packets that the kernel handed up. Frames become sleeve datagrams in the batch, so that the pipeline can
- * process them; heartbeats become events of kind WN_EVENT_FAST_HEARTBEAT, with the VNI in `err`. Returns the number
- * of datagrams and events, 0 for none, or WN_ERR_SYSCALL. */
+/* Read upcalls, the packets that the kernel passes up. Frames become sleeve datagrams in the batch, so that the
+ * pipeline can process them; heartbeats become events of kind WN_EVENT_VXLAN_HEARTBEAT, with the VNI in `err`. Returns
+ * the number of datagrams and events, 0 for none, or WN_ERR_SYSCALL. */
 int wn_fast_read(wn_datapath *dp, wn_fast *fast, wn_batch *batch, int fd, uint32_t now_s);
 
 #endif

@@ -4,7 +4,7 @@
  *   - no allocation per frame: a batch owns its memory from creation to destruction;
  *   - every pointer comes with its length; any bytes from the network are valid input;
  *   - a call returns a count >= 0 or one of the negative WN_ERR_ codes, never errno itself
- *     (batches carry the errno of a failed system call in wn_batch_errno());
+ *     (a batch keeps the errno of a failed system call in wn_batch_errno());
  *   - the code does not depend on Python; cffi releases the GIL around every call;
  *   - integers on the wire are big-endian.
  *
@@ -103,14 +103,14 @@ int wn_sleeve_next(const uint8_t *data, size_t len, wn_record *record);
 /* Write the 14-byte record header. */
 void wn_sleeve_put_record(uint8_t out[WN_RECORD_LEN], const uint8_t src[WN_NAME_LEN],
                           const uint8_t dst[WN_NAME_LEN], uint16_t frame_len);
-/* Return the WN_SPECIAL_ kind of a frame: NONE unless it starts with 14 zero bytes; else its length alone tells
+/* Return the WN_SPECIAL_ kind of a frame: NONE unless it starts with 14 zero bytes; else its length alone determines
  * the kind. *all_zero (may be NULL) becomes 1 if the frame is special and all its bytes are zero: only then may a
  * fragmentation test be acknowledged. */
 int wn_sleeve_special(const uint8_t *frame, size_t len, int *all_zero);
 
 /* ---- ICMP "too big" and IPv4 fragmentation (docs/protocol/sleeve.md#icmp-answers, docs/protocol/sleeve.md#ip-fragments) ---- */
-/* Build the Ethernet frame that tells the sender of `frame` to use `mtu`. Returns its length; or 0
- * if RFC 1122 3.2.2 / RFC 4443 2.4(e) forbid an answer (ICMP error inside, not the first fragment,
+/* Build the Ethernet frame with the ICMP error that reports `mtu` to the sender of `frame`. Returns its length; or 0
+ * if RFC 1122 3.2.2 / RFC 4443 2.4(e) forbid the error (ICMP error inside, not the first fragment,
  * multicast or broadcast source or destination, unspecified source), the frame is not an IPv4 frame
  * (IPv6 packet), or cap is too small. out needs 14 + 20 + 8 + 68 bytes for IPv4 and 14 + 1280 for IPv6,
  * with 4 more for each VLAN tag of an IPv6 frame. */

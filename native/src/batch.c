@@ -62,7 +62,7 @@ void wn_batch_free(wn_batch *batch)
 void wn_batch_reset(wn_batch *batch)
 {
     batch->arena_used = 0;
-    batch->answers_used = 0;
+    batch->icmp_used = 0;
     batch->hdr_used = 0;
     batch->n_frames = 0;
     batch->n_recs = 0;
@@ -121,7 +121,7 @@ int wn_batch_put_captured(wn_batch *batch, const uint8_t *vnet, const uint8_t *f
 {
     if (len > WN_FRAME_MAX + 64u)
         return WN_ERR_RANGE;
-    if (batch->arena_used + WN_HEADROOM + len > WN_ANSWERS_AT)
+    if (batch->arena_used + WN_HEADROOM + len > WN_ICMP_AT)
         return WN_ERR_FULL;
     wn_frame *to = wn_batch_add_frame(batch);
     if (!to)

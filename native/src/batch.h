@@ -15,9 +15,9 @@
 
 #define WN_VNET_LEN 10
 #define WN_HEADROOM 64u          /* before each captured frame: sender name, record header, vnet header */
-#define WN_ANSWER_BYTES (128u * 1024u) /* for too-big answers, after the receive slots */
-#define WN_ANSWERS_AT (WN_DGRAMS * WN_DGRAM_SLOT)
-#define WN_ARENA_BYTES (WN_ANSWERS_AT + WN_ANSWER_BYTES)
+#define WN_ICMP_BYTES (128u * 1024u) /* for ICMP errors, after the receive slots */
+#define WN_ICMP_AT (WN_DGRAMS * WN_DGRAM_SLOT)
+#define WN_ARENA_BYTES (WN_ICMP_AT + WN_ICMP_BYTES)
 #define WN_HDR_BYTES (512u * 1024u)
 #define WN_FRAMES 2048u
 #define WN_RECS 8192u
@@ -25,14 +25,14 @@
 #define WN_MSGS WN_RECS
 #define WN_SEAL_BYTES (8u * 1024u * 1024u) /* sealed datagrams of a batch */
 #define WN_SEAL_RESERVE (2u * 1024u * 1024u) /* more than one unit of encap can need */
-#define WN_TRAIN_MAX 128u        /* sealed datagrams in one receive slot */
+#define WN_GRO_MAX 128u        /* sealed datagrams in one receive slot */
 #define WN_EVENTS 64u
 #define WN_SLOTS 64u
 #define WN_DGRAMS 64u            /* receive slots */
 #define WN_DGRAM_SLOT 65728u     /* 64 KiB and three cache lines, so that slots do not alias in the cache */
 #define WN_CAPTURE_BUDGET (1024u * 1024u)
 #define WN_SEGMENTS_MAX 1500u    /* pieces of one super-frame */
-#define WN_GSO_SEGMENTS 64u      /* datagrams in one train; older kernels accept no more */
+#define WN_GSO_SEGMENTS 64u      /* datagrams in one GSO batch; older kernels accept no more */
 #define WN_IOV_PER_MSG 1024u     /* UIO_MAXIOV */
 #define WN_DROP_NONE 0xffffu
 #define WN_PEER_BROADCAST 0xfffeu
@@ -65,7 +65,7 @@ typedef struct wn_frame {
     uint8_t relay;
     uint8_t headroom;   /* 1: WN_HEADROOM writable bytes precede data */
     uint8_t here;       /* received: the destination is known to be on our bridge */
-    uint8_t cut;        /* deliver in fragments: the frame is longer than the bridge takes */
+    uint8_t fragment;   /* deliver in fragments: the frame is longer than the bridge takes */
     wn_vnet vnet;
     int32_t next;       /* next frame of the same super-frame, -1: last */
 } wn_frame;
@@ -128,7 +128,7 @@ struct wn_batch {
     uint8_t *arena;
     uint8_t *hdr;
     uint32_t arena_used;
-    uint32_t answers_used;
+    uint32_t icmp_used;
     uint32_t hdr_used;
     wn_frame *frames;
     uint32_t n_frames;
@@ -158,7 +158,7 @@ struct wn_batch {
     uint32_t seal_used;
     uint32_t packed_bytes;  /* bytes of records, with those that sealing may add */
     bool open_ran;
-    uint8_t *opened;        /* WN_TRAIN_MAX per receive slot: WN_OPEN_ */
+    uint8_t *opened;        /* WN_GRO_MAX per receive slot: WN_OPEN_ */
     wn_scratch *scratch;
     int err;
 };
@@ -169,7 +169,7 @@ void wn_batch_add_event(wn_batch *batch, const wn_event *event);
 /* Return the WN_OPEN_ state of datagram k in receive slot i. */
 static inline uint8_t wn_open_state(const wn_batch *batch, uint32_t i, uint32_t k)
 {
-    return batch->open_ran && k < WN_TRAIN_MAX ? batch->opened[i * WN_TRAIN_MAX + k] : (uint8_t)WN_OPEN_PLAIN;
+    return batch->open_ran && k < WN_GRO_MAX ? batch->opened[i * WN_GRO_MAX + k] : (uint8_t)WN_OPEN_PLAIN;
 }
 
 #endif

@@ -8,8 +8,8 @@
 
 #include "tables/gate.h"
 
-#define WN_USED_KEYS 4096u       /* session keys remembered, so that none is used twice */
-#define WN_LANES 16u             /* neighbours with sockets of their own, see io/lanes.c */
+#define WN_USED_KEYS 4096u       /* fingerprints of session keys kept, so that none is used twice */
+#define WN_PEER_SOCKETS 16u             /* neighbours with per-peer sockets, see io/peer_sockets.c */
 
 typedef struct wn_peer {
     uint8_t name[WN_NAME_LEN];
@@ -39,8 +39,8 @@ typedef struct wn_refusal {
     int32_t err;            /* errno of the last refusal, 0: accepted since */
 } wn_refusal;
 
-/* Sockets of the sleeve port for neighbours whose datagrams wait in the kernel; io/lanes.c. */
-typedef struct wn_lanes {
+/* Per-peer sockets for neighbours whose datagrams wait in the kernel; io/peer_sockets.c. */
+typedef struct wn_peer_sockets {
     pthread_mutex_t lock;
     int guard;              /* epoll, 0: none; see wn_udp_guard */
     uint32_t n;
@@ -48,8 +48,8 @@ typedef struct wn_lanes {
         int fd[2];          /* non-DF, DF; once open they keep their numbers */
         bool open;
         uint16_t forwarder;
-    } lane[WN_LANES];
-} wn_lanes;
+    } pair[WN_PEER_SOCKETS];
+} wn_peer_sockets;
 
 /* First frames of MAC addresses that may have moved here; tables/moves.c. */
 #define WN_MOVES 64u
@@ -73,15 +73,15 @@ typedef struct wn_forwarder {
     uint32_t from;               /* atomic; source address of datagrams, 0: the kernel chooses */
     bool from_only;              /* atomic; no other source may take its place */
     uint32_t vxlan_addr;         /* atomic; see wn_forwarder_set_vxlan */
-    uint32_t stray_addr;         /* atomics: source and time of the last datagram that had its name from elsewhere */
-    uint32_t stray_s;
+    uint32_t wrong_addr;         /* atomics: source and time of the last datagram that had its name from elsewhere */
+    uint32_t wrong_addr_s;
     uint32_t mtu;
     uint32_t overhead;
     uint32_t max_payload;
     int stack_frag;
     wn_session *session;    /* NULL: not encrypted */
-    uint16_t lane;          /* atomic; index in wn_lanes plus 1, 0: the common sockets */
-    wn_refusal segments;    /* trains of datagrams, refused by the kernel */
+    uint16_t own_pair;      /* atomic; index in wn_peer_sockets plus 1, 0: the shared sockets */
+    wn_refusal segments;    /* UDP GSO, refused by the kernel */
     uint64_t tx_frames, tx_datagrams, tx_bytes;
     uint64_t rx_frames, rx_datagrams, rx_bytes;
 } wn_forwarder;
@@ -94,13 +94,13 @@ struct wn_datapath {
     wn_fdb *fdb;
     wn_forwarder *forwarders;
     uint32_t last_sweep_s;       /* under fdb_lock */
-    uint32_t answer_epoch_s;     /* atomics: budget of ICMP answers per second */
-    int32_t answer_budget;
+    uint32_t icmp_epoch_s;     /* atomics: budget of ICMP errors per second */
+    int32_t icmp_budget;
     uint64_t used_keys[WN_USED_KEYS]; /* fingerprints, in a ring buffer; under lock */
     uint32_t next_used_key;
     uint32_t port_mtu;           /* atomic; the bridge's MTU, 0: no limit */
     wn_refusal joins_refused[WN_JOIN_KINDS]; /* kinds of super-frames, refused by the bridge port */
-    wn_lanes lanes;
+    wn_peer_sockets peer_sockets;
     uint32_t special_epoch_s[2]; /* atomics: budgets of special frames per second, from strangers and neighbours */
     int32_t special_budget[2];
     uint64_t counters[WN_C__COUNT];

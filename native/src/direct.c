@@ -1,13 +1,13 @@
 /* direct.c - threads that wait for frames and datagrams, and take them through all stages without Python.
  *
- * A lone frame finds the interpreter's code out of the cache, which doubled its round trip. So Python hears only of
+ * A lone frame would find the interpreter's code out of the cache, which lengthens its round trip. So Python gets only
  * a batch that express.c could not finish. The source of that batch is not read until Python gives it a batch again.
  *
  * A source has one owner at a time, and so needs no lock: it is in the epoll set of one thread, or with Python.
  * Unlike poll, epoll holds no reference to a socket, so that wn_udp_reopen finds the port free.
  *
- * The threads do not spin to catch an answer without a wake-up. Spins of 40 to 150 us made round trips longer
- * whenever both ends shared two cores.
+ * The threads do not spin to catch a reply without a wake-up: spinning makes round trips longer when both ends share
+ * two cores.
  */
 #include "datapath.h"
 
@@ -86,19 +86,19 @@ static void watch(worker *by, source *from)
 
 static void unwatch(const worker *by, const source *from) { epoll_ctl(by->epoll, EPOLL_CTL_DEL, from->fd, NULL); }
 
-static int carry(wn_direct *direct, source *from, bool burst, uint32_t now_s)
+static int forward_batch(wn_direct *direct, source *from, bool burst, uint32_t now_s)
 {
     const wn_direct_settings *set = &direct->set;
     wn_datapath *dp = direct->dp;
     wn_gate_enter(&dp->gate);
     int got = from == &direct->sources[WN_DIRECT_OUT]
-                  ? wn_express_out(dp, from->batch, set->port_fd, set->kind, set->fd_df, set->fd_frag, now_s,
-                                   burst ? FRAMES_MAX : 1)
-                  : wn_express_in(dp, from->batch, set->port_fd, set->joins, set->fd_df, set->fd_frag, now_s,
-                                  burst ? DATAGRAMS_MAX : 1);
+                  ? wn_direct_egress(dp, from->batch, set->port_fd, set->kind, set->fd_df, set->fd_frag, now_s,
+                                     burst ? FRAMES_MAX : 1)
+                  : wn_direct_ingress(dp, from->batch, set->port_fd, set->joins, set->fd_df, set->fd_frag, now_s,
+                                      burst ? DATAGRAMS_MAX : 1);
     wn_gate_leave(&dp->gate);
     wn_count(dp, WN_C_DIRECT_BATCHES, got > 0);
-    wn_count(dp, WN_C_DIRECT_HANDOFFS, got > 0 && got != WN_EXPRESS_DONE);
+    wn_count(dp, WN_C_DIRECT_HANDOFFS, got > 0 && got != WN_DIRECT_DONE);
     return got;
 }
 
@@ -112,8 +112,8 @@ static void add_load(worker *self, uint64_t start_ns, uint64_t end_ns)
     }
 }
 
-/* Choose the thread that reads the socket next. One thread for both directions answers sooner, since it is still
- * awake when the answer comes; two use two cores. */
+/* Choose the thread that reads the socket next. One thread for both directions has lower latency, since it is still
+ * awake when the reply arrives; two use two cores. */
 static worker *next_reader(worker *self, uint64_t pause_ns)
 {
     worker *first = self->direct->workers;
@@ -133,19 +133,19 @@ static bool is_flood(const wn_batch *batch)
            view.l4_proto == IPPROTO_UDP;
 }
 
-static void turn(worker *self, source *from)
+static void poll_source(worker *self, source *from)
 {
     wn_direct *direct = self->direct;
     uint64_t start_ns = clock_ns();
     uint64_t pause_ns = start_ns - from->last_ns;
-    int got = carry(direct, from, pause_ns < BURST_NS, (uint32_t)(start_ns / 1000000000u));
+    int got = forward_batch(direct, from, pause_ns < BURST_NS, (uint32_t)(start_ns / 1000000000u));
     from->last_ns = clock_ns();
     add_load(self, start_ns, from->last_ns);
-    if (got == WN_EXPRESS_DONE && from == &direct->sources[WN_DIRECT_OUT] && is_flood(from->batch)) {
+    if (got == WN_DIRECT_DONE && from == &direct->sources[WN_DIRECT_OUT] && is_flood(from->batch)) {
         nanosleep(&(struct timespec){.tv_nsec = FLOOD_PAUSE_NS}, NULL);
         from->last_ns = clock_ns();
     }
-    if (got != 0 && got != WN_EXPRESS_DONE) {
+    if (got != 0 && got != WN_DIRECT_DONE) {
         unwatch(self, from);
         leave_to_python(direct, from, got);
         return;
@@ -166,7 +166,7 @@ static void *work(void *argument)
         for (int i = 0; i < n; i++) {
             if (!ready[i].data.ptr)
                 return NULL;
-            turn(self, ready[i].data.ptr);
+            poll_source(self, ready[i].data.ptr);
         }
     }
 }

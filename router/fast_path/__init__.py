@@ -1,1 +1,1 @@
-"""The fast path: frames that the kernel carries over VXLAN."""
+"""The fast path: frames that the kernel forwards over VXLAN."""

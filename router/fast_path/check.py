@@ -1,11 +1,11 @@
-"""A check that this host's kernel can carry frames over VXLAN.
+"""A check that this host's kernel can forward frames over VXLAN.
 
     python -m weftnet.router.fast_path.check PORT [ipsec]
 
-Control runs this check before the router starts, and then tells neighbours whether this node speaks
-Weave's fast datapath. The check creates all that the router will need and removes it again. A
-device that exists already stays. With ``ipsec`` a second line gives the reason if the kernel cannot
-encrypt. A line is empty if nothing was refused.
+Control runs this check before the router starts, and then announces to neighbours whether this node
+speaks Weave's fast datapath. The check creates all that the router will need and removes it again.
+A device that exists already stays. With ``ipsec`` a second line gives the reason if the kernel
+cannot encrypt. A line is empty if nothing was refused.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from weftnet.native.fast import FastMaps
 
 
 def refusal(udp_port: int) -> str:
-    """Return the reason why the kernel cannot carry frames; "" if it can."""
+    """Return the reason why the kernel cannot forward frames; "" if it can."""
     try:
         maps = FastMaps()
         with netlink("configure", VXLAN.format(udp_port)) as ip:
@@ -44,7 +44,7 @@ def refusal(udp_port: int) -> str:
 def no_ipsec() -> str:
     """Return the reason why the kernel cannot encrypt; "" if it can."""
     try:
-        ipsec = Ipsec(0)  # a router's own associations carry its port
+        ipsec = Ipsec(0)  # a router's own associations are tagged with its port
         try:
             ipsec.test_support()
         finally:

@@ -3,10 +3,10 @@
 Nothing may leave unencrypted, even if somebody removes associations or policies. Each of three
 measures alone would prevent that:
 
-- the kernel carries no frames before both ends have associations;
+- the kernel forwards no frames before both ends have associations;
 - a policy makes the kernel drop datagrams that have no association;
 - a program on the underlay's interfaces drops unencrypted VXLAN to such a neighbour
-  (:mod:`linux.guards`). It is attached before the others begin, and removed after them.
+  (:mod:`weftnet.linux.guards`). It is attached before the others begin, and removed after them.
 
 Nothing is accepted unencrypted either: a second policy drops it, and so do the programs, which
 demand the mark that the incoming association sets.
@@ -88,7 +88,7 @@ class EspLink:
         return required and self._ipsec.is_there(direction, spi)
 
     def close(self) -> None:
-        """Remove associations and policies. The kernel must have stopped carrying frames before."""
+        """Remove associations and policies. The kernel must have stopped forwarding."""
         self._ipsec.remove(self._in, self._chosen.spi)
         if self.ready:
             self._ipsec.remove(self._out, self._spi_out)
@@ -96,7 +96,7 @@ class EspLink:
         self._ipsec.allow(self._in, inbound=True)
 
 
-class Protection:
+class EspManager:
     """The router's use of IPsec, with the neighbours for which the kernel does not encrypt."""
 
     def __init__(self, vxlan_port: int) -> None:
@@ -126,14 +126,14 @@ class Protection:
                 ipsec.close()
 
     def close(self) -> None:
-        """Remove all associations. The kernel must have stopped carrying frames before."""
+        """Remove all associations. The kernel must have stopped forwarding."""
         if self.ipsec is not None:
             self.ipsec.close()
 
-    def obstacle(self, name: bytes, connection: Connection) -> str:
+    def refusal(self, name: bytes, connection: Connection) -> str:
         """Return the reason why the kernel does not encrypt for a neighbour; "" if it can."""
         if connection.cipher == Cipher.GCM.label:
-            return f"it is encrypted with {connection.cipher}, which takes the router less time"
+            return f"it is encrypted with {connection.cipher}, which is faster in the router"
         if self.ipsec is None:
             return f"it is encrypted, and {self.refused}" if self.refused else "it is encrypted"
         conn, reason = self._given_up.get(name, (0, ""))
@@ -146,7 +146,7 @@ class Protection:
         ourself: bytes,
         guard: Callable[[int], bool],
     ) -> EspLink:
-        """Create the incoming association of a neighbour. ``direction`` leads there.
+        """Create the incoming association of a neighbour. ``direction`` points to it.
 
         Its source is "" for the kernel's choice. ``guard`` guards the interface with an index.
 
@@ -157,7 +157,7 @@ class Protection:
         there = direction.target
         path = route(there, direction.source)
         if not guard(path.interface):
-            raise NetlinkError("guard", there, "its interface takes no filter")
+            raise NetlinkError("guard", there, "cannot attach a tc filter to its interface")
         return EspLink(self.ipsec, path.source, there, (ourself, connection.peer), connection.key)
 
     def admits_only_esp(self, addr: str) -> bool:
@@ -187,7 +187,7 @@ class Protection:
 
 
 def esp_mtu(mtu: int) -> int:
-    """Return the longest IP packet over ESP where an encrypted sleeve datagram carries ``mtu``.
+    """Return the longest IP packet over ESP where an encrypted sleeve datagram holds ``mtu``.
 
     Both add 86 bytes, but ESP also pads its content to a multiple of four.
     """

@@ -1,14 +1,15 @@
-"""The fast path on a real router: the neighbours whose frames the kernel carries over VXLAN.
+"""The fast path: decides for which neighbours the kernel forwards frames over VXLAN.
 
-Shell around :mod:`router.fast_path.link`, on the main loop. The kernel has a copy of the FDB, which
-native/src/tables/fdb.c updates, and the address and MTU of each neighbour, which are set here. As
-soon as a link is up, frames between known containers pass without the router. All other frames go
-over the sleeve, as do all frames while the link is not up. Devices and programs are in
-:mod:`router.fast_path.kernel`.
+Shell around :mod:`weftnet.router.fast_path.link`, on the main loop. The kernel has a copy of the
+FDB, which native/src/tables/fdb.c updates, and the address and MTU of each neighbour, which are set
+here. As soon as a link is up, frames between known containers pass without the router. All other
+frames go over the sleeve, as do all frames while the link is not up. Devices and programs are in
+:mod:`weftnet.router.fast_path.kernel`.
 
-The kernel carries encrypted frames by ESP (:mod:`router.fast_path.esp`). That needs IPsec in the
-kernel, and a neighbour that uses secretbox, as Weave Net does; any other encrypted connection has
-no link. A connection that becomes encrypted loses its link before the new key is in force.
+The kernel protects encrypted frames with ESP (:mod:`weftnet.router.fast_path.esp`). That needs
+IPsec in the kernel, and a neighbour that uses secretbox, as Weave Net does; any other encrypted
+connection has no link. A connection that becomes encrypted loses its link before the new key is
+installed.
 
 Ref: native/bpf/fast.bpf.c; docs/protocol/sleeve.md#fast-datapath.
 """
@@ -36,8 +37,8 @@ from weftnet.linux.routes import ADDRESS_GROUP
 from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts
-from weftnet.router.fast_path import narrowing
-from weftnet.router.fast_path.esp import EspLink, Protection, esp_mtu
+from weftnet.router.fast_path import pmtu_hints
+from weftnet.router.fast_path.esp import EspLink, EspManager, esp_mtu
 from weftnet.router.fast_path.kernel import KernelPath
 from weftnet.router.fast_path.link import (
     SLOW_HEARTBEAT_S,
@@ -53,12 +54,13 @@ from weftnet.router.peer_table import Neighbour, PeerTable
 log = logging.getLogger(__name__)
 
 
-class _Carried(msgspec.Struct):
-    """A neighbour whose frames the kernel may carry.
+class _Entry(msgspec.Struct):
+    """A neighbour whose frames the kernel may forward.
 
-    ``direction`` has the addresses of the sleeve, which VXLAN uses too. ``told`` is what the kernel
-    was last given: these, the short IDs and the MTU. ``esp`` is set for an encrypted connection.
-    ``untrusted`` is the source of the last heartbeat if that was outside the trusted subnets.
+    ``direction`` has the addresses of the sleeve, which VXLAN uses too. ``programmed`` is what the
+    kernel was last given: these, the short IDs and the MTU. ``esp`` is set for an encrypted
+    connection. ``untrusted`` is the source of the last heartbeat if that was outside the trusted
+    subnets.
     """
 
     connection: Connection
@@ -69,22 +71,22 @@ class _Carried(msgspec.Struct):
     ids: tuple[int, int]
     before: FastCounts
     esp: EspLink | None = None
-    told: tuple[Direction, tuple[int, int], int] | None = None
+    programmed: tuple[Direction, tuple[int, int], int] | None = None
     untrusted: str = ""
 
 
 class NoFastPath:
     """Stands in for :class:`FastPath` where the router forwards all frames itself.
 
-    With ``lacks_ipsec`` the reason for each neighbour comes from ``protection``.
+    With ``lacks_ipsec`` the reason for each neighbour comes from ``esp_manager``.
     """
 
     def __init__(
-        self, reason: str, table: PeerTable, protection: Protection, *, lacks_ipsec: bool = False
+        self, reason: str, table: PeerTable, esp_manager: EspManager, *, lacks_ipsec: bool = False
     ) -> None:
         self.reason = reason
         self._table = table
-        self._protection = protection
+        self._esp_manager = esp_manager
         self._lacks_ipsec = lacks_ipsec
 
     def withdraw(self, connections: Mapping[bytes, Connection]) -> None:
@@ -100,12 +102,12 @@ class NoFastPath:
     def not_fast(self, name: bytes) -> str:
         """Return why the kernel does not forward a neighbour's frames."""
         if self._lacks_ipsec and (neighbour := self._table.neighbour(name)) is not None:
-            return self._protection.obstacle(name, neighbour.connection)
+            return self._esp_manager.refusal(name, neighbour.connection)
         return self.reason
 
     def close(self) -> None:
         """Close IPsec, if it was opened. Blocking."""
-        self._protection.close()
+        self._esp_manager.close()
 
 
 class FastPath:
@@ -124,8 +126,8 @@ class FastPath:
         self._table = table
         self._connections = connections
         self._emit = emit
-        self._port = kernel.protection.vxlan_port - VXLAN_PORT_STEP
-        self._links: dict[bytes, _Carried] = {}
+        self._port = kernel.esp_manager.vxlan_port - VXLAN_PORT_STEP
+        self._links: dict[bytes, _Entry] = {}
         self._short_ids: dict[int, bytes] = {}
         #: The kernel's verdict on the path of each connection, renewed with the slow heartbeats.
         self._paths: dict[tuple[int, Direction], str] = {}
@@ -134,11 +136,11 @@ class FastPath:
     def start(self) -> None:
         """Let the kernel begin to forward frames."""
         kernel = self.kernel
-        kernel.maps.follow(self._datapath)
+        kernel.maps.start_fdb_sync(self._datapath)
         for neighbour in self._table.neighbours.values():
             # after a handover, neighbours go on with the old router's associations for a moment
             addr = neighbour.connection.addr
-            if neighbour.connection.key and addr and kernel.protection.admits_only_esp(addr):
+            if neighbour.connection.key and addr and kernel.esp_manager.admits_only_esp(addr):
                 self._datapath.set_vxlan(neighbour.forwarder, addr)
         kernel.run_programs()
         self._connections.subscribe(self._reconcile)
@@ -146,43 +148,43 @@ class FastPath:
 
     def close(self) -> None:
         """Leave all frames to the sleeve and remove devices and programs. Blocking."""
-        self.kernel.maps.leave(self._datapath)
+        self.kernel.maps.stop_fdb_sync(self._datapath)
         self.kernel.close()
 
     # --- links begin and end ---------------------------------------------------------------------
 
     def withdraw(self, connections: Mapping[bytes, Connection]) -> None:
         """End the links that these connections, which are about to be applied, do not allow."""
-        for name, carried in list(self._links.items()):
+        for name, entry in list(self._links.items()):
             after = connections.get(name)
-            sealed = carried.esp is not None
-            if after is None or after.conn != carried.connection.conn or _in_clear(after) == sealed:
+            sealed = entry.esp is not None
+            if after is None or after.conn != entry.connection.conn or _in_clear(after) == sealed:
                 self._end(name)
 
     def _end(self, name: bytes) -> None:
-        carried = self._links.pop(name)
-        self.kernel.maps.clear_peer(carried.peer)
-        self._datapath.set_vxlan(carried.forwarder, "")
-        if carried.esp is not None:
-            carried.esp.close()
-            conn = carried.connection.conn
-            self.kernel.protection.give_up(name, conn, "its IPsec keys were used before")
+        entry = self._links.pop(name)
+        self.kernel.maps.clear_peer(entry.peer)
+        self._datapath.set_vxlan(entry.forwarder, "")
+        if entry.esp is not None:
+            entry.esp.close()
+            conn = entry.connection.conn
+            self.kernel.esp_manager.give_up(name, conn, "its IPsec keys were used before")
 
     def _fall_back(self, name: bytes) -> None:
-        """End the link of a connection that goes on, and keep the neighbour from using it."""
-        carried = self._links[name]
+        """End the link of a connection that continues, and stop the neighbour from using it."""
+        entry = self._links[name]
         self._end(name)
-        conn = carried.connection.conn
-        if not carried.connection.bridge_loses:
+        conn = entry.connection.conn
+        if not entry.connection.bridge_loses:
             self._emit(OverlayMessage(name, conn, FAST_SILENCE, overlay=FAST))
-        elif carried.esp is not None:
-            self._reconnect(name, carried, "the kernel does not encrypt for it any more")
-        elif carried.link.mtu:
-            self._reconnect(name, carried, "the kernel does not forward for it any more")
+        elif entry.esp is not None:
+            self._reconnect(name, entry, "the kernel stopped encrypting for this peer")
+        elif entry.link.mtu:
+            self._reconnect(name, entry, "the kernel stopped forwarding for this peer")
 
-    def _reconnect(self, name: bytes, carried: _Carried, reason: str) -> None:
+    def _reconnect(self, name: bytes, entry: _Entry, reason: str) -> None:
         # Weave Net keeps the flows in its kernel until routes change, as with a new connection.
-        self._emit(OverlayFailed(name, carried.connection.conn, reason))
+        self._emit(OverlayFailed(name, entry.connection.conn, reason))
 
     def offer(self) -> None:
         """Begin, update or end all links, to match the applied state."""
@@ -194,58 +196,54 @@ class FastPath:
         """Begin, change or end one neighbour's link, by the state of its connection."""
         neighbour = self._table.neighbour(name)
         sleeve = self._connections.get(name)
-        if neighbour is None or sleeve is None or self._obstacle(name, neighbour):
+        if neighbour is None or sleeve is None or self._refusal(name, neighbour):
             if name in self._links:
                 self._fall_back(name)
             return
         now = time.monotonic()
-        carried = self._links.get(name)
-        if carried is not None and carried.direction != _direction(sleeve):
-            self._move(name, carried, _direction(sleeve))
+        entry = self._links.get(name)
+        if entry is not None and entry.direction != _direction(sleeve):
+            self._move(name, entry, _direction(sleeve))
             self._reconcile(name)
             return
         try:
-            if carried is None:
-                carried = self._links[name] = self._begin(neighbour, sleeve, now)
-            if (
-                carried.esp is not None
-                and not carried.esp.ready
-                and neighbour.connection.fast_offer
-            ):
-                carried.esp.accept(neighbour.connection.fast_offer)
+            if entry is None:
+                entry = self._links[name] = self._begin(neighbour, sleeve, now)
+            if entry.esp is not None and not entry.esp.ready and neighbour.connection.fast_offer:
+                entry.esp.accept(neighbour.connection.fast_offer)
         except (PlatformError, RemoteProtocolError) as err:
-            if carried is not None:
+            if entry is not None:
                 self._fall_back(name)
             self._leave_to_router(name, neighbour.connection.conn, str(err))
             return
-        carried.ids = self._ids(name)
-        carried.link.told(neighbour.connection.fast_heard_us, now)
-        self._carry_out(name, carried)
+        entry.ids = self._ids(name)
+        entry.link.set_acknowledged(neighbour.connection.fast_heard_us, now)
+        self._run_actions(name, entry)
         self._rearm.set()
 
-    def _begin(self, neighbour: Neighbour, sleeve: SleeveConnection, now: float) -> _Carried:
+    def _begin(self, neighbour: Neighbour, sleeve: SleeveConnection, now: float) -> _Entry:
         kernel, connection, direction = self.kernel, neighbour.connection, _direction(sleeve)
         name = connection.peer
         esp: EspLink | None = None
         if _in_clear(connection):
-            kernel.maps.close_to(direction.target, 0)
+            kernel.maps.block_cleartext(direction.target, 0)
         else:
-            kernel.maps.close_to(direction.target, kernel.protection.vxlan_port)
-            esp = kernel.protection.begin(connection, direction, self._table.name, kernel.guard)
+            kernel.maps.block_cleartext(direction.target, kernel.esp_manager.vxlan_port)
+            esp = kernel.esp_manager.begin(connection, direction, self._table.name, kernel.guard)
             self._datapath.set_vxlan(neighbour.forwarder, direction.target)
             self._emit(OverlayMessage(name, connection.conn, FAST_OFFER, esp.offer, overlay=FAST))
         link = FastLink(connection.uid, now, heard_us=connection.fast_heard_us)
         peer = self._table.index_of(name)
         ids, before = self._ids(name), kernel.maps.counts(peer)
-        return _Carried(connection, peer, neighbour.forwarder, link, direction, ids, before, esp)
+        return _Entry(connection, peer, neighbour.forwarder, link, direction, ids, before, esp)
 
-    def _move(self, name: bytes, carried: _Carried, direction: Direction) -> None:
-        """Follow the sleeve to other addresses. Associations cannot move."""
-        if carried.esp is not None:
+    def _move(self, name: bytes, entry: _Entry, direction: Direction) -> None:
+        """Move to the sleeve's new addresses. Security associations cannot move."""
+        if entry.esp is not None:
             self._fall_back(name)
             return
-        carried.direction = direction
-        self._datapath.set_vxlan(carried.forwarder, "")
+        entry.direction = direction
+        self._datapath.set_vxlan(entry.forwarder, "")
 
     def _ids(self, name: bytes) -> tuple[int, int]:
         """Return our short ID and the neighbour's, -1 for none."""
@@ -264,13 +262,13 @@ class FastPath:
                 self.kernel.maps.set_short_id(short_id, name)
         self._short_ids = owners
 
-    def _obstacle(self, name: bytes, neighbour: Neighbour | None) -> str:
+    def _refusal(self, name: bytes, neighbour: Neighbour | None) -> str:
         """Return the reason why a neighbour cannot have a link; "" if it can."""
         sleeve = self._connections.get(name)
         if neighbour is None or sleeve is None:
             return "peers of a peers file have no short IDs"
         if not _in_clear(neighbour.connection) and (
-            why := self.kernel.protection.obstacle(name, neighbour.connection)
+            why := self.kernel.esp_manager.refusal(name, neighbour.connection)
         ):
             return why
         if not neighbour.connection.fast:
@@ -284,69 +282,72 @@ class FastPath:
         connection, direction = neighbour.connection, _direction(sleeve)
         if (key := (connection.conn, direction)) not in self._paths:
             ends = direction.target, direction.source
-            self._paths[key] = self.kernel.path_obstacle(connection, *ends)
+            self._paths[key] = self.kernel.path_refusal(connection, *ends)
         return self._paths[key]
 
     # --- heartbeats ------------------------------------------------------------------------------
 
-    def heard(self, event: Event) -> None:
+    def handle_heartbeat(self, event: Event) -> None:
         """Handle a heartbeat that arrived over VXLAN."""
         found = (each for each in self._links.items() if each[1].link.uid == event.uid)
-        name, carried = next(found, (b"", None))
-        if carried is None or not event.addr:
+        name, entry = next(found, (b"", None))
+        if entry is None or not event.addr:
             return
-        if carried.esp is not None:
-            if not event.by_esp or event.addr != carried.direction.target:
+        if entry.esp is not None:
+            if not event.by_esp or event.addr != entry.direction.target:
                 return  # the IPsec policy is for one address only
-        elif not carried.connection.trusts(event.addr):
-            carried.untrusted = event.addr
+        elif not entry.connection.trusts(event.addr):
+            entry.untrusted = event.addr
             return
-        carried.untrusted = ""
+        entry.untrusted = ""
         # Behind NAT, or before Linux 6.0, its VXLAN may have another source than its sleeve.
-        self._datapath.set_vxlan(carried.forwarder, event.addr)
-        carried.link.heartbeat(event.uid, event.frame_len, time.monotonic())
-        self._carry_out(name, carried)
+        self._datapath.set_vxlan(entry.forwarder, event.addr)
+        entry.link.heartbeat(event.uid, event.frame_len, time.monotonic())
+        self._run_actions(name, entry)
         self._rearm.set()
 
     async def run(self) -> None:
         """Send heartbeats and watch hooks, paths and IPsec, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(narrowing.watch, self._doubt_paths)
+            tasks.start_soon(pmtu_hints.watch, self._reprobe_paths)
             groups = tc.GROUP | ADDRESS_GROUP
             tasks.start_soon(watch_route_events, groups, self._check_host, SLOW_HEARTBEAT_S)
-            if self.kernel.protection.ipsec is not None:
-                tasks.start_soon(self.kernel.protection.watch, self.check_esp)
+            if self.kernel.esp_manager.ipsec is not None:
+                tasks.start_soon(self.kernel.esp_manager.watch, self.check_esp)
             await self._send_heartbeats()
 
     def _check_host(self) -> None:
         """Restore the hooks, and check again which paths VXLAN may take."""
         guarded = any(each.esp is not None for each in self._links.values())
         if self.kernel.check_hooks(guarded=guarded):
-            for carried in self._links.values():
-                if not carried.connection.bridge_loses:
-                    carried.link.probe(time.monotonic())
+            for entry in self._links.values():
+                if not entry.connection.bridge_loses:
+                    entry.link.probe(time.monotonic())
         self._paths.clear()
         self.offer()
 
-    def _doubt_paths(self, targets: Set[bytes]) -> None:
-        # The kernel may ignore an ICMP message: by a setting, or since it quotes too little. So a
-        # path that ICMP names is also tested by the sleeve.
-        for name, carried in list(self._links.items()):
-            named = socket.inet_aton(carried.direction.target) in targets
-            self._connections.doubt(name, test=named)
+    def _reprobe_paths(self, targets: Set[bytes]) -> None:
+        # The kernel may ignore an ICMP message: by a setting, or since it quotes too little. So the
+        # sleeve also probes a path that ICMP names.
+        for name, entry in list(self._links.items()):
+            named = socket.inet_aton(entry.direction.target) in targets
+            self._connections.reprobe(name, test=named)
 
     def check_esp(self) -> None:
         """End the links whose IPsec associations were removed by another program."""
-        for name, carried in list(self._links.items()):
-            if carried.esp is None or carried.esp.intact():
+        for name, entry in list(self._links.items()):
+            if entry.esp is None or entry.esp.intact():
                 continue
             self._fall_back(name)
-            conn = carried.connection.conn
+            conn = entry.connection.conn
             self._leave_to_router(name, conn, "IPsec was removed from the kernel")
 
     def _leave_to_router(self, name: bytes, conn: int, reason: str) -> None:
-        self.kernel.protection.give_up(name, conn, reason)
-        log.warning("router encrypts, not the kernel", extra=kv(peer=PeerName(name), reason=reason))
+        self.kernel.esp_manager.give_up(name, conn, reason)
+        log.warning(
+            "no ESP for this peer; the router encrypts",
+            extra=kv(peer=PeerName(name), reason=reason),
+        )
 
     async def _send_heartbeats(self) -> None:
         while True:
@@ -354,84 +355,84 @@ class FastPath:
             earliest = min((each.link.deadline for each in self._links.values()), default=math.inf)
             await self._rearm.wait(max(0.0, earliest - time.monotonic()))
             now = time.monotonic()
-            for name, carried in list(self._links.items()):
-                if carried.link.deadline <= now:
-                    carried.link.timeout(now)
-                    self._carry_out(name, carried)
+            for name, entry in list(self._links.items()):
+                if entry.link.deadline <= now:
+                    entry.link.timeout(now)
+                    self._run_actions(name, entry)
 
-    def _carry_out(self, name: bytes, carried: _Carried) -> None:
-        self._tell_kernel(name, carried)  # first, since heartbeats are addressed by its entry
-        for action in carried.link.take_actions():
+    def _run_actions(self, name: bytes, entry: _Entry) -> None:
+        self._program_kernel(name, entry)  # first, since heartbeats are addressed by its entry
+        for action in entry.link.take_actions():
             match action:
                 case SendHeartbeat():
-                    self._send_heartbeat(name, carried)
-                case SendMessage(kind) if kind == FAST_SILENCE and carried.connection.bridge_loses:
-                    self._reconnect(name, carried, "no VXLAN heartbeat any more")
+                    self._send_heartbeat(name, entry)
+                case SendMessage(kind) if kind == FAST_SILENCE and entry.connection.bridge_loses:
+                    self._reconnect(name, entry, "VXLAN heartbeats have stopped")
                 case SendMessage(kind):
-                    self._emit(OverlayMessage(name, carried.connection.conn, kind, overlay=FAST))
+                    self._emit(OverlayMessage(name, entry.connection.conn, kind, overlay=FAST))
 
-    def _tell_kernel(self, name: bytes, carried: _Carried) -> None:
+    def _program_kernel(self, name: bytes, entry: _Entry) -> None:
         sleeve = self._connections.get(name)
         mtu = 0
-        if carried.link.mtu and carried.connection.bridge_loses:
-            self._connections.limit(name, carried.link.mtu)
-        if carried.link.state is FastState.UP and sleeve is not None:
-            mtu = min(carried.link.mtu, self._path_mtu(carried, sleeve))
-        told = (carried.direction, carried.ids, mtu)
-        if told == carried.told:
+        if entry.link.mtu and entry.connection.bridge_loses:
+            self._connections.limit(name, entry.link.mtu)
+        if entry.link.state is FastState.UP and sleeve is not None:
+            mtu = min(entry.link.mtu, self._path_mtu(entry, sleeve))
+        programmed = (entry.direction, entry.ids, mtu)
+        if programmed == entry.programmed:
             return
-        was_up = carried.told is not None and carried.told[-1] > 0
+        was_up = entry.programmed is not None and entry.programmed[-1] > 0
         self.kernel.maps.set_peer(
-            carried.peer,
-            carried.direction.target,
-            *carried.ids,
+            entry.peer,
+            entry.direction.target,
+            *entry.ids,
             mtu,
-            source=carried.direction.source,
-            sealed=carried.esp is not None,
+            source=entry.direction.source,
+            sealed=entry.esp is not None,
         )
-        carried.told = told
+        entry.programmed = programmed
         if was_up != (mtu > 0):
             log.info(
-                "the kernel carries frames" if mtu else "the router carries frames again",
+                "fast path up" if mtu else "fast path down; using sleeve",
                 extra=kv(peer=PeerName(name), overlay=FAST if mtu else "sleeve", mtu=mtu or None),
             )
 
-    def _send_heartbeat(self, name: bytes, carried: _Carried) -> None:
+    def _send_heartbeat(self, name: bytes, entry: _Entry) -> None:
         """Send a heartbeat as long as the longest data; a lost one is repeated soon."""
         sleeve = self._connections.get(name)
-        if sleeve is None or (carried.esp and not carried.esp.ready):
+        if sleeve is None or (entry.esp and not entry.esp.ready):
             return
-        mtu = min(self.kernel.port_mtu, self._path_mtu(carried, sleeve))
+        mtu = min(self.kernel.port_mtu, self._path_mtu(entry, sleeve))
         try:
-            self.kernel.heartbeats.send(carried.peer, carried.link.uid, mtu)
+            self.kernel.heartbeats.send(entry.peer, entry.link.uid, mtu)
         except OSError as err:
             log.debug("VXLAN heartbeat not sent", extra=kv(peer=PeerName(name), err=str(err)))
 
     @staticmethod
-    def _path_mtu(carried: _Carried, sleeve: SleeveConnection) -> int:
+    def _path_mtu(entry: _Entry, sleeve: SleeveConnection) -> int:
         mtu = sleeve.forwarder.path.mtu
-        return mtu if carried.esp is None else esp_mtu(mtu)
+        return mtu if entry.esp is None else esp_mtu(mtu)
 
     # --- reports ---------------------------------------------------------------------------------
 
     def counts(self, name: bytes) -> FastCounts:
-        """Return the counts of frames that the kernel carried on a neighbour's connection."""
-        carried = self._links.get(name)
-        if carried is None:
+        """Return the counts of frames that the kernel forwarded on a neighbour's connection."""
+        entry = self._links.get(name)
+        if entry is None:
             return FastCounts()
-        return self.kernel.maps.counts(carried.peer).since(carried.before)
+        return self.kernel.maps.counts(entry.peer).since(entry.before)
 
     def not_fast(self, name: bytes) -> str:
-        """Return the reason why the kernel does not carry a neighbour's frames; "" if it does."""
-        carried = self._links.get(name)
-        if carried is None:
-            return self._obstacle(name, self._table.neighbour(name))
-        if carried.link.state is FastState.UP:
+        """Return the reason why the kernel does not forward a neighbour's frames; "" if it does."""
+        entry = self._links.get(name)
+        if entry is None:
+            return self._refusal(name, self._table.neighbour(name))
+        if entry.link.state is FastState.UP:
             return ""
-        if carried.untrusted:
-            return f"its VXLAN comes from {carried.untrusted}, outside --trusted-subnets"
-        reason = carried.link.reason(time.monotonic()) or "VXLAN heartbeats have just begun"
-        return f"{reason}; {self.kernel.obstruction}" if self.kernel.obstruction else reason
+        if entry.untrusted:
+            return f"its VXLAN comes from {entry.untrusted}, outside --trusted-subnets"
+        reason = entry.link.reason(time.monotonic()) or "waiting for the first VXLAN heartbeats"
+        return f"{reason}; {self.kernel.conflict}" if self.kernel.conflict else reason
 
 
 def _direction(sleeve: SleeveConnection) -> Direction:

@@ -1,4 +1,4 @@
-"""The sender of VXLAN heartbeats, which take the way of the containers' frames.
+"""The sender of VXLAN heartbeats, which take the same path as the containers' frames.
 
     frame    14 zeros | UID of the connection (8) | length of the frame (2) | zeros
 

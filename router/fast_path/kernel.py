@@ -18,7 +18,7 @@ from weftnet.linux.links import find_link_of
 from weftnet.linux.routes import is_local, route
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.native.fast import FastMaps
-from weftnet.router.fast_path.esp import Protection
+from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.heartbeats import HeartbeatSender
 from weftnet.router.peer_table import PeerTable
 
@@ -34,7 +34,7 @@ class KernelPath:
     def __init__(
         self,
         table: PeerTable,
-        protection: Protection,
+        esp_manager: EspManager,
         maps: FastMaps,
         heartbeats: HeartbeatSender,
         devices: FastDevices,
@@ -42,21 +42,21 @@ class KernelPath:
         host: str,
     ) -> None:
         self._table = table
-        self.protection = protection
+        self.esp_manager = esp_manager
         self.maps = maps
         self.heartbeats = heartbeats
         self._devices = devices
         self.port_mtu = port_mtu
         self._host = host
-        self._guards = Guards(protection.vxlan_port)
+        self._guards = Guards(esp_manager.vxlan_port)
         #: The third-party tc filter that may keep frames from the programs; "" if there is none.
-        self.obstruction = ""
+        self.conflict = ""
 
     @classmethod
     def open(
         cls,
         table: PeerTable,
-        protection: Protection,
+        esp_manager: EspManager,
         interface: str,
         port_mtu: int,
         host: str = "",
@@ -71,11 +71,11 @@ class KernelPath:
         """
         maps, heartbeats = FastMaps(), HeartbeatSender(interface)
         try:
-            devices = FastDevices(protection.vxlan_port, interface, maps.hooks, upcalls)
+            devices = FastDevices(esp_manager.vxlan_port, interface, maps.hooks, upcalls)
         except PlatformError:
             heartbeats.close()
             raise
-        return cls(table, protection, maps, heartbeats, devices, port_mtu, host)
+        return cls(table, esp_manager, maps, heartbeats, devices, port_mtu, host)
 
     def run_programs(self) -> None:
         """Let the programs forward frames by the entries in :attr:`maps`."""
@@ -91,13 +91,13 @@ class KernelPath:
         return ["fast path's devices and programs restored"]
 
     def check_hooks(self, *, guarded: bool) -> bool:
-        """Restore removed tc filters; return whether something new is in their way.
+        """Restore removed tc filters; return whether a new filter conflicts with them.
 
         ``guarded``: a neighbour uses ESP, so that the underlay needs its guards.
         """
-        before = self.obstruction
+        before = self.conflict
         try:
-            repaired, self.obstruction = self._devices.check_hooks()
+            repaired, self.conflict = self._devices.check_hooks()
             for interface in repaired:
                 log.warning("tc filter restored", extra=kv(ifname=interface))
             if guarded:
@@ -106,7 +106,7 @@ class KernelPath:
                 self._guards.remove()
         except PlatformError as err:
             log.error("tc filters not restored", extra=kv(err=str(err)))
-        return self.obstruction not in ("", before)
+        return self.conflict not in ("", before)
 
     def guard(self, interface: int) -> bool:
         """Return whether an interface is guarded, after attaching the guards if it was not.
@@ -121,12 +121,12 @@ class KernelPath:
     def close(self) -> None:
         """Stop the programs, then remove IPsec and the devices, and the guards last. Blocking."""
         self.maps.stop()
-        self.protection.close()
+        self.esp_manager.close()
         self.heartbeats.close()
         self._devices.close()
         self._guards.remove()
 
-    def path_obstacle(self, connection: Connection, addr: str, source: str) -> str:
+    def path_refusal(self, connection: Connection, addr: str, source: str) -> str:
         """Return why VXLAN must not take the path from ``source`` to ``addr``; "" if it may."""
         if source and not is_local(source):  # the kernel would use it all the same, on any link
             return f"this host has lost the connection's address {source}"
@@ -138,7 +138,7 @@ class KernelPath:
                 link = find_link_of(netlink, path.interface)
             if link is not None and connection.key and not self._guards.can_guard(link.index):
                 return f"{link.name} has an ingress qdisc or no IPv4 address, so ESP has no guard"
-        except PlatformError:  # without a route no frame leaves, whoever carries it
+        except PlatformError:  # without a route no frame leaves, on either path
             return ""
         # The kernel segments VXLAN for the program behind a TUN device, but passes the sleeve's
         # GSO batches whole. Weave Net's sleeve has none.

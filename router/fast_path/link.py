@@ -1,14 +1,15 @@
 """The VXLAN side of one mesh connection: heartbeats and their acknowledgements. Sans-IO.
 
-    trying ──both ends were heard──▶ up ──silence──▶ on hold ──a heartbeat──▶ up
+    trying ──heartbeats both ways──▶ up ──silence──▶ on hold ──a heartbeat──▶ up
 
-A link runs next to the connection's sleeve side (:mod:`router.paths.forwarder`) and only decides
-whether the kernel may carry frames. While the link is not up, all frames go over the sleeve.
+A link runs next to the connection's sleeve side (:mod:`weftnet.router.paths.forwarder`) and only
+decides whether the kernel may forward frames. While the link is not up, all frames go over the
+sleeve.
 
-A heartbeat is as long as the longest packet, so a path that is too narrow never comes up. Each end
+A heartbeat is as long as the longest packet, so a path with too low an MTU never comes up. Each end
 acknowledges over TCP the first heartbeat that arrives. An end without any heartbeat yet sends two a
-second and gets an answer at once, so that a restarted router is back within a second. An end whose
-neighbour falls silent tells the neighbour, since the path may be closed in one direction only.
+second and gets a reply at once, so that a restarted router is back within a second. An end whose
+neighbour falls silent notifies the neighbour, since the path may be blocked in one direction only.
 Weave Net routers ignore that message.
 
 Source of truth: docs/protocol/sleeve.md#vxlan-heartbeats.
@@ -26,14 +27,14 @@ from weftnet.base.timer_scale import scaled
 
 FAST_HEARTBEAT_S: Final = 0.5
 SLOW_HEARTBEAT_S: Final = scaled(10.0)
-#: After this long without an answer heartbeats slow down: a firewall may close the port.
+#: After this long without a reply heartbeats slow down: a firewall may block the port.
 SLOW_DOWN_AFTER_S: Final = scaled(60.0)
 #: Silence after which the link is on hold: two and a half slow heartbeats.
 SILENT_S: Final = scaled(25.0)
 
 #: A neighbour still sending fast heartbeats has missed the acknowledgement: repeat it after this.
 ACK_AGAIN_S: Final = 3.0
-#: Time for a probed neighbour's answer: it comes with the second of our fast heartbeats.
+#: Time for a probed neighbour's reply: it comes with the second of our fast heartbeats.
 PROBE_S: Final = 3.0
 
 _ETH_LEN: Final = 14
@@ -74,20 +75,20 @@ class FastLink:
         self._silent_at = now
         self._probing = False
         self._acked_at: float | None = None
-        self._heartbeat_at = self._answer_from = now
+        self._heartbeat_at = self._reply_from = now
         self._actions: list[FastAction] = []
 
     def reason(self, now: float) -> str:
         """Return the reason why the link is not up; "" if it is up or has just begun."""
         if self.state is FastState.ON_HOLD and self._heard_us:
-            return "no VXLAN heartbeat any more"
+            return "VXLAN heartbeats have stopped"
         if self.state is FastState.UP or (
             self.state is FastState.TRYING and now - self._began_at < SLOW_HEARTBEAT_S
         ):
             return ""
         if self._heard_at is None:
-            return "no VXLAN heartbeat has come"
-        return "VXLAN heartbeats do not arrive there"
+            return "no VXLAN heartbeat received"
+        return "the peer receives no VXLAN heartbeats"
 
     @property
     def deadline(self) -> float:
@@ -114,32 +115,32 @@ class FastLink:
         if self._acked_at is None or again:
             self._acked_at = now
             self._actions.append(SendMessage(FAST_ACK))
-        if fast and self.state is not FastState.TRYING and now >= self._answer_from:
-            # an answer looks like a fast heartbeat, so two ends would answer each other for ever
-            self._answer_from = now + 2 * FAST_HEARTBEAT_S
+        if fast and self.state is not FastState.TRYING and now >= self._reply_from:
+            # a reply looks like a fast heartbeat, so two ends would reply to each other for ever
+            self._reply_from = now + 2 * FAST_HEARTBEAT_S
             self._send_heartbeat(now)  # the neighbour has restarted and waits for a heartbeat
-        self._settle(now)
+        self._update_state(now)
         return True
 
     def probe(self, now: float) -> None:
-        """Demand a heartbeat soon, since something may be in the way; not for Weave Net."""
+        """Demand a heartbeat soon, since the path may be blocked; not for Weave Net."""
         if self.state is FastState.UP:
             self._silent_at = min(self._silent_at, now + PROBE_S)
             self._probing = True
             self._send_heartbeat(now)
 
-    def told(self, heard_us: bool, now: float) -> None:
-        """Note whether the neighbour receives our heartbeats."""
+    def set_acknowledged(self, heard_us: bool, now: float) -> None:
+        """Record whether the neighbour receives our heartbeats."""
         self._heard_us = heard_us
-        self._settle(now)
+        self._update_state(now)
 
     def timeout(self, now: float) -> None:
         """Update the state and send a heartbeat if one is due."""
-        self._settle(now)
+        self._update_state(now)
         if now >= self._heartbeat_at:
             self._send_heartbeat(now)
 
-    def _settle(self, now: float) -> None:
+    def _update_state(self, now: float) -> None:
         silent = self._heard_at is None or now >= self._silent_at
         if self._heard_us and not silent:
             self.state = FastState.UP

@@ -1,7 +1,8 @@
-"""The datagram sides of all mesh connections on a real router.
+"""The datagram sides of all mesh connections of the router.
 
-Shell around :mod:`router.paths.forwarder` with clock, socket and control link: one forwarder per
-mesh connection, on the main loop. Special frames leave in a separate batch, sealed like any other.
+Shell around :mod:`weftnet.router.paths.forwarder` with clock, socket and control link: one
+forwarder per mesh connection, on the main loop. Special frames leave in a separate batch, sealed
+like any other.
 Ref:
 docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#life-of-a-connection,
 docs/protocol/sleeve.md#sending-frames, docs/protocol/sleeve.md#mtu-of-a-path.
@@ -42,15 +43,15 @@ from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.router.paths.forwarder import (
     SLOW_HEARTBEAT_S,
     Action,
-    AskKernel,
     Established,
     Failed,
     Forwarder,
+    ReadKernelMtu,
+    SendControl,
     SendSpecial,
     SetAddress,
     SetMtu,
     State,
-    Tell,
 )
 from weftnet.router.peer_table import Neighbour, PeerTable
 from weftnet.router.pipeline.stages import Box, DatagramSocket
@@ -58,7 +59,7 @@ from weftnet.router.pipeline.stages import Box, DatagramSocket
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
 _WRONG_ADDRESS: Final = COUNTER_NAMES.index(Counter.DROP_WRONG_ADDRESS)
 _ETH_ZEROS: Final = bytes(lib.WN_ETH_LEN)
-#: Lost datagrams are remembered for this long, longer than the pause before a peer is dialled
+#: A connection's failure is kept for this long, longer than the pause before a peer is dialled
 #: again.
 _UNREACHED_S: Final = 600.0
 
@@ -66,7 +67,7 @@ log = logging.getLogger(__name__)
 
 
 class SleeveConnection(msgspec.Struct):
-    """A mesh connection with its forwarder. ``index`` is the forwarder's place in the data path."""
+    """A mesh connection with its forwarder. ``index`` is the forwarder's slot in the data path."""
 
     conn: int
     index: int
@@ -162,18 +163,18 @@ class SleeveConnections:
                 self._repeat_state(name, sleeve, neighbour.connection)
             if neighbour.connection.heard_us and sleeve.forwarder.state is State.PENDING:
                 sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
-                self._carry_out(name, sleeve, now)
+                self._run_actions(name, sleeve, now)
         self._rearm.set()
 
     def control(self, message: OverlayMessage) -> None:
         """Handle a message that a neighbour sent over TCP."""
         sleeve = self._connections.get(message.peer)
         if sleeve is None or sleeve.conn != message.conn:
-            log.debug("message for a connection that is gone", extra=kv(conn=message.conn))
+            log.debug("message for a closed connection", extra=kv(conn=message.conn))
             return
         now = time.monotonic()
         sleeve.forwarder.control(message.kind, message.data, now)
-        self._carry_out(message.peer, sleeve, now)
+        self._run_actions(message.peer, sleeve, now)
 
     def limit(self, name: bytes, bridge_mtu: int) -> None:
         """Limit a neighbour's packets to its bridge's MTU, since it drops longer ones silently."""
@@ -215,7 +216,7 @@ class SleeveConnections:
         if name in self._table.keys_refused:
             forwarder.fail("the session key was used before")
         forwarder.timeout(now)
-        self._carry_out(name, sleeve, now)
+        self._run_actions(name, sleeve, now)
         return sleeve
 
     def _repeat_state(self, name: bytes, sleeve: SleeveConnection, connection: Connection) -> None:
@@ -246,7 +247,7 @@ class SleeveConnections:
             forwarder.frag_test(event.all_zero, now)
         else:
             forwarder.mtu_test(event.frame_len, now)
-        self._carry_out(name, sleeve, now)
+        self._run_actions(name, sleeve, now)
 
     def _heartbeat(self, name: bytes, sleeve: SleeveConnection, event: Event, now: float) -> None:
         neighbour = self._table.neighbour(name)
@@ -258,7 +259,7 @@ class SleeveConnections:
         if not sleeve.forwarder.heartbeat(event.uid, event.addr, event.port, now):
             self._datapath.count(_STRAY, 1)
 
-    def follow_own_addresses(self) -> None:
+    def check_own_addresses(self) -> None:
         """Send from another address while the host lacks a connection's own, and announce that."""
         if self._host:
             return
@@ -274,42 +275,42 @@ class SleeveConnections:
                 sleeve.source, now = source, time.monotonic()
                 self._datapath.set_source(sleeve.index, source, only=bool(connection.trusted))
                 sleeve.forwarder.announce()
-                self._carry_out(name, sleeve, now)
+                self._run_actions(name, sleeve, now)
                 self._notify(name)
 
-    def ask_kernel(self, index: int) -> None:
+    def refresh_kernel_mtu(self, index: int) -> None:
         """Read the kernel's path MTU for a forwarder; ignore one of a static link."""
         for name, sleeve in self._connections.items():
             if sleeve.index == index:
                 now = time.monotonic()
-                self._do(name, sleeve, AskKernel(), now)
-                self._carry_out(name, sleeve, now)
+                self._do(name, sleeve, ReadKernelMtu(), now)
+                self._run_actions(name, sleeve, now)
                 return
 
-    def doubt(self, name: bytes, *, test: bool) -> None:
-        """Check a neighbour's path MTU now, as :meth:`Forwarder.doubt` does."""
+    def reprobe(self, name: bytes, *, test: bool) -> None:
+        """Re-probe a neighbour's path MTU, as :meth:`Forwarder.reprobe` does."""
         if (sleeve := self._connections.get(name)) is not None:
             now = time.monotonic()
-            sleeve.forwarder.doubt(now, test=test)
-            self._carry_out(name, sleeve, now)
+            sleeve.forwarder.reprobe(now, test=test)
+            self._run_actions(name, sleeve, now)
 
     def refused(self, index: int) -> bool:
         """Handle a datagram that was too long for its path; return False for a static link."""
         for name, sleeve in self._connections.items():
             if sleeve.index == index:
                 now = time.monotonic()
-                if (kernel_bytes := self._ask_kernel(name, sleeve)) is not None:
+                if (kernel_bytes := self._read_kernel_mtu(name, sleeve)) is not None:
                     sleeve.forwarder.refused(kernel_bytes, now)
-                    self._carry_out(name, sleeve, now)
+                    self._run_actions(name, sleeve, now)
                 return True
         return False
 
     # --- time ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Call each forwarder at its deadline, and follow the host's addresses, until cancelled."""
+        """Call each forwarder at its deadline, and watch the host's addresses, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            follow = self.follow_own_addresses
+            follow = self.check_own_addresses
             tasks.start_soon(watch_route_events, ADDRESS_GROUP, follow, SLOW_HEARTBEAT_S)
             await self._run_timers()
 
@@ -324,11 +325,11 @@ class SleeveConnections:
                 deadline = sleeve.forwarder.deadline
                 if deadline is not None and deadline <= now:
                     sleeve.forwarder.timeout(now)
-                    self._carry_out(name, sleeve, now)
+                    self._run_actions(name, sleeve, now)
 
     # --- forwarders' actions ---------------------------------------------------------------------
 
-    def _carry_out(self, name: bytes, sleeve: SleeveConnection, now: float) -> None:
+    def _run_actions(self, name: bytes, sleeve: SleeveConnection, now: float) -> None:
         changed = False
         while actions := sleeve.forwarder.take_actions():
             for action in actions:
@@ -342,7 +343,7 @@ class SleeveConnections:
         match action:
             case SendSpecial():
                 self._send(name, sleeve, action, now)
-            case Tell(kind, data):
+            case SendControl(kind, data):
                 self._emit(OverlayMessage(name, sleeve.conn, kind, data))
             case SetAddress(addr, port):
                 self._table.set_address(name, addr, port)
@@ -353,9 +354,9 @@ class SleeveConnections:
                 )
             case SetMtu():
                 self._set_mtu(name, sleeve)
-            case AskKernel():
-                if (kernel_bytes := self._ask_kernel(name, sleeve)) is not None:
-                    sleeve.forwarder.believed(kernel_bytes, now)
+            case ReadKernelMtu():
+                if (kernel_bytes := self._read_kernel_mtu(name, sleeve)) is not None:
+                    sleeve.forwarder.handle_kernel_mtu(kernel_bytes, now)
             case Established():
                 self._unreached.pop(name, None)
                 log.info(
@@ -377,11 +378,11 @@ class SleeveConnections:
         self._box.seal(batch)
         self._udp.send(self._datapath, batch)
         if any(event.kind == lib.WN_EVENT_PATH_MTU for event in batch.events()):
-            kernel_bytes = self._ask_kernel(name, sleeve)
+            kernel_bytes = self._read_kernel_mtu(name, sleeve)
             if kernel_bytes is not None:
                 sleeve.forwarder.refused(kernel_bytes, now)
 
-    def _ask_kernel(self, name: bytes, sleeve: SleeveConnection) -> int | None:
+    def _read_kernel_mtu(self, name: bytes, sleeve: SleeveConnection) -> int | None:
         try:
             return self._kernel_mtu(sleeve.forwarder.addr, sleeve.forwarder.port, sleeve.source)
         except UnderlayError as err:

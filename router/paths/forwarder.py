@@ -8,12 +8,12 @@ The end that accepted the TCP connection learns the neighbour's UDP address from
 heartbeat.
 
 Heartbeats go every half second until the neighbour has acknowledged one over TCP, then every ten
-seconds. Each slow heartbeat comes with a probe of the MTU in use, whose answer over TCP gives the
-round-trip time. Only a heartbeat with the connection's UID may change an address, be acknowledged,
-or keep the connection alive. The first one is acknowledged. If fast heartbeats go on, the neighbour
-has missed the acknowledgement, and it is repeated.
+seconds. Each slow heartbeat comes with a probe of the MTU in use, whose acknowledgement over TCP
+gives the round-trip time. Only a heartbeat with the connection's UID may change an address, be
+acknowledged, or keep the connection alive. The first one is acknowledged. If fast heartbeats go on,
+the neighbour has missed the acknowledgement, and it is repeated.
 
-Callers pass in events with the time, carry out the actions (:meth:`Forwarder.take_actions`), and
+Callers pass in events with the time, run the actions (:meth:`Forwarder.take_actions`), and
 call :meth:`Forwarder.timeout` at the deadline.
 Source of truth: docs/protocol/sleeve.md#special-frames,
 docs/protocol/sleeve.md#life-of-a-connection, docs/protocol/sleeve.md#mtu-of-a-path.
@@ -32,23 +32,24 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.overlays import FRAGMENTS_ACK, HEARTBEAT_ACK, MTU_ACK
 from weftnet.base.timer_scale import scaled
 from weftnet.native import lib
-from weftnet.router.paths.path_mtu import PathMtu, too_narrow
+from weftnet.router.paths.path_mtu import PathMtu, too_small
 
 FAST_HEARTBEAT_S: Final = 0.5
 SLOW_HEARTBEAT_S: Final = scaled(10.0)
 TIMEOUT_S: Final = scaled(60.0)
 #: After this many fast heartbeats the acknowledgement is repeated, but only this long after the
-#: last one, which may still be on its way.
+#: last one, which may still be in flight.
 FAST_HEARTBEATS_UNACKED: Final = 4
 ACK_AGAIN_S: Final = 3.0
-#: Time to the next fragmentation test after an answered one, and after a lost one; then it doubles.
+#: Time to the next fragmentation test after a successful one, and after a lost one; then it
+#: doubles.
 FRAG_TEST_S: Final = 300.0
 FRAG_AGAIN_S: Final = 1.0
-#: Answers over TCP to one neighbour's tests, per second.
-ANSWERS_PER_S: Final = 50
-#: Silence that status reports, and the longest wait for the answer to a test.
+#: Limit of acknowledgements of one neighbour's tests, per second.
+ACKS_PER_S: Final = 50
+#: Silence that status reports, and the longest wait for a test's acknowledgement.
 SILENT_S: Final = 2.5 * SLOW_HEARTBEAT_S
-ANSWER_WAIT_S: Final = 5.0
+ACK_WAIT_S: Final = 5.0
 _RTT_SAMPLES: Final = 7
 
 
@@ -69,7 +70,7 @@ class SendSpecial(msgspec.Struct, frozen=True):
     uid: int | None = None
 
 
-class Tell(msgspec.Struct, frozen=True):
+class SendControl(msgspec.Struct, frozen=True):
     """Request to send a control message to the neighbour over TCP."""
 
     kind: int
@@ -84,27 +85,27 @@ class SetAddress(msgspec.Struct, frozen=True):
 
 
 class SetMtu(msgspec.Struct, frozen=True):
-    """Request to use this overlay MTU. ``stack_frag``: the underlay carries IP fragments."""
+    """Request to use this overlay MTU. ``stack_frag``: the underlay passes IP fragments."""
 
     mtu: int
     stack_frag: bool
 
 
-class AskKernel(msgspec.Struct, frozen=True):
-    """Request to read the kernel's path MTU and pass it to :meth:`Forwarder.believed`."""
+class ReadKernelMtu(msgspec.Struct, frozen=True):
+    """Request to read the kernel's path MTU and pass it to :meth:`Forwarder.handle_kernel_mtu`."""
 
 
 class Established(msgspec.Struct, frozen=True):
-    """The news that the neighbour has acknowledged a heartbeat."""
+    """Event: the neighbour has acknowledged a heartbeat."""
 
 
 class Failed(msgspec.Struct, frozen=True):
-    """The news that the connection cannot carry datagrams any more."""
+    """Event: datagrams do not get through on this connection."""
 
     reason: str
 
 
-Action = SendSpecial | Tell | SetAddress | SetMtu | AskKernel | Established | Failed
+Action = SendSpecial | SendControl | SetAddress | SetMtu | ReadKernelMtu | Established | Failed
 
 
 class Forwarder:
@@ -138,7 +139,7 @@ class Forwarder:
         self.heard_at: float | None = None
         self.state = State.PENDING if addr else State.WAITING
         self._own_port = own_port
-        self._began_at = now - ANSWER_WAIT_S if unreached_before else now
+        self._began_at = now - ACK_WAIT_S if unreached_before else now
         self._expires_at = now + TIMEOUT_S
         self._heartbeat_at: float | None = now if addr else None
         self._first_heartbeat_at: float | None = None
@@ -147,7 +148,7 @@ class Forwarder:
         self._frag_silent_since: float | None = None
         self._probed: tuple[int, float | None] | None = None
         self._rtts: deque[float] = deque(maxlen=_RTT_SAMPLES)
-        self._answers = (now, 0)
+        self._acks = (now, 0)
         self._actions: list[Action] = [SetMtu(self.path.mtu, False)]
         if addr and established:
             self._send_heartbeat_frame()
@@ -170,7 +171,7 @@ class Forwarder:
 
     @property
     def rtt_s(self) -> float:
-        """Median round-trip time of the last probes in seconds; 0 before the first answer."""
+        """Median round-trip time of the last probes in seconds; 0 before the first one."""
         return statistics.median(self._rtts) if self._rtts else 0.0
 
     def degraded(self, now: float) -> str:
@@ -179,24 +180,24 @@ class Forwarder:
         if self.state is State.FAILED:
             return "datagrams do not get through"
         if self.state is not State.ESTABLISHED:
-            if now - self._began_at < ANSWER_WAIT_S:
+            if now - self._began_at < ACK_WAIT_S:
                 return ""
             if heard_ago_s is None:
-                return f"no heartbeat has come: is UDP port {self._own_port} blocked?"
+                return f"no heartbeat received: is UDP port {self._own_port} blocked?"
             return f"heartbeats are not acknowledged: is UDP port {self.port} blocked one way?"
         if heard_ago_s is None and now - self._began_at > SILENT_S:
             # the neighbour receives our heartbeats, but its own side stays pending
-            return f"no heartbeat has come: is UDP port {self._own_port} blocked one way?"
+            return f"no heartbeat received: is UDP port {self._own_port} blocked one way?"
         if heard_ago_s is not None and heard_ago_s > SILENT_S:
             return f"no heartbeat for {heard_ago_s:.0f} s"
-        if narrow := too_narrow(self.path.kernel_bytes, self.path.overhead):
-            return narrow
+        if reason := too_small(self.path.kernel_bytes, self.path.overhead):
+            return reason
         if self.path.searching:
             return "searching for the path MTU"
-        if self.path.narrower_than_believed:
-            return f"the path drops what is larger than {self.path.mtu}, without a word"
+        if self.path.below_kernel_mtu:
+            return f"MTU black hole: the path silently drops packets above {self.path.mtu}"
         since = self._frag_silent_since
-        if since is not None and now - since > ANSWER_WAIT_S:
+        if since is not None and now - since > ACK_WAIT_S:
             return "IP fragments do not get through"
         return ""
 
@@ -222,19 +223,19 @@ class Forwarder:
         if not self.acked or unacked:
             self.acked = True
             self._acked_at = now
-            self._actions.append(Tell(HEARTBEAT_ACK))
+            self._actions.append(SendControl(HEARTBEAT_ACK))
         return True
 
     def frag_test(self, all_zero: bool, now: float) -> None:
-        """Answer a fragmentation test that arrived in one piece."""
-        if all_zero and self._may_answer(now):
-            self._actions.append(Tell(FRAGMENTS_ACK))
+        """Acknowledge a fragmentation test that arrived in one piece."""
+        if all_zero and self._may_ack(now):
+            self._actions.append(SendControl(FRAGMENTS_ACK))
 
     def mtu_test(self, frame_len: int, now: float) -> None:
-        """Answer an MTU test or probe of ``frame_len`` bytes."""
+        """Acknowledge an MTU test or probe of ``frame_len`` bytes."""
         size = frame_len - lib.WN_ETH_LEN
-        if 0 <= size <= 0xFFFF and self._may_answer(now):
-            self._actions.append(Tell(MTU_ACK, size.to_bytes(2, "big")))
+        if 0 <= size <= 0xFFFF and self._may_ack(now):
+            self._actions.append(SendControl(MTU_ACK, size.to_bytes(2, "big")))
 
     # --- from the neighbour over TCP -------------------------------------------------------------
 
@@ -254,32 +255,32 @@ class Forwarder:
         elif kind == MTU_ACK and len(data) >= 2:
             size = int.from_bytes(data[:2], "big")
             self._measure(size, now)
-            self._follow_path(self.path.answered(size, now), now)
+            self._sync_path(self.path.handle_ack(size, now), now)
 
     # --- from the kernel -------------------------------------------------------------------------
 
     def refused(self, kernel_bytes: int, now: float) -> None:
         """Handle a datagram too long for a path that takes ``kernel_bytes``."""
-        self.believed(kernel_bytes, now)
+        self.handle_kernel_mtu(kernel_bytes, now)
 
-    def believed(self, kernel_bytes: int, now: float) -> None:
-        """Handle the kernel's path MTU, the answer to :class:`AskKernel`."""
+    def handle_kernel_mtu(self, kernel_bytes: int, now: float) -> None:
+        """Handle the kernel's path MTU, as requested by :class:`ReadKernelMtu`."""
         if self.addr:
-            self._follow_path(self.path.believed(kernel_bytes, now), now)
+            self._sync_path(self.path.handle_kernel_mtu(kernel_bytes, now), now)
 
     def announce(self) -> None:
         """Send a heartbeat out of turn, by which the neighbour learns our new address."""
         if self.addr and self.state is not State.FAILED:
             self._send_heartbeat_frame()
 
-    def doubt(self, now: float, *, test: bool) -> None:
-        """Ask the kernel for the path MTU now. With ``test``, also test the MTU in use."""
+    def reprobe(self, now: float, *, test: bool) -> None:
+        """Read the kernel's path MTU now. With ``test``, also probe the MTU in use."""
         if self.state is not State.ESTABLISHED:
             return
-        self._actions.append(AskKernel())
+        self._actions.append(ReadKernelMtu())
         if test:
             self.path.probe(now)
-            self._follow_path(False, now)
+            self._sync_path(False, now)
 
     # --- time ------------------------------------------------------------------------------------
 
@@ -300,7 +301,7 @@ class Forwarder:
             self._send_heartbeat(now)
         if self._frag_test_at is not None and now >= self._frag_test_at:
             self._test_fragments(now)
-        self._follow_path(self.path.timeout(now), now)
+        self._sync_path(self.path.timeout(now), now)
 
     # --- inside ----------------------------------------------------------------------------------
 
@@ -310,7 +311,7 @@ class Forwarder:
             self._actions.append(Established())
         self._heartbeat_at = now + SLOW_HEARTBEAT_S
         self._test_fragments(now)
-        # longer than most paths carry, so that the kernel reports its path MTU
+        # longer than most path MTUs, so that the kernel reports its path MTU
         self._actions.append(SendSpecial(lib.WN_PMTU_PROBE_LEN, df=True))
 
     def _send_heartbeat(self, now: float) -> None:
@@ -320,7 +321,7 @@ class Forwarder:
         self._heartbeat_at = now + (SLOW_HEARTBEAT_S if established else FAST_HEARTBEAT_S)
         self._send_heartbeat_frame()
         if established:
-            self._actions.append(AskKernel())
+            self._actions.append(ReadKernelMtu())
             self.path.probe(now)
 
     def _send_heartbeat_frame(self) -> None:
@@ -337,10 +338,10 @@ class Forwarder:
             self._set_mtu()
         self._actions.append(SendSpecial(lib.WN_FRAG_TEST_LEN, df=False))
 
-    def _follow_path(self, changed: bool, now: float) -> None:
+    def _sync_path(self, changed: bool, now: float) -> None:
         if changed:
             self._set_mtu()
-            if self.stack_frag and self.path.narrower_than_believed:
+            if self.stack_frag and self.path.below_kernel_mtu:
                 # the kernel fragments by its own, larger path MTU: such fragments get lost as well
                 self._test_fragments(now)
         for size in self.path.take_tests():
@@ -351,7 +352,7 @@ class Forwarder:
                 self._actions.append(SendSpecial(length, df=True))
 
     def _measure(self, size: int, now: float) -> None:
-        """Record an answer's round-trip time, unless the test was repeated (Karn's algorithm)."""
+        """Record a test's round-trip time, unless the test was repeated (Karn's algorithm)."""
         if self._probed is not None and self._probed[0] == size:
             if self._probed[1] is not None:
                 self._rtts.append(now - self._probed[1])
@@ -360,12 +361,12 @@ class Forwarder:
     def _set_mtu(self) -> None:
         self._actions.append(SetMtu(self.path.mtu, self.stack_frag))
 
-    def _may_answer(self, now: float) -> bool:
-        second, count = self._answers
+    def _may_ack(self, now: float) -> bool:
+        second, count = self._acks
         if now - second >= 1:
             second, count = now, 0
-        self._answers = (second, count + 1)
-        return self.state is not State.FAILED and count < ANSWERS_PER_S
+        self._acks = (second, count + 1)
+        return self.state is not State.FAILED and count < ACKS_PER_S
 
 
 def _test_length(size: int) -> int | None:

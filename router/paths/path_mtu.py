@@ -1,22 +1,23 @@
 """The overlay MTU of a connection, and the search for it. Sans-IO.
 
 The kernel has its own value of the path MTU. A smaller value than before is used at once, and then
-proved by a test frame of that size, which the neighbour answers over TCP. A larger value is tested
-first. If no answer comes, bisection finds the largest size that is answered.
+proved by a test frame of that size, which the neighbour acknowledges over TCP. A larger value is
+tested first. Without an acknowledgement (ack), a binary search finds the largest size that gets
+one.
 
-A test without an answer was too large, or lost by chance. So it is repeated together with a small
+A test without an ack was too large, or lost by chance. So it is repeated together with a small
 one that any path takes. Loss by chance hits both alike. A size is given up when :data:`PROOFS`
-small tests in a row were answered and the large one was not. If no test is answered at all, the
+small tests in a row were acked and the large one was not. If no test is acked at all, the
 path is down, and its MTU stays as it is.
 
-    RESTING ──heartbeat──▶ PROBING ──no answer──▶ SEARCHING ──▶ RESTING
+    RESTING ──heartbeat──▶ PROBING ───no ack────▶ SEARCHING ──▶ RESTING
        │                                              ▲
        └──some time after a fall──▶ WIDENING ──a little more gets through
 
 Weave Net does not have these two cases:
 
-- *Black hole*: each slow heartbeat comes with a probe of the MTU in use. If the probe is not
-  answered, the search begins.
+- *Black hole*: each slow heartbeat comes with a probe of the MTU in use. If the probe is not acked,
+  the search begins.
 - *Wider path*: while the MTU in use is smaller than the kernel's, a slightly larger size is tested,
   soon after the MTU has fallen, then less and less often.
 
@@ -35,14 +36,14 @@ from weftnet.base.backoff import Backoff
 MTU_MIN: Final = 68
 #: Longest outer IP packet, in bytes.
 PACKET_MAX: Final = 65535
-#: Sizes of the small tests, used in turn, so that a late answer is not taken for another test's.
+#: Sizes of the small tests, used in turn, so that a late ack is not taken for another test's.
 SMALL: Final = range(MTU_MIN, MTU_MIN + 64)
-#: Answered small tests in a row that prove the tested size too large.
+#: Acked small tests in a row that prove the tested size too large.
 PROOFS: Final = 6
-#: Rounds without any answer after which the path counts as down; the wait doubles each time.
+#: Rounds without any ack after which the path counts as down; the wait doubles each time.
 TRIES_MAX: Final = 8
 FIRST_WAIT_S: Final = 0.010
-#: Time between two answered tests: neighbours answer 50 a second.
+#: Time between two acked tests: neighbours ack 50 a second.
 PACE_S: Final = 0.020
 #: A probe of the MTU in use counts as lost after this long.
 PROBE_WAIT_S: Final = 1.0
@@ -56,14 +57,14 @@ def fitting(kernel_bytes: int, overhead: int) -> int:
     return max(MTU_MIN, min(kernel_bytes, PACKET_MAX) - overhead)
 
 
-def too_narrow(kernel_bytes: int, overhead: int) -> str:
+def too_small(kernel_bytes: int, overhead: int) -> str:
     """Return a warning if a path leaves less than IPv4's minimum MTU, else ""."""
     if not 0 < kernel_bytes < overhead + MTU_MIN:
         return ""
     return f"path MTU {kernel_bytes} is too small for TCP: at least {overhead + MTU_MIN} are needed"
 
 
-class _Aim(enum.Enum):
+class _Phase(enum.Enum):
     """The purpose of the test under way."""
 
     RESTING = enum.auto()
@@ -81,13 +82,13 @@ class PathMtu:
         #: The kernel's last path MTU, in bytes of the outer IP packet; 0 before the first.
         self.kernel_bytes = 0
         self.deadline: float | None = None
-        self._aim = _Aim.RESTING
+        self._phase = _Phase.RESTING
         self._candidate = 0
         self._good = 0
         self._bad = 0
         self._tries = 0
         self._proofs = 0
-        self._small: set[int] = set()  # tests that may still be answered
+        self._small: set[int] = set()  # tests that may still be acked
         self._small_sent = 0
         self._wider_at = 0.0
         self._backoff = Backoff(WIDER_FIRST_S, WIDER_MAX_S)
@@ -97,10 +98,10 @@ class PathMtu:
     @property
     def searching(self) -> bool:
         """True while the search for the MTU goes on."""
-        return self._aim is _Aim.SEARCHING
+        return self._phase is _Phase.SEARCHING
 
     @property
-    def narrower_than_believed(self) -> bool:
+    def below_kernel_mtu(self) -> bool:
         """True while the MTU in use is smaller than the kernel's path MTU allows."""
         return not self.searching and self.mtu < self._fitting(self.kernel_bytes)
 
@@ -111,9 +112,9 @@ class PathMtu:
 
     # --- events ----------------------------------------------------------------------------------
 
-    def believed(self, kernel_bytes: int, now: float) -> bool:
+    def handle_kernel_mtu(self, kernel_bytes: int, now: float) -> bool:
         """Handle the kernel's path MTU, read or from a refusal; return whether ``mtu`` changed."""
-        news = kernel_bytes != self.kernel_bytes
+        changed = kernel_bytes != self.kernel_bytes
         self.kernel_bytes = kernel_bytes
         size = self._fitting(kernel_bytes)
         if size < self.mtu or self.mtu < size <= SMALL[-1]:
@@ -122,21 +123,21 @@ class PathMtu:
             return True
         if self._most_tested > size:
             self._rest(now)
-        if news and size > self.mtu and not self.searching:
+        if changed and size > self.mtu and not self.searching:
             self._reset_backoff()
             self._widen(now)
         return False
 
     def probe(self, now: float) -> None:
         """Test the MTU in use, unless another test is under way."""
-        if self._aim is _Aim.RESTING:
-            self._aim = _Aim.PROBING
+        if self._phase is _Phase.RESTING:
+            self._phase = _Phase.PROBING
             self._tests.append(self.mtu)
             self.deadline = now + PROBE_WAIT_S
 
-    def answered(self, size: int, now: float) -> bool:
-        """Handle the answer to a test of this size; return whether ``mtu`` changed."""
-        if self._aim is _Aim.PROBING and size == self.mtu:
+    def handle_ack(self, size: int, now: float) -> bool:
+        """Handle the ack of a test of this size; return whether ``mtu`` changed."""
+        if self._phase is _Phase.PROBING and size == self.mtu:
             self._rest(now)
         elif size == self._candidate != 0:
             return self._passed(size, now)
@@ -153,9 +154,9 @@ class PathMtu:
         """Repeat or begin a test when the deadline has passed; return whether ``mtu`` changed."""
         if self.deadline is None or now < self.deadline:
             return False
-        if self._aim is _Aim.RESTING:
+        if self._phase is _Phase.RESTING:
             self._widen(now)
-        elif self._aim is _Aim.PROBING:
+        elif self._phase is _Phase.PROBING:
             self._search(SMALL[-1], self.mtu + 1, self.mtu, now)
         elif self._tries < TRIES_MAX:
             self._test(now, small=True)
@@ -176,7 +177,7 @@ class PathMtu:
     def _search(self, good: int, bad: int, candidate: int, now: float) -> None:
         self._good, self._bad = good, bad
         if candidate > good:
-            self._begin(_Aim.SEARCHING, candidate, now)
+            self._begin(_Phase.SEARCHING, candidate, now)
         else:
             self._rest(now)  # an MTU this small needs no proof
 
@@ -185,10 +186,10 @@ class PathMtu:
         self._wider_wait_s = self._backoff.next_delay()
 
     def _widen(self, now: float) -> None:
-        self._begin(_Aim.WIDENING, max(self.mtu, SMALL[-1]) + 1, now)
+        self._begin(_Phase.WIDENING, max(self.mtu, SMALL[-1]) + 1, now)
 
-    def _begin(self, aim: _Aim, candidate: int, now: float) -> None:
-        self._aim, self._candidate = aim, candidate
+    def _begin(self, phase: _Phase, candidate: int, now: float) -> None:
+        self._phase, self._candidate = phase, candidate
         self._tries = self._proofs = 0
         self._small.clear()
         self._test(now)
@@ -204,20 +205,20 @@ class PathMtu:
         self._tries += 1
 
     def _passed(self, size: int, now: float) -> bool:
-        if self._aim is _Aim.WIDENING:
+        if self._phase is _Phase.WIDENING:
             most = self._fitting(self.kernel_bytes)
             return self._next(size, most + 1, most, now)
         return self._next(size, self._bad, (size + self._bad) // 2, now)
 
     def _failed(self, now: float) -> bool:
-        if self._aim is _Aim.WIDENING:
+        if self._phase is _Phase.WIDENING:
             self._wider_wait_s = self._backoff.next_delay()
             self._rest(now)
             return False
         return self._next(self._good, self._candidate, (self._good + self._candidate) // 2, now)
 
     def _next(self, good: int, bad: int, candidate: int, now: float) -> bool:
-        """Search on between a good and a bad size, or settle; return whether ``mtu`` changed."""
+        """Search between a good and a bad size, or finish; return whether ``mtu`` changed."""
         if good + 1 < bad:
             self._search(good, bad, candidate, now)
             return False
@@ -230,8 +231,8 @@ class PathMtu:
         return changed
 
     def _rest(self, now: float) -> None:
-        if self._aim is _Aim.WIDENING:
+        if self._phase is _Phase.WIDENING:
             self._wider_at = now + self._wider_wait_s
-        self._aim, self._candidate = _Aim.RESTING, 0
+        self._phase, self._candidate = _Phase.RESTING, 0
         self._small.clear()
-        self.deadline = self._wider_at if self.narrower_than_believed else None
+        self.deadline = self._wider_at if self.below_kernel_mtu else None

@@ -4,10 +4,11 @@ The overlay MTU is the kernel's path MTU towards the neighbour, less the encapsu
 is read
 
 - when the neighbour appears;
-- whenever a datagram is refused as too long (the sender is then told by ICMP, frame by frame);
+- whenever a datagram is refused as too long (the sender then gets an ICMP error for each frame);
 - every RECHECK_S while it is lower than it was, because a path may grow again.
 
-Mesh connections find theirs by tests that the neighbour answers (:mod:`router.paths.connections`).
+Mesh connections find theirs by tests that the neighbour acknowledges
+(:mod:`weftnet.router.paths.connections`).
 Ref: docs/protocol/sleeve.md#overhead, docs/protocol/sleeve.md#mtu-of-a-path.
 """
 
@@ -27,7 +28,7 @@ from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
 from weftnet.linux.routes import is_local
 from weftnet.native.datapath import Datapath
-from weftnet.router.paths.path_mtu import fitting, too_narrow
+from weftnet.router.paths.path_mtu import fitting, too_small
 from weftnet.router.peer_table import Neighbour
 from weftnet.router.pipeline.udp import path_mtu
 
@@ -45,7 +46,7 @@ class StaticMtu(msgspec.Struct):
     configured: int = 0
     mtu: int = MTU_LARGEST
     pmtu_bytes: int = 0
-    widest: int = 0
+    highest: int = 0
 
     def handle_path_mtu(self, pmtu_bytes: int) -> bool:
         """Handle a reading of the kernel's path MTU; return True if the overlay MTU changed."""
@@ -53,15 +54,15 @@ class StaticMtu(msgspec.Struct):
         if self.configured:
             mtu = min(mtu, self.configured)
         self.pmtu_bytes = pmtu_bytes
-        self.widest = max(self.widest, mtu)
+        self.highest = max(self.highest, mtu)
         changed = mtu != self.mtu
         self.mtu = mtu
         return changed
 
     @property
-    def narrowed(self) -> bool:
+    def reduced(self) -> bool:
         """True while the MTU is lower than it once was, so that another reading is worthwhile."""
-        return self.mtu < self.widest
+        return self.mtu < self.highest
 
 
 class StaticLinks:
@@ -80,10 +81,10 @@ class StaticLinks:
         self._on_change = on_change
         self._neighbours: dict[bytes, Neighbour] = {}
         self._states: dict[bytes, StaticMtu] = {}
-        self._narrowed = Trigger()
+        self._reduced = Trigger()
 
     def update(self, neighbours: dict[bytes, Neighbour], changed: set[bytes]) -> None:
-        """Follow a change of neighbours; those in ``changed`` are new or have another address."""
+        """Apply a change of neighbours; those in ``changed`` are new or have another address."""
         static = {k: v for k, v in neighbours.items() if not v.connection.conn}
         self._neighbours = static
         self._states = {k: v for k, v in self._states.items() if k in static}
@@ -99,7 +100,7 @@ class StaticLinks:
                 self._read(name)
                 return
 
-    def narrowest(self) -> int:
+    def lowest_pmtu(self) -> int:
         """Return the smallest underlay path MTU of all neighbours in bytes, 0 if none is known."""
         known = [state.pmtu_bytes for state in self._states.values() if state.pmtu_bytes]
         return min(known, default=0)
@@ -107,8 +108,8 @@ class StaticLinks:
     async def run(self) -> None:
         """Read a path MTU again from time to time while it is lower than it was."""
         while True:
-            await self._narrowed.wait(debounce_s=RECHECK_S)
-            for name in [name for name, state in self._states.items() if state.narrowed]:
+            await self._reduced.wait(debounce_s=RECHECK_S)
+            for name in [name for name, state in self._states.items() if state.reduced]:
                 self._read(name)
 
     def _read(self, name: bytes, *, force: bool = False) -> None:
@@ -125,8 +126,8 @@ class StaticLinks:
             log.warning("path MTU unknown", extra=kv(peer=PeerName(name), err=str(err)))
             return
         changed = state.handle_path_mtu(pmtu_bytes)
-        if state.narrowed:
-            self._narrowed.set()
+        if state.reduced:
+            self._reduced.set()
         if changed or force:
             self._set(name, connection, state, changed=changed and not force)
 
@@ -142,8 +143,8 @@ class StaticLinks:
             "overlay MTU set",
             extra=kv(peer=PeerName(name), mtu=state.mtu, pmtu_bytes=state.pmtu_bytes),
         )
-        if narrow := too_narrow(state.pmtu_bytes, state.overhead):
+        if reason := too_small(state.pmtu_bytes, state.overhead):
             log.warning(
-                "path to neighbour too narrow", extra=kv(peer=PeerName(name), reason=narrow)
+                "path MTU to neighbour too low", extra=kv(peer=PeerName(name), reason=reason)
             )
         self._on_change(name, state.mtu, state.pmtu_bytes)

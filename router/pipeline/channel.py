@@ -1,9 +1,9 @@
 """Channels between stages: a direct call when the next stage is idle, a queue when it is not.
 
-A channel hands over whole batches. If its stage is idle, ``send`` runs it at once (about 2 µs; a
-queue and a task per stage cost 40 % of throughput and 500 µs of round trip). If the stage is at
-work further up the stack, or blocked on the kernel, the batch waits in order. The pool of batches
-bounds every queue, so none needs a limit of its own: no free batch, no capture.
+A channel hands over whole batches. If its stage is idle, ``send`` runs it at once: a queue and a
+task per stage would cost much throughput and latency. If the stage is busy further up the stack, or
+blocked on the kernel, the batch waits in order. The pool of batches bounds every queue, so none
+needs a limit of its own: no free batch, no capture.
 
 One channel belongs to one event loop.
 """
@@ -32,7 +32,7 @@ class Stage(Protocol):
 
 
 class Channel:
-    """The entrance of a stage, with a queue of waiting batches."""
+    """The input of a stage, with a queue of waiting batches."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -47,7 +47,7 @@ class Channel:
         return len(self._waiting)
 
     def send(self, batch: Batch) -> None:
-        """Pass a batch to the stage, or queue it while the stage is at work or blocked."""
+        """Pass a batch to the stage, or queue it while the stage is busy or blocked."""
         if self._busy or self._blocked:
             self._waiting.append(batch)
             return

@@ -1,9 +1,9 @@
-"""The direct path through an idle pipeline: threads in C take each batch through all stages.
+"""The direct path: while the pipeline is idle, C threads take each batch through all stages.
 
-The threads (``native/src/direct.c``) run the stages of :mod:`router.pipeline.stages` in the same
-order, without Python. They hand a batch back if the socket is full, work is left over or an event
-must be handled. The batch then goes into the channel of the stage where it stopped. While it waits
-there, the event loop reads its source, so that no frame overtakes it.
+The threads (``native/src/direct.c``) run the stages of :mod:`weftnet.router.pipeline.stages` in the
+same order, without Python. They hand a batch back if the socket is full, work is left over or an
+event must be handled. The batch then goes into the channel of the stage where it stopped. While it
+waits there, the event loop reads its source, so that no frame overtakes it.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from typing import Any, Final
 from weftnet.base.errors import PlatformError
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath
-from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake, Turn
 from weftnet.router.pipeline.pipeline import Pipeline
 from weftnet.router.pipeline.reader import REST_S, Owner, Reader
-from weftnet.router.pipeline.stages import PortHolder
+from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, Poll
+from weftnet.router.pipeline.stages import PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
 
 _KINDS: Final = {"tap": lib.WN_PORT_TAP, "packet": lib.WN_PORT_PACKET}
@@ -36,27 +36,27 @@ class _Direction:
     """One direction of the path. ``batch`` is set while a thread owns it and reads the source."""
 
     number: int
-    intake: CaptureIntake | DatagramIntake
+    source: CaptureSource | DatagramSource
     batch: Batch | None = None
     rest: asyncio.TimerHandle | None = None
 
 
 class DirectPath:
-    """The threads that read two intakes in the place of ``reader``. ``loops`` is ``--loops``."""
+    """The threads that read two sources in the place of ``reader``. ``loops`` is ``--loops``."""
 
     def __init__(
         self,
         datapath: Datapath,
-        holder: PortHolder,
+        port_ref: PortRef,
         udp: SleeveSocket,
-        capture: CaptureIntake,
-        datagrams: DatagramIntake,
+        capture: CaptureSource,
+        datagrams: DatagramSource,
         reader: Reader,
         loops: str,
     ) -> None:
         self._datapath = datapath
-        self._holder = holder
-        self._port = holder.port
+        self._port_ref = port_ref
+        self._port = port_ref.port
         self._udp = udp
         self._reader = reader
         self._threads = _THREADS[loops]
@@ -73,7 +73,7 @@ class DirectPath:
         Raises:
             PlatformError: the process may have no more threads or descriptors.
         """
-        port = self._port = self._holder.port
+        port = self._port = self._port_ref.port
         fields = [port.fileno(), _KINDS[port.kind], port.joins, *self._udp.descriptors]
         settings = ffi.new("wn_direct_settings *", [*fields, self._threads])
         started = lib.wn_direct_start(self._datapath.c, settings)
@@ -99,17 +99,17 @@ class DirectPath:
             if direction.rest is not None:
                 direction.rest.cancel()
             if batch is not None and result > 0:
-                _pass_on(direction.intake.pipeline, batch, result)
+                _pass_on(direction.source.pipeline, batch, result)
             elif batch is not None:
-                direction.intake.pool.give(batch)
+                direction.source.pool.give(batch)
 
-    def follow_port(self) -> None:
+    def check_port(self) -> None:
         """Read the port again if it was replaced or had an error; raises as :meth:`start`."""
-        if self._port is not self._holder.port or self._directions[0].batch is None:
+        if self._port is not self._port_ref.port or self._directions[0].batch is None:
             self.restart()
 
     def restart(self) -> None:
-        """Follow descriptors that were opened again; raises as :meth:`start`."""
+        """Restart on descriptors that were reopened; raises as :meth:`start`."""
         if self._c is not None:
             self.stop()
             self.start()
@@ -118,13 +118,13 @@ class DirectPath:
         """Let the threads read a source; while batches wait in its channels, let the reader."""
         if self._c is None or direction.batch is not None:
             return
-        pool = direction.intake.pool
+        pool = direction.source.pool
         if pool.free < pool.size:
-            self._reader.assign(direction.intake, Owner.EVENT_LOOP)
-            # not at once: the reader may be in the middle of its turns
+            self._reader.assign(direction.source, Owner.EVENT_LOOP)
+            # not at once: the reader may be in the middle of a read
             pool.when_free(pool.size, partial(self._loop.call_soon, self._resume, direction))
             return
-        self._reader.assign(direction.intake, Owner.DIRECT_PATH)
+        self._reader.assign(direction.source, Owner.DIRECT_PATH)
         direction.batch = pool.take()
         assert direction.batch is not None
         lib.wn_direct_give(self._c, direction.number, direction.batch.c)
@@ -133,7 +133,7 @@ class DirectPath:
         """Take a source from the threads, which have stopped reading it; return their batch."""
         batch, direction.batch = direction.batch, None
         if batch is not None:
-            self._reader.assign(direction.intake, Owner.NOBODY)
+            self._reader.assign(direction.source, Owner.NOBODY)
         return batch
 
     def _on_results(self) -> None:
@@ -144,18 +144,18 @@ class DirectPath:
                 continue
             self._take_back(direction)
             if result > 0:
-                _pass_on(direction.intake.pipeline, batch, result)
-            elif direction.intake.failed(batch) is Turn.FAILED:
+                _pass_on(direction.source.pipeline, batch, result)
+            elif direction.source.failed(batch) is Poll.FAILED:
                 direction.rest = self._loop.call_later(REST_S, self._resume, direction)
                 continue
             self._resume(direction)
 
 
 def _pass_on(pipeline: Pipeline, batch: Batch, result: int) -> None:
-    """Put a batch into the channel that a ``WN_EXPRESS_`` result names."""
-    batch.more_relay = result == lib.WN_EXPRESS_SEND_MORE
-    batch.more_frames = result == lib.WN_EXPRESS_DELIVER_MORE
-    if result in (lib.WN_EXPRESS_SEND, lib.WN_EXPRESS_SEND_MORE):
+    """Put a batch into the channel that a ``WN_DIRECT_`` result names."""
+    batch.more_relay = result == lib.WN_DIRECT_SEND_MORE
+    batch.more_frames = result == lib.WN_DIRECT_DELIVER_MORE
+    if result in (lib.WN_DIRECT_SEND, lib.WN_DIRECT_SEND_MORE):
         pipeline.send.send(batch)
     elif pipeline.deliver is not None:
         if lib.wn_batch_events(batch.c):

@@ -40,7 +40,7 @@ class PacketLog:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         log.setLevel(logging.DEBUG)
-        #: Peers by index in the tables in force; replaced as a whole, never changed.
+        #: Peers by index in the current tables; replaced as a whole, never changed.
         self.peers: Mapping[int, Peer] = {}
         self._clock = clock
         self._second = 0
@@ -51,16 +51,16 @@ class PacketLog:
         """Log captured frames with their destination, or the reason of a drop."""
         for frame in self._frames(batch):
             if frame.drop != _DROP_NONE:
-                self._tell("frame dropped", "out", frame, reason=_REASONS[frame.drop])
+                self._log("frame dropped", "out", frame, reason=_REASONS[frame.drop])
             elif frame.flood:
-                self._tell("frame captured", "out", frame, flood=True)
+                self._log("frame captured", "out", frame, flood=True)
             else:
-                self._tell("frame captured", "out", frame, peer=self._peer(frame.dst_peer))
+                self._log("frame captured", "out", frame, peer=self._peer(frame.dst_peer))
 
     def encapsulated(self, batch: Batch) -> None:
         """Log frames for a peer that were dropped for lack of a route, or for their size."""
         for frame in self._frames(batch, dropped=True):
-            self._tell(
+            self._log(
                 "frame dropped",
                 "in" if frame.received else "out",
                 frame,
@@ -73,20 +73,20 @@ class PacketLog:
         for frame in self._frames(batch):
             peer = self._peer(frame.src_peer)
             if frame.deliver:
-                self._tell("frame injected", "in", frame, peer=peer, flood=frame.flood or None)
+                self._log("frame injected", "in", frame, peer=peer, flood=frame.flood or None)
             else:
                 to = self._peer(frame.dst_peer)
-                self._tell("frame relayed", "in", frame, peer=peer, to=to)
+                self._log("frame relayed", "in", frame, peer=peer, to=to)
 
     def _frames(self, batch: Batch, *, dropped: bool = False) -> Iterator[Any]:
         """Yield the descriptors of a batch's frames, as far as the limit of lines allows.
 
-        With ``dropped`` only frames that were dropped on their way to a peer.
+        With ``dropped`` only frames that were dropped during encapsulation.
         """
         count = lib.wn_batch_frames(batch.c)
         frame = ffi.new("wn_frame_info *")
         for index in range(count):
-            if not self._may_tell():
+            if not self._may_log():
                 if not dropped:
                     self._suppressed += count - index
                 return
@@ -94,13 +94,13 @@ class PacketLog:
             if not dropped or (frame.relay and frame.drop != _DROP_NONE):
                 yield frame
 
-    def _may_tell(self) -> bool:
+    def _may_log(self) -> bool:
         second = int(self._clock())
         if second != self._second:
             self._second, self._left = second, LINES_PER_S
         return self._left > 0
 
-    def _tell(self, message: str, direction: str, frame: Any, **fields: object) -> None:
+    def _log(self, message: str, direction: str, frame: Any, **fields: object) -> None:
         self._left -= 1
         suppressed, self._suppressed = self._suppressed, 0
         log.debug(

@@ -19,7 +19,7 @@ from weftnet.router.pipeline.stages import (
     FrameWatch,
     Lookup,
     Open,
-    PortHolder,
+    PortRef,
     Recycle,
     Seal,
     Send,
@@ -61,7 +61,7 @@ class _Tail:
     def __init__(
         self,
         datapath: Datapath,
-        holder: PortHolder,
+        port_ref: PortRef,
         udp: DatagramSocket,
         box: Box,
         on_events: EventHandler,
@@ -72,35 +72,35 @@ class _Tail:
         self.done = Channel(self.recycle)
         self.send = Channel(Send(datapath, udp, self.done, on_events))
         seal = Channel(Seal(box, self.send))
-        self.encapsulate = Channel(Encapsulate(datapath, holder, seal, self.done, watch))
+        self.encapsulate = Channel(Encapsulate(datapath, port_ref, seal, self.done, watch))
         self.recycle.encapsulate = self.encapsulate
 
 
 def build_egress(
     datapath: Datapath,
-    holder: PortHolder,
+    port_ref: PortRef,
     udp: DatagramSocket,
     box: Box,
     on_events: EventHandler,
     watch: FrameWatch | None = None,
 ) -> Pipeline:
     """Build the pipeline from the bridge to the underlay."""
-    tail = _Tail(datapath, holder, udp, box, on_events, watch)
+    tail = _Tail(datapath, port_ref, udp, box, on_events, watch)
     lookup = Channel(Lookup(datapath, tail.encapsulate, tail.done, watch))
     return Pipeline(tail.pool, lookup, tail.send, on_events)
 
 
 def build_ingress(
     datapath: Datapath,
-    holder: PortHolder,
+    port_ref: PortRef,
     udp: DatagramSocket,
     box: Box,
     on_events: EventHandler,
     watch: FrameWatch | None = None,
 ) -> Pipeline:
     """Build the pipeline from the underlay to the bridge, and on to other peers."""
-    tail = _Tail(datapath, holder, udp, box, on_events, watch)
-    deliver = Channel(Deliver(datapath, holder, tail.encapsulate))
+    tail = _Tail(datapath, port_ref, udp, box, on_events, watch)
+    deliver = Channel(Deliver(datapath, port_ref, tail.encapsulate))
     decapsulate = Channel(Decapsulate(datapath, deliver, tail.done, on_events, watch))
     tail.recycle.decapsulate = decapsulate
     return Pipeline(tail.pool, Channel(Open(box, decapsulate)), tail.send, on_events, deliver)

@@ -30,7 +30,7 @@ _COUNTER: Final = COUNTER_NAMES.index(Counter.SOCKET_ERRORS)
 
 
 class SocketRepair:
-    """Watcher that opens the sleeve sockets again after an error, then calls ``on_reopened``."""
+    """Reopens the sleeve sockets after an error, then calls ``on_reopened``."""
 
     def __init__(
         self, datapath: Datapath, udp: SleeveSocket, on_reopened: Callable[[], None]
@@ -59,13 +59,13 @@ class SocketRepair:
                 await self._failed.wait()
                 self._datapath.count(_COUNTER, 1)
                 self._udp.reopen(self._datapath)
-                log.warning("sleeve sockets opened again", extra=kv(reason=self._reason))
+                log.warning("sleeve sockets reopened", extra=kv(reason=self._reason))
                 self._on_reopened()
                 await anyio.sleep(PAUSE_S)
 
     async def _watch(self, guard: int) -> None:
         while True:
             await anyio.wait_readable(guard)
-            self._reason = "a socket was taken off the port"
+            self._reason = "a socket was unbound from the port"
             self._failed.set()
             await anyio.sleep(PAUSE_S)

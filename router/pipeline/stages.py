@@ -25,7 +25,7 @@ _MORE: int = lib.WN_MORE
 
 
 class DatagramSocket(Protocol):
-    """The sleeve sockets as the stages see them; see :mod:`router.pipeline.udp`."""
+    """The sleeve sockets as the stages see them; see :mod:`weftnet.router.pipeline.udp`."""
 
     def receive(self, datapath: Datapath, batch: Batch) -> int:
         """Fill the batch without blocking; return the number of datagrams, below 0 on an error."""
@@ -41,7 +41,7 @@ class DatagramSocket(Protocol):
 
 
 class Box(Protocol):
-    """The encryption of whole batches; see :mod:`crypto`."""
+    """The encryption of whole batches; see :mod:`weftnet.crypto`."""
 
     def seal(self, batch: Batch) -> None:
         """Encrypt the messages of a batch in place, just before sending."""
@@ -51,7 +51,7 @@ class Box(Protocol):
 
 
 class FrameWatch(Protocol):
-    """An observer of every frame, called by the stages; see :mod:`router.pipeline.packet_log`."""
+    """An observer of every frame; see :mod:`weftnet.router.pipeline.packet_log`."""
 
     def looked_up(self, batch: Batch) -> None:
         """Handle captured frames after their destination was looked up."""
@@ -63,7 +63,7 @@ class FrameWatch(Protocol):
         """Handle received frames after their destination was looked up."""
 
 
-class PortHolder:
+class PortRef:
     """The bridge port in use, which changes when its device was created again."""
 
     __slots__ = ("port",)
@@ -104,7 +104,7 @@ class Lookup(_Immediate):
 
 
 class Encapsulate(_Immediate):
-    """The stage that cuts, fragments and packs frames, and answers those that are too big.
+    """The stage that segments, fragments and packs frames, and sends ICMP "too big" errors.
 
     Ref: docs/protocol/sleeve.md#sending-frames.
     """
@@ -112,13 +112,13 @@ class Encapsulate(_Immediate):
     def __init__(
         self,
         datapath: Datapath,
-        holder: PortHolder,
+        port_ref: PortRef,
         out: Channel,
         done: Channel,
         watch: FrameWatch | None,
     ) -> None:
         self._datapath = datapath
-        self._holder = holder
+        self._port_ref = port_ref
         self._out = out
         self._done = done
         self._watch = watch
@@ -130,7 +130,7 @@ class Encapsulate(_Immediate):
         if self._watch is not None and not batch.more_relay:
             self._watch.encapsulated(batch)
         if lib.wn_batch_injects(batch.c):
-            self._holder.port.write(self._datapath, batch)
+            self._port_ref.port.write(self._datapath, batch)
         (self._out if got else self._done).send(batch)
         return True
 
@@ -225,16 +225,16 @@ class Decapsulate(_Immediate):
 
 
 class Deliver(_Immediate):
-    """The stage that joins segments, writes frames to the bridge, and passes on those to relay."""
+    """The stage that coalesces segments, writes frames to the bridge, and passes on the rest."""
 
-    def __init__(self, datapath: Datapath, holder: PortHolder, out: Channel) -> None:
+    def __init__(self, datapath: Datapath, port_ref: PortRef, out: Channel) -> None:
         self._datapath = datapath
-        self._holder = holder
+        self._port_ref = port_ref
         self._out = out
 
     def work(self, batch: Batch) -> bool:
         """Write the batch to the bridge, each frame or super-frame by one call."""
-        port = self._holder.port
+        port = self._port_ref.port
         if lib.wn_coalesce(self._datapath.c, batch.c, port.joins):
             port.write(self._datapath, batch)
         self._out.send(batch)

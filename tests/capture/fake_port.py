@@ -12,7 +12,7 @@ from weftnet.native.datapath import Batch, Datapath
 
 
 class FakePort:
-    """A :class:`~capture.device.FramePort` without a kernel behind it."""
+    """A :class:`~weftnet.capture.device.FramePort` without a kernel behind it."""
 
     kind = "fake"
     interface = "fake0"
@@ -32,7 +32,7 @@ class FakePort:
         """Return -1, since there is no descriptor: tests run the pipeline step by step."""
         return -1
 
-    def read(self, datapath: Datapath, batch: Batch, *, burst: bool = True) -> int:  # noqa: ARG002
+    def read(self, datapath: Datapath, batch: Batch, *, burst: bool = True) -> int:
         """Move queued frames into the batch until it is full; only the first without ``burst``."""
         batch.reset()
         count = 0
@@ -44,7 +44,7 @@ class FakePort:
             count += 1
         return count
 
-    def write(self, datapath: Datapath, batch: Batch) -> int:  # noqa: ARG002
+    def write(self, datapath: Datapath, batch: Batch) -> int:
         """Append copies of the batch's frames for the bridge to ``delivered``."""
         injects = batch.injects()
         self.delivered += injects

@@ -23,7 +23,7 @@ from weftnet.capture.bridge import (
 from weftnet.capture.tap import open_tap
 from weftnet.linux.devices import PACKET_END
 
-REMOVED = ["vethwe-bridge of the router before us removed"]
+REMOVED = ["vethwe-bridge of the previous router removed"]
 
 
 def weave_net(far_end: str = PACKET_END) -> None:

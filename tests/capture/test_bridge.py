@@ -1,4 +1,4 @@
-"""Bridge and port against the real kernel: made once, mended when broken, foreign ones refused."""
+"""Bridge and port against the real kernel: created once, repaired, conflicts refused."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_the_bridge_is_made_once() -> None:
 
 
 @in_new_netns
-def test_a_bridge_that_was_there_is_put_right_and_keeps_its_addresses() -> None:
+def test_a_bridge_that_was_there_is_repaired_and_keeps_its_addresses() -> None:
     add("weave", kind="bridge")
     with IPRoute() as ip:
         index = ip.link_lookup(ifname="weave")[0]
@@ -90,7 +90,7 @@ def test_a_bridge_that_was_there_is_put_right_and_keeps_its_addresses() -> None:
 
 
 @in_new_netns
-def test_a_bridge_set_down_is_mended() -> None:
+def test_a_bridge_set_down_is_repaired() -> None:
     ensure_bridge(TAP)
     change("weave", state="down")
     assert ensure_bridge(TAP) == ["bridge set up"]
@@ -132,7 +132,7 @@ def test_the_tap_joins_once(mtu: int) -> None:
 
 
 @in_new_netns
-def test_a_port_that_was_taken_out_or_down_is_mended() -> None:
+def test_a_port_that_was_taken_out_or_down_is_repaired() -> None:
     port = open_tap(TAP.port)
     ensure_bridge(TAP)
     ensure_port(TAP)
@@ -167,7 +167,7 @@ def port_settings(name: str) -> Any:
         ("state", 1, "state 3"),
     ],
 )
-def test_a_setting_that_keeps_frames_from_the_port_is_put_right(
+def test_a_setting_that_keeps_frames_from_the_port_is_repaired(
     setting: str, value: int, said: str
 ) -> None:
     port = open_tap(TAP.port)
@@ -246,7 +246,7 @@ def test_a_clean_host_and_our_own_devices_are_fine() -> None:
 
 
 @in_new_netns
-def test_foreign_devices_are_refused_with_a_remedy() -> None:
+def test_conflicting_devices_are_refused_with_a_remedy() -> None:
     add("weave", kind="veth", peer={"ifname": "x"})
     with pytest.raises(CaptureError, match=r"weave: .* is a veth, not a bridge; .*--weave-bridge"):
         check_foreign(TAP)
@@ -275,7 +275,9 @@ def test_the_port_of_another_bridge() -> None:
     ensure_bridge(TAP)
     ensure_port(TAP)
     other = BridgeLayout("other", TAP.mac, 1410, "tap")
-    with pytest.raises(CaptureError, match="it is a port of weave; that bridge has a router"):
+    with pytest.raises(
+        CaptureError, match="it is a port of weave; that bridge already has a router"
+    ):
         check_foreign(other)
     assert "other" not in links()
     port.close()

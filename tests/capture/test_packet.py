@@ -85,7 +85,7 @@ def test_vlan_tags_are_put_back(tags: str) -> None:
 @pytest.mark.parametrize("vlans", [(), (42,)])
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "udp"])
-def test_super_frames_and_open_checksums_are_finished(
+def test_super_frames_and_partial_checksums_are_finished(
     tcp: bool, version: int, vlans: tuple[int, ...]
 ) -> None:
     segment = Segment(

@@ -115,7 +115,7 @@ def test_a_router_that_is_about_to_die_is_waited_for() -> None:
 def test_a_device_of_another_kind_is_refused_and_left_alone() -> None:
     with IPRoute() as ip:
         ip.link("add", ifname=NAME, kind="bridge")
-    with pytest.raises(CaptureError, match="another kind") as err:
+    with pytest.raises(CaptureError, match="another type") as err:
         open_tap(NAME)
     assert err.value.errno == errno.EINVAL
     with IPRoute() as ip:
@@ -127,7 +127,7 @@ def test_a_device_of_another_kind_is_refused_and_left_alone() -> None:
 def test_a_tun_of_that_name_is_another_kind_too() -> None:
     with IPRoute() as ip:
         ip.link("add", ifname=NAME, kind="tuntap", mode="tun")
-    with pytest.raises(CaptureError, match="another kind"):
+    with pytest.raises(CaptureError, match="another type"):
         open_tap(NAME)
 
 
@@ -165,7 +165,7 @@ def test_the_kernel_hands_over_super_frames(tcp: bool, version: int) -> None:
 
 
 @in_new_netns
-def test_an_open_checksum_is_finished_for_peers() -> None:
+def test_a_partial_checksum_is_finished_for_peers() -> None:
     with tap() as port, KernelSide(NAME) as host:
         segment = Segment(tcp=False, payload=b"hello", dst=mac_of(THEIRS))
         header, frame = segment.super_frame(0)

@@ -84,7 +84,7 @@ def test_lost_repeated_and_reflected_messages_do_not_open() -> None:
 
 @pytest.mark.parametrize("length", range(TAG_LEN))
 def test_too_short_for_a_box(length: int) -> None:
-    with pytest.raises(DecryptError, match="not a box"):
+    with pytest.raises(DecryptError, match="are too short"):
         TcpOpener(KEY, False).open(bytes(length))
 
 

@@ -144,7 +144,7 @@ class Segment:
         return self.l4_offset + (20 + len(self.options) if self.tcp else 8)
 
     def super_frame(self, gso_size: int, *, ecn: bool = False) -> tuple[bytes, bytes]:
-        """Return virtio-net header and frame as a TAP gets them, with an open checksum."""
+        """Return virtio-net header and frame as a TAP gets them, with a partial checksum."""
         gso_type = GSO_UDP
         if self.tcp:
             gso_type = GSO_TCP4 if self.version == 4 else GSO_TCP6

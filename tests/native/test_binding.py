@@ -7,13 +7,13 @@ import ast
 import pytest
 
 from weftnet.native import lib
-from weftnet.native.build import typed_face
+from weftnet.native.build import type_stub
 
 pytestmark = pytest.mark.native
 
 
-def test_the_typed_face_has_every_name_of_the_module() -> None:
-    (face,) = (node for node in ast.parse(typed_face()).body if isinstance(node, ast.ClassDef))
+def test_the_type_stub_has_every_name_of_the_module() -> None:
+    (face,) = (node for node in ast.parse(type_stub()).body if isinstance(node, ast.ClassDef))
     names = {node.name for node in face.body if isinstance(node, ast.FunctionDef)}
     names |= {
         node.target.id
@@ -23,8 +23,8 @@ def test_the_typed_face_has_every_name_of_the_module() -> None:
     assert names == set(dir(lib))
 
 
-def test_the_typed_face_has_the_types_of_arguments_and_results() -> None:
-    lines = typed_face().splitlines()
+def test_the_type_stub_has_the_types_of_arguments_and_results() -> None:
+    lines = type_stub().splitlines()
     assert "    WN_MORE: Final[int]" in lines
     assert "    def wn_fdb_new(self, /) -> Any: ..." in lines
     assert "    def wn_fdb_free(self, fdb: Any, /) -> None: ..." in lines

@@ -20,7 +20,7 @@ FLAGS = [
     "-g",
     "-fsanitize=address,undefined",
     "-fno-sanitize-recover=all",
-    *(f"-I{NATIVE / folder}" for folder in ("include", "src", "fuzz")),
+    *(f"-I{NATIVE / directory}" for directory in ("include", "src", "fuzz")),
 ]
 LINK = ["-pthread", *(f"-l{name}" for name in LIBRARIES)]
 if has_ipsec_mb():
@@ -41,19 +41,19 @@ def run(*command: str | Path) -> None:
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """Compile the whole C library, and the program that replays seeds."""
-    folder = tmp_path_factory.mktemp("fuzz")
+    directory = tmp_path_factory.mktemp("fuzz")
     sources = [*sorted((NATIVE / "src").rglob("*.c")), NATIVE / "fuzz" / "replay.c"]
     objects = []
     for source in sources:
-        target = folder / f"{source.stem}.o"
+        target = directory / f"{source.stem}.o"
         run("cc", *FLAGS, "-c", source, "-o", target)
         objects.append(target)
     return objects
 
 
 def test_every_target_has_seeds() -> None:
-    folders = sorted(path.name for path in (NATIVE / "fuzz" / "corpus").iterdir())
-    assert folders == TARGETS
+    directories = sorted(path.name for path in (NATIVE / "fuzz" / "corpus").iterdir())
+    assert directories == TARGETS
 
 
 @pytest.mark.parametrize("target", TARGETS)

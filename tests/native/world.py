@@ -169,7 +169,7 @@ class World:
         self._before = self.datapath.counters()
 
     def tables(self) -> Tables:
-        """Return new tables with the present peers and routes, not yet in force."""
+        """Return new tables with the present peers and routes, not yet applied."""
         tables = Tables(self.peers, self.us, sum(len(via) for via in self.broadcast.values()))
         for peer in range(self.peers):
             tables.set_peer(peer, self.name(peer))
@@ -182,7 +182,7 @@ class World:
         return tables
 
     def swap(self) -> None:
-        """Put new tables in force."""
+        """Apply new tables."""
         self.datapath.swap(self.tables())
 
     def set_mtu(self, peer: int, mtu: int, *, stack_frag: bool = False) -> None:

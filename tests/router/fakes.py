@@ -17,7 +17,7 @@ from weftnet.router.peer_table import PeerTable
 
 @dataclass(slots=True, frozen=True)
 class Arrival:
-    """A datagram, or a train of equal ones, as the kernel would hand it over."""
+    """A datagram, or a GSO batch of equal ones, as the kernel would hand it over."""
 
     data: bytes
     gso_size: int = 0
@@ -26,7 +26,7 @@ class Arrival:
 
 
 class FakeSocket:
-    """A :class:`~router.pipeline.stages.DatagramSocket`: what is sent goes to a function."""
+    """A :class:`~weftnet.router.pipeline.stages.DatagramSocket` that sends to a function."""
 
     def __init__(self, on_message: Callable[[Message], None] | None = None) -> None:
         self.inbox: deque[Arrival] = deque()

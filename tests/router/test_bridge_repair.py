@@ -1,4 +1,4 @@
-"""The watching hears of what changes on a real bridge and mends it without being asked."""
+"""BridgeRepair notices changes of a real bridge and repairs them by itself."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from tests.advertisement import TRACES, advertise
 from tests.host.netns_host import in_netns, sh, until
 from weftnet.capture.bridge import BridgeLayout
 from weftnet.router.bridge_repair import BridgeRepair, open_port
-from weftnet.router.pipeline.stages import PortHolder
+from weftnet.router.pipeline.stages import PortRef
 
 LAYOUT = BridgeLayout("weave", "7a:9f:eb:b6:0c:6e", 1410, "tap")
 
 
 @asynccontextmanager
 async def watching() -> AsyncIterator[list[str]]:
-    """Run one; what it says it has mended."""
+    """Run a BridgeRepair; yield the repairs that it reports."""
     repairs: list[str] = []
-    holder = PortHolder(await anyio.to_thread.run_sync(open_port, LAYOUT, 1 << 16))
+    port_ref = PortRef(await anyio.to_thread.run_sync(open_port, LAYOUT, 1 << 16))
 
     def note(what: str, _: int) -> None:
         repairs.append(what)
 
-    watching = BridgeRepair(LAYOUT, holder, 1 << 16, note, lambda: None, list)
+    watching = BridgeRepair(LAYOUT, port_ref, 1 << 16, note, lambda: None, list)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(watching.run)
         yield repairs
         tasks.cancel_scope.cancel()
-    holder.port.close()
+    port_ref.port.close()
 
 
 @in_netns
@@ -64,15 +64,15 @@ async def test_a_renamed_bridge_keeps_its_containers() -> None:
 
 
 @in_netns
-async def test_an_advertisement_that_the_host_accepts_gives_the_setting_away() -> None:
-    """No event tells of the setting itself."""
+async def test_an_accepted_router_advertisement_triggers_a_repair() -> None:
+    """No event reports the setting itself."""
     sh("echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad")
     async with watching() as repairs:
         sh("ip link add c1 type veth peer name p1; ip link set p1 master weave up")
         sh("ip link set c1 up; echo 0 > /proc/sys/net/ipv6/conf/c1/accept_ra")
-        await anyio.sleep(0.2)  # else it may be mended because of these links
+        await anyio.sleep(0.2)  # else it may be repaired because of these links
         sh("echo 2 > /proc/sys/net/ipv6/conf/weave/accept_ra")
         advertise("c1")
-        with anyio.fail_after(10):  # after 15 s the kernel has news of the bridge's ports anyway
+        with anyio.fail_after(10):  # after 15 s the kernel reports on the bridge's ports anyway
             await until(lambda: repairs == ["weave: accept_ra 0"], "mended")
         assert sh(TRACES) == ""

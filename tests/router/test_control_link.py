@@ -36,7 +36,7 @@ from weftnet.base.ipc import (
 from weftnet.router import control_link
 from weftnet.router.control_link import ControlLink
 from weftnet.router.daemon import Router
-from weftnet.router.outbox import BACKLOG_MAX
+from weftnet.router.event_queue import BACKLOG_MAX
 from weftnet.router.settings import parse
 
 pytestmark = pytest.mark.anyio
@@ -166,7 +166,7 @@ async def test_the_router_says_hello_first(path: Path) -> None:
         assert (await again.hello()).instance == hello.instance
 
 
-async def test_messages_are_handled_in_order_however_they_are_cut(path: Path) -> None:
+async def test_messages_are_handled_in_order_however_they_are_split(path: Path) -> None:
     handled: list[ToRouter] = []
     async with control_at(path) as control, dialling(path, handled.append):
         end = await control.link()
@@ -188,7 +188,7 @@ async def test_events_reach_control(path: Path) -> None:
         assert [await end.read() for _ in events] == events
 
 
-async def test_events_without_control_are_of_no_use_to_anyone(path: Path) -> None:
+async def test_events_are_dropped_while_control_is_disconnected(path: Path) -> None:
     async with dialling(path) as link:
         for n in range(1000):
             link.emit(PathMtuChanged(NAME, n, n))
@@ -199,7 +199,7 @@ async def test_events_without_control_are_of_no_use_to_anyone(path: Path) -> Non
             assert await end.read() == PathMtuChanged(NAME, 7, 7)
 
 
-async def test_a_control_that_reads_late_hears_how_things_are(path: Path) -> None:
+async def test_a_slow_control_receives_the_latest_state(path: Path) -> None:
     async with control_at(path) as control, dialling(path) as link:
         end = await control.link()
         await end.hello()
@@ -266,7 +266,7 @@ async def test_a_message_that_contradicts_itself_closes_the_link(path: Path) -> 
         await (await control.link()).hello()
 
 
-async def test_a_control_that_only_talks_nonsense_is_not_dialled_without_pause(
+async def test_invalid_messages_make_the_link_back_off(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL)
@@ -309,7 +309,9 @@ async def test_a_control_that_is_not_there_is_never_waited_for_long(
 ) -> None:
     monkeypatch.setattr(control_link, "Backoff", QuickThenEndless)
     async with dialling(path):
-        await until(lambda: "control is not there" in caplog.text)  # the pause is the longest now
+        await until(
+            lambda: "cannot connect to control" in caplog.text
+        )  # the pause is the longest now
         async with control_at(path) as control:
             await (await control.link()).hello()
 

@@ -50,8 +50,8 @@ class NoLives:
         return None
 
 
-def settings_in(folder: Path, *more: str) -> RouterSettings:
-    return parse(["--control-socket", str(folder / "router.sock"), *more])
+def settings_in(directory: Path, *more: str) -> RouterSettings:
+    return parse(["--control-socket", str(directory / "router.sock"), *more])
 
 
 def data(snapshot: Snapshot) -> HandoverData:
@@ -80,12 +80,12 @@ async def hand_over(
     found = []
     ends = [socket.socketpair() for _ in range(3)]
 
-    async def settled() -> None:
+    async def converged() -> None:
         await anyio.lowlevel.checkpoint()
 
     async def give() -> None:
-        successor: Successor = await wait_for_successor(old, settled)
-        if successor.fits:
+        successor: Successor = await wait_for_successor(old, converged)
+        if successor.compatible:
             await successor.hand_over(what, [one.fileno() for one, _ in ends])
         await successor.close()
 
@@ -116,12 +116,12 @@ async def test_state_and_descriptors_arrive(tmp_path: Path) -> None:
     assert got.data.state.name == US
 
 
-async def test_a_router_for_another_port_gets_the_place_alone(tmp_path: Path) -> None:
+async def test_a_router_for_another_port_gets_no_state(tmp_path: Path) -> None:
     other = settings_in(tmp_path, "--port", "7000")
     assert await hand_over(settings_in(tmp_path), other, data(SNAPSHOT)) is None
 
 
-async def test_nobody_was_there(tmp_path: Path) -> None:
+async def test_no_handover_without_an_old_router(tmp_path: Path) -> None:
     assert await take_over(settings_in(tmp_path)) is None
 
 

@@ -122,7 +122,7 @@ def router() -> Router:
 # ---- snapshots ----
 
 
-def test_a_snapshot_is_in_force(router: Router) -> None:
+def test_a_snapshot_is_applied(router: Router) -> None:
     assert (router.table.name, router.table.nick, router.table.seq) == (US, "us", 7)
     assert router.send(BROADCAST) == [(P1, P1), (P2, P2)]
     assert router.receive(P1, P3, 33)
@@ -257,7 +257,7 @@ def test_a_neighbour_that_stays_known_but_loses_its_connection(router: Router) -
     assert router.table.neighbours.keys() == {P1}
 
 
-def test_gone_what_was_never_there(router: Router) -> None:
+def test_removing_an_unknown_peer_is_harmless(router: Router) -> None:
     router.delta(peers_gone=(name(9),), connections_gone=(name(9),))
     assert router.table.seq == 8
 

@@ -1,4 +1,4 @@
-"""State that stays in force after a control is gone: whose, and for how long."""
+"""State that stays applied while a control is down: whose, and for how long."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.router.test_peer_table import (
 )
 from weftnet.base.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.native import lib
-from weftnet.router.retention import PREFERRED_S, RETENTION_S, Retention, State
+from weftnet.router.retention import PREFERRED_S, RETENTION_S, Retention, RoutingState
 
 P4 = name(4)
 #: P1 is lost, and with it P3, which was behind it.
@@ -52,7 +52,7 @@ def deadline(router: Router) -> float | None:
 BOTH = [(P1, P1), (P2, P2)]
 
 
-def test_a_neighbour_whose_control_is_away_is_served() -> None:
+def test_a_neighbour_whose_control_is_down_is_served() -> None:
     router = running()
     router.delta(cut=(P1,), peers_gone=(P1, P3), **WITHOUT_P1)
     for router.now in (0.0, PREFERRED_S, RETENTION_S - 0.1):
@@ -76,7 +76,7 @@ def test_a_connection_that_was_closed_is_gone_at_once() -> None:
     assert router.table.deadline is None
 
 
-def test_a_way_round_is_taken_once_it_can_be_trusted() -> None:
+def test_a_detour_is_taken_once_it_can_be_trusted() -> None:
     router = running()
     router.delta(
         cut=(P1,),
@@ -112,7 +112,7 @@ def test_a_new_connection_takes_the_place() -> None:
     assert router.table.deadline is None
 
 
-def test_a_way_round_is_not_taken_any_more_once_the_neighbour_is_back() -> None:
+def test_a_detour_is_not_taken_any_more_once_the_neighbour_is_back() -> None:
     router = running()
     router.delta(cut=(P1,), peers_gone=(P1, P3), **WITHOUT_P1)
     router.now = PREFERRED_S + 1
@@ -126,7 +126,7 @@ def test_a_way_round_is_not_taken_any_more_once_the_neighbour_is_back() -> None:
     assert router.send(11) == [(P2, P1)]
 
 
-def test_a_new_connection_that_is_lost_in_its_turn() -> None:
+def test_a_replacement_connection_is_retained_too() -> None:
     router = running()
     router.delta(cut=(P1,), peers_gone=(P1, P3), **WITHOUT_P1)
     again = connection(P1, conn=9)
@@ -138,7 +138,7 @@ def test_a_new_connection_that_is_lost_in_its_turn() -> None:
     assert router.table.deadline == 1.0 + PREFERRED_S
 
 
-def test_who_dials_us_again_is_sent_to_where_it_was() -> None:
+def test_a_redialling_neighbour_keeps_its_last_address() -> None:
     router = running()
     router.delta(cut=(P1,), peers_gone=(P1, P3), **WITHOUT_P1)
     router.delta(peers=(peer(P1),), connections=(connection(P1, conn=9, addr="", port=0),))
@@ -147,7 +147,7 @@ def test_who_dials_us_again_is_sent_to_where_it_was() -> None:
     assert (stats.addr, stats.port) == ("10.0.0.1", 6783)
 
 
-def test_a_control_that_has_just_begun_takes_nothing_away() -> None:
+def test_a_restarted_control_removes_no_connections() -> None:
     router = running()
     empty = Snapshot(seq=1, name=US, nick="us", young=True)
     assert router.snapshot(empty) == set()
@@ -168,7 +168,7 @@ def test_a_control_that_has_just_begun_takes_nothing_away() -> None:
     assert router.send(33) == [(P2, P2)], "nobody knows where it is"
 
 
-def test_a_control_that_has_neighbours_again_before_we_heard_of_it() -> None:
+def test_a_restarted_control_with_connections_in_its_first_snapshot() -> None:
     router = running()
     again = tuple(connection(one, conn=9) for one in (P1, P2))
     peers = tuple(map(peer, (US, P1, P2)))
@@ -182,7 +182,7 @@ def test_a_control_that_has_neighbours_again_before_we_heard_of_it() -> None:
     assert flooded(router) == [], "it never told of a route"
 
 
-def test_an_older_control_is_taken_at_its_word() -> None:
+def test_the_snapshot_of_a_long_running_control_retains_nothing() -> None:
     router = running()
     router.snapshot(Snapshot(seq=1, name=US, nick="us"))
     assert router.table.neighbours == {}
@@ -194,7 +194,7 @@ def test_another_name_begins_anew() -> None:
     assert router.table.neighbours == {}
 
 
-def test_no_room_for_courtesies() -> None:
+def test_retained_peers_give_up_their_indices_when_these_run_out() -> None:
     router = running()
     many = [b"\1" + number.to_bytes(5, "big") for number in range(lib.WN_FORWARDERS_MAX - 2)]
     router.snapshot(
@@ -219,7 +219,7 @@ NAMES = [name(number) for number in range(1, 6)]
 
 
 @st.composite
-def states(draw: st.DrawFn) -> State:
+def states(draw: st.DrawFn) -> RoutingState:
     """Something that control may say."""
     near = draw(st.sets(st.sampled_from(NAMES)))
     far = draw(st.sets(st.sampled_from(NAMES))) - near if near else set()
@@ -229,7 +229,7 @@ def states(draw: st.DrawFn) -> State:
         BroadcastRoute(src, tuple(sorted(draw(st.sets(hops)))) if near else ())
         for src in sorted(near | far | {US})
     ]
-    return State(
+    return RoutingState(
         US,
         {one: Peer(one, "") for one in sorted(near | far | {US})},
         {one: connection(one, conn=draw(st.integers(1, 3))) for one in sorted(near)},
@@ -239,40 +239,40 @@ def states(draw: st.DrawFn) -> State:
 
 
 @given(st.lists(st.tuples(states(), st.booleans(), st.floats(0, 6)), min_size=1, max_size=8))
-def test_what_is_in_force_is_whole_whatever_is_lost(
-    history: list[tuple[State, bool, float]],
+def test_the_applied_state_stays_consistent_whatever_is_lost(
+    history: list[tuple[RoutingState, bool, float]],
 ) -> None:
     router, now = Router(), 0.0
     router.snapshot(Snapshot(seq=1, name=US, nick=""))
-    retention, in_force = Retention(), State(US, {US: Peer(US, "")}, {})
+    retention, applied = Retention(), RoutingState(US, {US: Peer(US, "")}, {})
     for wanted, cut, passed_s in history:
         now += passed_s
         if cut:
             lost = [
                 one
-                for one, before in in_force.connections.items()
+                for one, before in applied.connections.items()
                 if one not in wanted.connections or wanted.connections[one].conn != before.conn
             ]
-            retention.keep(lost, in_force, now)
-        in_force = retention.apply(wanted, now)
+            retention.retain(lost, applied, now)
+        applied = retention.apply(wanted, now)
         # a table refuses what contradicts itself
         router.snapshot(
             Snapshot(
                 seq=1,
                 name=US,
                 nick="",
-                peers=tuple(in_force.known.values()),
-                connections=tuple(in_force.connections.values()),
-                unicast=in_force.unicast,
-                broadcast=in_force.broadcast,
+                peers=tuple(applied.known.values()),
+                connections=tuple(applied.connections.values()),
+                unicast=applied.unicast,
+                broadcast=applied.broadcast,
             )
         )
-        assert wanted.connections.items() <= in_force.connections.items()
-        assert {route.dst for route in wanted.unicast} <= {route.dst for route in in_force.unicast}
+        assert wanted.connections.items() <= applied.connections.items()
+        assert {route.dst for route in wanted.unicast} <= {route.dst for route in applied.unicast}
     assert retention.apply(wanted, now + RETENTION_S) == wanted
 
 
-def test_deltas_carry_what_was_cut() -> None:
+def test_deltas_name_aborted_connections() -> None:
     from weftnet.control.router_link.diff import diff
 
     after = msgspec.structs.replace(
@@ -289,7 +289,7 @@ def test_a_restarted_router_uses_established_connections_without_routes() -> Non
         name: Connection(name, "192.0.2.1", 6783, established=name != pending)
         for name in (near, pending, routed)
     }
-    wanted = State(us, {}, connections, (UnicastRoute(routed, near),))
+    wanted = RoutingState(us, {}, connections, (UnicastRoute(routed, near),))
     state = Retention(restarted_at=100).apply(wanted, 101)
     assert state.unicast == (*wanted.unicast, UnicastRoute(near, near))
     assert state.broadcast == (BroadcastRoute(us, (near,)),)

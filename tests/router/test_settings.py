@@ -75,7 +75,7 @@ def test_a_bad_value_is_one_line_that_names_the_option(
 
 
 @pytest.mark.parametrize("argv", [["--no-such-option"], ["positional"], ["--port"]])
-def test_what_is_no_option(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_options_are_refused(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert daemon.main(argv) == 1
     assert capsys.readouterr().err.count("\n") == 1
 

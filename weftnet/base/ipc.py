@@ -2,13 +2,13 @@
 
 Control listens on a Unix stream socket, the router dials. Each message is a 4-byte big-endian
 length followed by one msgpack-encoded tagged struct. The router sends :class:`RouterHello` first;
-control answers with a :class:`Snapshot` and then sends :class:`Delta` messages whose ``seq`` grows
+control responds with a :class:`Snapshot` and then sends :class:`Delta` messages whose ``seq`` grows
 by one. After a gap the router asks for a new snapshot with :class:`NeedSnapshot`. The router may
 send events at any time. Both ends treat undecodable bytes as
-:class:`~base.errors.RemoteProtocolError`: the link is closed and dialled again, and the router
-keeps forwarding with the state that it has.
+:class:`~weftnet.base.errors.RemoteProtocolError`: the link is closed and dialled again, and the
+router keeps forwarding with the state that it has.
 
-This module does no I/O. Source of truth: the architecture's section "Processes on a node".
+This module does no I/O. See docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     """A link to a neighbour that datagrams may use.
 
     ``addr`` is dotted IPv4 and ``port`` the UDP port; "" and 0 when the neighbour dialled and its
-    address is to be learned from its first heartbeat. ``uid`` is the connection UID that heartbeats
-    carry; ``outbound`` is True if this node dialled. ``source`` is our own address that the
-    neighbour dialled, or that we dialled from. Datagrams leave from this address, since firewalls
-    and NAT on the way may let nothing else through ("": from any).
+    address is to be learned from its first heartbeat. ``uid`` is the connection UID in heartbeats;
+    ``outbound`` is True if this node dialled. ``source`` is our own address that the neighbour
+    dialled, or that we dialled from. Datagrams leave from this address, since firewalls and NAT on
+    the path may let nothing else through ("": from any).
 
     ``mtu`` is the upper limit that control sets for the overlay MTU (largest inner IP packet,
     bytes); with 0 the router finds the MTU itself. ``stack_frag`` says that the underlay is known
-    to carry IP fragments.
+    to pass IP fragments.
 
     ``conn`` is control's number of the mesh connection; another number is another connection with
     its own state. 0 is a static link: in use at once, without heartbeats. ``heard_us``: the
@@ -60,17 +60,18 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     ``acked`` keep the progress of a connection in clear across a restart of the router: the earlier
     router had established the connection, and had acknowledged one of the neighbour's heartbeats.
 
-    ``fast``: both ends speak Weave's fast datapath, so that the kernel may carry frames over VXLAN;
-    ``fast_heard_us``: the neighbour has received one of our heartbeats there; ``fast_offer``: the
-    neighbour's message about IPsec (:mod:`crypto.esp`), b"" before it arrives.
-    ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that are too
-    long and sends no error; ``bridge_mtu`` is that bridge's likely MTU, 0 for no limit.
+    ``fast``: both ends speak Weave's fast datapath, so that the kernel may forward frames over
+    VXLAN; ``fast_heard_us``: the neighbour has received one of our heartbeats there;
+    ``fast_offer``: the neighbour's message about IPsec (:mod:`weftnet.crypto.esp`), b"" before it
+    arrives. ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that
+    are too long and sends no error; ``bridge_mtu`` is that bridge's likely MTU, 0 for no limit.
 
     ``trusted`` are the subnets because of which a network with a password sends these datagrams in
     clear. No address outside them may be used.
 
-    ``cipher`` is a label of :class:`crypto.ciphers.Cipher` ("none", "secretbox", "aes-256-gcm") and
-    ``key`` its 32 bytes, empty without encryption; ``repr`` does not show the key.
+    ``cipher`` is a label of :class:`weftnet.crypto.ciphers.Cipher` ("none", "secretbox",
+    "aes-256-gcm") and ``key`` its 32 bytes, empty without encryption; ``repr`` does not show the
+    key.
     """
 
     peer: NameBytes
@@ -124,10 +125,10 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     ``seq`` is the number of this state. ``sealed`` says that connections to come may be encrypted,
     so that MTUs leave room for this, and ``clear`` that they may be unencrypted.
 
-    The neighbours in ``cut`` had a connection that ended without a farewell. Their routers may
+    The neighbours in ``cut`` had a connection that was aborted, not closed. Their routers may
     still run, even if there is no new connection yet. ``young``: control has only just started, so
     the same holds for all neighbours that the snapshot does not name.
-    ``not_fast`` says why the kernel must not carry frames for any neighbour; "": it may.
+    ``not_fast`` says why the fast path is disabled for all neighbours; "": it is not.
     """
 
     seq: int
@@ -196,12 +197,13 @@ class OverlayMessage(msgspec.Struct, frozen=True, tag="overlay"):
 
     Ref: docs/protocol/sleeve.md#control-messages.
 
-    To the router it carries what the neighbour sent over TCP, to control what the neighbour is to
+    To the router it is what the neighbour sent over TCP, to control what the neighbour is to
     be sent. ``kind`` is the sub-tag (1 heartbeat received, 2 fragments received, 3 path MTU
     verified), ``data`` the bytes after the sub-tag. Kind 1 is not sent to the router, since the
-    state has it (``heard_us``). The others answer tests, which are repeated, so that one of them
-    may get lost. ``overlay`` "fastdp" is the VXLAN side: it sends 0 for a heartbeat received and 2
-    when heartbeats no longer arrive, and it too learns of the neighbour's answer from the state.
+    state has it (``heard_us``). The others acknowledge tests, which are repeated, so that one of
+    them may get lost. ``overlay`` "fastdp" is the VXLAN side: it sends 0 for a heartbeat received
+    and 2 when heartbeats no longer arrive, and it too learns of the neighbour's acknowledgement
+    from the state.
     """
 
     peer: NameBytes
@@ -243,7 +245,7 @@ class BridgeRepaired(msgspec.Struct, frozen=True, tag="bridge"):
 
 
 class RouterReady(msgspec.Struct, frozen=True, tag="ready"):
-    """An event: bridge, port and sockets are up, and the first snapshot is in force."""
+    """An event: bridge, port and sockets are up, and the first snapshot is applied."""
 
     bridge: str
     interface: str
@@ -257,12 +259,12 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     ``state`` is "static", "waiting" (the neighbour's address is not known yet), "pending" (our
     heartbeats are not acknowledged yet), "established" or "failed". ``pmtu_bytes`` is the
     underlay's path MTU, 0 while it is unknown. ``rtt_us`` is the time from a probe datagram to its
-    answer over TCP, median of the last few, 0 before the first. ``degraded`` describes a fault that
-    the connection works with ("" if none): no heartbeats for a while, fragments lost, a path MTU
-    below the one that the kernel assumes. ``segments_refused`` is the error with which the kernel
-    refuses trains of datagrams (UDP_SEGMENT) on this path, "" when it takes them. ``overlay`` is
-    "fastdp" while the kernel carries frames, whose counts are included; else ``not_fast`` says why
-    the kernel does not.
+    acknowledgement over TCP, median of the last few, 0 before the first. ``degraded`` describes a
+    fault that the connection works with ("" if none): no heartbeats for a while, fragments lost, a
+    path MTU below the one that the kernel assumes. ``segments_refused`` is the error with which the
+    kernel refuses UDP GSO (UDP_SEGMENT) on this path, "" if it accepts it. ``overlay`` is "fastdp"
+    while the kernel forwards frames, whose counts are included; else ``not_fast`` says why the
+    kernel does not.
     """
 
     peer: NameBytes
@@ -286,7 +288,7 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     segments_refused: str = ""
     overlay: str = "sleeve"
     not_fast: str = ""
-    #: The part of ``tx_frames`` and ``rx_frames`` that the kernel carried.
+    #: The part of ``tx_frames`` and ``rx_frames`` that the kernel forwarded.
     kernel_tx_frames: int = 0
     kernel_rx_frames: int = 0
 
@@ -301,7 +303,7 @@ class MacReport(msgspec.Struct, frozen=True, tag=False):
 
 
 class RouterReport(msgspec.Struct, frozen=True, tag="report"):
-    """The answer to a :class:`ReportRequest`. ``counters`` holds every name of base.counters.
+    """The response to a :class:`ReportRequest`. ``counters`` has every counter by name.
 
     ``joins`` are the kinds of super-frames that the bridge port should take ("tcp4", "tcp6",
     "udp4", "udp6"), ``joins_refused`` those of them that it has refused and not taken since.
@@ -351,7 +353,7 @@ def encode(message: ToRouter | ToControl) -> bytes:
 
 
 class MessageReader:
-    """A reader that cuts a byte stream into message bodies; one per link and direction.
+    """Splits a byte stream into message bodies; one per link and direction.
 
     It keeps nothing but the unfinished message at the end.
     """

@@ -1,8 +1,8 @@
 """Texts for status and report about the offloads that the kernel accepts or refuses.
 
-The router joins frames for the bridge and datagrams for a neighbour, which saves most of the work.
-Where the kernel refuses them joined, it gets them one by one: nothing is lost, but bulk traffic is
-slower.
+The router coalesces frames for the bridge (status calls that "joined") and sends datagrams by UDP
+GSO, which saves most of the work. Where the kernel refuses an offload, it gets packets one by one:
+nothing is lost, but bulk traffic is slower.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _PROTOCOLS: Final = {"tcp": "TCP", "udp": "UDP"}
 
 
 def summary(report: RouterReport) -> str:
-    """Summarise in a line which frames are joined and how many peers get trains of datagrams."""
+    """Summarise in a line which frames are coalesced and how many peers get UDP GSO."""
     parts = [f"{protocol} {_bridge(report, key)}" for key, protocol in _PROTOCOLS.items()]
     peers = report.forwarders
     if peers:
@@ -52,12 +52,12 @@ def refusals(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if peers:
         yield (
             f"no UDP segments can be sent to {', '.join(peers)}: bulk traffic is slower",
-            "look for IPsec, or an interface without checksum offload, on the way there",
+            "check the route for IPsec, or an interface without checksum offload",
         )
 
 
 def worse(forwarder: ForwarderReport) -> str:
-    """Describe the faults that a connection works with; "" if there are none."""
+    """Describe how a connection is degraded; "" if it is not."""
     return "; ".join(_worse(forwarder))
 
 

@@ -1,4 +1,4 @@
-"""The overlays that carry frames: names, ports, and the sub-tags of their control messages.
+"""The two overlays: names, ports, and the sub-tags of their control messages.
 
 The router and its neighbours exchange these messages; control passes them on and reads some itself.
 Source of truth: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#vxlan-heartbeats.

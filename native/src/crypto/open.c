@@ -1,6 +1,6 @@
 /* open.c - opens received datagrams of encrypted neighbours in place, before decap.
  *
- * Each datagram of a train has its own sender name, field and tag, and is opened separately. The result is an
+ * Each datagram of a GRO batch has its own sender name, field and tag, and is opened separately. The result is an
  * unencrypted datagram that begins WN_SEAL_LEN bytes later, with the sender's name moved there. batch->opened has the
  * state of each datagram for decap. Only an authentic datagram changes the session.
  */
@@ -159,7 +159,7 @@ static void open_datagram(opener *o, uint8_t *data, uint32_t len, uint8_t *state
 static bool prepare(wn_batch *batch)
 {
     if (!batch->opened)
-        batch->opened = malloc(WN_DGRAMS * WN_TRAIN_MAX);
+        batch->opened = malloc(WN_DGRAMS * WN_GRO_MAX);
     if (!batch->scratch)
         batch->scratch = wn_scratch_new();
     return batch->opened && batch->scratch;
@@ -176,18 +176,18 @@ int wn_open(wn_datapath *dp, wn_batch *batch)
         return 0;
     }
     batch->open_ran = true;
-    memset(batch->opened, WN_OPEN_PLAIN, batch->n_dgrams * WN_TRAIN_MAX);
+    memset(batch->opened, WN_OPEN_PLAIN, batch->n_dgrams * WN_GRO_MAX);
     pthread_rwlock_rdlock(&dp->lock);
     for (uint32_t i = 0; dp->tables && i < batch->n_dgrams; i++) {
         const wn_dgram *dgram = &batch->dgrams[i];
-        uint8_t *states = batch->opened + i * WN_TRAIN_MAX;
+        uint8_t *states = batch->opened + i * WN_GRO_MAX;
         if (dgram->by_esp) {
             states[0] = WN_OPEN_BY_ESP;
             continue;
         }
         uint32_t step = dgram->gso_size ? dgram->gso_size : dgram->len;
         uint32_t at = 0;
-        for (uint32_t k = 0; k < WN_TRAIN_MAX && (k == 0 || at < dgram->len); k++, at += step)
+        for (uint32_t k = 0; k < WN_GRO_MAX && (k == 0 || at < dgram->len); k++, at += step)
             open_datagram(&o, dgram->data + at, dgram->len - at < step ? dgram->len - at : step, &states[k]);
     }
     use_session(&o, NULL);

@@ -1,4 +1,4 @@
-/* coalesce.c - frames for the bridge, joined into super-frames without loss of information.
+/* coalesce.c - frames for the bridge, coalesced into super-frames without loss of information.
  *
  * The rules are those of the kernel's own GRO: one flow, consecutive TCP sequence numbers, equal
  * acknowledgement, window and options, flags ACK only (PSH ends the group), equal segment length except
@@ -61,7 +61,7 @@ static bool joinable(const wn_frame *frame, const wn_view *view, uint32_t kinds)
     if (!(kinds & (view->ip_version == 6 ? kind << 1 : kind)))
         return false;
     if (!(view->flags & WN_VIEW_L4) || (view->flags & (WN_VIEW_FRAGMENT | WN_VIEW_EXT)) ||
-        frame->flood || frame->relay || frame->cut || payload_of(view) == 0)
+        frame->flood || frame->relay || frame->fragment || payload_of(view) == 0)
         return false;
     /* bytes after the packet (Ethernet padding) would end up inside the group */
     if (view->l3_off + view->ip_len != frame->len)
@@ -191,7 +191,7 @@ int wn_join_kind(const wn_vnet *vnet)
         return 0;
     case WN_GSO_TCPV6:
         return 1;
-    default: /* UDP: the length of the IP header, which has no options, tells the version */
+    default: /* UDP: the length of the IP header, which has no options, gives the version */
         return vnet->csum_start == WN_ETH_LEN + 20 ? 2 : 3;
     }
 }
@@ -224,8 +224,8 @@ void wn_split(wn_frame *first, const wn_vnet *vnet)
 /* Make the injects for a group; `others` is the number of groups that follow. */
 static void emit(wn_datapath *dp, wn_batch *batch, const group *g, uint32_t others)
 {
-    if (g->first->cut) {
-        wn_inject_cut(dp, batch, g->first, others);
+    if (g->first->fragment) {
+        wn_inject_fragments(dp, batch, g->first, others);
         return;
     }
     if (g->count == 1) {

@@ -3,7 +3,7 @@
  * Ref: docs/protocol/sleeve.md#received-frames, docs/protocol/sleeve.md#received-datagrams,
  * docs/protocol/sleeve.md#special-frames.
  *
- * Frames stay in the memory where they were received. The kernel may join equally long datagrams to a train
+ * Frames stay in the memory where they were received. The kernel may coalesce datagrams of equal length into one buffer
  * (UDP GRO); each of them has its own sender name. If a datagram is damaged, the records before the damage are
  * still used.
  */
@@ -42,7 +42,7 @@ typedef struct decoder {
     uint64_t frames, bytes, datagrams;
 } decoder;
 
-static void stray(decoder *d, int reason) { wn_count(d->dp, reason, 1); }
+static void count_drop(decoder *d, int reason) { wn_count(d->dp, reason, 1); }
 
 static bool starts_with_14_zeros(const uint8_t *frame, uint32_t len)
 {
@@ -52,7 +52,7 @@ static bool starts_with_14_zeros(const uint8_t *frame, uint32_t len)
 
 /* Limit the special frames per second: Python handles each one, and any host can forge them. Real peers repeat
  * theirs, so none is lost for good. Those from `known` addresses have a budget that strangers cannot use up. */
-bool wn_may_tell(wn_datapath *dp, bool known, uint32_t now_s)
+bool wn_special_allowed(wn_datapath *dp, bool known, uint32_t now_s)
 {
     if (__atomic_exchange_n(&dp->special_epoch_s[known], now_s, __ATOMIC_RELAXED) != now_s)
         __atomic_store_n(&dp->special_budget[known], SPECIALS_PER_SECOND, __ATOMIC_RELAXED);
@@ -63,7 +63,7 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
                          uint16_t dst)
 {
     if (src != d->sender || dst != d->tables->ourself) {
-        stray(d, WN_C_DROP_STRAY_SPECIAL);
+        count_drop(d, WN_C_DROP_STRAY_SPECIAL);
         return;
     }
     int all_zero = 0;
@@ -76,8 +76,8 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
     event.all_zero = all_zero != 0;
     if (event.special == WN_SPECIAL_HEARTBEAT)
         event.uid = ((uint64_t)wn_get32(record->frame + 14) << 32) | wn_get32(record->frame + 18);
-    if (!wn_may_tell(d->dp, d->proven, d->now_s)) {
-        stray(d, WN_C_DROP_SPECIAL_FLOOD);
+    if (!wn_special_allowed(d->dp, d->proven, d->now_s)) {
+        count_drop(d, WN_C_DROP_SPECIAL_FLOOD);
         return;
     }
     wn_count(d->dp, WN_C_SPECIAL_FRAMES, 1);
@@ -86,7 +86,7 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
 
 /* Look up the MAC addresses of a frame that is addressed to us: learn the source, and pass a flooded frame on
  * unless the destination is known to be here. */
-static void settle(decoder *d, wn_frame *frame)
+static void resolve(decoder *d, wn_frame *frame)
 {
     if (frame->data[0] & 1)
         wn_moves_received(&d->dp->moves, frame, d->now_s);
@@ -119,15 +119,15 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
     /* A neighbour that has moved proves it by the UID in a heartbeat, which Python checks. */
     if (!d->proven && !is_heartbeat(record)) {
         wn_forwarder *named = &d->dp->forwarders[d->forwarder];
-        __atomic_store_n(&named->stray_addr, dgram->addr, __ATOMIC_RELAXED);
-        __atomic_store_n(&named->stray_s, d->now_s, __ATOMIC_RELAXED);
-        stray(d, WN_C_DROP_WRONG_ADDRESS);
+        __atomic_store_n(&named->wrong_addr, dgram->addr, __ATOMIC_RELAXED);
+        __atomic_store_n(&named->wrong_addr_s, d->now_s, __ATOMIC_RELAXED);
+        count_drop(d, WN_C_DROP_WRONG_ADDRESS);
         return;
     }
     uint16_t src = find(&d->sources, record->src);
     uint16_t dst = find(&d->destinations, record->dst);
     if (src == WN_PEER_NONE || dst == WN_PEER_NONE) {
-        stray(d, WN_C_DROP_UNKNOWN_PEER);
+        count_drop(d, WN_C_DROP_UNKNOWN_PEER);
         return;
     }
     if (starts_with_14_zeros(record->frame, record->frame_len)) {
@@ -135,11 +135,11 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
         return;
     }
     if (src == d->tables->ourself) {
-        stray(d, WN_C_DROP_OWN_SOURCE);
+        count_drop(d, WN_C_DROP_OWN_SOURCE);
         return;
     }
     if (record->frame_len < WN_ETH_LEN) {
-        stray(d, WN_C_DROP_SHORT_FRAME);
+        count_drop(d, WN_C_DROP_SHORT_FRAME);
         return;
     }
     wn_frame *frame = wn_batch_add_frame(d->batch);
@@ -156,10 +156,10 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
 }
 
 /* Look up the MAC addresses of all frames of the batch that are addressed to us. */
-static void settle_all(decoder *d)
+static void resolve_all(decoder *d)
 {
     wn_batch *batch = d->batch;
-    const uint32_t count = batch->n_frames; /* without the answers, which are added to the end */
+    const uint32_t count = batch->n_frames; /* without the ICMP errors, which are added to the end */
     const uint32_t mtu = __atomic_load_n(&d->dp->port_mtu, __ATOMIC_RELAXED);
     for (uint32_t i = 0; i < count && i < WN_FDB_AHEAD; i++)
         wn_fdb_prefetch_frame(d->dp->fdb, &batch->frames[i]);
@@ -169,9 +169,9 @@ static void settle_all(decoder *d)
             wn_fdb_prefetch_frame(d->dp->fdb, &batch->frames[i + WN_FDB_AHEAD]);
         if (!frame->deliver)
             continue;
-        settle(d, frame);
+        resolve(d, frame);
         if (mtu && frame->len > mtu + WN_ETH_LEN)
-            wn_narrow(d->dp, batch, frame, d->tables->ourself, mtu, d->now_s);
+            wn_oversize(d->dp, batch, frame, d->tables->ourself, mtu, d->now_s);
     }
 }
 
@@ -179,7 +179,7 @@ static void settle_all(decoder *d)
 static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, uint32_t len, uint8_t state)
 {
     if (len < WN_NAME_LEN) {
-        stray(d, WN_C_DROP_SHORT_DATAGRAM);
+        count_drop(d, WN_C_DROP_SHORT_DATAGRAM);
         return false;
     }
     d->sender = find(&d->senders, data);
@@ -187,14 +187,14 @@ static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, 
     if (d->sender != WN_PEER_NONE)
         d->forwarder = d->tables->peers[d->sender].forwarder;
     if (d->forwarder == WN_FORWARDER_NONE) {
-        stray(d, WN_C_DROP_UNKNOWN_SENDER);
+        count_drop(d, WN_C_DROP_UNKNOWN_SENDER);
         return false;
     }
     const wn_forwarder *from = &d->dp->forwarders[d->forwarder];
     const bool by_esp = state == WN_OPEN_BY_ESP && dgram->addr &&
                         dgram->addr == __atomic_load_n(&from->vxlan_addr, __ATOMIC_RELAXED);
     if (from->session && state != WN_OPEN_DONE && !by_esp) {
-        stray(d, WN_C_DROP_PLAIN_ON_ENCRYPTED);
+        count_drop(d, WN_C_DROP_PLAIN_ON_ENCRYPTED);
         return false;
     }
     d->proven = from->session || wn_is_address_of(from, dgram->addr);
@@ -219,9 +219,9 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data
         at += record.next;
     }
     if (room && got == WN_ERR_TRUNCATED)
-        stray(d, WN_C_DROP_TRUNCATED_RECORD);
+        count_drop(d, WN_C_DROP_TRUNCATED_RECORD);
     else if (room && got == WN_ERR_TRAILING)
-        stray(d, WN_C_DROP_TRAILING_BYTES);
+        count_drop(d, WN_C_DROP_TRAILING_BYTES);
     wn_forwarder *from = &d->dp->forwarders[d->forwarder];
     wn_add64(&from->rx_frames, d->batch->n_frames - first);
     if (bytes && d->proven) {
@@ -234,7 +234,7 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data
 }
 
 /* Take all datagrams of one receive slot; false when the frame table is full. */
-static bool take_train(decoder *d, const wn_dgram *dgram)
+static bool take_gro_batch(decoder *d, const wn_dgram *dgram)
 {
     wn_batch *batch = d->batch;
     uint32_t step = dgram->gso_size ? dgram->gso_size : dgram->len;
@@ -264,7 +264,7 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     batch->n_events = 0;
     batch->n_injects = 0;
     batch->n_iovs = 0;
-    batch->answers_used = 0;
+    batch->icmp_used = 0;
     batch->encap_frame = batch->encap_hop = 0;
     if (first) {
         uint64_t datagrams = 0;
@@ -292,14 +292,14 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
                  .destinations = {.tables = dp->tables},
                  .now_s = now_s};
     for (; batch->decap_dgram < batch->n_dgrams; batch->decap_dgram++) {
-        if (!take_train(&d, &batch->dgrams[batch->decap_dgram])) {
+        if (!take_gro_batch(&d, &batch->dgrams[batch->decap_dgram])) {
             more = WN_MORE;
             break;
         }
     }
     pthread_mutex_lock(&dp->fdb_lock);
     wn_datapath_sweep(dp, now_s);
-    settle_all(&d);
+    resolve_all(&d);
     pthread_mutex_unlock(&dp->fdb_lock);
     pthread_rwlock_unlock(&dp->lock);
     wn_count(dp, WN_C_RECEIVED_FRAMES, d.frames);

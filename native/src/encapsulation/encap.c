@@ -4,17 +4,17 @@
  * Frames that fit the neighbour's path go unchanged: untagged IPv4 on the DF channel (1), all others on the other.
  * Longer frames are treated by their contents:
  *
- *   unicast packet with DF (2)               dropped, and its sender is told by ICMP
- *   the same with VLAN tags                  sent whole without DF; the sender is told, as fragments are slow or lost
+ *   unicast packet with DF (2)               dropped, with an ICMP error to its sender
+ *   the same with VLAN tags                  sent whole without DF; also an ICMP error, as fragments are slow or lost
  *   any other IP packet                      sent whole without DF if (3), else fragmented here
  *   anything else                            sent whole without DF: the underlay may fragment it
  *
  *   (1) without DF in the packet and with (3) on the other channel
  *   (2) IPv6 has no DF bit but the same rule, down to its minimum MTU of 1280; Weave Net leaves it to the underlay
- *   (3) the underlay is known to carry fragments
+ *   (3) the underlay is known to pass fragments
  *
- * The senders of flooded frames cannot be told. So flooded packets with DF are fragmented too, or they would never
- * reach a peer whose path is narrower than the others'.
+ * No ICMP error may be sent for a flooded frame. So flooded packets with DF are fragmented too, or they would never
+ * reach a peer whose path MTU is lower than the others'.
  *
  * A unit of work is one frame to one neighbour. When the batch has no room for the next unit, the call ends with
  * WN_MORE, and the next call continues there.
@@ -24,7 +24,7 @@
 #include "packets/too_big.h"
 #include "stages.h"
 
-#define ANSWERS_PER_SECOND 1000
+#define ICMP_PER_SECOND 1000
 #define FRAME_LONGEST (WN_PAYLOAD_MAX - WN_NAME_LEN - WN_RECORD_LEN)
 
 typedef struct unit {
@@ -60,19 +60,19 @@ static uint32_t fitting(const wn_forwarder *to)
     return len < FRAME_LONGEST ? len : FRAME_LONGEST;
 }
 
-/* Limit the too-big answers per second, since it is easy to provoke them. */
-bool wn_may_answer(wn_datapath *dp, uint32_t now_s)
+/* Rate-limit ICMP "too big" errors, since it is easy to provoke them. */
+bool wn_icmp_allowed(wn_datapath *dp, uint32_t now_s)
 {
-    if (__atomic_exchange_n(&dp->answer_epoch_s, now_s, __ATOMIC_RELAXED) != now_s)
-        __atomic_store_n(&dp->answer_budget, ANSWERS_PER_SECOND, __ATOMIC_RELAXED);
-    return __atomic_fetch_sub(&dp->answer_budget, 1, __ATOMIC_RELAXED) > 0;
+    if (__atomic_exchange_n(&dp->icmp_epoch_s, now_s, __ATOMIC_RELAXED) != now_s)
+        __atomic_store_n(&dp->icmp_budget, ICMP_PER_SECOND, __ATOMIC_RELAXED);
+    return __atomic_fetch_sub(&dp->icmp_budget, 1, __ATOMIC_RELAXED) > 0;
 }
 
-/* Send an answer to its receiver as if the frame's destination had sent it (docs/protocol/sleeve.md#icmp-answers). */
-static void route_answer(const unit *u, uint8_t *answer, uint32_t len)
+/* Send an ICMP error as if the frame's destination had sent it (docs/protocol/sleeve.md#icmp-answers). */
+static void route_icmp(const unit *u, uint8_t *error, uint32_t len)
 {
     wn_batch *batch = u->batch;
-    wn_frame frame = {.data = answer,
+    wn_frame frame = {.data = error,
                       .len = len,
                       .src_peer = u->frame->dst_peer,
                       .dst_peer = u->frame->src_peer,
@@ -81,7 +81,7 @@ static void route_answer(const unit *u, uint8_t *answer, uint32_t len)
                       .next = -1};
     if (frame.dst_peer == u->tables->ourself) {
         pthread_mutex_lock(&u->dp->fdb_lock);
-        wn_fdb_learn_remote(u->dp->fdb, answer + WN_MAC_LEN, frame.src_peer, u->now_s);
+        wn_fdb_learn_remote(u->dp->fdb, error + WN_MAC_LEN, frame.src_peer, u->now_s);
         pthread_mutex_unlock(&u->dp->fdb_lock);
         if (!wn_inject_frame(batch, &frame))
             return;
@@ -95,36 +95,36 @@ static void route_answer(const unit *u, uint8_t *answer, uint32_t len)
     wn_count(u->dp, WN_C_TOO_BIG_ANSWERS, 1);
 }
 
-/* Tell the frame's sender the MTU. Return false if there can be no answer to this frame. */
-static bool answer_too_big(const unit *u, uint32_t mtu)
+/* Report the MTU to the frame's sender. Return false if no ICMP error is allowed for this frame. */
+static bool send_too_big(const unit *u, uint32_t mtu)
 {
     wn_batch *batch = u->batch;
-    uint8_t *out = batch->arena + WN_ANSWERS_AT + batch->answers_used;
-    size_t cap = WN_ANSWER_BYTES - batch->answers_used;
-    if (!wn_may_answer(u->dp, u->now_s))
+    uint8_t *out = batch->arena + WN_ICMP_AT + batch->icmp_used;
+    size_t cap = WN_ICMP_BYTES - batch->icmp_used;
+    if (!wn_icmp_allowed(u->dp, u->now_s))
         return true;
     size_t len = wn_icmp_too_big(u->frame->data, u->frame->len, mtu, out, cap);
     if (len == 0)
-        return cap < 2048; /* no room for an answer: treat the frame as if its sender had been told */
-    batch->answers_used += (uint32_t)((len + 63u) & ~63u);
-    route_answer(u, out, (uint32_t)len);
+        return cap < 2048; /* no room for the error: treat it as sent */
+    batch->icmp_used += (uint32_t)((len + 63u) & ~63u);
+    route_icmp(u, out, (uint32_t)len);
     return true;
 }
 
 enum { REFUSED, WHOLE, IN_FRAGMENTS };
 
 /* Decide how to send a frame that is too long for the path, or a super-frame whose pieces of `longest` bytes are,
- * and tell its sender if this helps. REFUSED: drop it. */
+ * and send an ICMP error if this helps. REFUSED: drop it. */
 static int beyond_path(const unit *u, uint32_t longest)
 {
     const wn_view *view = u->view;
     uint32_t mtu = fitting(u->to) - view->l3_off;
     bool tagged = view->vlan_tags != 0;
-    bool whole = !u->flooded && wn_asks_whole(u->frame->data, view) &&
+    bool whole = !u->flooded && wn_dont_fragment(u->frame->data, view) &&
                  (view->ip_version == 4 || mtu >= WN_IP6_MTU_MIN);
     if (whole) {
-        bool told = answer_too_big(u, mtu);
-        if (!tagged && (told || view->ip_version == 4))
+        bool reported = send_too_big(u, mtu);
+        if (!tagged && (reported || view->ip_version == 4))
             return REFUSED;
     }
     if (whole || view->ip_version == 0 || (u->to->stack_frag && longest <= FRAME_LONGEST))
@@ -167,17 +167,17 @@ static int send_whole(const unit *u, uint8_t df)
 /* Send a frame in fragments, which are copies: this is rare, and slow in any case. */
 static int send_fragments(const unit *u, const uint8_t *frame, const wn_view *view)
 {
-    wn_fragments cut;
+    wn_fragments plan;
     uint32_t longest = fitting(u->to);
     uint32_t number = (uint32_t)__atomic_load_n(&u->dp->counters[WN_C_FRAGMENTED_FRAMES], __ATOMIC_RELAXED);
-    if (wn_fragments_plan(&cut, frame, view, longest - view->l3_off, number) != WN_OK)
+    if (wn_fragments_plan(&plan, frame, view, longest - view->l3_off, number) != WN_OK)
         return drop(u, u->flooded ? WN_C_DROP_TOO_BIG_FLOODED : WN_C_DROP_BAD_FRAGMENT);
-    if (!wn_pack_room(u->batch, cut.pieces, cut.pieces * (longest + 112u)))
+    if (!wn_pack_room(u->batch, plan.pieces, plan.pieces * (longest + 112u)))
         return UNIT_NO_ROOM;
     wn_slot *slot = wn_pack_slot(u->batch, u->forwarder, (view->flags & WN_VIEW_IPV4) != 0);
-    for (uint32_t i = 0; i < cut.pieces; i++) {
+    for (uint32_t i = 0; i < plan.pieces; i++) {
         uint8_t *record = u->batch->hdr + u->batch->hdr_used + WN_NAME_LEN;
-        uint32_t built = wn_fragments_build(&cut, i, record + WN_RECORD_LEN);
+        uint32_t built = wn_fragments_build(&plan, i, record + WN_RECORD_LEN);
         wn_pack_header(u->batch, built);
         wn_sleeve_put_record(record, u->src, u->dst, (uint16_t)built);
         wn_pack_add(u->batch, slot, record, WN_RECORD_LEN + built, NULL, 0);
@@ -187,44 +187,44 @@ static int send_fragments(const unit *u, const uint8_t *frame, const wn_view *vi
 }
 
 /* Send the pieces of a super-frame. Each has its own headers; the payload is not copied. */
-static int send_pieces(const unit *u, const wn_cut *cut, uint8_t df)
+static int send_pieces(const unit *u, const wn_segments *plan, uint8_t df)
 {
-    uint32_t each = (WN_NAME_LEN + WN_RECORD_LEN + cut->header_len + 31u) & ~15u;
-    uint32_t longest = cut->pieces > 1 ? cut->header_len + cut->gso_size : cut->frame->len;
+    uint32_t each = (WN_NAME_LEN + WN_RECORD_LEN + plan->header_len + 31u) & ~15u;
+    uint32_t longest = plan->pieces > 1 ? plan->header_len + plan->gso_size : plan->frame->len;
     if (longest > FRAME_LONGEST)
         return drop(u, WN_C_DROP_FRAME_TOO_LONG);
-    if (!wn_pack_room(u->batch, cut->pieces, cut->pieces * each))
+    if (!wn_pack_room(u->batch, plan->pieces, plan->pieces * each))
         return UNIT_NO_ROOM;
     wn_slot *slot = wn_pack_slot(u->batch, u->forwarder, df);
-    for (uint32_t i = 0; i < cut->pieces; i++) {
+    for (uint32_t i = 0; i < plan->pieces; i++) {
         const uint8_t *payload = NULL;
         uint32_t payload_len = 0;
-        uint8_t *record = wn_pack_header(u->batch, cut->header_len);
-        wn_cut_piece(cut, i, record + WN_RECORD_LEN, &payload, &payload_len);
-        wn_sleeve_put_record(record, u->src, u->dst, (uint16_t)(cut->header_len + payload_len));
-        wn_pack_add(u->batch, slot, record, WN_RECORD_LEN + cut->header_len, payload, payload_len);
+        uint8_t *record = wn_pack_header(u->batch, plan->header_len);
+        wn_segments_head(plan, i, record + WN_RECORD_LEN, &payload, &payload_len);
+        wn_sleeve_put_record(record, u->src, u->dst, (uint16_t)(plan->header_len + payload_len));
+        wn_pack_add(u->batch, slot, record, WN_RECORD_LEN + plan->header_len, payload, payload_len);
     }
     return UNIT_SENT;
 }
 
 /* Send a super-frame whose pieces are too long for the path: build each piece, then fragment it. */
-static int fragment_pieces(const unit *u, const wn_cut *cut, uint32_t longest)
+static int fragment_pieces(const unit *u, const wn_segments *plan, uint32_t longest)
 {
     uint32_t fits = fitting(u->to);
-    uint32_t headers = cut->view.l4_off + 8u; /* with the fragment header of IPv6 */
+    uint32_t headers = plan->view.l4_off + 8u; /* with the fragment header of IPv6 */
     if (fits < headers + 8u)
         return drop(u, WN_C_DROP_BAD_FRAGMENT);
-    uint32_t recs = cut->pieces * (longest / ((fits - headers) & ~7u) + 1u);
+    uint32_t recs = plan->pieces * (longest / ((fits - headers) & ~7u) + 1u);
     if (!wn_pack_room(u->batch, recs, recs * (fits + 112u) + longest + 64u))
         return UNIT_NO_ROOM;
     uint8_t *whole = wn_pack_header(u->batch, longest); /* temporary memory, used for each piece */
-    for (uint32_t i = 0; i < cut->pieces; i++) {
+    for (uint32_t i = 0; i < plan->pieces; i++) {
         const uint8_t *payload = NULL;
         uint32_t payload_len = 0;
-        wn_view view = cut->view;
-        wn_cut_piece(cut, i, whole, &payload, &payload_len);
-        memcpy(whole + cut->header_len, payload, payload_len);
-        view.ip_len = cut->header_len + payload_len - view.l3_off;
+        wn_view view = plan->view;
+        wn_segments_head(plan, i, whole, &payload, &payload_len);
+        memcpy(whole + plan->header_len, payload, payload_len);
+        view.ip_len = plan->header_len + payload_len - view.l3_off;
         if (send_fragments(u, whole, &view) == UNIT_NO_ROOM)
             return drop(u, WN_C_DROP_BATCH_FULL);
     }
@@ -233,21 +233,21 @@ static int fragment_pieces(const unit *u, const wn_cut *cut, uint32_t longest)
 
 static int send_gso(const unit *u)
 {
-    wn_cut cut;
-    if (wn_cut_init(&cut, u->frame, u->view) != WN_OK)
+    wn_segments plan;
+    if (wn_segments_plan(&plan, u->frame, u->view) != WN_OK)
         return drop(u, WN_C_DROP_BAD_OFFLOAD);
-    uint32_t longest = cut.pieces > 1 ? cut.header_len + cut.gso_size : u->frame->len;
+    uint32_t longest = plan.pieces > 1 ? plan.header_len + plan.gso_size : u->frame->len;
     uint32_t fits = fitting(u->to);
     if (longest <= fits)
-        return send_pieces(u, &cut, channel(u));
+        return send_pieces(u, &plan, channel(u));
     int how = beyond_path(u, longest);
     if (how == REFUSED)
         return drop(u, u->flooded ? WN_C_DROP_TOO_BIG_FLOODED : WN_C_DROP_TOO_BIG);
-    if (fits > cut.header_len)
-        wn_cut_limit(&cut, fits - cut.header_len); /* makes TCP segments shorter, and leaves UDP as it is */
-    if (cut.header_len + cut.gso_size <= fits)
-        return send_pieces(u, &cut, channel(u));
-    return how == IN_FRAGMENTS ? fragment_pieces(u, &cut, longest) : send_pieces(u, &cut, 0);
+    if (fits > plan.header_len)
+        wn_segments_limit(&plan, fits - plan.header_len); /* makes TCP segments shorter, and leaves UDP as it is */
+    if (plan.header_len + plan.gso_size <= fits)
+        return send_pieces(u, &plan, channel(u));
+    return how == IN_FRAGMENTS ? fragment_pieces(u, &plan, longest) : send_pieces(u, &plan, 0);
 }
 
 static int send_plain(const unit *u)

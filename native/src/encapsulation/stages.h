@@ -1,21 +1,21 @@
-/* stages.h - functions that the files of this folder share, or that other folders call. */
+/* stages.h - functions that the files of this directory share, or that other directories call. */
 #ifndef WN_STAGES_H
 #define WN_STAGES_H
 
 #include "datapath.h"
 
 /* segment.c: the plan by which a super-frame is split into pieces. */
-typedef struct wn_cut {
+typedef struct wn_segments {
     const wn_frame *frame;
     wn_view view;
     uint32_t gso_size;
     uint32_t header_len;
     uint32_t pieces;
-} wn_cut;
-int wn_cut_init(wn_cut *cut, const wn_frame *frame, const wn_view *view);
-void wn_cut_limit(wn_cut *cut, uint32_t gso_size);
-void wn_cut_piece(const wn_cut *cut, uint32_t index, uint8_t *header, const uint8_t **payload,
-                  uint32_t *payload_len);
+} wn_segments;
+int wn_segments_plan(wn_segments *plan, const wn_frame *frame, const wn_view *view);
+void wn_segments_limit(wn_segments *plan, uint32_t gso_size);
+void wn_segments_head(const wn_segments *plan, uint32_t index, uint8_t *header, const uint8_t **payload,
+                      uint32_t *payload_len);
 
 /* pack.c */
 bool wn_pack_room(const wn_batch *batch, uint32_t recs, uint32_t hdr_bytes);
@@ -30,16 +30,16 @@ int wn_join_kind(const wn_vnet *vnet);
 /* Restore the headers of the first frame of a super-frame; those of the other frames were not changed. */
 void wn_split(wn_frame *first, const wn_vnet *vnet);
 
-/* encap.c: return true while too-big answers are below their limit per second. */
-bool wn_may_answer(wn_datapath *dp, uint32_t now_s);
+/* encap.c: return true while ICMP errors are below their rate limit. */
+bool wn_icmp_allowed(wn_datapath *dp, uint32_t now_s);
 
 /* decap.c: return true while special frames are below the number per second that Python handles. */
-bool wn_may_tell(wn_datapath *dp, bool known, uint32_t now_s);
+bool wn_special_allowed(wn_datapath *dp, bool known, uint32_t now_s);
 
-/* narrow.c: drop a frame that is longer than the bridge takes, or mark it to be fragmented. */
-void wn_narrow(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t ourself, uint32_t mtu,
-               uint32_t now_s);
-/* Add injects for the fragments of a frame that wn_narrow marked, and leave room for `others` more injects. */
-void wn_inject_cut(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t others);
+/* oversize.c: drop a frame that is longer than the bridge takes, or mark it to be fragmented. */
+void wn_oversize(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t ourself, uint32_t mtu,
+                 uint32_t now_s);
+/* Add injects for the fragments of a frame that wn_oversize marked, and leave room for `others` more injects. */
+void wn_inject_fragments(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t others);
 
 #endif

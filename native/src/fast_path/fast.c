@@ -1,6 +1,6 @@
 /* fast.c - creates, fills and reads the BPF maps and programs of the fast path, by bpf(2) without a library.
  *
- * The programs themselves are in native/bpf/fast.bpf.c. If the kernel refuses a map entry, the router carries the
+ * The programs themselves are in native/bpf/fast.bpf.c. If the kernel refuses a map entry, the router forwards the
  * frames concerned itself.
  */
 #include <errno.h>
@@ -14,7 +14,7 @@
 #include "fast_bpf.h"
 #include "fast_maps.h"
 
-/* Fewer than the FDB has: the router carries frames to the addresses that find no room. */
+/* Fewer than the FDB has: the router forwards frames to the addresses that do not fit. */
 #define MACS_MAX 65536u
 enum { OUT, IN, OUT_STUB, IN_STUB, GUARD, PROBE, PROGRAMS };
 

@@ -17,7 +17,7 @@ struct wn_fast {
 /* Copy a new or changed FDB entry to the kernel; or remove an entry there. */
 void wn_fast_learn(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN], uint16_t peer);
 void wn_fast_forget(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN]);
-/* Return the time at which the kernel last carried a frame from this address, s; 0: never. */
+/* Return the time at which the kernel last forwarded a frame from this address, s; 0: never. */
 uint32_t wn_fast_seen(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN]);
 
 #endif

@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 9dc62586f84906285653457fdd82ce8b9f46b0af980e00b1ae71d6e0e5cdca9e */
+/* SHA-256 of the source: d12cc03b35344f23ee8f554ffeb05ca64147bc13eb7c3529b233c90608285a54 */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

@@ -14,7 +14,7 @@ enum { WN_FAST_OUT = 0, WN_FAST_IN = 1 };
  * of a neighbour from which an IPsec policy admits nothing but ESP. */
 #define WN_FAST_BY_ESP 0x20000
 
-/* The place in a heartbeat at which the router tells "out" the peer index; it is sent as zeros. */
+/* The place in a heartbeat at which the router passes the peer index to "out"; it is sent as zeros. */
 #define WN_FAST_PEER_AT 24
 
 struct wn_fast_key {
@@ -24,7 +24,7 @@ struct wn_fast_key {
 /* A MAC address that the router has learned. */
 struct wn_fast_mac {
     __u32 peer;
-    __u32 seen_s;         /* time of the last frame from it that the kernel carried, CLOCK_MONOTONIC */
+    __u32 seen_s;         /* time of the last frame from it that the kernel forwarded, CLOCK_MONOTONIC */
     __u32 seen_tick;      /* the same time in ticks of the kernel */
     __u32 window_ms;      /* the millisecond for which in_window counts small datagrams to it */
     __u32 in_window;
@@ -55,7 +55,7 @@ struct wn_fast_settings {
     __u32 host;           /* the only address at which datagrams are accepted, host order; 0: all */
 };
 
-/* The header before each frame that the kernel hands up. The TAP device writes a frame's VLAN tag after the first
+/* The header before each upcall. The TAP device writes a frame's VLAN tag after the first
  * WN_FAST_TAG_AT bytes, which is the tag's place in a frame without this header. */
 #define WN_FAST_MAGIC 0x77656674u
 #define WN_FAST_TAG_AT 12

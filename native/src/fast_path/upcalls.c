@@ -1,4 +1,4 @@
-/* upcalls.c - reads the frames and heartbeats that the fast path's programs hand up from the kernel.
+/* upcalls.c - reads the frames and heartbeats that the fast path's programs pass up from the kernel.
  *
  * The VNI of a VXLAN datagram has the frame's source and destination as short IDs, where a sleeve record has their
  * names. So each frame becomes a sleeve datagram with one record, and the pipeline treats both alike.
@@ -57,12 +57,12 @@ static void heartbeat(wn_datapath *dp, wn_batch *batch, const uint8_t *frame, ui
                       uint32_t now_s)
 {
     if (len < HEARTBEAT_MIN || wn_get16(frame + 22) != (len & 0xffffu))
-        return; /* truncated on its way */
-    if (!wn_may_tell(dp, find_sender(dp, NULL, htonl(head->remote)) != NULL, now_s)) {
+        return; /* truncated in transit */
+    if (!wn_special_allowed(dp, find_sender(dp, NULL, htonl(head->remote)) != NULL, now_s)) {
         wn_count(dp, WN_C_DROP_SPECIAL_FLOOD, 1);
         return;
     }
-    wn_event event = {.kind = WN_EVENT_FAST_HEARTBEAT,
+    wn_event event = {.kind = WN_EVENT_VXLAN_HEARTBEAT,
                       .forwarder = WN_FORWARDER_NONE,
                       .addr = htonl(head->remote),
                       .frame_len = len,

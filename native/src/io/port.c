@@ -26,7 +26,7 @@ static uint32_t after(uint32_t used, uint32_t len) { return (used + WN_HEADROOM 
 
 static bool room_for(const wn_batch *batch, uint32_t used)
 {
-    return used < WN_CAPTURE_BUDGET && used + WN_HEADROOM + READ_MAX <= WN_ANSWERS_AT &&
+    return used < WN_CAPTURE_BUDGET && used + WN_HEADROOM + READ_MAX <= WN_ICMP_AT &&
            batch->n_frames < WN_FRAMES / 2;
 }
 

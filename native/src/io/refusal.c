@@ -1,6 +1,6 @@
 /* refusal.c - offloads that the kernel refused, and the time to try them again.
  *
- * Trains of datagrams and joined frames save most of the work, but whether the kernel accepts them depends on its
+ * UDP GSO and coalesced frames save most of the work, but whether the kernel accepts them depends on its
  * version, the device, and the path (IPsec, a device without checksum offload). Each attempt may cost a failed call,
  * so the first one follows soon, and later ones after longer and longer waits.
  */

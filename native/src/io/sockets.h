@@ -1,4 +1,4 @@
-/* sockets.h - functions that the files of this folder share, or that other folders call. */
+/* sockets.h - functions that the files of this directory share, or that other directories call. */
 #ifndef WN_SOCKETS_H
 #define WN_SOCKETS_H
 
@@ -21,22 +21,22 @@ static inline void wn_refusal_clear(wn_refusal *refusal)
 /* socket.c: open a socket on the sleeve port; -1 and errno if it fails. */
 int wn_udp_socket(const struct sockaddr_in *at, int discover, int buffer_bytes);
 
-/* lanes.c. Return the socket for a neighbour's datagrams. */
-static inline int wn_lane_fd(const wn_datapath *dp, uint16_t forwarder, int df, int fd_df, int fd_frag)
+/* peer_sockets.c. Return the socket for a neighbour's datagrams. */
+static inline int wn_send_fd(const wn_datapath *dp, uint16_t forwarder, int df, int fd_df, int fd_frag)
 {
-    uint16_t lane = __atomic_load_n(&dp->forwarders[forwarder].lane, __ATOMIC_RELAXED);
-    if (lane)
-        return dp->lanes.lane[lane - 1].fd[df != 0];
+    uint16_t pair = __atomic_load_n(&dp->forwarders[forwarder].own_pair, __ATOMIC_RELAXED);
+    if (pair)
+        return dp->peer_sockets.pair[pair - 1].fd[df != 0];
     return df ? fd_df : fd_frag;
 }
-enum { WN_LANE_NONE, WN_LANE_GIVEN, WN_LANE_FULL };
+enum { WN_PEER_SOCKET_NONE, WN_PEER_SOCKET_GIVEN, WN_PEER_SOCKET_FULL };
 /* Give a socket of its own to a neighbour whose socket is full. _GIVEN: it has one now; _FULL: that one is full as
  * well, or there is none left, so its datagrams must be dropped; _NONE: the kernel gave no socket. */
-int wn_lane_give(wn_datapath *dp, uint16_t forwarder, int fd_frag);
-/* Take all lanes off the port by calling `vacate`; they are opened again when they are needed. */
-void wn_lanes_vacate(wn_datapath *dp, bool (*vacate)(int fd));
-void wn_lanes_close(wn_lanes *lanes);
+int wn_peer_socket_give(wn_datapath *dp, uint16_t forwarder, int fd_frag);
+/* Unbind all per-peer sockets from the port by calling `vacate`; they are opened again when they are needed. */
+void wn_peer_sockets_vacate(wn_datapath *dp, bool (*vacate)(int fd));
+void wn_peer_sockets_close(wn_peer_sockets *sockets);
 /* Let the guard (wn_udp_guard) watch a socket. */
-void wn_lanes_guard(const wn_lanes *lanes, int fd);
+void wn_peer_sockets_guard(const wn_peer_sockets *sockets, int fd);
 
 #endif

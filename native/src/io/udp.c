@@ -24,7 +24,7 @@
 #define SO_MEMINFO 55
 #endif
 #define BURST 64u
-/* Above this average length fewer datagrams are read at once, to keep them in the cache: 64 trains are 4 MiB. */
+/* Above this average length fewer datagrams are read at once, to keep them in the cache: 64 GRO batches are 4 MiB. */
 #define BULK_BYTES 8192u
 #define BULK_VLEN 16u
 
@@ -91,7 +91,7 @@ int wn_udp_reopen(wn_datapath *dp, uint32_t addr, uint16_t port, int buffer_byte
 {
     int df = -1;
     int frag = -1;
-    wn_lanes_vacate(dp, vacate);
+    wn_peer_sockets_vacate(dp, vacate);
     if (!vacate(fd_df) || !vacate(fd_frag)) {
         *err = errno;
         return WN_ERR_SYSCALL;
@@ -104,7 +104,7 @@ int wn_udp_reopen(wn_datapath *dp, uint32_t addr, uint16_t port, int buffer_byte
     bool done = replace(fd_frag, frag);
     done = replace(fd_df, df) && done;
     *err = errno;
-    wn_lanes_guard(&dp->lanes, fd_df);
+    wn_peer_sockets_guard(&dp->peer_sockets, fd_df);
     return done ? WN_OK : WN_ERR_SYSCALL;
 }
 

@@ -1,8 +1,8 @@
-/* udp_send.c - sends messages, many per system call; each is a datagram or a train of equally long ones.
+/* udp_send.c - sends messages, many per system call; each is a datagram or a GSO batch of equally long ones.
  *
- * The kernel may refuse a train (UDP_SEGMENT) although it accepts the single datagrams: there is IPsec on the path,
+ * The kernel may refuse a GSO batch (UDP_SEGMENT) although it accepts the single datagrams: there is IPsec on the path,
  * the interface has no checksum offload, the kernel is too old, or the path's MTU has changed. Then the datagrams are
- * sent one by one, and so are those of further trains for this neighbour for a while (refusal.c).
+ * sent one by one, and so are those of further GSO batches for this neighbour for a while (refusal.c).
  */
 #define _GNU_SOURCE 1
 #include <arpa/inet.h>
@@ -16,8 +16,8 @@
 #endif
 #define BURST 64u
 
-/* Count refused frames of a message, and add an event unless there is one already (`told`). */
-static void refused(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, int err, uint16_t frames, bool told)
+/* Count refused frames of a message, and add an event unless there is one already (`reported`). */
+static void refused(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, int err, uint16_t frames, bool reported)
 {
     bool size = err == EMSGSIZE;
     wn_event event = {.kind = size ? WN_EVENT_PATH_MTU : WN_EVENT_SEND_ERROR,
@@ -27,7 +27,7 @@ static void refused(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, int err
                       .frame_len = msg->gso_size,
                       .err = err};
     wn_count(dp, size ? WN_C_DROP_PATH_MTU : WN_C_DROP_SEND_ERROR, frames);
-    if (!told)
+    if (!reported)
         wn_batch_add_event(batch, &event);
 }
 
@@ -59,7 +59,7 @@ static int send_all(int fd, struct mmsghdr *out, uint32_t n)
     return sent;
 }
 
-/* The control data of a message: its source address, and the length of a train's datagrams. */
+/* The control data of a message: its source address, and the length of a GSO batch's datagrams. */
 typedef struct ancillary {
     _Alignas(struct cmsghdr) uint8_t bytes[CMSG_SPACE(sizeof(struct in_pktinfo)) + CMSG_SPACE(sizeof(uint16_t))];
 } ancillary;
@@ -76,7 +76,7 @@ static void add_note(struct msghdr *msg, ancillary *notes, int level, int type, 
 }
 
 /* Set the source address. A neighbour that dialled one of our addresses has to get its datagrams from there, since
- * firewalls and NAT on the way may let nothing else through. */
+ * firewalls and NAT on the path may let nothing else through. */
 static void add_source(const wn_datapath *dp, const wn_msg *msg, struct msghdr *to, ancillary *notes)
 {
     struct in_pktinfo info = {0};
@@ -115,15 +115,15 @@ static int send_run(const wn_datapath *dp, const wn_batch *batch, wn_msg *msgs, 
     return send_all(fd, out, n);
 }
 
-/* ---- trains, datagram by datagram ------------------------------------------------------------- */
+/* ---- GSO batches, datagram by datagram ------------------------------------------------------------- */
 
 static uint32_t first_len(const wn_msg *msg) { return msg->len < msg->gso_size ? msg->len : msg->gso_size; }
 
-/* Estimate the frames in the first datagram of a train, since the message has only the total number. */
+/* Estimate the frames in the first datagram of a GSO batch, since the message has only the total number. */
 static uint16_t first_frames(const wn_msg *msg) { return (uint16_t)(msg->frames / msg->datagrams); }
 
-/* Prepare up to BURST datagrams of a train as separate messages. Sealed datagrams are all in one iovec, which `pieces`
- * divides; other datagrams begin and end with an iovec. */
+/* Prepare up to BURST datagrams of a GSO batch as separate messages. Sealed datagrams are all in one iovec, which
+ * `pieces` divides; other datagrams begin and end with an iovec. */
 static uint32_t lay_out(const wn_datapath *dp, const wn_batch *batch, wn_msg *msg, struct mmsghdr *out,
                         struct iovec *pieces, ancillary *control)
 {
@@ -155,8 +155,8 @@ static uint32_t lay_out(const wn_datapath *dp, const wn_batch *batch, wn_msg *ms
     return n;
 }
 
-/* Remove the first datagram from a train. */
-static void behead(const wn_batch *batch, wn_msg *msg)
+/* Remove the first datagram from a GSO batch. */
+static void pop_datagram(const wn_batch *batch, wn_msg *msg)
 {
     size_t len = first_len(msg);
     msg->frames = (uint16_t)(msg->frames - first_frames(msg));
@@ -175,8 +175,8 @@ static void behead(const wn_batch *batch, wn_msg *msg)
     }
 }
 
-/* Send a train's datagrams one by one, until one blocks (WN_ERR_AGAIN), is refused (WN_ERR_SYSCALL), or none is left.
- * Sent datagrams are removed from the train, and added to *went. */
+/* Send a GSO batch's datagrams one by one, until one blocks (WN_ERR_AGAIN), is refused (WN_ERR_SYSCALL), or none is
+ * left. Sent datagrams are removed from the GSO batch, and added to *went. */
 static int send_singly(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, uint32_t *went)
 {
     struct mmsghdr out[BURST];
@@ -188,7 +188,7 @@ static int send_singly(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, ui
             return errno == EAGAIN || errno == EWOULDBLOCK ? WN_ERR_AGAIN : WN_ERR_SYSCALL;
         wn_msg part = *msg;
         for (int i = 0; i < sent; i++)
-            behead(batch, msg);
+            pop_datagram(batch, msg);
         part.len -= msg->len;
         part.frames = (uint16_t)(part.frames - msg->frames);
         part.datagrams = (uint16_t)(part.datagrams - msg->datagrams);
@@ -216,7 +216,7 @@ static uint32_t run_length(wn_datapath *dp, const wn_batch *batch, int fd, int f
     const wn_msg *first = &batch->msgs[batch->next_msg];
     uint32_t n = 1;
     while (n < BURST && batch->next_msg + n < batch->n_msgs && !unsealed(&first[n]) && !goes_singly(dp, &first[n]) &&
-           wn_lane_fd(dp, first[n].forwarder, first[n].df, fd_df, fd_frag) == fd)
+           wn_send_fd(dp, first[n].forwarder, first[n].df, fd_df, fd_frag) == fd)
         n++;
     return n;
 }
@@ -229,7 +229,7 @@ static void note_sent(wn_datapath *dp, const wn_msg *msgs, uint32_t n)
             wn_refusal_clear(refusal_of(dp, &msgs[i]));
 }
 
-/* Return true for errors with which the kernel refuses trains whose datagrams are too long. */
+/* Return true for errors with which the kernel refuses GSO batches whose datagrams are too long. */
 static bool too_long(int err) { return err == EMSGSIZE || err == EINVAL; }
 
 /* Send the datagrams of a message that was refused with err, as far as the kernel accepts them. WN_ERR_AGAIN: some are
@@ -238,16 +238,16 @@ static int send_refused(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, i
 {
     const int reason = err;
     uint32_t went = 0;
-    bool train = msg->datagrams > 1;
+    bool gso = msg->datagrams > 1;
     bool known = err == 0;
-    bool told = false;
-    while (train || err == ECONNABORTED) {
+    bool reported = false;
+    while (gso || err == ECONNABORTED) {
         /* ECONNABORTED was pending on the socket and has nothing to do with the message */
         int done = send_singly(dp, batch, msg, fd, &went);
         int why = done == WN_ERR_SYSCALL ? errno : 0;
         if (from_another(dp, msg, why))
             continue;
-        if (went > 0 && train && !known && !(told && too_long(reason))) {
+        if (went > 0 && gso && !known && !(reported && too_long(reason))) {
             known = true;
             wn_count(dp, WN_C_REFUSED_SEGMENTS, 1);
             wn_event event = {.kind = WN_EVENT_SEGMENTS,
@@ -265,22 +265,23 @@ static int send_refused(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, i
         if (why != EMSGSIZE)
             break;
         /* later datagrams may be shorter */
-        refused(dp, batch, msg, why, first_frames(msg), told);
-        told = true;
-        behead(batch, msg);
+        refused(dp, batch, msg, why, first_frames(msg), reported);
+        reported = true;
+        pop_datagram(batch, msg);
     }
     if (msg->datagrams > 0)
-        refused(dp, batch, msg, err, msg->frames, told);
+        refused(dp, batch, msg, err, msg->frames, reported);
     return WN_OK;
 }
 
-/* Handle a full socket: give the neighbour a lane, or drop the message. True: continue; false: wait for the socket. */
-static bool make_way(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, int fd_frag)
+/* Handle a full socket: give the neighbour its own sockets, or drop the message. True: continue; false: wait for the
+ * socket. */
+static bool handle_full_socket(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, int fd_frag)
 {
-    switch (wn_lane_give(dp, msg->forwarder, fd_frag)) {
-    case WN_LANE_GIVEN:
+    switch (wn_peer_socket_give(dp, msg->forwarder, fd_frag)) {
+    case WN_PEER_SOCKET_GIVEN:
         return true;
-    case WN_LANE_FULL:
+    case WN_PEER_SOCKET_FULL:
         wn_count(dp, WN_C_DROP_PEER_BUSY, msg->frames);
         batch->next_msg++;
         return true;
@@ -293,7 +294,7 @@ int wn_udp_send(wn_datapath *dp, wn_batch *batch, int fd_df, int fd_frag)
 {
     while (batch->next_msg < batch->n_msgs) {
         wn_msg *first = &batch->msgs[batch->next_msg];
-        int fd = wn_lane_fd(dp, first->forwarder, first->df, fd_df, fd_frag);
+        int fd = wn_send_fd(dp, first->forwarder, first->df, fd_df, fd_frag);
         int err = 0;
         if (unsealed(first)) {
             wn_count(dp, WN_C_DROP_KEY_CHANGED, first->frames);
@@ -313,7 +314,7 @@ int wn_udp_send(wn_datapath *dp, wn_batch *batch, int fd_df, int fd_frag)
         }
         batch->err = err;
         if (err == EAGAIN || err == EWOULDBLOCK || send_refused(dp, batch, first, fd, err) == WN_ERR_AGAIN) {
-            if (make_way(dp, batch, first, fd_frag))
+            if (handle_full_socket(dp, batch, first, fd_frag))
                 continue;
             batch->err = EAGAIN;
             return WN_ERR_AGAIN;

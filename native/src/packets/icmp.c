@@ -1,14 +1,14 @@
-/* icmp.c - the answer to a frame that is too big: ICMP "fragmentation needed", ICMPv6 "packet too big".
+/* icmp.c - the error for a frame that is too big: ICMP "fragmentation needed", ICMPv6 "packet too big".
  *
- * The answer has the addresses of the frame's destination as its source, MAC included. So it needs no address of
- * ours, and the MAC tables on its way learn where the destination is (docs/protocol/sleeve.md#icmp-answers).
+ * The error has the addresses of the frame's destination as its source, MAC included. So it needs no address of
+ * ours, and the MAC tables on its path learn where the destination is (docs/protocol/sleeve.md#icmp-answers).
  *
  *     | dst = its src MAC | src = its dst MAC | tags, type | IP 20 / 40 | ICMP 8 | quote |
  *
- * With VLAN tags the answer to IPv6 quotes less, so that its frame is not longer than a link with the minimum MTU
- * of IPv6 can carry.
+ * With VLAN tags the ICMPv6 error quotes less, so that its frame is not longer than a link with the minimum MTU
+ * of IPv6 allows.
  *
- * Weave answers every packet. We send no answer where the RFCs forbid one. Ethernet padding is never quoted.
+ * Weave sends an error for every packet. We send none where the RFCs forbid one. Ethernet padding is never quoted.
  *
  * Ref: Weave Net 2.8 router/sleeve.go (handleFragmentation), RFC 792, RFC 1122 3.2.2, RFC 1191 4,
  * RFC 4443 2.4 and 3.2. */
@@ -38,7 +38,7 @@ static int is_icmp4_error(uint8_t type)
 }
 
 /* Return 1 if an address can be that of a single host. 240/4 counts, although RFC 1122 excludes class E: clusters
- * use it for pods, and without answers their long packets would silently be lost. */
+ * use it for pods, and without ICMP errors their long packets would silently be lost. */
 static int is_ip4_host(const uint8_t *addr)
 {
     return addr[0] != 0 && addr[0] != 127 && (addr[0] & 0xf0u) != 224 && wn_get32(addr) != 0xffffffffu;
@@ -62,7 +62,7 @@ static int icmp_type(const uint8_t *frame, const wn_view *view)
     return readable ? frame[view->l4_off] : -1;
 }
 
-/* Write the Ethernet header of the answer: the MACs are swapped, the tags are kept. */
+/* Write the Ethernet header of the error: the MACs are swapped, the tags are kept. */
 static void put_ethernet(uint8_t *out, const uint8_t *frame, size_t header_len)
 {
     memcpy(out, frame + WN_MAC_LEN, WN_MAC_LEN);
@@ -70,7 +70,7 @@ static void put_ethernet(uint8_t *out, const uint8_t *frame, size_t header_len)
     memcpy(out + 2 * WN_MAC_LEN, frame + 2 * WN_MAC_LEN, header_len - 2 * WN_MAC_LEN);
 }
 
-static int may_answer_ip4(const uint8_t *frame, const wn_view *view)
+static int error_allowed_ip4(const uint8_t *frame, const wn_view *view)
 {
     if (view->ip_version != 4 || is_group_mac(frame) || is_group_mac(frame + WN_MAC_LEN)) {
         return 0;
@@ -86,9 +86,9 @@ static int may_answer_ip4(const uint8_t *frame, const wn_view *view)
     return 1;
 }
 
-static size_t answer_ip4(const uint8_t *frame, const wn_view *view, uint16_t mtu, uint8_t *out, size_t cap)
+static size_t build_error_ip4(const uint8_t *frame, const wn_view *view, uint16_t mtu, uint8_t *out, size_t cap)
 {
-    if (!may_answer_ip4(frame, view)) {
+    if (!error_allowed_ip4(frame, view)) {
         return 0;
     }
     const uint8_t *ip = frame + view->l3_off;
@@ -103,18 +103,18 @@ static size_t answer_ip4(const uint8_t *frame, const wn_view *view, uint16_t mtu
         return 0;
     }
     put_ethernet(out, frame, view->l3_off);
-    uint8_t *answer = out + view->l3_off;
-    memset(answer, 0, IP4_LEN + ICMP4_LEN);
-    answer[0] = 0x45;
-    answer[1] = ip[1]; /* TOS */
-    wn_put16(answer + 2, (uint16_t)packet_len);
-    answer[8] = HOP_LIMIT;
-    answer[9] = PROTO_ICMP4;
-    memcpy(answer + 12, ip + 16, 4);
-    memcpy(answer + 16, ip + 12, 4);
-    wn_ip4_set_csum(answer, IP4_LEN);
+    uint8_t *error = out + view->l3_off;
+    memset(error, 0, IP4_LEN + ICMP4_LEN);
+    error[0] = 0x45;
+    error[1] = ip[1]; /* TOS */
+    wn_put16(error + 2, (uint16_t)packet_len);
+    error[8] = HOP_LIMIT;
+    error[9] = PROTO_ICMP4;
+    memcpy(error + 12, ip + 16, 4);
+    memcpy(error + 16, ip + 12, 4);
+    wn_ip4_set_csum(error, IP4_LEN);
 
-    uint8_t *icmp = answer + IP4_LEN;
+    uint8_t *icmp = error + IP4_LEN;
     icmp[0] = ICMP4_UNREACHABLE;
     icmp[1] = ICMP4_FRAG_NEEDED;
     wn_put16(icmp + 6, mtu);
@@ -124,28 +124,28 @@ static size_t answer_ip4(const uint8_t *frame, const wn_view *view, uint16_t mtu
     return frame_len;
 }
 
-static int may_answer_ip6(const uint8_t *frame, const wn_view *view)
+static int error_allowed_ip6(const uint8_t *frame, const wn_view *view)
 {
     if (view->ip_version != 6 || is_group_mac(frame) || is_group_mac(frame + WN_MAC_LEN)) {
         return 0;
     }
-    /* RFC 4443 (2.4 e.3) requires an answer even for multicast destinations, but from the router's own address,
+    /* RFC 4443 (2.4 e.3) requires an error even for multicast destinations, but from the router's own address,
      * which a bridge port does not have. */
     const uint8_t *ip = frame + view->l3_off;
     if (!is_ip6_host(ip + 8) || !is_ip6_host(ip + 24)) {
         return 0;
     }
     if (view->l4_proto == PROTO_ICMP6) {
-        /* a later fragment does not have the type: it may belong to an error, so there is no answer */
+        /* a later fragment does not have the type: it may belong to an error, so none is sent */
         const int type = icmp_type(frame, view);
         return type >= 0 && (type & (int)ICMP6_INFO_BIT) != 0;
     }
     return 1;
 }
 
-static size_t answer_ip6(const uint8_t *frame, const wn_view *view, uint32_t mtu, uint8_t *out, size_t cap)
+static size_t build_error_ip6(const uint8_t *frame, const wn_view *view, uint32_t mtu, uint8_t *out, size_t cap)
 {
-    if (!may_answer_ip6(frame, view)) {
+    if (!error_allowed_ip6(frame, view)) {
         return 0;
     }
     const uint8_t *ip = frame + view->l3_off;
@@ -159,20 +159,20 @@ static size_t answer_ip6(const uint8_t *frame, const wn_view *view, uint32_t mtu
         return 0;
     }
     put_ethernet(out, frame, view->l3_off);
-    uint8_t *answer = out + view->l3_off;
-    memset(answer, 0, IP6_LEN + ICMP6_LEN);
-    answer[0] = 0x60;
-    wn_put16(answer + 4, (uint16_t)icmp_len);
-    answer[6] = PROTO_ICMP6;
-    answer[7] = HOP_LIMIT;
-    memcpy(answer + 8, ip + 24, 16);
-    memcpy(answer + 24, ip + 8, 16);
+    uint8_t *error = out + view->l3_off;
+    memset(error, 0, IP6_LEN + ICMP6_LEN);
+    error[0] = 0x60;
+    wn_put16(error + 4, (uint16_t)icmp_len);
+    error[6] = PROTO_ICMP6;
+    error[7] = HOP_LIMIT;
+    memcpy(error + 8, ip + 24, 16);
+    memcpy(error + 24, ip + 8, 16);
 
-    uint8_t *icmp = answer + IP6_LEN;
+    uint8_t *icmp = error + IP6_LEN;
     icmp[0] = ICMP6_TOO_BIG;
     wn_put32(icmp + 4, mtu);
     memcpy(icmp + ICMP6_LEN, ip, quote);
-    const uint32_t sum = wn_csum_pseudo6(answer + 8, PROTO_ICMP6, (uint32_t)icmp_len);
+    const uint32_t sum = wn_csum_pseudo6(error + 8, PROTO_ICMP6, (uint32_t)icmp_len);
     wn_put16(icmp + 2, (uint16_t)(wn_csum_fold(wn_csum_add(icmp, icmp_len, sum)) ^ 0xffffu));
     return frame_len;
 }
@@ -183,19 +183,19 @@ size_t wn_icmp_too_big(const uint8_t *frame, size_t len, uint32_t mtu, uint8_t *
     if (wn_frame_parse(frame, len, &view) != WN_OK) {
         return 0;
     }
-    return view.ip_version == 6 ? answer_ip6(frame, &view, mtu, out, cap)
-                                : answer_ip4(frame, &view, (uint16_t)mtu, out, cap);
+    return view.ip_version == 6 ? build_error_ip6(frame, &view, mtu, out, cap)
+                                : build_error_ip4(frame, &view, (uint16_t)mtu, out, cap);
 }
 
 size_t wn_icmp4_too_big(const uint8_t *frame, size_t len, uint16_t mtu, uint8_t *out, size_t cap)
 {
     wn_view view;
     const int ours = wn_frame_parse(frame, len, &view) == WN_OK && (view.flags & WN_VIEW_IPV4) != 0;
-    return ours ? answer_ip4(frame, &view, mtu, out, cap) : 0;
+    return ours ? build_error_ip4(frame, &view, mtu, out, cap) : 0;
 }
 
 size_t wn_icmp6_too_big(const uint8_t *frame, size_t len, uint32_t mtu, uint8_t *out, size_t cap)
 {
     wn_view view;
-    return wn_frame_parse(frame, len, &view) == WN_OK ? answer_ip6(frame, &view, mtu, out, cap) : 0;
+    return wn_frame_parse(frame, len, &view) == WN_OK ? build_error_ip6(frame, &view, mtu, out, cap) : 0;
 }

@@ -1,4 +1,4 @@
-/* too_big.h - fragments of IP packets that are too long for the next link, and answers to their senders.
+/* too_big.h - fragments of IP packets that are too long for the next link, and ICMP errors for their senders.
  *
  * Unlike the functions in weft_native.h, which do the same as Weave, these support IPv6 and VLAN tags. */
 #ifndef WEFT_TOO_BIG_H
@@ -27,21 +27,21 @@ typedef struct wn_fragments {
 /* Plan the fragments of the packet that `view` describes, none longer than `mtu`. DF is ignored: the caller decides
  * whether to fragment. `number` is the identification for packets whose own has no meaning. WN_ERR_RANGE:
  * there is no IP packet, its end is missing, or mtu leaves no room for payload. */
-int wn_fragments_plan(wn_fragments *cut, const uint8_t *frame, const wn_view *view, uint32_t mtu, uint32_t number);
+int wn_fragments_plan(wn_fragments *plan, const uint8_t *frame, const wn_view *view, uint32_t mtu, uint32_t number);
 /* Write the headers of piece `index` to `out` (WN_FRAGMENT_HEADERS_MAX bytes) and return their length. *payload points
  * at the rest of the piece in the frame. */
-uint32_t wn_fragments_head(const wn_fragments *cut, uint32_t index, uint8_t *out, const uint8_t **payload,
+uint32_t wn_fragments_head(const wn_fragments *plan, uint32_t index, uint8_t *out, const uint8_t **payload,
                            uint32_t *payload_len);
 /* Write the whole piece, padded to 60 bytes, and return its length. */
-uint32_t wn_fragments_build(const wn_fragments *cut, uint32_t index, uint8_t *out);
+uint32_t wn_fragments_build(const wn_fragments *plan, uint32_t index, uint8_t *out);
 
 /* Return 1 if routers must not fragment the packet: IPv4 with DF, and all IPv6. */
-static inline int wn_asks_whole(const uint8_t *frame, const wn_view *view)
+static inline int wn_dont_fragment(const uint8_t *frame, const wn_view *view)
 {
     return view->ip_version == 6 || (view->ip_version == 4 && (frame[view->l3_off + 6] & 0x40u) != 0);
 }
 
-/* Build the ICMP or ICMPv6 answer to an IP packet, with the VLAN tags of its frame; else as wn_icmp4_too_big and
+/* Build the ICMP or ICMPv6 error for an IP packet, with the VLAN tags of its frame; else as wn_icmp4_too_big and
  * wn_icmp6_too_big. */
 size_t wn_icmp_too_big(const uint8_t *frame, size_t len, uint32_t mtu, uint8_t *out, size_t cap);
 

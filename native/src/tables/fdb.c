@@ -106,8 +106,8 @@ static void mac_of(const slot *entry, uint8_t mac[WN_MAC_LEN])
     memcpy(mac + 4, &low, 2);
 }
 
-/* Refresh an entry with the time of frames that the kernel carried. A system call: only for entries that seem old. */
-static void ask_kernel(const wn_fdb *fdb, slot *entry)
+/* Refresh an entry with the time of frames that the kernel forwarded. A system call: only for entries that seem old. */
+static void refresh_from_kernel(const wn_fdb *fdb, slot *entry)
 {
     uint8_t mac[WN_MAC_LEN];
     if (!fdb->fast)
@@ -127,12 +127,12 @@ static bool expired(const wn_fdb *fdb, slot *entry, uint32_t now_s)
 {
     if (!silent(entry, now_s, WN_FDB_LIFETIME_S))
         return false;
-    ask_kernel(fdb, entry);
+    refresh_from_kernel(fdb, entry);
     return silent(entry, now_s, WN_FDB_LIFETIME_S);
 }
 
 /* Copy an entry to the kernel after it was added or given to another peer. */
-static void tell_kernel(const wn_fdb *fdb, const slot *entry)
+static void sync_to_kernel(const wn_fdb *fdb, const slot *entry)
 {
     uint8_t mac[WN_MAC_LEN];
     if (!fdb->fast)
@@ -146,7 +146,7 @@ void wn_fdb_set_fast(wn_fdb *fdb, const wn_fast *fast)
     fdb->fast = fast;
     for (size_t i = 0; fast && i <= fdb->mask; i++)
         if (fdb->slots[i].key)
-            tell_kernel(fdb, &fdb->slots[i]);
+            sync_to_kernel(fdb, &fdb->slots[i]);
 }
 
 static int insert(wn_fdb *fdb, uint64_t key, uint16_t peer, uint32_t now_s)
@@ -158,7 +158,7 @@ static int insert(wn_fdb *fdb, uint64_t key, uint16_t peer, uint32_t now_s)
     slot *entry = find(fdb, key);
     *entry = (slot){.key = key, .last_seen_s = now_s, .peer = peer};
     fdb->size++;
-    tell_kernel(fdb, entry);
+    sync_to_kernel(fdb, entry);
     return WN_LEARN_NEW;
 }
 
@@ -180,12 +180,12 @@ int wn_fdb_learn_local(wn_fdb *fdb, const uint8_t mac[WN_MAC_LEN], uint16_t ours
     /* Weave Net drops the frames of a container that moves here until the old entry expires, as a protection
      * against loops. In a loop the other peer's frames keep arriving, so a short silence proves that there is none. */
     if (silent(entry, now_s, WN_FDB_TAKEOVER_S))
-        ask_kernel(fdb, entry);
+        refresh_from_kernel(fdb, entry);
     if (!silent(entry, now_s, WN_FDB_TAKEOVER_S))
         return WN_LEARN_CONFLICT;
     entry->peer = ourself;
     entry->last_seen_s = now_s;
-    tell_kernel(fdb, entry);
+    sync_to_kernel(fdb, entry);
     return WN_LEARN_NEW;
 }
 
@@ -199,7 +199,7 @@ int wn_fdb_learn_remote(wn_fdb *fdb, const uint8_t mac[WN_MAC_LEN], uint16_t pee
         return refresh(entry, now_s);
     entry->peer = peer;
     entry->last_seen_s = now_s;
-    tell_kernel(fdb, entry);
+    sync_to_kernel(fdb, entry);
     return WN_LEARN_MOVED;
 }
 

@@ -9,7 +9,7 @@
 /* 01:80:c2:00:00:00, spanning tree: never leaves the host. */
 static const uint8_t stp_mac[WN_MAC_LEN] = {0x01, 0x80, 0xc2, 0, 0, 0};
 
-/* Complete the checksum that the kernel left incomplete in an ordinary frame. False: the virtio header is wrong. */
+/* Complete the partial checksum of an ordinary frame. False: the virtio header is wrong. */
 static bool finish_checksum(wn_frame *frame)
 {
     uint32_t start = frame->vnet.csum_start;

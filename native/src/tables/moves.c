@@ -1,4 +1,4 @@
-/* moves.c - tells a MAC address that has moved here from a loop (docs/protocol/sleeve.md#mac-table).
+/* moves.c - distinguishes a MAC address that has moved here from a loop (docs/protocol/sleeve.md#mac-table).
  *
  * In both cases the bridge gives us frames whose source is known at another peer. But in a loop each broadcast also
  * arrives from the overlay, shortly before or after. A container that has moved begins with ARP or neighbour

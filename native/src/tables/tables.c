@@ -131,7 +131,7 @@ wn_datapath *wn_datapath_new(void)
     pthread_rwlock_init(&dp->lock, NULL);
     wn_gate_init(&dp->gate);
     pthread_mutex_init(&dp->fdb_lock, NULL);
-    pthread_mutex_init(&dp->lanes.lock, NULL);
+    pthread_mutex_init(&dp->peer_sockets.lock, NULL);
     return dp;
 }
 
@@ -144,8 +144,8 @@ void wn_datapath_free(wn_datapath *dp)
     for (uint32_t i = 0; i < WN_FORWARDERS_MAX; i++)
         wn_session_free(dp->forwarders[i].session);
     free(dp->forwarders);
-    wn_lanes_close(&dp->lanes);
-    pthread_mutex_destroy(&dp->lanes.lock);
+    wn_peer_sockets_close(&dp->peer_sockets);
+    pthread_mutex_destroy(&dp->peer_sockets.lock);
     pthread_rwlock_destroy(&dp->lock);
     wn_gate_destroy(&dp->gate);
     pthread_mutex_destroy(&dp->fdb_lock);
@@ -220,9 +220,9 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
         memset(f, 0, sizeof *f);
         wn_forwarder_size(f, WN_MTU_INITIAL, WN_OVERHEAD_PLAIN);
     }
-    if (f->addr.sin_addr.s_addr != addr) { /* another path may accept trains, and may be fast */
+    if (f->addr.sin_addr.s_addr != addr) { /* another path may accept GSO batches, and may be fast */
         wn_refusal_clear(&f->segments);
-        __atomic_store_n(&f->lane, 0, __ATOMIC_RELAXED);
+        __atomic_store_n(&f->own_pair, 0, __ATOMIC_RELAXED);
     }
     f->in_use = 1;
     f->peer = peer;
@@ -303,8 +303,8 @@ int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_sta
     out->rx_datagrams = __atomic_load_n(&f->rx_datagrams, __ATOMIC_RELAXED);
     out->rx_bytes = __atomic_load_n(&f->rx_bytes, __ATOMIC_RELAXED);
     out->segments_err = __atomic_load_n(&f->segments.err, __ATOMIC_RELAXED);
-    out->stray_addr = __atomic_load_n(&f->stray_addr, __ATOMIC_RELAXED);
-    out->stray_s = __atomic_load_n(&f->stray_s, __ATOMIC_RELAXED);
+    out->wrong_addr = __atomic_load_n(&f->wrong_addr, __ATOMIC_RELAXED);
+    out->wrong_addr_s = __atomic_load_n(&f->wrong_addr_s, __ATOMIC_RELAXED);
     out->mtu = f->mtu;
     out->addr = f->addr.sin_addr.s_addr;
     out->port = ntohs(f->addr.sin_port);

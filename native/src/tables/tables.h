@@ -1,4 +1,4 @@
-/* tables.h - functions of the FDB and the tables for other folders. */
+/* tables.h - functions of the FDB and the tables for other directories. */
 #ifndef WN_TABLES_H
 #define WN_TABLES_H
 

@@ -74,5 +74,5 @@ def test_equal_states_need_no_delta(state: Snapshot) -> None:
 def test_identity_cannot_change() -> None:
     state = Snapshot(1, b"oneof6", "us")
     for other in (Snapshot(1, b"2ndof6", "us"), Snapshot(1, b"oneof6", "them")):
-        with pytest.raises(ValueError, match="who the router is"):
+        with pytest.raises(ValueError, match="name or nickname"):
             diff(state, other)

@@ -97,7 +97,7 @@ def test_changes_for_a_slow_router_are_merged_into_one() -> None:
     (delta,) = _sent(core.resume(session))
     assert isinstance(delta, Delta)
     assert (delta.seq, delta.connections_gone) == (3, tuple(names[2:]))
-    assert delta.cut == tuple(names[3:])  # each is told once, whenever it was cut
+    assert delta.cut == tuple(names[3:])  # each is reported once
     assert core.resume(session) == []
     (delta,) = _sent(core.replace(state(1)))
     assert isinstance(delta, Delta)
@@ -170,7 +170,7 @@ def test_events_and_snapshot_requests_may_share_a_chunk() -> None:
 def test_a_second_hello_closes() -> None:
     core, session = _connected()
     actions = core.receive(session, HELLO)
-    assert actions == [Close(session, "said hello twice", fault=True), RouterLost(77, False)]
+    assert actions == [Close(session, "sent hello twice", fault=True), RouterLost(77, False)]
 
 
 def test_a_fresh_router_never_gets_keys_that_another_may_have_used() -> None:
@@ -202,12 +202,12 @@ def test_a_fresh_router_never_gets_keys_that_another_may_have_used() -> None:
     assert core.snapshot.broadcast == (BroadcastRoute(b"oneof6", names[1:]),)
 
 
-def test_the_sleeve_side_of_connections_speaks_both_ways() -> None:
+def test_overlay_messages_pass_in_both_directions() -> None:
     core, session = _connected()
     said = OverlayMessage(b"2ndof6", 3, 3, b"\x05\x9e")
     assert _sent(core.tell(said)) == [said]
-    for news in (said, OverlayEstablished(b"2ndof6", 3)):
-        assert core.receive(session, encode(news)) == [OverlayNews(news)]
+    for event in (said, OverlayEstablished(b"2ndof6", 3)):
+        assert core.receive(session, encode(event)) == [OverlayNews(event)]
 
 
 def test_keys_are_not_shown() -> None:

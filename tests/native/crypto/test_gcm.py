@@ -76,7 +76,7 @@ def test_arbitrary_bytes_never_open(data: bytes) -> None:
     assert open_(data, bytes(range(32)), dialled=True, cipher=GCM) is None
 
 
-def test_what_does_the_work(backend: str) -> None:
+def test_the_backend_is_named(backend: str) -> None:
     name = ffi.string(lib.wn_cipher_backend(GCM)).decode()
     assert name in ({"openssl"} if backend == "portable" else {"openssl", "ipsec-mb"})
     assert ffi.string(lib.wn_cipher_backend(9)) == b""

@@ -74,10 +74,10 @@ class Node:
             out += [(message.df, message.datagrams) for message in messages]
         return out
 
-    def ingress(self, trains: list[tuple[bytes, int]], *, opening: bool = True) -> list[bytes]:
-        """Return the frames for the bridge that come from received (train, datagram size or 0)."""
+    def ingress(self, gso_batches: list[tuple[bytes, int]], *, opening: bool = True) -> list[bytes]:
+        """Return the frames for the bridge from received (GRO batch, datagram size or 0)."""
         self.batch.reset()
-        for data, gso_size in trains:
+        for data, gso_size in gso_batches:
             assert self.batch.put_datagram(data, gso_size=gso_size) == lib.WN_OK
         if opening:
             lib.wn_open(self.datapath.c, self.batch.c)
@@ -114,7 +114,7 @@ def some_frames(count: int, size: int, src: int = 0) -> list[bytes]:
     ]
 
 
-def as_trains(messages: list[tuple[bool, tuple[bytes, ...]]]) -> list[tuple[bytes, int]]:
+def as_gso_batches(messages: list[tuple[bool, tuple[bytes, ...]]]) -> list[tuple[bytes, int]]:
     return [
         (b"".join(datagrams), len(datagrams[0]) if len(datagrams) > 1 else 0)
         for _, datagrams in messages
@@ -127,15 +127,15 @@ def test_frames_arrive_and_nothing_is_readable_on_the_way(cipher: int, size: int
     dialler, acceptor = pair(cipher)
     frames = some_frames(70, size)
     messages = dialler.egress(frames)
-    assert acceptor.ingress(as_trains(messages)) == frames
+    assert acceptor.ingress(as_gso_batches(messages)) == frames
     wire = b"".join(datagram for _, datagrams in messages for datagram in datagrams)
     assert not any(MACS[0] in wire or frame[14:34] in wire for frame in frames)
     back = some_frames(3, size, src=1)
-    assert dialler.ingress(as_trains(acceptor.egress(back))) == back
+    assert dialler.ingress(as_gso_batches(acceptor.egress(back))) == back
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)
-def test_datagrams_keep_their_limit_and_their_trains(cipher: int) -> None:
+def test_datagrams_keep_their_limit_and_their_gso_batchs(cipher: int) -> None:
     dialler, acceptor = pair(cipher)
     frames = some_frames(200, 1428)  # the largest that the MTU admits
     messages = dialler.egress(frames)
@@ -144,7 +144,7 @@ def test_datagrams_keep_their_limit_and_their_trains(cipher: int) -> None:
         assert df
         assert {len(datagram) for datagram in datagrams} == {1472}  # 1500 - IP - UDP
         assert sum(map(len, datagrams)) <= lib.WN_PAYLOAD_MAX
-    assert acceptor.ingress(as_trains(messages)) == frames
+    assert acceptor.ingress(as_gso_batches(messages)) == frames
     small = some_frames(100, 60)
     for _, datagrams in dialler.egress(small):
         assert max(map(len, datagrams)) <= 1472
@@ -193,7 +193,7 @@ def test_channels_count_apart(cipher: int) -> None:
     dialler, acceptor = pair(cipher)
     arp = b"\xff" * 6 + MACS[0] + b"\x08\x06" + bytes(46)
     for _ in range(3):
-        acceptor.ingress(as_trains(dialler.egress([*some_frames(1, 200), arp])))
+        acceptor.ingress(as_gso_batches(dialler.egress([*some_frames(1, 200), arp])))
     info = dialler.session()
     assert (info.next_df, info.next_frag) == (3, 3)
     assert acceptor.count(Counter.RECEIVED_FRAMES) == 6
@@ -204,7 +204,7 @@ def test_channels_count_apart(cipher: int) -> None:
 def test_replay_reflection_and_damage_are_dropped_one_by_one(cipher: int) -> None:
     dialler, acceptor = pair(cipher)
     frames = some_frames(20, 1428)
-    ((data, size),) = as_trains(dialler.egress(frames))
+    ((data, size),) = as_gso_batches(dialler.egress(frames))
     damaged = bytearray(data)
     damaged[3 * size + 700] ^= 1  # in the fourth datagram
     damaged[5 * size + 15] ^= 0x80  # tag of the sixth
@@ -221,9 +221,9 @@ def test_replay_reflection_and_damage_are_dropped_one_by_one(cipher: int) -> Non
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)
-def test_the_same_datagram_twice_in_one_train(cipher: int) -> None:
+def test_the_same_datagram_twice_in_one_gso_batch(cipher: int) -> None:
     dialler, acceptor = pair(cipher)
-    ((data, _),) = as_trains(dialler.egress(some_frames(1, 300)))
+    ((data, _),) = as_gso_batches(dialler.egress(some_frames(1, 300)))
     assert len(acceptor.ingress([(data * 4, len(data))])) == 1
     assert acceptor.count(Counter.DROP_REPLAY) == 3
 
@@ -231,11 +231,11 @@ def test_the_same_datagram_twice_in_one_train(cipher: int) -> None:
 @pytest.mark.parametrize("cipher", CIPHERS)
 def test_late_and_reordered_datagrams_are_accepted_once(cipher: int) -> None:
     dialler, acceptor = pair(cipher)
-    first = as_trains(dialler.egress(some_frames(1, 100)))[0][0]
+    first = as_gso_batches(dialler.egress(some_frames(1, 100)))[0][0]
     assert set_sequence(dialler, 1, (1 << 20) + 5) == lib.WN_OK
-    second = as_trains(dialler.egress(some_frames(1, 100)))[0][0]
+    second = as_gso_batches(dialler.egress(some_frames(1, 100)))[0][0]
     assert set_sequence(dialler, 1, (3 << 20) - 1) == lib.WN_OK
-    third, fourth = (as_trains(dialler.egress(some_frames(1, 100)))[0][0] for _ in range(2))
+    third, fourth = (as_gso_batches(dialler.egress(some_frames(1, 100)))[0][0] for _ in range(2))
     assert len(acceptor.ingress([(second, 0), (first, 0)])) == 2
     assert len(acceptor.ingress([(fourth, 0), (third, 0)])) == 2
     assert acceptor.ingress([(data, 0) for data in (first, second, third, fourth)]) == []
@@ -253,7 +253,7 @@ def test_a_message_across_two_windows(cipher: int) -> None:
     dialler, acceptor = pair(cipher)
     assert set_sequence(dialler, 1, (1 << 20) - 7) == lib.WN_OK
     frames = some_frames(30, 1428)
-    assert acceptor.ingress(as_trains(dialler.egress(frames))) == frames
+    assert acceptor.ingress(as_gso_batches(dialler.egress(frames))) == frames
     assert acceptor.session().window_df == 1
 
 
@@ -263,17 +263,17 @@ def test_another_process_goes_on_with_a_key(cipher: int) -> None:
     key = os.urandom(32)
     dialler, before = pair(cipher, key)
     arp = b"\xff" * 6 + MACS[0] + b"\x08\x06" + bytes(46)
-    old = as_trains(dialler.egress([*some_frames(5, 100), arp]))
+    old = as_gso_batches(dialler.egress([*some_frames(5, 100), arp]))
     assert len(before.ingress(old)) == 6
-    sent = as_trains(before.egress(some_frames(3, 100, src=1)))
+    sent = as_gso_batches(before.egress(some_frames(3, 100, src=1)))
     after = Node(1)
     assert lib.wn_forwarder_resume(after.datapath.c, FORWARDER, before.session()) < 0  # no key
     assert after.set_key(key, cipher, outbound=False) == lib.WN_OK
     assert lib.wn_forwarder_resume(after.datapath.c, FORWARDER, before.session()) == lib.WN_OK
     assert after.ingress(old) == []
     assert after.count(Counter.DROP_REPLAY) == len(old)
-    assert len(after.ingress(as_trains(dialler.egress([*some_frames(5, 100), arp])))) == 6
-    more = as_trains(after.egress(some_frames(3, 100, src=1)))
+    assert len(after.ingress(as_gso_batches(dialler.egress([*some_frames(5, 100), arp])))) == 6
+    more = as_gso_batches(after.egress(some_frames(3, 100, src=1)))
     assert {data[6:14] for data, _ in sent}.isdisjoint(data[6:14] for data, _ in more)
     assert len(dialler.ingress(sent + more)) == 6
     assert lib.wn_forwarder_resume(after.datapath.c, FORWARDER, before.session()) < 0  # behind
@@ -286,7 +286,7 @@ def test_exhaustion_is_final(cipher: int) -> None:
     assert set_sequence(dialler, 1, end - 1) == lib.WN_OK
     last = dialler.egress(some_frames(1, 100))
     assert last[0][1][0][6:14] == b"\xff" * 8
-    assert len(acceptor.ingress(as_trains(last))) == 1
+    assert len(acceptor.ingress(as_gso_batches(last))) == 1
     for _ in range(3):
         assert dialler.egress(some_frames(1, 100)) == []
     assert dialler.count(Counter.DROP_NONCE_EXHAUSTED) == 3
@@ -301,11 +301,11 @@ def test_exhaustion_is_final(cipher: int) -> None:
 def test_plain_datagrams_of_an_encrypted_neighbour(cipher: int) -> None:
     plain = Node(0)
     acceptor = Node(1)
-    trains = as_trains(plain.egress(some_frames(4, 1428)))
-    assert len(acceptor.ingress(trains)) == 4
+    gso_batches = as_gso_batches(plain.egress(some_frames(4, 1428)))
+    assert len(acceptor.ingress(gso_batches)) == 4
     acceptor.set_key(os.urandom(32), cipher, outbound=False)
-    assert acceptor.ingress(trains) == []
-    assert acceptor.ingress(trains, opening=False) == []
+    assert acceptor.ingress(gso_batches) == []
+    assert acceptor.ingress(gso_batches, opening=False) == []
     assert acceptor.count(Counter.DROP_PLAIN_ON_ENCRYPTED) == 8
     assert acceptor.count(Counter.DROP_DECRYPT) == 0
 
@@ -313,23 +313,23 @@ def test_plain_datagrams_of_an_encrypted_neighbour(cipher: int) -> None:
 def test_encrypted_datagrams_of_a_plain_neighbour_are_not_frames() -> None:
     dialler, _ = pair(lib.WN_CIPHER_SECRETBOX)
     acceptor = Node(1)
-    assert acceptor.ingress(as_trains(dialler.egress(some_frames(4, 1428)))) == []
+    assert acceptor.ingress(as_gso_batches(dialler.egress(some_frames(4, 1428)))) == []
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)
 def test_wrong_key_and_wrong_cipher(cipher: int) -> None:
     key = os.urandom(32)
     dialler, acceptor = pair(cipher, key)
-    trains = as_trains(dialler.egress(some_frames(2, 1428)))
+    gso_batches = as_gso_batches(dialler.egress(some_frames(2, 1428)))
     stranger, other = Node(1), Node(1)
     stranger.set_key(os.urandom(32), cipher, outbound=False)
     other.set_key(key, 3 - cipher, outbound=False)
     same_role = Node(1)
     same_role.set_key(key, cipher, outbound=True)
     for node in (stranger, other, same_role):
-        assert node.ingress(trains) == []
+        assert node.ingress(gso_batches) == []
         assert node.count(Counter.DROP_DECRYPT) == 2
-    assert len(acceptor.ingress(trains)) == 2
+    assert len(acceptor.ingress(gso_batches)) == 2
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)
@@ -426,7 +426,7 @@ def test_sealing_twice_is_sealing_once() -> None:
     dialler.egress(frames)
     assert lib.wn_seal(dialler.datapath.c, dialler.batch.c) == len(dialler.batch.messages())
     again = [(message.df, message.datagrams) for message in dialler.batch.messages()]
-    assert acceptor.ingress(as_trains(again)) == frames
+    assert acceptor.ingress(as_gso_batches(again)) == frames
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)
@@ -527,4 +527,4 @@ def test_arbitrary_datagrams_change_nothing(
     info = acceptor.session()
     assert (info.window_df, info.window_frag) == (0, 0)
     frames = some_frames(2, 100)
-    assert acceptor.ingress(as_trains(dialler.egress(frames))) == frames
+    assert acceptor.ingress(as_gso_batches(dialler.egress(frames))) == frames

@@ -150,7 +150,7 @@ def test_the_virtio_header_says_all(kind: str) -> None:
     assert (hdr_len, start) == (segment.payload_offset, segment.l4_offset)
     assert (gso_size, offset) == (1000, 16 if segment.tcp else 6)
     assert frame[segment.payload_offset :] == PAYLOAD[:2001]
-    # the open checksum is the pseudo-header's sum, and the lengths cover everything
+    # the partial checksum is the pseudo-header's sum, and the lengths cover everything
     whole = segment.changed(payload=PAYLOAD[:2001])
     assert frame == whole.super_frame(1000)[1]
 
@@ -320,7 +320,7 @@ def test_such_a_frame_amid_a_flow_interrupts_it(what: str) -> None:
     assert in_order(pieces, segments) == in_order([frames], segments)
 
 
-def test_a_wrong_ip_header_checksum_is_not_mended() -> None:
+def test_a_wrong_ip_header_checksum_is_not_repaired() -> None:
     frames = frames_of(series(TCP4, *[1000] * 5))
     bad = bytearray(frames[2])
     bad[24] ^= 0xFF
@@ -396,7 +396,7 @@ def test_hundreds_of_flows_in_one_batch() -> None:
     assert in_order(pieces, segments) == in_order([frames], segments)
 
 
-# ---- any traffic: a cut gives back every frame, in order within its flow ----
+# ---- any traffic: segmenting gives back every frame, in order within its flow ----
 
 
 def plain(frame: bytes) -> bytes:
@@ -447,9 +447,9 @@ def flow_of_segments(draw: st.DrawFn, number: int) -> list[Segment]:
     )
     segments = series(segment, *lengths)
     for at in range(len(segments)):
-        trouble = draw(st.integers(0, 15))
-        if trouble < len(TROUBLES):
-            segments[at] = segments[at].changed(**TROUBLES[trouble](segments[at]))
+        fault = draw(st.integers(0, 15))
+        if fault < len(FAULTS):
+            segments[at] = segments[at].changed(**FAULTS[fault](segments[at]))
     sent_twice: bool = draw(st.booleans())
     if segments and sent_twice:
         again = draw(st.integers(0, len(segments) - 1))
@@ -460,7 +460,7 @@ def flow_of_segments(draw: st.DrawFn, number: int) -> list[Segment]:
     return segments
 
 
-TROUBLES: list[Callable[[Segment], dict[str, object]]] = [
+FAULTS: list[Callable[[Segment], dict[str, object]]] = [
     lambda segment: {"flags": segment.flags | PSH},
     lambda segment: {"ack": segment.ack + 1},
     lambda segment: {"broken": True},
@@ -475,7 +475,7 @@ TROUBLES: list[Callable[[Segment], dict[str, object]]] = [
 
 @settings(max_examples=80, deadline=None)
 @given(data=st.data())
-def test_any_traffic_survives_joining_and_cutting(data: st.DataObject) -> None:
+def test_any_traffic_survives_joining_and_segmenting(data: st.DataObject) -> None:
     flows = [data.draw(flow_of_segments(number)) for number in range(data.draw(st.integers(1, 5)))]
     queues = [list(flow) for flow in flows if flow]
     mixed: list[Segment] = []

@@ -128,7 +128,7 @@ def test_special_frame_vectors(case: dict[str, Any]) -> None:
         (ZEROS, "PMTU", True, 0),
     ],
 )
-def test_what_control_is_told(frame: bytes, kind: str, all_zero: bool, uid: int) -> None:
+def test_events_of_special_frames(frame: bytes, kind: str, all_zero: bool, uid: int) -> None:
     world = World(2)
     outcome = world.receive(datagram(1, record(1, 0, frame)))
     (event,) = outcome.events
@@ -200,7 +200,7 @@ def test_from_another_address_only_a_heartbeat_counts(sender: int) -> None:
     assert outcome.frames == []
     assert [event.uid for event in outcome.events] == [77]
     assert world.drops() == {"drop_wrong_address": 2}
-    assert world.datapath.forwarder_stats(forwarder_of(1)).stray_addr == f"192.0.2.{sender}"
+    assert world.datapath.forwarder_stats(forwarder_of(1)).wrong_addr == f"192.0.2.{sender}"
 
 
 def test_strangers_cannot_use_up_the_heartbeats_of_neighbours() -> None:
@@ -374,10 +374,10 @@ def test_a_datagram_decides_as_its_records_one_by_one(
     assert together.fdb() == alone.fdb()
 
 
-# ---- trains, and more frames than fit ----
+# ---- GSO batches, and more frames than fit ----
 
 
-def test_a_train_is_as_many_datagrams() -> None:
+def test_a_gso_batch_is_as_many_datagrams() -> None:
     world = triangle()
     parts = [datagram(1, record(1, 0, frame_of(THEIRS, OURS, bytes([n]) * 80))) for n in range(9)]
     parts.append(datagram(1, record(1, 0, frame_of(THEIRS, OURS))))
@@ -393,7 +393,7 @@ def test_a_train_is_as_many_datagrams() -> None:
     assert stats.rx_bytes == sum(map(len, parts))
 
 
-def test_each_datagram_of_a_train_has_a_sender_of_its_own() -> None:
+def test_each_datagram_of_a_gso_batch_has_a_sender_of_its_own() -> None:
     world = triangle()
     senders: tuple[int | bytes, ...] = (1, b"\xce" * 6, 2, 3)
     parts = [
@@ -406,7 +406,7 @@ def test_each_datagram_of_a_train_has_a_sender_of_its_own() -> None:
     assert world.drops() == {"drop_unknown_sender": 2}
 
 
-def test_damage_in_a_train_ends_with_its_datagram() -> None:
+def test_damage_in_a_gso_batch_ends_with_its_datagram() -> None:
     world = triangle()
     good = [datagram(1, record(1, 0, frame_of(THEIRS, OURS, bytes([n])))) for n in range(4)]
     bad = datagram(1, record(1, 0, frame_of(THEIRS, OURS), 61))
@@ -416,7 +416,7 @@ def test_damage_in_a_train_ends_with_its_datagram() -> None:
     assert world.drops() == {"drop_truncated_record": 2}
 
 
-def test_a_train_that_ends_in_a_scrap() -> None:
+def test_a_gro_batch_with_a_truncated_last_datagram() -> None:
     world = triangle()
     part = datagram(1, record(1, 0, frame_of(THEIRS, OURS)))
     world.receive(part * 3 + b"\xce\0", gso_size=len(part))
@@ -424,8 +424,8 @@ def test_a_train_that_ends_in_a_scrap() -> None:
 
 
 @pytest.mark.parametrize("per_datagram", [1, 7, 100])
-@pytest.mark.parametrize("train", [False, True])
-def test_more_frames_than_the_table_holds(per_datagram: int, train: bool) -> None:
+@pytest.mark.parametrize("gso_batch", [False, True])
+def test_more_frames_than_the_table_holds(per_datagram: int, gso_batch: bool) -> None:
     world = triangle()
     count = 5000 - 5000 % per_datagram
     frames = [frame_of(THEIRS, OURS, n.to_bytes(2, "big")) for n in range(count)]
@@ -436,7 +436,7 @@ def test_more_frames_than_the_table_holds(per_datagram: int, train: bool) -> Non
     size = len(parts[0])
     per_slot = min(65_000 // size, -(-len(parts) // 60))
     slots = [b"".join(parts[at : at + per_slot]) for at in range(0, len(parts), per_slot)]
-    if not train:
+    if not gso_batch:
         slots, size = parts[:64], 0
         frames = frames[: 64 * per_datagram]
     outcome = world.receive(*slots, gso_size=size)

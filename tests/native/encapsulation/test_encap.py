@@ -1,4 +1,4 @@
-"""Tests of sending: the channel, the size and the ICMP answer for each kind of frame.
+"""Tests of sending: the channel, the size and the ICMP error for each kind of frame.
 
 Ref: docs/protocol/sleeve.md#frames-that-are-too-long,
 docs/protocol/sleeve.md#icmp-answers, docs/protocol/sleeve.md#ip-fragments.
@@ -142,7 +142,7 @@ def test_longer_than_any_datagram() -> None:
     assert world.drops() == {"drop_frame_too_long": 2}
 
 
-def test_ip_longer_than_any_datagram_is_told_or_fragmented() -> None:
+def test_ip_longer_than_any_datagram_gets_icmp_or_is_fragmented() -> None:
     world = world_of(65_535)
     (answer,) = world.capture(ip4_frame(LONGEST + 1, df=True)).frames
     assert wire.Ip4.of(answer).payload[6:8] == (LONGEST - 14).to_bytes(2, "big")
@@ -157,7 +157,7 @@ def test_ip_longer_than_any_datagram_is_told_or_fragmented() -> None:
 # ---- 8.2: IPv4 that does not fit ----
 
 
-def test_df_too_big_unicast_is_answered_and_dropped() -> None:
+def test_df_too_big_unicast_is_dropped_with_an_icmp_error() -> None:
     world = world_of()
     frame = ip4_frame(FITS + 1, df=True, tos=0x10)
     outcome = world.capture(frame)
@@ -182,7 +182,7 @@ def test_df_too_big_unicast_is_answered_and_dropped() -> None:
 @pytest.mark.parametrize("dst", [99, BROADCAST], ids=["unknown", "broadcast"])
 @pytest.mark.parametrize("stack_frag", [False, True], ids=["cut here", "cut below"])
 def test_df_too_big_flooded_reaches_every_path(dst: int | bytes, *, stack_frag: bool) -> None:
-    """Flooded frames are fragmented even with DF, because no sender can be told of the limit."""
+    """Flooded frames are fragmented even with DF, because no ICMP error is allowed for them."""
     world = world_of(stack_frag=stack_frag)
     world.set_mtu(2, 9000)
     frame = ip4_frame(FITS + 1, df=True, dst=dst, ident=0)
@@ -260,7 +260,7 @@ def test_fragmentation_vectors_through_both_nodes(case: dict[str, Any]) -> None:
     assert there.receive(*outcome.datagrams).frames == expected
 
 
-# ---- 8.4: who gets the answer ----
+# ---- 8.4: who gets the ICMP error ----
 
 
 TOO_BIG = [
@@ -271,7 +271,7 @@ TOO_BIG = [
 
 
 @pytest.mark.parametrize("case", TOO_BIG)
-def test_answer_vectors_through_the_pipeline(case: dict[str, Any]) -> None:
+def test_icmp_error_vectors_through_the_pipeline(case: dict[str, Any]) -> None:
     frame = bytes.fromhex(case["offending_frame_first_bytes"])
     frame += bytes(case["offending_frame_length"] - len(frame))
     world = World(2, mtu=case["mtu"])
@@ -287,7 +287,7 @@ def line(us: int = 1, *, mtu: int = 9000) -> World:
     return World(3, us=us, neighbours=near, unicast=ends, broadcast={}, mtu=mtu)
 
 
-def test_a_relay_answers_towards_the_source_peer() -> None:
+def test_a_relay_sends_icmp_towards_the_source_peer() -> None:
     relay = line()
     relay.set_mtu(2, MTU)
     frame = ip4_frame(FITS + 1, df=True)
@@ -305,7 +305,7 @@ def test_a_relay_answers_towards_the_source_peer() -> None:
     assert origin.fdb() == {mac_of(THEIRS): 2}
 
 
-def test_the_answer_goes_through_whatever_the_rules_say_for_its_own_path() -> None:
+def test_the_icmp_error_goes_through_whatever_the_rules_say_for_its_own_path() -> None:
     relay = line()
     relay.set_mtu(2, MTU)
     relay.set_mtu(0, MTU, stack_frag=True)
@@ -313,14 +313,14 @@ def test_the_answer_goes_through_whatever_the_rules_say_for_its_own_path() -> No
     assert [sent.df for sent in outcome.sent] == [False]
 
 
-def test_an_answer_without_a_way_back_is_lost() -> None:
+def test_an_icmp_error_without_a_way_back_is_lost() -> None:
     relay = World(3, us=1, neighbours=[0, 2], unicast={2: 2}, broadcast={}, mtu=MTU)
     outcome = relay.receive(datagram(0, record(0, 2, ip4_frame(FITS + 1, df=True))), sender=0)
     assert outcome.messages == []
     assert relay.drops() == {"drop_too_big": 1, "drop_no_route": 1}
 
 
-def test_the_answer_teaches_us_where_the_destination_lives() -> None:
+def test_the_icmp_error_teaches_us_where_the_destination_lives() -> None:
     world = World(3, mtu=MTU)
     world.learn(1, THEIRS)
     batch = captured_batch(ip4_frame(FITS + 1, df=True))
@@ -330,7 +330,7 @@ def test_the_answer_teaches_us_where_the_destination_lives() -> None:
     assert world.fdb() == {mac_of(OURS): 0, mac_of(THEIRS): 1}
 
 
-def test_some_are_not_answered() -> None:
+def test_some_get_no_icmp_error() -> None:
     world = world_of()
     error = wire.ip4(b"\x03\x04" + bytes(FITS), proto=1, flags=wire.DF)
     outcome = world.capture(frame_between(error, 0x0800, THEIRS))
@@ -338,7 +338,7 @@ def test_some_are_not_answered() -> None:
     assert world.drops() == {"drop_too_big": 1}
 
 
-def test_answers_are_bounded_per_second() -> None:
+def test_icmp_errors_are_bounded_per_second() -> None:
     world = world_of()
     frame = ip4_frame(FITS + 1, df=True)
     count = 0
@@ -349,10 +349,10 @@ def test_answers_are_bounded_per_second() -> None:
     assert len(world.capture(frame).injects) == 1
 
 
-# ---- IPv6, ours: told, where the original lets the underlay fragment ----
+# ---- IPv6, ours: an ICMP error, where the original lets the underlay fragment ----
 
 
-def test_ip6_too_big_is_answered() -> None:
+def test_ip6_too_big_gets_an_icmp_error() -> None:
     world = world_of()
     frame = ip6_frame(FITS + 1)
     outcome = world.capture(frame)
@@ -387,13 +387,13 @@ def test_no_ip6_host_is_asked_for_less_than_1280() -> None:
     assert whole(world_of(1279, stack_frag=True).capture(frame), frame) == (False, 1)
 
 
-def test_ip6_that_may_not_be_answered_goes_without_df() -> None:
+def test_ip6_that_allows_no_icmp_error_goes_without_df() -> None:
     world = world_of()
     error = frame_between(wire.ip6(b"\x01\0" + bytes(FITS), proto=58), 0x86DD, THEIRS)
     assert whole(world.capture(error), error) == (False, 1)
 
 
-# ---- VLAN tags: the sender is told as others are, unless the underlay carries fragments ----
+# ---- VLAN tags: an ICMP error as for others, unless the underlay passes fragments ----
 
 TAGS = {"802.1Q": bytes.fromhex("81000005"), "QinQ": bytes.fromhex("88a8000781000005")}
 
@@ -403,7 +403,7 @@ def behind(tags: bytes, frame: bytes) -> bytes:
 
 
 def told(frame: bytes, tags: bytes, version: int) -> int:
-    """Return the MTU in an ICMP answer to OURS that has these VLAN tags."""
+    """Return the MTU in an ICMP error to OURS that has these VLAN tags."""
     assert frame[:12] == mac_of(OURS) + mac_of(THEIRS)
     assert frame[12 : 12 + len(tags)] == tags
     packet = frame[14 + len(tags) :]
@@ -418,7 +418,7 @@ def told(frame: bytes, tags: bytes, version: int) -> int:
 @pytest.mark.parametrize("tags", TAGS.values(), ids=TAGS)
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize("stack_frag", [False, True])
-def test_tagged_frames_beyond_the_path_are_answered(
+def test_tagged_frames_beyond_the_path_get_an_icmp_error(
     stack_frag: bool, version: int, tags: bytes
 ) -> None:
     """The frame is sent as well, so that nothing is lost on paths that carry fragments."""
@@ -438,7 +438,7 @@ def test_tagged_frames_beyond_the_path_are_answered(
 
 @pytest.mark.parametrize("tags", TAGS.values(), ids=TAGS)
 @pytest.mark.parametrize("dst", [THEIRS, BROADCAST], ids=["unicast", "broadcast"])
-def test_tagged_ip4_without_df_is_cut_if_fragments_may_get_lost(
+def test_tagged_ip4_without_df_is_fragmented_if_fragments_may_get_lost(
     dst: int | bytes, tags: bytes
 ) -> None:
     world = world_of()
@@ -451,7 +451,7 @@ def test_tagged_ip4_without_df_is_cut_if_fragments_may_get_lost(
 
 @pytest.mark.parametrize("vlans", [(7,), (7, 8)], ids=["802.1Q", "QinQ"])
 @pytest.mark.parametrize("version", [4, 6])
-def test_tagged_tcp_super_frames_are_cut_to_fit_and_their_sender_told(
+def test_tagged_tcp_super_frames_are_segmented_to_fit_with_an_icmp_error(
     version: int, vlans: tuple[int, ...]
 ) -> None:
     segment = SUPER4.changed(version=version, vlans=vlans)
@@ -485,7 +485,7 @@ def test_pieces_that_fit(df: bool, stack_frag: bool, tcp: bool) -> None:
 
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize("tcp", [True, False])
-def test_pieces_one_byte_too_long_are_answered_once(tcp: bool, version: int) -> None:
+def test_pieces_one_byte_too_long_get_an_icmp_error_once(tcp: bool, version: int) -> None:
     world = world_of()
     segment = SUPER4.changed(tcp=tcp, version=version)
     headers = segment.payload_offset - 14

@@ -1,4 +1,4 @@
-"""Tests of packing: frames into datagrams, and datagrams into trains.
+"""Tests of packing: frames into datagrams, and datagrams into GSO batches.
 
 Ref: docs/protocol/sleeve.md#several-frames-in-one-datagram.
 """
@@ -134,7 +134,7 @@ def test_without_df_records_share_by_the_same_limit() -> None:
     assert sizes(world_of(), *frames) == [[fit, 13 - fit]]
 
 
-def test_a_frame_longer_than_the_path_rides_alone() -> None:
+def test_a_frame_longer_than_the_path_gets_its_own_datagram() -> None:
     small, big = frame_of(1, THEIRS, b"s"), frame_of(1, THEIRS, bytes(3000))
     assert sizes(world_of(), small, big, small) == [[1], [1], [1]]
 
@@ -158,28 +158,28 @@ def test_nothing_waits_for_a_fuller_datagram() -> None:
 # ---- messages ----
 
 
-def test_equal_datagrams_ride_together_and_a_shorter_one_ends_the_train() -> None:
+def test_equal_datagrams_share_a_gso_batch_and_a_shorter_one_ends_it() -> None:
     full, short = ip4_frame(1400, df=True), ip4_frame(1300, df=True)
     assert sizes(world_of(), full, full, short, full) == [[1, 1, 1], [1]]
 
 
-def test_a_longer_datagram_starts_a_train_of_its_own() -> None:
+def test_a_longer_datagram_starts_a_gso_batch_of_its_own() -> None:
     full, short = ip4_frame(1400, df=True), ip4_frame(1300, df=True)
     assert sizes(world_of(), short, full, full) == [[1], [1, 1]]
 
 
-def test_a_train_is_no_longer_than_one_call_takes() -> None:
-    trains = sizes(world_of(), *[ip4_frame(1000, df=True)] * 150)
-    assert [len(train) for train in trains] == [64, 64, 22]
-    trains = sizes(world_of(9000), *[ip4_frame(8900, df=True)] * 10)
-    assert [len(train) for train in trains] == [7, 3]
+def test_a_gso_batch_is_no_longer_than_one_call_takes() -> None:
+    gso_batches = sizes(world_of(), *[ip4_frame(1000, df=True)] * 150)
+    assert [len(gso_batch) for gso_batch in gso_batches] == [64, 64, 22]
+    gso_batches = sizes(world_of(9000), *[ip4_frame(8900, df=True)] * 10)
+    assert [len(gso_batch) for gso_batch in gso_batches] == [7, 3]
     assert 7 * (8900 + 20) <= 65507 < 8 * (8900 + 20)
 
 
-def test_datagrams_longer_than_the_path_are_no_train() -> None:
+def test_datagrams_longer_than_the_path_are_no_gso_batch() -> None:
     world = world_of()
-    trains = sizes(world, *[frame_of(1, THEIRS, bytes(3000))] * 3)
-    assert trains == [[1], [1], [1]]
+    gso_batches = sizes(world, *[frame_of(1, THEIRS, bytes(3000))] * 3)
+    assert gso_batches == [[1], [1], [1]]
 
 
 def test_neighbours_do_not_share() -> None:

@@ -178,20 +178,20 @@ def test_a_datagram_whose_checksum_is_zero_says_so_by_ones() -> None:
 # ---- paths narrower than the container thinks ----
 
 
-def test_tcp_without_df_is_cut_shorter_rather_than_fragmented() -> None:
+def test_tcp_without_df_is_segmented_shorter_rather_than_fragmented() -> None:
     segment = Segment(payload=PAYLOAD[:10_000], ip_flags=0)
     pieces = cut(segment, 1448, mtu=1000)
     assert pieces == expected(segment, 1000 - 40)
     assert max(len(piece) for piece in pieces) == 1000 + 14
 
 
-def test_tagged_tcp_is_cut_shorter_too() -> None:
+def test_tagged_tcp_is_segmented_shorter_too() -> None:
     segment = Segment(payload=PAYLOAD[:10_000], vlans=(5,))
     pieces = cut(segment, 1448, mtu=1000)
     assert pieces == expected(segment, 1000 - 40 - 4)
 
 
-def test_udp_is_never_cut_otherwise_than_asked() -> None:
+def test_udp_keeps_its_segment_size() -> None:
     segment = Segment(payload=PAYLOAD[:3000], tcp=False, ip_flags=0)
     fragments = cut(segment, 1400, mtu=1000)
     datagrams: list[tuple[int, bytes]] = []
@@ -270,6 +270,6 @@ def test_headers_longer_than_we_copy() -> None:
     assert world.drops() == {"drop_bad_offload": 1}
 
 
-def test_syn_is_cut_like_any_other_since_the_kernel_never_asks() -> None:
+def test_syn_is_segmented_like_any_other_super_frame() -> None:
     segment = Segment(payload=PAYLOAD[:100], flags=SYN)
     assert cut(segment, 60) == expected(segment, 60)

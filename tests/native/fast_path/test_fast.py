@@ -46,7 +46,7 @@ class FastHost:
         self.world.learn(1, THERE)
         self.maps = FastMaps()
         self.devices = FastDevices(VXLAN_PORT, port.interface, self.maps.hooks)
-        self.maps.follow(self.datapath)
+        self.maps.start_fdb_sync(self.datapath)
         self.maps.set_short_id(OURS, name_of(0))
         self.maps.set_short_id(THEIRS, name_of(1))
         self.maps.set_peer(1, LOOPBACK, OURS, THEIRS, MTU)
@@ -98,7 +98,7 @@ def fast_host() -> Iterator[FastHost]:
     with KernelSide("port0") as bridge, KernelSide("lo") as underlay:
         host = FastHost(port, bridge, underlay)
         yield host
-        host.maps.leave(host.datapath)
+        host.maps.stop_fdb_sync(host.datapath)
         host.devices.close()
         port.close()
 
@@ -203,7 +203,7 @@ def test_known_frames_arrive_at_the_bridge_without_the_router() -> None:
 
 
 @in_new_netns
-def test_new_senders_are_learnt_by_the_router() -> None:
+def test_new_senders_are_learned_by_the_router() -> None:
     with fast_host() as host:
         frame = frame_of(STRANGER, HERE)
         host.arrive(frame)
@@ -236,12 +236,12 @@ def test_heartbeats_are_events() -> None:
     with fast_host() as host:
         beat = bytes(14) + (77).to_bytes(8, "big") + (1390).to_bytes(2, "big")
         host.arrive(beat.ljust(1390, b"\0"))
-        host.arrive(beat.ljust(1000, b"\0"))  # cut on its way
+        host.arrive(beat.ljust(1000, b"\0"))  # truncated in transit
         batch = host.upcalls()
         assert batch is not None
         (event,) = batch.events()
         assert (event.kind, event.uid, event.frame_len, event.addr) == (
-            lib.WN_EVENT_FAST_HEARTBEAT,
+            lib.WN_EVENT_VXLAN_HEARTBEAT,
             77,
             1390,
             LOOPBACK,
@@ -268,7 +268,7 @@ def test_a_flood_of_small_datagrams_is_the_routers() -> None:
 @in_new_netns
 def test_without_a_router_the_hooks_let_everything_pass() -> None:
     with fast_host() as host:
-        host.maps.leave(host.datapath)
+        host.maps.stop_fdb_sync(host.datapath)
         host.maps.c = FastMaps().c  # the last reference to the old ones, as a process ends
         limit = time.monotonic() + 20
         passed = 0

@@ -55,14 +55,14 @@ def test_nothing_in_clear_leaves_for_a_closed_address_whatever_the_kernel_is_tol
         Guards(VXLAN_PORT).attach(host.maps.guard)
         host.bridge.send(frame_of(HERE, THERE))
         assert host.sent() is not None  # the test can fail
-        host.maps.close_to(LOOPBACK, VXLAN_PORT)
+        host.maps.block_cleartext(LOOPBACK, VXLAN_PORT)
         host.bridge.send(frame_of(HERE, THERE))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             udp.sendto(b"a heartbeat", (LOOPBACK, VXLAN_PORT))
             udp.sendto(b"of the sleeve", (LOOPBACK, VXLAN_PORT - 1))
         assert host.captured() == 0
         assert b"of the sleeve" in host.underlay.receive()[1]  # and nothing before it
-        host.maps.close_to(LOOPBACK, 0)
+        host.maps.block_cleartext(LOOPBACK, 0)
         host.bridge.send(frame_of(HERE, THERE))
         assert host.sent() is not None
 

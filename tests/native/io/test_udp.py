@@ -218,7 +218,7 @@ def test_the_kernels_drops_are_known() -> None:
 # ---- sending ----
 
 
-def test_trains_of_both_channels_arrive_whole() -> None:
+def test_gso_batchs_of_both_channels_arrive_whole() -> None:
     with sleeve() as here, sleeve() as there:
         world, other = towards(there), World(2, us=1)
         with_df = [ip4_frame(1400 - n // 30, df=True, tos=n % 256) for n in range(90)]
@@ -243,13 +243,13 @@ def test_trains_of_both_channels_arrive_whole() -> None:
         assert other.counted()["received_datagrams"] == datagrams
 
 
-def test_a_received_train_says_the_size_of_its_datagrams() -> None:
+def test_a_received_gso_batch_says_the_size_of_its_datagrams() -> None:
     with sleeve() as here, sleeve() as there:
         world, other = towards(there), World(2, us=1)
         frames = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
         assert send(world, prepared(world, *frames), here) == lib.WN_OK
         batch = Batch()
-        # on the loopback the kernel keeps a GSO train in one piece: fewer slots than datagrams
+        # on the loopback the kernel keeps a GSO batch in one piece: fewer slots than datagrams
         assert receive(there, other, batch) < 40
         assert other.ingress(batch, join=False).frames == frames
         assert other.counted()["received_datagrams"] == 40
@@ -275,8 +275,8 @@ def test_datagrams_leave_from_the_address_that_the_neighbour_dialled(
         peer.settimeout(2)
         world = towards(Pair(-1, -1, peer.getsockname()[1]))
         world.datapath.set_source(forwarder_of(1), source)
-        train = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
-        for frames in (train, [frame_of(1, THEIRS, b"alone")], train):
+        gso_batch = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
+        for frames in (gso_batch, [frame_of(1, THEIRS, b"alone")], gso_batch):
             assert send(world, prepared(world, *frames), here) == lib.WN_OK
             assert {peer.recvfrom(65536)[1] for _ in frames} == {(seen, here.port)}
 
@@ -302,7 +302,7 @@ def test_df_datagrams_above_the_path_mtu_are_refused_and_told() -> None:
 
 
 @in_new_netns
-def test_a_df_train_above_the_path_mtu_is_refused_as_a_whole() -> None:
+def test_a_df_gso_batch_above_the_path_mtu_is_refused_as_a_whole() -> None:
     set_mtu("lo", 1500)
     with sleeve() as here, sleeve() as there:
         world, other = towards(there, mtu=2938), World(2, us=1)
@@ -343,13 +343,13 @@ def test_a_refused_destination_does_not_stop_the_others() -> None:
         assert receive_all(there, other) == [frame_of(1, 99)]
 
 
-# ---- trains that the kernel refuses ----
+# ---- GSO batches that the kernel refuses ----
 
 SO_NO_CHECK = 11
 
 
-def refuse_trains(pair: Pair) -> None:
-    """Make the kernel refuse trains of datagrams, but no single datagram.
+def refuse_gso(pair: Pair) -> None:
+    """Make the kernel refuse GSO batches, but no single datagram.
 
     It refuses UDP_SEGMENT on sockets without checksums.
     """
@@ -358,16 +358,16 @@ def refuse_trains(pair: Pair) -> None:
             sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 1)
 
 
-def take_trains(pair: Pair) -> None:
+def accept_gso(pair: Pair) -> None:
     for fd in (pair.df, pair.frag):
         with socket.socket(fileno=os.dup(fd)) as sock:
             sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 0)
 
 
 @pytest.mark.parametrize("cipher", [Cipher.NONE, Cipher.GCM], ids=["plain", "sealed"])
-def test_datagrams_of_a_refused_train_go_one_by_one(cipher: Cipher) -> None:
+def test_datagrams_of_a_refused_gso_batch_go_one_by_one(cipher: Cipher) -> None:
     with sleeve() as here, sleeve() as there:
-        refuse_trains(here)
+        refuse_gso(here)
         world, other = towards(there), World(2, us=1)
         if cipher is not Cipher.NONE:
             set_key(world.datapath, forwarder_of(1), cipher, bytes(32), outbound=True)
@@ -375,9 +375,9 @@ def test_datagrams_of_a_refused_train_go_one_by_one(cipher: Cipher) -> None:
         with_df = [ip4_frame(1400 - n // 30, df=True, tos=n % 256) for n in range(90)]
         without = [frame_of(1, THEIRS, bytes([n]) * 1300) for n in range(50)]
         batch = prepared(world, *with_df, *without)
-        trains = sum(len(message.datagrams) > 1 for message in batch.messages())
+        gso_batches = sum(len(message.datagrams) > 1 for message in batch.messages())
         datagrams = sum(len(message.datagrams) for message in batch.messages())
-        assert trains >= 2
+        assert gso_batches >= 2
         lib.wn_seal(world.datapath.c, batch.c)
         assert send(world, batch, here) == lib.WN_OK
         received, frames = Batch(), []
@@ -395,13 +395,13 @@ def test_datagrams_of_a_refused_train_go_one_by_one(cipher: Cipher) -> None:
         assert world.datapath.forwarder_stats(forwarder_of(1)).segments_err == errno.EINVAL
 
 
-def test_trains_are_tried_again_and_the_refusal_is_forgotten() -> None:
+def test_gso_batchs_are_tried_again_and_the_refusal_is_forgotten() -> None:
     with sleeve() as here, sleeve() as there:
         world, other = towards(there), World(2, us=1)
         frames = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
-        refuse_trains(here)
+        refuse_gso(here)
         send(world, prepared(world, *frames), here)
-        take_trains(here)
+        accept_gso(here)
         deadline = time.monotonic() + 10
         while world.datapath.forwarder_stats(forwarder_of(1)).segments_err:
             assert time.monotonic() < deadline, "never tried again"
@@ -412,8 +412,8 @@ def test_trains_are_tried_again_and_the_refusal_is_forgotten() -> None:
 
 
 @in_new_netns
-def test_a_train_for_a_narrower_path_is_no_refusal() -> None:
-    """Only the last, shorter datagram arrives; the kernel refused the length, not the train."""
+def test_a_gso_batch_for_a_narrower_path_is_no_refusal() -> None:
+    """Only the last, shorter datagram arrives; the kernel refused the length, not the GSO batch."""
     set_mtu("lo", 1400)
     with sleeve() as here, sleeve() as there:
         world, other = towards(there), World(2, us=1)
@@ -428,7 +428,7 @@ def test_a_train_for_a_narrower_path_is_no_refusal() -> None:
 
 
 def test_one_neighbours_refusal_is_not_anothers() -> None:
-    """After a refusal on the path to one neighbour, others still get trains of datagrams."""
+    """After a refusal on the path to one neighbour, others still get GSO batches."""
     with sleeve() as here, sleeve() as there:
         world = World(3)
         for peer in (1, 2):
@@ -436,10 +436,10 @@ def test_one_neighbours_refusal_is_not_anothers() -> None:
                 forwarder_of(peer), peer, name_of(peer), LOOPBACK, there.port
             )
             world.learn(peer, 10 + peer)
-        refuse_trains(here)
+        refuse_gso(here)
         first = [ip4_frame(1400, df=True, dst=11, tos=n) for n in range(9)]
         send(world, prepared(world, *first), here)
-        take_trains(here)
+        accept_gso(here)
         stats = [world.datapath.forwarder_stats(forwarder_of(peer)) for peer in (1, 2)]
         assert [bool(each.segments_err) for each in stats] == [True, False]
 

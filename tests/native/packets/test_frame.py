@@ -186,7 +186,7 @@ def test_ip6_chain_is_bounded() -> None:
     assert (view.flags, view.l4_proto, view.l4_off) == (EXT, 60, 54 + 64)
 
 
-def test_ip6_extension_cut_off() -> None:
+def test_ip6_extension_truncated() -> None:
     chain = extension(17, 16)
     view = parse(wire.eth(wire.ip6(chain[:12], proto=0), 0x86DD))
     assert (view.flags, view.l4_proto, view.l4_off) == (EXT, 0, 54)
@@ -259,13 +259,15 @@ starts = st.sampled_from([b"", b"\x45", b"\x46\0\0\x30", b"\x60\0\0\0\0\x40", b"
 
 @given(types, starts, st.binary(max_size=160))
 @settings(max_examples=500)
-def test_any_bytes_keep_the_promises(ethertype: int, start: bytes, rest: bytes) -> None:
+def test_any_bytes_keep_the_invariants(ethertype: int, start: bytes, rest: bytes) -> None:
     frame = wire.eth(start + rest, ethertype)
     check_invariants(frame, parse(frame))
 
 
 @given(st.integers(0, 10), st.binary(max_size=64), st.sampled_from([6, 17, 1]), st.integers(0, 200))
-def test_any_cut_keeps_the_promises(options: int, data: bytes, proto: int, cut: int) -> None:
+def test_any_truncation_keeps_the_invariants(
+    options: int, data: bytes, proto: int, cut: int
+) -> None:
     frame = wire.eth(wire.ip4(wire.tcp(data), proto=proto, options=bytes(4 * options)))[:cut]
     if len(frame) >= 14:
         check_invariants(frame, parse(frame))

@@ -1,4 +1,4 @@
-"""Tests of the ICMP answers to frames that are too long for a path.
+"""Tests of the ICMP errors for frames that are too long for a path.
 
 For IPv4 they equal Weave Net's byte for byte; for IPv6 they follow RFC 4443.
 """
@@ -27,9 +27,9 @@ VECTORS: list[dict[str, Any]] = json.loads(
 
 
 def too_big(version: int, frame: bytes, mtu: int, cap: int = 2048) -> bytes:
-    """Return the answer, or b"" if there is none.
+    """Return the ICMP error, or b"" if there is none.
 
-    Frame and answer are in buffers of exactly their size, so that a sanitizer sees every overrun.
+    Frame and error are in buffers of exactly their size, so that a sanitizer sees every overrun.
     """
     source = ffi.new("uint8_t[]", len(frame))
     ffi.memmove(source, frame, len(frame))
@@ -65,11 +65,11 @@ def big4(payload: bytes | None = None, **fields: Any) -> bytes:
     return wire.eth(wire.ip4(wire.udp(bytes(1600)) if payload is None else payload, **fields))
 
 
-def test_the_frame_of_reference_is_answered() -> None:
+def test_the_frame_of_reference_gets_an_icmp_error() -> None:
     assert len(too_big(4, big4(), 1400)) == 70
 
 
-def test_longest_ip4_answer_needs_110_bytes() -> None:
+def test_longest_ip4_icmp_error_needs_110_bytes() -> None:
     frame = big4(options=b"\1" * 40)
     assert len(too_big(4, frame, 1400, cap=110)) == 110
     assert too_big(4, frame, 1400, cap=109) == b""
@@ -82,7 +82,7 @@ def test_short_packets_quote_what_there_is() -> None:
 
 
 @pytest.mark.parametrize("host", [b"\x0a\0\0\1", b"\xf0\0\0\1", b"\xfb\1\1\1"])
-def test_hosts_are_answered(host: bytes) -> None:
+def test_hosts_get_an_icmp_error(host: bytes) -> None:
     assert too_big(4, big4(src=host), 1400)
     assert too_big(4, big4(dst=host), 1400)
 
@@ -96,7 +96,7 @@ def test_addresses_of_no_single_host_are_not(bad: bytes) -> None:
     assert too_big(4, big4(dst=bad), 1400) == b""
 
 
-def test_group_macs_are_not_answered() -> None:
+def test_group_macs_get_no_icmp_error() -> None:
     for version, packet, ethertype in (
         (4, wire.ip4(bytes(1600)), 0x0800),
         (6, wire.ip6(bytes(1600)), 0x86DD),
@@ -107,21 +107,21 @@ def test_group_macs_are_not_answered() -> None:
             assert too_big(version, wire.eth(packet, ethertype, src=group), 1400) == b""
 
 
-def test_fragments_only_the_first_is_answered() -> None:
+def test_fragments_only_the_first_gets_an_icmp_error() -> None:
     assert too_big(4, big4(flags=wire.MF), 1400)
     assert too_big(4, big4(flags=wire.MF | 1), 1400) == b""
     assert too_big(4, big4(flags=0x1FFF), 1400) == b""
 
 
 @pytest.mark.parametrize("kind", range(256))
-def test_icmp_errors_are_not_answered(kind: int) -> None:
+def test_icmp_errors_get_no_icmp_error(kind: int) -> None:
     queries = {0, 8, 9, 10, 13, 14, 15, 16, 17, 18}
     undefined = {1, 2, 6, 7}
     answer = too_big(4, big4(bytes([kind]) + bytes(1600), proto=1), 1400)
     assert bool(answer) == (kind in queries | undefined)
 
 
-def test_icmp_without_a_type_is_not_answered() -> None:
+def test_icmp_without_a_type_gets_no_icmp_error() -> None:
     assert too_big(4, big4(b"", proto=1) + bytes(1600), 1400) == b""
 
 
@@ -149,7 +149,7 @@ def big6(payload: bytes | None = None, **fields: Any) -> bytes:
 
 
 def check6(answer: bytes, frame: bytes, mtu: int, start: int = 14) -> None:
-    """Check an answer against all rules of RFC 4443, section 3.2."""
+    """Check an ICMPv6 error against all rules of RFC 4443, section 3.2."""
     packet = frame[start:]
     reply = answer[start:]
     assert answer[:12] == frame[6:12] + frame[:6]
@@ -167,7 +167,7 @@ def check6(answer: bytes, frame: bytes, mtu: int, start: int = 14) -> None:
 
 
 @pytest.mark.parametrize("size", [1241, 1400, 9000, 65535])
-def test_ip6_answer_fills_1280_bytes(size: int) -> None:
+def test_ip6_icmp_error_fills_1280_bytes(size: int) -> None:
     frame = big6(bytes(i & 0xFF for i in range(size)))
     answer = too_big(6, frame, 1280)
     assert len(answer) == 14 + 1280
@@ -202,7 +202,7 @@ def test_ip6_addresses_of_no_single_host(bad: bytes) -> None:
 
 
 @pytest.mark.parametrize("kind", [1, 2, 3, 4, 100, 127, 128, 129, 135, 255])
-def test_ip6_errors_are_not_answered(kind: int) -> None:
+def test_ip6_errors_get_no_icmp_error(kind: int) -> None:
     message = bytes([kind]) + bytes(1600)
     answered = kind >= 128
     assert bool(too_big(6, big6(message, proto=58), 1400)) == answered
@@ -214,7 +214,7 @@ def test_ip6_errors_are_not_answered(kind: int) -> None:
     assert too_big(6, big6(later, proto=44), 1400) == b""
 
 
-def test_ip6_later_fragments_of_other_protocols_are_answered() -> None:
+def test_ip6_later_fragments_of_other_protocols_get_an_icmp_error() -> None:
     later = struct.pack(">BBHI", 17, 0, 8, 7) + bytes(1600)
     assert too_big(6, big6(later, proto=44), 1400)
 
@@ -225,7 +225,7 @@ def test_not_an_ip6_packet(frame: bytes) -> None:
 
 
 @given(st.integers(0, 0xFFFF), st.binary(max_size=200), st.integers(0, 255))
-def test_ip4_answers_check_out(mtu: int, payload: bytes, proto: int) -> None:
+def test_ip4_icmp_errors_check_out(mtu: int, payload: bytes, proto: int) -> None:
     frame = big4(payload, proto=proto)
     answer = too_big(4, frame, mtu)
     if not answer:
@@ -239,7 +239,7 @@ def test_ip4_answers_check_out(mtu: int, payload: bytes, proto: int) -> None:
 
 
 @given(st.binary(max_size=200), st.sampled_from([0x0800, 0x86DD]))
-def test_any_bytes_are_answered_rightly_or_not_at_all(packet: bytes, ethertype: int) -> None:
+def test_any_bytes_get_a_valid_icmp_error_or_none(packet: bytes, ethertype: int) -> None:
     frame = wire.eth(packet, ethertype)
     for version in (4, 6):
         answer = too_big(version, frame, 1400)

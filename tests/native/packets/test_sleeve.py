@@ -148,7 +148,9 @@ def test_round_trip(records: list[Record]) -> None:
 
 
 @given(st.lists(st.tuples(names, names, st.binary(max_size=50)), max_size=6), st.data())
-def test_a_cut_keeps_the_records_before_it(records: list[Record], data: st.DataObject) -> None:
+def test_a_truncation_keeps_the_records_before_it(
+    records: list[Record], data: st.DataObject
+) -> None:
     whole = encode(records)
     cut = data.draw(st.integers(0, len(whole)))
     got, code = decode(whole[:cut])

@@ -123,7 +123,7 @@ def test_an_entry_lives_for_its_lifetime_and_not_longer() -> None:
     assert fdb.dump() == {}
 
 
-def test_a_container_that_moved_here_speaks_once_its_old_host_is_silent() -> None:
+def test_a_moved_mac_is_learned_once_its_old_host_is_silent() -> None:
     fdb = Fdb()
     fdb.remote(MAC, P1, T0)
     fdb.remote(MAC, P1, T0 + TAKEOVER)

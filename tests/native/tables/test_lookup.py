@@ -1,4 +1,4 @@
-"""Tests of the first stage: the destination of captured frames, and their open checksums.
+"""Tests of the first stage: the destination of captured frames, and their partial checksums.
 
 Ref: docs/protocol/sleeve.md#captured-frames.
 """
@@ -57,7 +57,7 @@ def test_row_1_a_source_known_elsewhere_is_discarded(world: World) -> None:
     assert world.fdb()[mac_of(THEIRS)] == 1
 
 
-def test_row_2_spanning_tree_stays_here_but_its_source_is_learnt(world: World) -> None:
+def test_row_2_spanning_tree_stays_here_but_its_source_is_learned(world: World) -> None:
     (info,) = decide(world, frame_of(OURS, STP))
     assert info.drop == "drop_stp"
     assert world.drops() == {"drop_stp": 1}
@@ -172,7 +172,7 @@ def test_a_batch_decides_as_its_frames_one_by_one(pairs: list[tuple[int, int]]) 
 
 
 def open_udp(payload: bytes) -> tuple[bytes, bytes, bytes]:
-    """Return a frame with an open checksum, its virtio-net header, and the finished frame."""
+    """Return a frame with a partial checksum, its virtio-net header, and the finished frame."""
     packet = wire.ip4(wire.udp(payload), flags=wire.DF)
     pseudo = packet[12:20] + b"\0\x11" + packet[24:26]
     partial = wire.ones_sum(pseudo)
@@ -197,7 +197,7 @@ def checksum_zero_payload() -> bytes:
     [b"", b"a", b"ab", bytes(1400), bytes(range(256)) * 5, checksum_zero_payload()],
     ids=lambda payload: str(len(payload)),
 )
-def test_an_open_checksum_is_finished(world: World, payload: bytes) -> None:
+def test_a_partial_checksum_is_finished(world: World, payload: bytes) -> None:
     opened, header, finished = open_udp(payload)
     outcome = world.capture((header, opened))
     assert [sent.frame for sent in outcome.sent] == [finished]

@@ -1,4 +1,4 @@
-"""Encrypted neighbours whose frames the kernel carries: by ESP, in this order, or not at all."""
+"""Encrypted neighbours whose frames the kernel forwards: by ESP, in this order, or not at all."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Maps(RecordedMaps):
     guarded: tuple[str, int] | None = None
     ipsec: RecordedIpsec
 
-    def close_to(self, addr: str, port: int) -> None:
+    def block_cleartext(self, addr: str, port: int) -> None:
         self.guarded = addr, port
 
     def set_peer(self, peer, addr, ours, theirs, mtu, *, source="", sealed=False):
@@ -103,7 +103,7 @@ class SealedNode(Node):
         self.ipsec = RecordedIpsec()
         self.kernel = self.fast.kernel.maps = Maps(self.datapath)
         self.kernel.ipsec = self.ipsec
-        self.fast.kernel.protection.ipsec = cast("Ipsec", self.ipsec)
+        self.fast.kernel.esp_manager.ipsec = cast("Ipsec", self.ipsec)
         self.fast.kernel.guard = Devices.guarded.__contains__
         self.delta(connections=(connection,))
 
@@ -117,11 +117,11 @@ class SealedNode(Node):
 
     def beat(self, *, by_esp: bool = True, addr: str = ADDR) -> None:
         """A heartbeat comes."""
-        kind = lib.WN_EVENT_FAST_HEARTBEAT
-        self.fast.heard(Event(kind, 0, False, 0xFFFF, addr, 0, 1400, 0, UID, by_esp))
+        kind = lib.WN_EVENT_VXLAN_HEARTBEAT
+        self.fast.handle_heartbeat(Event(kind, 0, False, 0xFFFF, addr, 0, 1400, 0, UID, by_esp))
 
 
-def test_the_kernel_carries_frames_once_both_directions_have_their_keys(
+def test_the_kernel_forwards_frames_once_both_directions_have_their_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = SealedNode(monkeypatch)
@@ -129,19 +129,19 @@ def test_the_kernel_carries_frames_once_both_directions_have_their_keys(
     assert node.ipsec.keys == {(IN, ours.spi): bytes(ours.key(SESSION_KEY, US))}
     node.delta(connections=(msgspec.structs.replace(SEALED, fast_offer=THEIRS.encode()),))
     assert node.ipsec.keys[OUT, THEIRS.spi] == THEIRS.key(SESSION_KEY, P1)
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     node.beat()
-    assert node.kernel.carried == {1: (ADDR, 0x123, 0x456, 1386)}
+    assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1386)}
     assert node.fast.not_fast(P1) == ""
     assert node.offers() == [ours]
 
 
 def ready(monkeypatch: pytest.MonkeyPatch, **changes: object) -> SealedNode:
-    """A node whose kernel carries the neighbour's frames."""
+    """A node whose kernel forwards the neighbour's frames."""
     with_offer = msgspec.structs.replace(SEALED, fast_offer=THEIRS.encode(), **changes)
     node = SealedNode(monkeypatch, with_offer)
     node.beat()
-    assert node.kernel.carried
+    assert node.kernel.forwarded
     return node
 
 
@@ -152,27 +152,27 @@ def test_heartbeats_in_clear_or_from_elsewhere_do_not_count(
     node = SealedNode(monkeypatch, with_offer)
     node.beat(by_esp=False)
     node.beat(addr="192.0.2.77")
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
 
 
 @pytest.mark.parametrize("gone", ["policy", "associations"])
-def test_what_was_flushed_is_the_routers_at_once_and_for_good(
+def test_after_an_ipsec_flush_the_router_encrypts_until_a_new_connection(
     gone: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = ready(monkeypatch)
     (node.ipsec.required if gone == "policy" else node.ipsec.keys).clear()
     node.fast.check_esp()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert "IPsec was removed" in node.fast.not_fast(P1)
     assert OverlayMessage(P1, 5, 2, overlay="fastdp") in node.said
     node.fast.offer()
     node.beat()
-    assert node.kernel.carried == {}  # the same keys would count from zero again
+    assert node.kernel.forwarded == {}  # the same keys would count from zero again
     assert node.ipsec.keys == {}
     again = msgspec.structs.replace(SEALED, conn=6, key=b"t" * 32, fast_offer=THEIRS.encode())
     node.delta(connections=(again,))
     node.beat()
-    assert node.kernel.carried
+    assert node.kernel.forwarded
 
 
 def test_keys_are_not_made_again_when_a_link_ends_and_its_connection_goes_on(
@@ -180,11 +180,11 @@ def test_keys_are_not_made_again_when_a_link_ends_and_its_connection_goes_on(
 ) -> None:
     node = ready(monkeypatch)
     node.delta(peers=(Peer(P1, "one", -1),))
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert OverlayMessage(P1, 5, 2, overlay="fastdp") in node.said
     node.delta(peers=(Peer(P1, "one", 0x456),))
     node.beat()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert node.ipsec.keys == {}
     assert "were used before" in node.fast.not_fast(P1)
 
@@ -205,7 +205,7 @@ def test_a_refusal_leaves_frames_to_the_router(monkeypatch: pytest.MonkeyPatch) 
     node.ipsec.refuses = True
     node.delta(connections=(msgspec.structs.replace(SEALED, fast_offer=THEIRS.encode()),))
     node.beat()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert "it is encrypted, and add association IPsec: no" in node.fast.not_fast(P1)
     assert node.ipsec.keys == {}
     assert node.ipsec.required == {}
@@ -216,7 +216,7 @@ def test_a_message_that_is_not_an_offer_leaves_frames_to_the_router(
 ) -> None:
     node = SealedNode(monkeypatch, msgspec.structs.replace(SEALED, fast_offer=b"x" * 63))
     node.beat()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert "not an offer" in node.fast.not_fast(P1)
 
 
@@ -230,7 +230,7 @@ def test_an_interface_without_guard_is_not_used(monkeypatch: pytest.MonkeyPatch)
 def test_the_end_of_a_connection_removes_its_associations(monkeypatch: pytest.MonkeyPatch) -> None:
     node = ready(monkeypatch)
     node.delta(connections_gone=(P1,), unicast=())
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert node.ipsec.keys == {}
     assert node.ipsec.required == {}
 
@@ -239,7 +239,7 @@ def test_keys_of_a_router_that_hands_over_are_not_made_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = SealedNode(monkeypatch, msgspec.structs.replace(SEALED, fast=False))
-    node.fast.kernel.protection.take_over([SEALED])
+    node.fast.kernel.esp_manager.take_over([SEALED])
     node.delta(connections=(msgspec.structs.replace(SEALED, fast_offer=THEIRS.encode()),))
     assert node.ipsec.keys == {}
     assert "another router has used" in node.fast.not_fast(P1)

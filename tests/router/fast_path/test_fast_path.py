@@ -1,4 +1,4 @@
-"""Whose frames the kernel may carry: never those of an encrypted connection, not for a moment."""
+"""Whose frames the kernel may forward: never those of an encrypted connection, not for a moment."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from weftnet.native import ffi, lib
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts, FastMaps
 from weftnet.router.control_state import ControlState
-from weftnet.router.fast_path.esp import Protection
+from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.paths.connections import SleeveConnections
 from weftnet.router.paths.static_links import StaticLinks
@@ -57,20 +57,20 @@ class RecordedMaps(FastMaps):
 
     def __init__(self, datapath: Datapath) -> None:
         self._datapath = datapath
-        self.carried: dict[int, tuple[str, int, int, int]] = {}
+        self.forwarded: dict[int, tuple[str, int, int, int]] = {}
         self.owners: dict[int, bytes] = {}
-        #: For each change: whether the neighbour's key was in force then.
+        #: For each change: whether the neighbour's key was installed then.
         self.sealed_when_cleared: list[bool] = []
 
     def set_peer(self, peer, addr, ours, theirs, mtu, *, source="", sealed=False):
         assert not sealed
         self.source = source
         if mtu:
-            self.carried[peer] = (addr, ours, theirs, mtu)
-        elif self.carried.pop(peer, None):
+            self.forwarded[peer] = (addr, ours, theirs, mtu)
+        elif self.forwarded.pop(peer, None):
             self.sealed_when_cleared.append(has_key(self._datapath))
 
-    def close_to(self, addr: str, port: int) -> None:
+    def block_cleartext(self, addr: str, port: int) -> None:
         assert not port
 
     def counts(self, peer: int) -> FastCounts:
@@ -81,7 +81,7 @@ class RecordedMaps(FastMaps):
         if name is not None:
             self.owners[short_id] = name
 
-    def follow(self, datapath: Datapath) -> None:
+    def start_fdb_sync(self, datapath: Datapath) -> None:
         assert datapath is self._datapath
 
 
@@ -89,17 +89,17 @@ class FakeKernel:
     """The host's side of the fast path, without devices; VXLAN may take every path."""
 
     port_mtu = 1438
-    obstruction = ""
+    conflict = ""
 
     def __init__(self, maps: RecordedMaps) -> None:
         self.maps = maps
-        self.protection = Protection(6784)
+        self.esp_manager = EspManager(6784)
         self.heartbeats = SimpleNamespace(send=lambda *_: None)
 
     def run_programs(self) -> None:
         """Do nothing: there are no programs."""
 
-    def path_obstacle(self, *_: object) -> str:
+    def path_refusal(self, *_: object) -> str:
         return ""
 
 
@@ -116,7 +116,7 @@ class Node:
         )
         self.kernel = RecordedMaps(self.datapath)
         kernel = FakeKernel(self.kernel)
-        starting = NoFastPath("starting", self.table, kernel.protection)
+        starting = NoFastPath("starting", self.table, kernel.esp_manager)
         static_links = StaticLinks(self.datapath, "", lib.WN_OVERHEAD_PLAIN, lambda *_: None)
         self.state = ControlState(self.table, static_links, self.connections, starting, None)
         self.state.apply(snapshot)
@@ -129,32 +129,32 @@ class Node:
         self.state.apply(msgspec.structs.replace(Delta(self.table.seq + 1), **changes))
 
     def heartbeat(self, uid: int = UID, length: int = 1452, addr: str = ADDR) -> None:
-        self.fast.heard(
-            Event(lib.WN_EVENT_FAST_HEARTBEAT, 0, False, 0xFFFF, addr, 0, length, 0, uid)
+        self.fast.handle_heartbeat(
+            Event(lib.WN_EVENT_VXLAN_HEARTBEAT, 0, False, 0xFFFF, addr, 0, length, 0, uid)
         )
 
 
-def test_the_kernel_carries_frames_once_both_ends_were_heard() -> None:
+def test_the_kernel_forwards_frames_once_both_ends_got_heartbeats() -> None:
     node = Node()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     node.heartbeat()
-    assert node.kernel.carried == {1: (ADDR, 0x123, 0x456, 1438)}
+    assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1438)}
     assert node.kernel.owners == {0x123: US, 0x456: P1}
     assert OverlayMessage(P1, 5, 0, overlay="fastdp") in node.said
     assert node.fast.not_fast(P1) == ""
 
 
-def test_a_connection_that_becomes_encrypted_leaves_the_kernel_before_its_key_is_in_force() -> None:
+def test_a_connection_that_becomes_encrypted_leaves_the_kernel_before_its_key_is_applied() -> None:
     node = Node()
     node.heartbeat()
     sealed = msgspec.structs.replace(CLEAR, conn=6, cipher="secretbox", key=b"k" * 32)
     node.delta(connections=(sealed,))
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert node.kernel.sealed_when_cleared == [False]
     assert has_key(node.datapath)
     node.heartbeat()
     node.fast.offer()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert node.fast.not_fast(P1) == "it is encrypted"
 
 
@@ -163,7 +163,7 @@ def test_an_encrypted_connection_is_never_the_kernels(cipher: str) -> None:
     sealed = msgspec.structs.replace(CLEAR, cipher=cipher, key=b"e" * 32)
     node = Node(msgspec.structs.replace(SNAPSHOT, connections=(sealed,)))
     node.heartbeat()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert not [said for said in node.said if getattr(said, "overlay", "") == "fastdp"]
 
 
@@ -179,7 +179,7 @@ def test_what_ends_the_fast_path(changes: dict[str, object], reason: str) -> Non
     node = Node()
     node.heartbeat()
     node.delta(**changes)
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert reason in node.fast.not_fast(P1)
 
 
@@ -187,7 +187,7 @@ def test_a_neighbour_that_is_gone_leaves_nothing_behind() -> None:
     node = Node()
     node.heartbeat()
     node.delta(connections_gone=(P1,), peers_gone=(P1,), unicast=())
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert node.kernel.owners == {0x123: US}
 
 
@@ -195,23 +195,23 @@ def test_another_short_id_is_used_at_once() -> None:
     node = Node()
     node.heartbeat()
     node.delta(peers=(Peer(US, "us", 0x777),))
-    assert node.kernel.carried == {1: (ADDR, 0x777, 0x456, 1438)}
-    # neighbours may not have heard of it yet
+    assert node.kernel.forwarded == {1: (ADDR, 0x777, 0x456, 1438)}
+    # neighbours may not know it yet
     assert node.kernel.owners == {0x123: US, 0x777: US, 0x456: P1}
 
 
 def test_a_heartbeat_of_another_connection_changes_nothing() -> None:
     node = Node()
     node.heartbeat(UID + 1)
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
 
 
 def test_packets_are_no_longer_than_the_neighbours_bridge_takes() -> None:
-    """Weave Net's takes 1376 bytes and loses what is longer without a word."""
+    """Weave Net's takes 1376 bytes and silently drops longer packets."""
     weave = msgspec.structs.replace(CLEAR, bridge_loses=True)
     node = Node(msgspec.structs.replace(SNAPSHOT, connections=(weave,)))
     node.heartbeat(length=14 + 1376)
-    assert node.kernel.carried == {1: (ADDR, 0x123, 0x456, 1376)}
+    assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1376)}
     assert node.datapath.forwarder_stats(0).mtu == 1376
 
 
@@ -220,25 +220,25 @@ def test_acknowledgement_over_tcp_is_enough_for_the_sleeve_alone() -> None:
     node = Node(msgspec.structs.replace(SNAPSHOT, connections=(quiet,)))
     node.connections.control(OverlayMessage(P1, 5, HEARTBEAT_ACK))
     node.heartbeat()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     node.delta(connections=(CLEAR,))
-    assert node.kernel.carried == {1: (ADDR, 0x123, 0x456, 1438)}
+    assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1438)}
 
 
 def test_vxlan_leaves_from_and_goes_to_the_sleeves_addresses() -> None:
     node = Node(with_connection(source="192.0.2.9"))
     node.heartbeat(addr="198.51.100.1")  # as from release 0.2.0 on a host with two links
-    assert node.kernel.carried == {1: (ADDR, 0x123, 0x456, 1438)}
+    assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1438)}
     assert node.kernel.source == "192.0.2.9"
 
 
 def test_a_heartbeat_from_outside_the_trusted_subnets_does_not_count() -> None:
     node = Node(with_connection(trusted=("192.0.2.0/29", "fd00::/8")))
     node.heartbeat(addr="192.0.2.200")
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert "from 192.0.2.200, outside --trusted-subnets" in node.fast.not_fast(P1)
     node.heartbeat()
-    assert node.kernel.carried
+    assert node.kernel.forwarded
 
 
 def test_a_new_connection_in_clear_does_not_inherit_an_untrusted_address() -> None:
@@ -250,13 +250,13 @@ def test_a_new_connection_in_clear_does_not_inherit_an_untrusted_address() -> No
 
 @pytest.mark.parametrize("weave_net", [True, False])
 def test_after_a_loss_of_vxlan_only_weave_net_is_connected_to_again(weave_net, monkeypatch) -> None:
-    """It ignores the news, and keeps its flows until the routes change."""
+    """It ignores the message, and keeps its flows until the routes change."""
     node = Node(with_connection(bridge_loses=weave_net))
     node.heartbeat()
     later = time.monotonic() + 3600
     monkeypatch.setattr(time, "monotonic", lambda: later)
     node.fast.offer()
-    assert node.kernel.carried == {}
+    assert node.kernel.forwarded == {}
     assert any(isinstance(said, OverlayFailed) for said in node.said) == weave_net
     assert (OverlayMessage(P1, 5, 2, overlay="fastdp") in node.said) != weave_net
 

@@ -10,7 +10,7 @@ from tests.native.namespace import in_new_netns
 from tests.router.fast_path.test_fast_path import CLEAR
 from weftnet.capture.tap import open_tap
 from weftnet.native.datapath import Datapath
-from weftnet.router.fast_path.esp import Protection
+from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.kernel import KernelPath
 from weftnet.router.peer_table import PeerTable
 
@@ -18,7 +18,7 @@ TRUSTED = msgspec.structs.replace(CLEAR, trusted=("192.0.2.0/24",))
 
 
 @pytest.mark.parametrize(
-    ("binds", "connection", "source", "obstacle"),
+    ("binds", "connection", "source", "refusal"),
     [
         (True, TRUSTED, "192.0.2.8", ""),
         (True, CLEAR, "192.0.2.77", "this host has lost the connection's address"),
@@ -28,14 +28,14 @@ TRUSTED = msgspec.structs.replace(CLEAR, trusted=("192.0.2.0/24",))
     ],
 )
 @in_new_netns
-def test_paths(binds, connection, source, obstacle) -> None:
+def test_paths(binds, connection, source, refusal) -> None:
     sh("ip link add eth0 up type veth; ip address add 192.0.2.9/24 dev eth0")
     sh("ip address add 192.0.2.8/24 dev eth0")
     datapath, port = Datapath(), open_tap("port0")
-    kernel = KernelPath.open(PeerTable(datapath), Protection(6784), "port0", 1438)
+    kernel = KernelPath.open(PeerTable(datapath), EspManager(6784), "port0", 1438)
     kernel.maps.binds = binds
-    found = kernel.path_obstacle(connection, "192.0.2.1", source)
+    found = kernel.path_refusal(connection, "192.0.2.1", source)
     kernel.close()
     port.close()
-    assert found.startswith(obstacle)
-    assert bool(found) == bool(obstacle)
+    assert found.startswith(refusal)
+    assert bool(found) == bool(refusal)

@@ -37,20 +37,20 @@ def up(now: float = 0.0) -> FastLink:
     link = FastLink(UID, now)
     link.timeout(now)
     link.heartbeat(UID, 1452, now)
-    link.told(True, now)
+    link.set_acknowledged(True, now)
     link.take_actions()
     assert link.state is FastState.UP
     return link
 
 
-def test_it_is_up_when_both_ends_were_heard() -> None:
+def test_it_is_up_when_both_ends_got_heartbeats() -> None:
     link = FastLink(UID, 0.0)
     link.timeout(0.0)
     assert link.take_actions() == [SendHeartbeat()]
     assert link.heartbeat(UID, 1390, 0.1)
     assert link.take_actions() == [SendMessage(FAST_ACK)]
     assert (link.state, link.mtu) == (FastState.TRYING, 1376)
-    link.told(True, 0.2)
+    link.set_acknowledged(True, 0.2)
     assert link.state is FastState.UP
     assert link.reason(0.2) == ""
 
@@ -61,13 +61,13 @@ def test_a_heartbeat_with_another_uid_is_ignored() -> None:
     assert (link.mtu, link.take_actions()) == (0, [])
 
 
-def test_haste_ends_when_nobody_answers() -> None:
+def test_heartbeats_slow_down_without_a_reply() -> None:
     link = FastLink(UID, 0.0)
     beats = passed(link, SLOW_DOWN_AFTER_S + 3 * SLOW_HEARTBEAT_S)
     fast = [at for at in beats if at < SLOW_DOWN_AFTER_S]
     assert len(fast) == SLOW_DOWN_AFTER_S / FAST_HEARTBEAT_S
     assert len(beats) - len(fast) == 4
-    assert link.reason(SLOW_DOWN_AFTER_S) == "no VXLAN heartbeat has come"
+    assert link.reason(SLOW_DOWN_AFTER_S) == "no VXLAN heartbeat received"
 
 
 def test_silence_puts_it_on_hold_and_a_heartbeat_lifts_that() -> None:
@@ -81,7 +81,7 @@ def test_silence_puts_it_on_hold_and_a_heartbeat_lifts_that() -> None:
     link.timeout(SILENT_S)
     assert link.take_actions() == [SendMessage(FAST_SILENCE)]
     assert state_of(link) is FastState.ON_HOLD
-    assert link.reason(SILENT_S) == "no VXLAN heartbeat any more"
+    assert link.reason(SILENT_S) == "VXLAN heartbeats have stopped"
     link.heartbeat(UID, 1452, 100.0)
     assert state_of(link) is FastState.UP
     assert link.take_actions() == [SendMessage(FAST_ACK)]
@@ -89,20 +89,20 @@ def test_silence_puts_it_on_hold_and_a_heartbeat_lifts_that() -> None:
 
 def test_a_path_that_is_closed_one_way_is_left_by_both_ends() -> None:
     link = up()
-    link.told(False, 30.0)
+    link.set_acknowledged(False, 30.0)
     assert state_of(link) is FastState.ON_HOLD
     link.heartbeat(UID, 1452, 31.0)
-    assert link.reason(31.0) == "VXLAN heartbeats do not arrive there"
-    link.told(True, 32.0)
+    assert link.reason(31.0) == "the peer receives no VXLAN heartbeats"
+    link.set_acknowledged(True, 32.0)
     assert state_of(link) is FastState.UP
 
 
 def state_of(link: FastLink) -> FastState:
-    """The state as it is now; a checker of types takes the attribute's for settled."""
+    """Return the current state; a type checker would assume that the attribute is unchanged."""
     return link.state
 
 
-def test_one_heartbeat_is_acknowledged_and_another_to_who_did_not_hear_it() -> None:
+def test_the_ack_is_repeated_only_if_the_peer_missed_it() -> None:
     link = FastLink(UID, 0.0)
     acks = []
     for number in range(12):

@@ -12,21 +12,21 @@ from hypothesis import strategies as st
 from weftnet.base.overlays import FRAGMENTS_ACK, HEARTBEAT_ACK, MTU_ACK
 from weftnet.router.paths.forwarder import (
     ACK_AGAIN_S,
-    ANSWERS_PER_S,
+    ACKS_PER_S,
     FAST_HEARTBEAT_S,
     FRAG_TEST_S,
     SLOW_HEARTBEAT_S,
     TIMEOUT_S,
     Action,
-    AskKernel,
     Established,
     Failed,
     Forwarder,
+    ReadKernelMtu,
+    SendControl,
     SendSpecial,
     SetAddress,
     SetMtu,
     State,
-    Tell,
 )
 
 UID = 0x1DD99DD11DD99DD1
@@ -70,7 +70,7 @@ def _passed(forwarder: Forwarder, until: float) -> list[tuple[float, Action]]:
 # --- confirmed, no address ---
 
 
-def test_who_was_dialled_sends_nothing_before_it_hears_something() -> None:
+def test_the_acceptor_sends_nothing_before_the_first_heartbeat() -> None:
     forwarder = _acceptor()
     assert forwarder.state is State.WAITING
     assert _passed(forwarder, TIMEOUT_S - 0.1) == []
@@ -83,7 +83,7 @@ def test_the_first_heartbeat_shows_the_address_is_answered_and_acknowledged() ->
     forwarder = _acceptor()
     assert forwarder.heartbeat(UID, *HOME, 1.0)
     assert forwarder.state is State.PENDING
-    assert forwarder.take_actions() == [SetAddress(*HOME), HEARTBEAT, Tell(HEARTBEAT_ACK)]
+    assert forwarder.take_actions() == [SetAddress(*HOME), HEARTBEAT, SendControl(HEARTBEAT_ACK)]
     assert forwarder.heartbeat(UID, *HOME, 1.5)
     assert forwarder.take_actions() == []  # one acknowledgement per connection
 
@@ -122,16 +122,18 @@ def test_a_second_acknowledgement_tests_again_and_changes_no_state() -> None:
 # --- established ---
 
 
-def test_a_neighbour_that_goes_on_in_haste_is_acknowledged_again() -> None:
+def test_continued_fast_heartbeats_are_acknowledged_again() -> None:
     forwarder = _acceptor()
     said = []
     for beat in range(12):  # the first acknowledgement got lost
         forwarder.heartbeat(UID, *HOME, beat * FAST_HEARTBEAT_S)
-        said += [beat for action in forwarder.take_actions() if action == Tell(HEARTBEAT_ACK)]
+        said += [
+            beat for action in forwarder.take_actions() if action == SendControl(HEARTBEAT_ACK)
+        ]
     assert said == [0, 6]
-    for beat in range(1, 5):  # it has heard the second
+    for beat in range(1, 5):  # it has received the second
         forwarder.heartbeat(UID, *HOME, 6 + beat * SLOW_HEARTBEAT_S)
-        assert Tell(HEARTBEAT_ACK) not in forwarder.take_actions()
+        assert SendControl(HEARTBEAT_ACK) not in forwarder.take_actions()
 
 
 def test_a_new_source_address_is_followed() -> None:
@@ -150,7 +152,7 @@ def test_fragments_are_used_once_they_are_known_to_get_through() -> None:
         pair for pair in _passed_with_life(forwarder, FRAG_TEST_S + 1) if pair[1] != HEARTBEAT
     ]
     # between test and answer the careful way
-    careful = [action for _, action in actions if not isinstance(action, AskKernel)]
+    careful = [action for _, action in actions if not isinstance(action, ReadKernelMtu)]
     assert careful == [SetMtu(mtu, False), FRAG_TEST]
     assert actions[-1][0] == pytest.approx(FRAG_TEST_S, abs=SLOW_HEARTBEAT_S)
 
@@ -175,7 +177,7 @@ def test_fragments_are_tested_again_when_the_path_turns_out_narrower_than_believ
     forwarder.control(MTU_ACK, (1438).to_bytes(2, "big"), 1.0)
     forwarder.control(FRAGMENTS_ACK, b"", 1.0)
     assert forwarder.take_actions()[-1] == SetMtu(1438, True)
-    # the path has become one of 1000 bytes: what the kernel cuts by 1500 is lost
+    # the path has become one of 1000 bytes: what the kernel fragments at 1500 is lost
     now, sent = 1.0, list[Action]()
     while now < 40.0 and forwarder.stack_frag:
         actions = forwarder.take_actions()
@@ -217,9 +219,9 @@ def test_tests_of_the_neighbour_are_answered() -> None:
     forwarder.mtu_test(60000, 1.0)
     forwarder.mtu_test(1452, 1.0)
     assert forwarder.take_actions() == [
-        Tell(FRAGMENTS_ACK),
-        Tell(MTU_ACK, bytes.fromhex("ea52")),
-        Tell(MTU_ACK, bytes.fromhex("059e")),
+        SendControl(FRAGMENTS_ACK),
+        SendControl(MTU_ACK, bytes.fromhex("ea52")),
+        SendControl(MTU_ACK, bytes.fromhex("059e")),
     ]
 
 
@@ -228,7 +230,7 @@ def test_a_flood_of_tests_is_not_answered_for_ever() -> None:
     for _ in range(500):
         forwarder.mtu_test(1452, 1.0)
         forwarder.frag_test(True, 1.0)
-    assert len(forwarder.take_actions()) == ANSWERS_PER_S
+    assert len(forwarder.take_actions()) == ACKS_PER_S
     forwarder.mtu_test(1452, 2.1)
     assert len(forwarder.take_actions()) == 1
 
@@ -304,22 +306,22 @@ def test_a_refused_key_ends_it_once() -> None:
 # --- another router process ---
 
 
-def test_a_complete_life_goes_on_under_another_process() -> None:
+def test_an_established_connection_survives_a_router_restart() -> None:
     forwarder = Forwarder(UID, PLAIN, 0.0, addr=HOME[0], port=HOME[1], established=True, acked=True)
     assert forwarder.take_actions()[1:] == [HEARTBEAT, Established(), FRAG_TEST, PROBE]
     forwarder.heartbeat(UID, *HOME, 1.0)
     assert forwarder.take_actions() == []  # it was acknowledged long ago
 
 
-# --- what people are told ---
+# --- status texts ---
 
 
 def test_why_it_is_degraded() -> None:
     acceptor = _acceptor()
     assert acceptor.degraded(1.0) == ""
     again = Forwarder(UID, PLAIN, 60.0, own_port=7000, unreached_before=True)
-    assert again.degraded(60.0) == "no heartbeat has come: is UDP port 7000 blocked?"
-    assert acceptor.degraded(6.0) == "no heartbeat has come: is UDP port 6783 blocked?"
+    assert again.degraded(60.0) == "no heartbeat received: is UDP port 7000 blocked?"
+    assert acceptor.degraded(6.0) == "no heartbeat received: is UDP port 6783 blocked?"
     acceptor.heartbeat(UID, *HOME, 6.0)
     assert "blocked one way" in acceptor.degraded(7.0)
     deaf = _dialler()
@@ -327,7 +329,7 @@ def test_why_it_is_degraded() -> None:
     deaf.control(FRAGMENTS_ACK, b"", 0.2)
     assert deaf.state is State.ESTABLISHED
     assert deaf.degraded(6.0) == ""
-    assert deaf.degraded(30.0) == "no heartbeat has come: is UDP port 6783 blocked one way?"
+    assert deaf.degraded(30.0) == "no heartbeat received: is UDP port 6783 blocked one way?"
     forwarder = _established()
     assert forwarder.degraded(1.0) == ""
     assert forwarder.degraded(6.0) == "IP fragments do not get through"
@@ -348,7 +350,7 @@ def test_a_path_too_narrow_for_tcp_is_named() -> None:
 
 
 @pytest.mark.parametrize("lost", [0.0, 0.3])
-def test_two_lives_meet(lost: float) -> None:
+def test_two_forwarders_establish_a_connection(lost: float) -> None:
     """A dialler and an acceptor with a network between them that loses every so many datagrams."""
     dialler, acceptor = _dialler(), _acceptor()
     homes = {dialler: ("192.0.2.1", 6783), acceptor: HOME}
@@ -360,7 +362,7 @@ def test_two_lives_meet(lost: float) -> None:
         while moves := [(each, action) for each in homes for action in each.take_actions()]:
             for each, action in moves:
                 other = acceptor if each is dialler else dialler
-                if isinstance(action, Tell):
+                if isinstance(action, SendControl):
                     other.control(action.kind, action.data, now)
                 elif isinstance(action, SendSpecial):
                     sent += 1
@@ -392,7 +394,7 @@ _STEPS = st.lists(
         st.tuples(st.just("frag"), st.booleans(), st.none()),
         st.tuples(st.just("mtu"), st.integers(14, 65535), st.none()),
         st.tuples(st.just("refused"), st.integers(68, 65535), st.none()),
-        st.tuples(st.just("believed"), st.integers(68, 65535), st.none()),
+        st.tuples(st.just("handle_kernel_mtu"), st.integers(68, 65535), st.none()),
         st.tuples(st.just("wait"), st.floats(0, 30), st.none()),
     ),
     max_size=80,
@@ -418,13 +420,13 @@ def test_nothing_that_a_neighbour_does_breaks_it(
                 forwarder.mtu_test(one, now)  # type: ignore[arg-type]
             case "refused":
                 forwarder.refused(one, now)  # type: ignore[arg-type]
-            case "believed":
-                forwarder.believed(one, now)  # type: ignore[arg-type]
+            case "handle_kernel_mtu":
+                forwarder.handle_kernel_mtu(one, now)  # type: ignore[arg-type]
             case _:
                 now += one  # type: ignore[operator]
                 forwarder.timeout(now)
         for action in forwarder.take_actions():
-            acks += action == Tell(HEARTBEAT_ACK)
+            acks += action == SendControl(HEARTBEAT_ACK)
             established += action == Established()
             if isinstance(action, SendSpecial):
                 assert forwarder.addr

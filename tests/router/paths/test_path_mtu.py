@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from weftnet.router.paths.forwarder import ANSWERS_PER_S, SLOW_HEARTBEAT_S
+from weftnet.router.paths.forwarder import ACKS_PER_S, SLOW_HEARTBEAT_S
 from weftnet.router.paths.path_mtu import (
     MTU_MIN,
     PROBE_WAIT_S,
@@ -25,7 +25,7 @@ from weftnet.router.paths.path_mtu import (
     WIDER_MAX_S,
     PathMtu,
     fitting,
-    too_narrow,
+    too_small,
 )
 
 PLAIN = 62
@@ -51,10 +51,10 @@ class Path:
         self.sent: list[tuple[float, int]] = []
         self.mtus: list[tuple[float, int]] = []
         self._random = random.Random(seed)
-        self._answers: list[tuple[float, int, int]] = []
+        self._acks: list[tuple[float, int, int]] = []
         self._answered: dict[int, int] = {}
         self._heartbeat_at = SLOW_HEARTBEAT_S
-        self.search.believed(kernel, self.now)
+        self.search.handle_kernel_mtu(kernel, self.now)
         self._note()
 
     def run(self, until: float, stop: Callable[[], bool] = lambda: False) -> float:
@@ -63,18 +63,18 @@ class Path:
             deadline = self.search.deadline
             at = min(
                 self._heartbeat_at,
-                self._answers[0][0] if self._answers else until,
+                self._acks[0][0] if self._acks else until,
                 until if deadline is None else deadline,
             )
             if at >= until:
                 self.now = until
                 break
             self.now = max(self.now, at)
-            if self._answers and self._answers[0][0] <= self.now:
-                self.search.answered(heapq.heappop(self._answers)[2], self.now)
+            if self._acks and self._acks[0][0] <= self.now:
+                self.search.handle_ack(heapq.heappop(self._acks)[2], self.now)
             elif self._heartbeat_at <= self.now:
                 self._heartbeat_at += SLOW_HEARTBEAT_S
-                self.search.believed(self.kernel, self.now)
+                self.search.handle_kernel_mtu(self.kernel, self.now)
                 self.search.probe(self.now)
             else:
                 self.search.timeout(self.now)
@@ -105,35 +105,35 @@ class Path:
             ):
                 second = int(self.now)
                 self._answered[second] = self._answered.get(second, 0) + 1
-                if self._answered[second] <= ANSWERS_PER_S:
+                if self._answered[second] <= ACKS_PER_S:
                     entry = (self.now + self.trip_s, len(self.sent), size)
-                    heapq.heappush(self._answers, entry)
+                    heapq.heappush(self._acks, entry)
 
 
 # --- paths without loss ---
 
 
-def test_the_kernel_is_right() -> None:
+def test_a_correct_kernel_pmtu_is_confirmed() -> None:
     path = Path(FULL)
     assert path.search.mtu == FULL  # at once
     assert path.search.searching
     assert path.settle() == FULL
     assert [size for _, size in path.sent] == [FULL]
-    assert not path.search.narrower_than_believed
+    assert not path.search.below_kernel_mtu
 
 
 @pytest.mark.parametrize("carries", [200, 552, 553, 700, 1000, 1376, 1437])
-def test_the_kernel_is_too_hopeful(carries: int) -> None:
+def test_too_high_a_kernel_pmtu_starts_a_search(carries: int) -> None:
     path = Path(carries)
     assert path.settle() == carries
-    assert path.search.narrower_than_believed
+    assert path.search.below_kernel_mtu
     assert path.now < FOUND_S
 
 
 @pytest.mark.parametrize(
     ("trip_s", "most_s"), [(0.0003, 1.5), (0.03, 2.0), (0.2, 6.0), (1.0, 18.0)]
 )
-def test_distance_costs_some_round_trips(trip_s: float, most_s: float) -> None:
+def test_the_search_takes_few_round_trips(trip_s: float, most_s: float) -> None:
     path = Path(1000, trip_s=trip_s)
     assert path.settle() == 1000
     assert path.now < most_s
@@ -152,19 +152,19 @@ def test_it_ends_at_the_largest_size_that_gets_through(
     assert path.settle() == min(carries, kernel - PLAIN)
 
 
-def test_about_very_small_paths_the_kernel_is_believed() -> None:
+def test_a_very_low_kernel_pmtu_is_used_without_probes() -> None:
     path = Path(0, kernel=150)
     assert path.settle() == 150 - PLAIN
     assert path.sent == []
 
 
-def test_a_path_that_narrows_without_a_word_is_noticed() -> None:
+def test_a_path_that_narrows_silently_is_noticed() -> None:
     path = Path(FULL)
     path.settle()
     path.carries = 650
     path.run(SLOW_HEARTBEAT_S)
     assert path.until(650, 60.0) < PROBE_WAIT_S + FOUND_S
-    assert path.search.narrower_than_believed
+    assert path.search.below_kernel_mtu
 
 
 def test_a_path_that_is_down_keeps_its_mtu() -> None:
@@ -181,28 +181,28 @@ def test_a_path_that_is_down_keeps_its_mtu() -> None:
     assert [mtu for _, mtu in path.mtus] == [FULL]
 
 
-def test_a_smaller_size_in_the_kernels_mind_counts_at_once() -> None:
+def test_a_smaller_size_from_the_kernel_counts_at_once() -> None:
     path = Path(FULL)
     path.settle()
-    assert path.search.believed(1400, path.now)
+    assert path.search.handle_kernel_mtu(1400, path.now)
     assert path.search.mtu == 1338
-    assert not path.search.believed(1500, path.now)
+    assert not path.search.handle_kernel_mtu(1500, path.now)
     assert path.search.mtu == 1338  # first there is a test
 
 
 def test_answers_to_other_sizes_are_ignored() -> None:
     search = PathMtu(PLAIN)
-    search.believed(1500, 0.0)
+    search.handle_kernel_mtu(1500, 0.0)
     for _ in range(PROOFS + 1):
         for size in (0, MTU_MIN, 551, FULL - 1, FULL + 1, 59986):
-            assert not search.answered(size, 0.0)
+            assert not search.handle_ack(size, 0.0)
     assert search.searching
     assert search.mtu == FULL
 
 
-def test_before_the_kernel_has_spoken_nothing_is_searched() -> None:
+def test_no_search_starts_before_the_kernel_pmtu_is_known() -> None:
     search = PathMtu(PLAIN)
-    assert not search.answered(59986, 0.0)
+    assert not search.handle_ack(59986, 0.0)
     assert (search.mtu, search.deadline, list(search.take_tests())) == (65473, None, [])
 
 
@@ -232,12 +232,12 @@ def test_a_narrow_path_is_tested_less_and_less_often() -> None:
     assert {mtu for _, mtu in path.mtus} == {1000, FULL}
 
 
-def test_more_in_the_kernels_mind_is_tested_at_once_before_it_is_used() -> None:
+def test_a_higher_kernel_pmtu_is_probed_before_it_is_used() -> None:
     path = Path(FULL)
     path.settle()
     path.kernel = 9000
     path.run(120.0)
-    assert [mtu for _, mtu in path.mtus] == [FULL]  # the news was not true
+    assert [mtu for _, mtu in path.mtus] == [FULL]  # the report was wrong
     path.carries = 8938
     path.kernel = 9001
     assert path.until(8938, 60.0) < SLOW_HEARTBEAT_S + FOUND_S
@@ -295,25 +295,25 @@ def test_whatever_was_lost_the_right_mtu_comes(
 
 @pytest.mark.parametrize("overhead", [62, 86])
 def test_a_path_too_narrow_for_tcp_is_named(overhead: int) -> None:
-    assert too_narrow(0, overhead) == ""
-    assert too_narrow(overhead + MTU_MIN, overhead) == ""
-    words = too_narrow(overhead + MTU_MIN - 1, overhead)
+    assert too_small(0, overhead) == ""
+    assert too_small(overhead + MTU_MIN, overhead) == ""
+    words = too_small(overhead + MTU_MIN - 1, overhead)
     assert f"path MTU {overhead + MTU_MIN - 1} is too small for TCP" in words
     assert fitting(overhead + 1, overhead) == MTU_MIN
 
 
 @pytest.mark.parametrize("news", [256, 150])
-def test_a_kernel_that_believes_less_ends_the_test_of_more(news: int) -> None:
+def test_a_lower_kernel_pmtu_ends_the_probe_of_a_higher_one(news: int) -> None:
     search = PathMtu(PLAIN)
     for kernel_bytes in (68, 300):
-        search.believed(kernel_bytes, 0.0)
+        search.handle_kernel_mtu(kernel_bytes, 0.0)
     (size,) = search.take_tests()
-    search.answered(size, 0.0)  # the search goes on up to what the kernel believes
-    search.believed(news, 0.0)
+    search.handle_ack(size, 0.0)  # the search goes on up to what the kernel believes
+    search.handle_kernel_mtu(news, 0.0)
     for number in range(40):
         now = float(number)
         for size in search.take_tests():
-            search.answered(size, now)
+            search.handle_ack(size, now)
         search.timeout(now)
         assert search.mtu <= fitting(news, PLAIN)
     assert search.mtu == fitting(news, PLAIN)
@@ -321,7 +321,7 @@ def test_a_kernel_that_believes_less_ends_the_test_of_more(news: int) -> None:
 
 _STEPS = st.lists(
     st.tuples(
-        st.sampled_from(("believed", "probe", "answered", "sent", "timeout")),
+        st.sampled_from(("handle_kernel_mtu", "probe", "handle_ack", "sent", "timeout")),
         st.integers(0, 70_000),
         st.floats(0, 20),
     ),
@@ -336,14 +336,14 @@ def test_whatever_happens_the_mtu_stays_within_bounds(steps: list[tuple[str, int
     for what, number, wait_s in steps:
         now += wait_s
         match what:
-            case "believed":
-                search.believed(max(68, number), now)
+            case "handle_kernel_mtu":
+                search.handle_kernel_mtu(max(68, number), now)
             case "probe":
                 search.probe(now)
-            case "answered":
-                search.answered(number, now)
+            case "handle_ack":
+                search.handle_ack(number, now)
             case "sent":
-                search.answered(tests[number % len(tests)], now)
+                search.handle_ack(tests[number % len(tests)], now)
             case _:
                 search.timeout(now)
         assert MTU_MIN <= search.mtu <= 65473

@@ -42,7 +42,7 @@ def test_the_overlay_mtu_is_what_the_path_leaves(pmtu: int, overhead: int, mtu: 
     assert not state.handle_path_mtu(pmtu)
 
 
-def test_control_may_want_less() -> None:
+def test_control_may_set_a_lower_mtu() -> None:
     state = StaticMtu(62, configured=1376)
     assert state.handle_path_mtu(1500)
     assert state.mtu == 1376
@@ -54,11 +54,11 @@ def test_control_may_want_less() -> None:
 
 def test_a_path_is_narrowed_until_it_is_as_wide_as_it_was() -> None:
     state = StaticMtu(62)
-    narrowed = []
+    reduced = []
     for pmtu_bytes in (1500, 1400, 1450, 1500):
         state.handle_path_mtu(pmtu_bytes)
-        narrowed.append(state.narrowed)
-    assert narrowed == [False, True, True, False]
+        reduced.append(state.reduced)
+    assert reduced == [False, True, True, False]
 
 
 @pytest.mark.parametrize(
@@ -134,14 +134,14 @@ def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
 
 
 def test_new_neighbours_are_measured(rig: Rig) -> None:
-    assert rig.paths.narrowest() == 0
+    assert rig.paths.lowest_pmtu() == 0
     rig.update(P1, P2)
     assert rig.mtus() == [1438, 8938]
     assert rig.reported == [(P1, 1438, 1500), (P2, 8938, 9000)] or rig.reported == [
         (P2, 8938, 9000),
         (P1, 1438, 1500),
     ]
-    assert rig.paths.narrowest() == 1500
+    assert rig.paths.lowest_pmtu() == 1500
 
 
 def test_neighbours_that_did_not_change_are_left_alone(rig: Rig) -> None:
@@ -161,7 +161,7 @@ def test_a_refused_datagram_makes_us_ask_again(rig: Rig) -> None:
     rig.paths.refused(2)
     rig.paths.refused(77)
     assert rig.reported == [(P2, 1338, 1400)]
-    assert rig.paths.narrowest() == 1400
+    assert rig.paths.lowest_pmtu() == 1400
 
 
 def test_a_path_too_narrow_for_tcp_is_warned_of(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
@@ -175,7 +175,7 @@ def test_a_path_too_narrow_for_tcp_is_warned_of(rig: Rig, caplog: pytest.LogCapt
     assert "path MTU 100 is too small for TCP" in str(warning.__dict__)
 
 
-def test_what_control_wants_is_kept_to(rig: Rig) -> None:
+def test_the_configured_mtu_is_an_upper_bound(rig: Rig) -> None:
     rig.neighbours[P1] = Neighbour(1, Connection(P1, "10.0.0.1", 6783, mtu=1000))
     rig.update(P1)
     assert rig.mtus()[0] == 1000
@@ -200,7 +200,7 @@ def test_a_neighbour_that_left_is_not_asked_for(rig: Rig) -> None:
     rig.kernel.asked.clear()
     rig.paths.refused(1)
     assert rig.kernel.asked == []
-    assert rig.paths.narrowest() == 9000
+    assert rig.paths.lowest_pmtu() == 9000
 
 
 def test_a_neighbour_whose_address_is_not_known_has_no_path(rig: Rig) -> None:
@@ -208,7 +208,7 @@ def test_a_neighbour_whose_address_is_not_known_has_no_path(rig: Rig) -> None:
     rig.update(P1, P2)
     assert rig.kernel.asked == ["10.0.0.2"]
     rig.paths.refused(1)
-    assert rig.paths.narrowest() == 9000
+    assert rig.paths.lowest_pmtu() == 9000
 
 
 @pytest.mark.anyio

@@ -156,12 +156,12 @@ async def test_a_blocked_stage_goes_on_where_it_was() -> None:
 async def test_a_stage_that_blocks_again_and_again_loses_nothing() -> None:
     stage = Recorder()
     accepted: list[Batch] = []
-    turn = 0
+    poll = 0
 
     def every_third(batch: Batch) -> bool:
-        nonlocal turn
-        turn += 1
-        if turn % 3 == 0:
+        nonlocal poll
+        poll += 1
+        if poll % 3 == 0:
             return False
         accepted.append(batch)
         return True

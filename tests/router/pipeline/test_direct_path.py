@@ -21,10 +21,10 @@ from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Tables
 from weftnet.router.pipeline.direct_path import DirectPath
-from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
 from weftnet.router.pipeline.reader import Reader
-from weftnet.router.pipeline.stages import PortHolder
+from weftnet.router.pipeline.sources import CaptureSource, DatagramSource
+from weftnet.router.pipeline.stages import PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
 
 pytestmark = pytest.mark.anyio
@@ -82,19 +82,19 @@ class PairPort:
 
 @dataclass
 class Node:
-    """One router and its two intakes."""
+    """One router and its two sources."""
 
     index: int
     sock: SleeveSocket
     port: PairPort
     datapath: Datapath
-    holder: PortHolder
-    capture: CaptureIntake
-    datagrams: DatagramIntake
+    port_ref: PortRef
+    capture: CaptureSource
+    datagrams: DatagramSource
     reader: Reader
     path: DirectPath
     specials: list[int] = field(default_factory=list)
-    troubles: list[CaptureError] = field(default_factory=list)
+    capture_errors: list[CaptureError] = field(default_factory=list)
 
 
 def make_node(index: int, ports: tuple[int, int], loops: str) -> Node:
@@ -110,24 +110,24 @@ def make_node(index: int, ports: tuple[int, int], loops: str) -> Node:
     datapath.swap(tables)
     sock = SleeveSocket("127.0.0.1", ports[index], 1 << 20)
     port = PairPort()
-    holder = PortHolder(port)
+    port_ref = PortRef(port)
     specials: list[int] = []
-    troubles: list[CaptureError] = []
+    capture_errors: list[CaptureError] = []
     errors: list[int] = []
 
     def on_events(batch: Batch) -> None:
         specials.extend(event.frame_len for event in batch.events())
 
-    egress = build_egress(datapath, holder, sock, SealedBox(datapath), on_events)
-    ingress = build_ingress(datapath, holder, sock, SealedBox(datapath), on_events)
-    capture = CaptureIntake(datapath, holder, egress, troubles.append)
-    datagrams = DatagramIntake(datapath, sock, ingress, errors.append)
+    egress = build_egress(datapath, port_ref, sock, SealedBox(datapath), on_events)
+    ingress = build_ingress(datapath, port_ref, sock, SealedBox(datapath), on_events)
+    capture = CaptureSource(datapath, port_ref, egress, capture_errors.append)
+    datagrams = DatagramSource(datapath, sock, ingress, errors.append)
     reader = Reader([capture, datagrams])
-    path = DirectPath(datapath, holder, sock, capture, datagrams, reader, loops)
+    path = DirectPath(datapath, port_ref, sock, capture, datagrams, reader, loops)
     reader.start()
     path.start()
-    parts = (datapath, holder, capture, datagrams, reader, path)
-    return Node(index, sock, port, *parts, specials, troubles)
+    parts = (datapath, port_ref, capture, datagrams, reader, path)
+    return Node(index, sock, port, *parts, specials, capture_errors)
 
 
 def free_ports() -> tuple[int, int]:
@@ -155,7 +155,7 @@ async def nodes(loops: str) -> AsyncIterator[tuple[Node, Node]]:
         node.reader.stop()
         node.sock.close()
         node.port.close()
-    for pool in (intake.pool for node in pair for intake in (node.capture, node.datagrams)):
+    for pool in (source.pool for node in pair for source in (node.capture, node.datagrams)):
         assert pool.free == pool.size
 
 
@@ -319,9 +319,9 @@ async def test_a_gone_port_is_reported_once_and_a_new_one_is_read(nodes: tuple[N
     a, b = nodes
     a.port.close()
     a.path.restart()
-    await until(lambda: a.troubles)
+    await until(lambda: a.capture_errors)
     await anyio.sleep(0.02)
-    assert [str(err) for err in a.troubles] == ["read from pair: gone"]
-    a.port = a.holder.port = PairPort()
-    a.path.follow_port()
+    assert [str(err) for err in a.capture_errors] == ["read from pair: gone"]
+    a.port = a.port_ref.port = PairPort()
+    a.path.check_port()
     assert passes_without_python(a, b)

@@ -27,10 +27,10 @@ from tests.router.fakes import Arrival, FakeSocket
 from weftnet.base.ipc import Peer
 from weftnet.base.log import setup
 from weftnet.crypto.sealed import SealedBox
-from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake
 from weftnet.router.pipeline.packet_log import LINES_PER_S, PacketLog
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
-from weftnet.router.pipeline.stages import PortHolder
+from weftnet.router.pipeline.sources import CaptureSource, DatagramSource
+from weftnet.router.pipeline.stages import PortRef
 
 OURS, THEIRS, THIRD = 1, 11, 21
 PEERS = {index: Peer(name_of(index), f"host{index}") for index in range(3)}
@@ -47,21 +47,21 @@ class Watched:
         self.socket = FakeSocket()
         datapath = self.world.datapath
         errors: list[int] = []
-        holder, box = PortHolder(self.port), SealedBox(datapath)
-        parts: Any = (datapath, holder, self.socket, box, lambda _: None, watch)
-        self._capture = CaptureIntake(datapath, holder, build_egress(*parts), lambda _: None)
-        self._datagrams = DatagramIntake(
+        port_ref, box = PortRef(self.port), SealedBox(datapath)
+        parts: Any = (datapath, port_ref, self.socket, box, lambda _: None, watch)
+        self._capture = CaptureSource(datapath, port_ref, build_egress(*parts), lambda _: None)
+        self._datagrams = DatagramSource(
             datapath, self.socket, build_ingress(*parts), errors.append
         )
 
     def capture(self, *frames: bytes, header: bytes = b"") -> None:
         for frame in frames:
             self.port.feed(frame, header)
-        self._capture.turn(burst=True)
+        self._capture.poll(burst=True)
 
     def receive(self, *datagrams: bytes) -> None:
         self.socket.inbox.extend(map(Arrival, datagrams))
-        self._datagrams.turn(burst=True)
+        self._datagrams.poll(burst=True)
 
 
 class Lines:

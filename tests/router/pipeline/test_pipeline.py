@@ -25,9 +25,9 @@ from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.router.pipeline.channel import Pool
-from weftnet.router.pipeline.intake import BULK_VLEN, CaptureIntake, DatagramIntake, Turn
 from weftnet.router.pipeline.pipeline import POOL_SIZE, Pipeline, build_egress, build_ingress
-from weftnet.router.pipeline.stages import PortHolder
+from weftnet.router.pipeline.sources import BULK_VLEN, CaptureSource, DatagramSource, Poll
+from weftnet.router.pipeline.stages import PortRef
 
 OURS, THEIRS = 1, 11
 
@@ -39,16 +39,16 @@ class Rig:
         self.world = world
         self.socket_errors: list[int] = []
         self.port = FakePort()
-        self.holder = PortHolder(self.port)
+        self.port_ref = PortRef(self.port)
         self.socket = FakeSocket()
         self.events: list[Event] = []
         self.errors: list[CaptureError] = []
         box = SealedBox(world.datapath)
-        parts = (world.datapath, self.holder, self.socket, box, self._note)
+        parts = (world.datapath, self.port_ref, self.socket, box, self._note)
         self.egress: Pipeline = build_egress(*parts)
         self.ingress: Pipeline = build_ingress(*parts)
-        self.capture = CaptureIntake(world.datapath, self.holder, self.egress, self.errors.append)
-        self.datagrams = DatagramIntake(
+        self.capture = CaptureSource(world.datapath, self.port_ref, self.egress, self.errors.append)
+        self.datagrams = DatagramSource(
             world.datapath, self.socket, self.ingress, self.socket_errors.append
         )
 
@@ -83,38 +83,38 @@ def at_rest(pool: Pool) -> bool:
 
 def test_a_captured_frame_is_sent_before_the_turn_ends(rig: Rig) -> None:
     rig.port.feed(frame_of(OURS, THEIRS))
-    assert rig.capture.turn(burst=False) is Turn.LAST
+    assert rig.capture.poll(burst=False) is Poll.LAST
     assert rig.frames_sent() == [frame_of(OURS, THEIRS)]
     assert at_rest(rig.egress.pool)
-    assert rig.capture.turn(burst=True) is Turn.EMPTY
+    assert rig.capture.poll(burst=True) is Poll.EMPTY
     assert at_rest(rig.egress.pool)
 
 
 def test_what_stays_here_frees_its_batch(rig: Rig) -> None:
     rig.port.feed(frame_of(OURS, 2))
     rig.port.feed(frame_of(2, OURS))
-    assert rig.capture.turn(burst=True) is Turn.LAST
+    assert rig.capture.poll(burst=True) is Poll.LAST
     assert rig.world.drops() == {"drop_local_destination": 1}
     assert at_rest(rig.egress.pool)
 
 
 def test_a_received_frame_is_delivered_before_the_turn_ends(rig: Rig) -> None:
     rig.socket.inbox.append(Arrival(datagram(1, record(1, 0, frame_of(THEIRS, OURS)))))
-    assert rig.datagrams.turn(burst=True) is Turn.LAST
+    assert rig.datagrams.poll(burst=True) is Poll.LAST
     assert rig.delivered() == [frame_of(THEIRS, OURS)]
     assert at_rest(rig.ingress.pool)
-    assert rig.datagrams.turn(burst=True) is Turn.EMPTY
+    assert rig.datagrams.poll(burst=True) is Poll.EMPTY
 
 
 def test_many_datagrams_say_that_there_may_be_more(rig: Rig) -> None:
     arrival = Arrival(datagram(1, record(1, 0, frame_of(THEIRS, OURS))))
     rig.socket.inbox.extend([arrival] * BULK_VLEN)
-    assert rig.datagrams.turn(burst=True) is Turn.MORE
+    assert rig.datagrams.poll(burst=True) is Poll.MORE
 
 
 def test_garbage_frees_its_batch(rig: Rig) -> None:
     rig.socket.inbox.append(Arrival(b"garbage!"))
-    rig.datagrams.turn(burst=True)
+    rig.datagrams.poll(burst=True)
     assert at_rest(rig.ingress.pool)
     assert rig.world.drops() == {"drop_unknown_sender": 1}
 
@@ -122,7 +122,7 @@ def test_garbage_frees_its_batch(rig: Rig) -> None:
 def test_special_frames_become_events(rig: Rig) -> None:
     heartbeat = bytes(14) + (77).to_bytes(8, "big")
     rig.socket.inbox.append(Arrival(datagram(1, record(1, 0, heartbeat)), addr="10.9.8.7"))
-    rig.datagrams.turn(burst=True)
+    rig.datagrams.poll(burst=True)
     ((event),) = rig.events
     assert (event.kind, event.uid, event.addr) == (lib.WN_EVENT_SPECIAL, 77, "10.9.8.7")
     assert rig.delivered() == []
@@ -133,14 +133,14 @@ def test_an_event_does_not_hold_up_the_frames_beside_it(rig: Rig) -> None:
     heartbeat = bytes(14) + (77).to_bytes(8, "big")
     frame = frame_of(THEIRS, OURS)
     rig.socket.inbox.append(Arrival(datagram(1, record(1, 0, heartbeat), record(1, 0, frame))))
-    rig.datagrams.turn(burst=True)
+    rig.datagrams.poll(burst=True)
     assert len(rig.events) == 1
     assert rig.delivered() == [frame]
 
 
 def test_a_too_big_answer_is_delivered_by_the_egress_pipeline(rig: Rig) -> None:
     rig.port.feed(ip4_frame(3000, df=True))
-    rig.capture.turn(burst=True)
+    rig.capture.poll(burst=True)
     assert rig.socket.sent == []
     (answer,) = rig.delivered()
     assert answer[34:36] == b"\3\4"
@@ -153,7 +153,7 @@ def test_egress_finishes_what_one_call_could_not() -> None:
     frames = [frame_of(OURS, BROADCAST, bytes([n])) for n in range(3)]
     for frame in frames:
         rig.port.feed(frame)
-    rig.capture.turn(burst=True)
+    rig.capture.poll(burst=True)
     by_neighbour: dict[int, list[bytes]] = {}
     for message in rig.socket.sent:
         for data in message.datagrams:
@@ -172,7 +172,7 @@ def test_ingress_finishes_what_one_call_could_not() -> None:
     for at in range(0, len(frames), 500):
         records = (record(1, 0, frame) for frame in frames[at : at + 500])
         rig.socket.inbox.append(Arrival(datagram(1, *records)))
-    rig.datagrams.turn(burst=True)
+    rig.datagrams.poll(burst=True)
     assert rig.delivered() == frames
     counted = world.counted()
     assert counted["flooded_frames"] == 2500 * 100
@@ -189,30 +189,30 @@ def test_a_port_that_fails_is_reported_and_costs_no_batch(rig: Rig) -> None:
         def read(self, datapath: Datapath, batch: Batch, *, burst: bool = True) -> int:
             raise CaptureError("read from", "fake0", "gone", 19)
 
-    rig.holder.port = Broken()
-    assert rig.capture.turn(burst=True) is Turn.FAILED
+    rig.port_ref.port = Broken()
+    assert rig.capture.poll(burst=True) is Poll.FAILED
     assert [err.errno for err in rig.errors] == [19]
     assert at_rest(rig.egress.pool)
 
 
 def test_a_replaced_port_is_used_at_once(rig: Rig) -> None:
     new = FakePort()
-    rig.holder.port = new
+    rig.port_ref.port = new
     new.feed(frame_of(OURS, THEIRS))
-    assert rig.capture.turn(burst=True) is Turn.LAST
+    assert rig.capture.poll(burst=True) is Poll.LAST
     rig.socket.inbox.append(Arrival(datagram(1, record(1, 0, frame_of(THEIRS, OURS)))))
-    rig.datagrams.turn(burst=True)
+    rig.datagrams.poll(burst=True)
     assert [frame for _, frame in new.delivered] == [frame_of(THEIRS, OURS)]
     assert rig.port.delivered == []
 
 
 def test_a_port_without_offloads_gets_single_frames(rig: Rig) -> None:
     port = FakePort(joins=0)
-    rig.holder.port = port
+    rig.port_ref.port = port
     pieces = [piece.frame() for piece in Segment(payload=bytes(3000)).cut(1000)]
     arrival = Arrival(datagram(1, *(record(1, 0, frame) for frame in pieces)))
     rig.socket.inbox.append(arrival)
-    rig.datagrams.turn(burst=True)
+    rig.datagrams.poll(burst=True)
     assert port.delivered == [(bytes(10), frame) for frame in pieces]
 
 
@@ -230,16 +230,16 @@ async def test_a_full_socket_stops_capture_when_the_pool_is_empty(rig: Rig) -> N
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.egress.serve)
         rig.socket.full = True
-        turns = []
+        polls = []
         for frame in frames:
             rig.port.feed(frame)
-            turns.append(rig.capture.turn(burst=False))
-        assert turns == [Turn.LAST] * POOL_SIZE + [Turn.EMPTY] * (10 - POOL_SIZE)
+            polls.append(rig.capture.poll(burst=False))
+        assert polls == [Poll.LAST] * POOL_SIZE + [Poll.EMPTY] * (10 - POOL_SIZE)
         assert rig.egress.pool.free == 0
         assert rig.frames_sent() == []
         # the other direction goes on
         rig.socket.inbox.append(Arrival(datagram(1, record(1, 0, frame_of(THEIRS, OURS)))))
-        rig.datagrams.turn(burst=True)
+        rig.datagrams.poll(burst=True)
         assert len(rig.delivered()) == 1
         await settle()
         assert rig.frames_sent() == []
@@ -249,7 +249,7 @@ async def test_a_full_socket_stops_capture_when_the_pool_is_empty(rig: Rig) -> N
         await settle()
         assert rig.frames_sent() == frames[:POOL_SIZE]
         assert refills == [1]
-        while rig.capture.turn(burst=False) is Turn.LAST:
+        while rig.capture.poll(burst=False) is Poll.LAST:
             pass
         assert rig.frames_sent() == frames
         assert at_rest(rig.egress.pool)
@@ -263,9 +263,9 @@ async def test_a_socket_that_fills_in_the_middle_of_leftover_work() -> None:
         tasks.start_soon(rig.egress.serve)
         rig.socket.full = True
         rig.port.feed(frame_of(OURS, BROADCAST, b"1"))
-        rig.capture.turn(burst=True)
+        rig.capture.poll(burst=True)
         rig.port.feed(frame_of(OURS, BROADCAST, b"2"))
-        rig.capture.turn(burst=True)
+        rig.capture.poll(burst=True)
         rig.socket.drain()
         await settle()
         assert sorted(message.forwarder for message in rig.socket.sent) == sorted(

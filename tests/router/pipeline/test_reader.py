@@ -12,13 +12,13 @@ import pytest
 
 from weftnet.native.datapath import Batch
 from weftnet.router.pipeline.channel import Pool
-from weftnet.router.pipeline.intake import Turn
-from weftnet.router.pipeline.reader import TURNS_MAX, Owner, Reader
+from weftnet.router.pipeline.reader import POLLS_MAX, Owner, Reader
+from weftnet.router.pipeline.sources import Poll
 
 Ends = tuple[socket.socket, socket.socket]
 
 
-class FakeIntake:
+class FakeSource:
     """Takes one message per turn and keeps or frees the batch."""
 
     def __init__(self, sock: socket.socket, *, size: int = 2, keep: bool = False) -> None:
@@ -32,21 +32,21 @@ class FakeIntake:
     def fileno(self) -> int:
         return self.socket.fileno()
 
-    def turn(self, *, burst: bool) -> Turn:
+    def poll(self, *, burst: bool) -> Poll:
         self.bursts.append(burst)
         batch = self.pool.take()
         if batch is None:
-            return Turn.EMPTY
+            return Poll.EMPTY
         try:
             self.got.append(self.socket.recv(100))
         except BlockingIOError:
             self.pool.give(batch)
-            return Turn.EMPTY
+            return Poll.EMPTY
         if self.keep:
             self.kept.append(batch)
         else:
             self.pool.give(batch)
-        return Turn.MORE
+        return Poll.MORE
 
 
 @pytest.fixture
@@ -57,12 +57,12 @@ def ends() -> Iterator[Ends]:
         yield with_pump, far
 
 
-async def until(intake: FakeIntake, count: int) -> None:
+async def until(source: FakeSource, count: int) -> None:
     for _ in range(2000):
-        if len(intake.got) >= count:
+        if len(source.got) >= count:
             return
         await anyio.sleep(0.001)
-    pytest.fail(f"{len(intake.got)} of {count} arrived")
+    pytest.fail(f"{len(source.got)} of {count} arrived")
 
 
 async def quiet() -> None:
@@ -73,102 +73,102 @@ async def quiet() -> None:
 @pytest.mark.anyio
 async def test_what_arrives_is_taken_in_order(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near)
-    reader = Reader([intake])
+    source = FakeSource(near)
+    reader = Reader([source])
     reader.start()
     for number in range(200):
         far.send(b"%d" % number)
         if number % 13 == 0:
             await anyio.lowlevel.checkpoint()
-    await until(intake, 200)
-    assert intake.got == [b"%d" % number for number in range(200)]
+    await until(source, 200)
+    assert source.got == [b"%d" % number for number in range(200)]
     reader.stop()
 
 
 @pytest.mark.anyio
-async def test_a_lone_message_costs_one_turn(ends: Ends) -> None:
+async def test_a_lone_message_costs_one_poll(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near)
-    reader = Reader([intake])
+    source = FakeSource(near)
+    reader = Reader([source])
     reader.start()
     await quiet()
-    assert intake.bursts == [], "turns without traffic"
+    assert source.bursts == [], "turns without traffic"
     far.send(b"x")
-    await until(intake, 1)
+    await until(source, 1)
     await quiet()
-    assert intake.bursts == [False]
+    assert source.bursts == [False]
     reader.stop()
 
 
 @pytest.mark.anyio
-async def test_whoever_comes_again_at_once_gets_bursts(ends: Ends) -> None:
+async def test_a_busy_source_is_read_in_bursts(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near)
-    reader = Reader([intake])
+    source = FakeSource(near)
+    reader = Reader([source])
     reader.start()
     for _ in range(50):
         far.send(b"x")
-    await until(intake, 50)
-    assert intake.bursts[0] is False
-    assert True in intake.bursts[1:]
+    await until(source, 50)
+    assert source.bursts[0] is False
+    assert True in source.bursts[1:]
     reader.stop()
 
 
 @pytest.mark.anyio
-async def test_the_loop_gets_a_look_at_its_other_work(ends: Ends) -> None:
+async def test_a_busy_source_does_not_starve_the_event_loop(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near)
-    endless = intake.turn
+    source = FakeSource(near)
+    endless = source.poll
 
-    def never_dry(*, burst: bool) -> Turn:
+    def never_dry(*, burst: bool) -> Poll:
         endless(burst=burst)
-        return Turn.MORE
+        return Poll.MORE
 
-    intake.turn = never_dry  # type: ignore[method-assign]
-    reader = Reader([intake])
+    source.poll = never_dry  # type: ignore[method-assign]
+    reader = Reader([source])
     reader.start()
     far.send(b"x")
     far.send(b"x")
-    await until(intake, 2)
-    before = len(intake.bursts)
-    assert before <= 2 * TURNS_MAX
+    await until(source, 2)
+    before = len(source.bursts)
+    assert before <= 2 * POLLS_MAX
     reader.stop()
     await quiet()
-    assert len(intake.bursts) - before <= TURNS_MAX
+    assert len(source.bursts) - before <= POLLS_MAX
 
 
 @pytest.mark.anyio
 async def test_an_empty_pool_stops_the_watch_and_a_refill_resumes_it(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near, size=2, keep=True)
-    reader = Reader([intake])
+    source = FakeSource(near, size=2, keep=True)
+    reader = Reader([source])
     reader.start()
     for number in range(5):
         far.send(b"%d" % number)
-    await until(intake, 2)
+    await until(source, 2)
     await quiet()
-    turns = len(intake.bursts)
+    polls = len(source.bursts)
     await quiet()
-    assert len(intake.bursts) == turns, "polled without a batch to fill"
-    assert intake.got == [b"0", b"1"]
-    intake.pool.give(intake.kept.pop())
-    await until(intake, 3)
-    intake.keep = False
-    for batch in intake.kept:
-        intake.pool.give(batch)
-    await until(intake, 5)
-    assert intake.got == [b"%d" % number for number in range(5)]
+    assert len(source.bursts) == polls, "polled without a batch to fill"
+    assert source.got == [b"0", b"1"]
+    source.pool.give(source.kept.pop())
+    await until(source, 3)
+    source.keep = False
+    for batch in source.kept:
+        source.pool.give(batch)
+    await until(source, 5)
+    assert source.got == [b"%d" % number for number in range(5)]
     reader.stop()
 
 
 @pytest.mark.anyio
-async def test_one_starving_intake_leaves_the_other_alone(ends: Ends) -> None:
+async def test_one_starving_source_leaves_the_other_alone(ends: Ends) -> None:
     near, far = ends
     other_near, other_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with other_near, other_far:
         other_near.setblocking(False)
-        starving = FakeIntake(near, size=1, keep=True)
-        fed = FakeIntake(other_near)
+        starving = FakeSource(near, size=1, keep=True)
+        fed = FakeSource(other_near)
         reader = Reader([starving, fed])
         reader.start()
         for _ in range(3):
@@ -184,51 +184,51 @@ async def test_one_starving_intake_leaves_the_other_alone(ends: Ends) -> None:
 @pytest.mark.anyio
 async def test_a_source_is_read_only_while_the_event_loop_owns_it(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near, size=1)
-    batch = intake.pool.take()
+    source = FakeSource(near, size=1)
+    batch = source.pool.take()
     assert batch is not None
-    reader = Reader([intake])
+    reader = Reader([source])
     reader.start()
-    reader.assign(intake, Owner.DIRECT_PATH)
+    reader.assign(source, Owner.DIRECT_PATH)
     far.send(b"x")
     await quiet()
-    assert intake.got == []
-    intake.pool.give(batch)  # the reader waited for it, but does not own the source
+    assert source.got == []
+    source.pool.give(batch)  # the reader waited for it, but does not own the source
     await quiet()
-    assert intake.got == []
-    reader.assign(intake, Owner.EVENT_LOOP)
-    await until(intake, 1)
+    assert source.got == []
+    reader.assign(source, Owner.EVENT_LOOP)
+    await until(source, 1)
     reader.stop()
 
 
 @pytest.mark.anyio
 async def test_the_start_leaves_a_source_with_its_owner(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near)
-    reader = Reader([intake])
-    reader.assign(intake, Owner.DIRECT_PATH)
+    source = FakeSource(near)
+    reader = Reader([source])
+    reader.assign(source, Owner.DIRECT_PATH)
     reader.start()
     far.send(b"x")
     await quiet()
-    assert intake.got == []
-    reader.assign(intake, Owner.EVENT_LOOP)
-    await until(intake, 1)
+    assert source.got == []
+    reader.assign(source, Owner.EVENT_LOOP)
+    await until(source, 1)
     reader.stop()
 
 
 @pytest.mark.anyio
 async def test_after_stop_nothing_is_taken(ends: Ends) -> None:
     near, far = ends
-    intake = FakeIntake(near, size=1)
-    reader = Reader([intake])
+    source = FakeSource(near, size=1)
+    reader = Reader([source])
     reader.start()
     reader.stop()
     far.send(b"x")
-    batch = intake.pool.take()
+    batch = source.pool.take()
     assert batch is not None
-    intake.pool.give(batch)  # a refill after the end
+    source.pool.give(batch)  # a refill after the end
     await quiet()
-    assert intake.got == []
+    assert source.got == []
 
 
 @pytest.mark.anyio
@@ -237,16 +237,16 @@ async def test_a_new_descriptor_is_watched_instead(ends: Ends) -> None:
     new_near, new_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with new_near, new_far:
         new_near.setblocking(False)
-        intake = FakeIntake(near)
-        reader = Reader([intake])
+        source = FakeSource(near)
+        reader = Reader([source])
         reader.start()
-        intake.socket = new_near
+        source.socket = new_near
         reader.rewatch()
         far.send(b"old")
         new_far.send(b"new")
-        await until(intake, 1)
+        await until(source, 1)
         await quiet()
-        assert intake.got == [b"new"]
+        assert source.got == [b"new"]
         reader.stop()
 
 
@@ -255,15 +255,15 @@ async def test_an_error_on_the_descriptor_is_fetched_and_reading_goes_on() -> No
     """A descriptor with an error is not dropped, which is what libuv does."""
     errors: list[OSError] = []
 
-    class Fetching(FakeIntake):
-        def turn(self, *, burst: bool) -> Turn:
+    class Fetching(FakeSource):
+        def poll(self, *, burst: bool) -> Poll:
             try:
-                return super().turn(burst=burst)
+                return super().poll(burst=burst)
             except ConnectionRefusedError as err:
                 errors.append(err)
                 self.pool = Pool(2)
                 asyncio.get_running_loop().call_soon(reader.rewatch)
-                return Turn.FAILED
+                return Poll.FAILED
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as near:
         near.setblocking(False)
@@ -272,8 +272,8 @@ async def test_an_error_on_the_descriptor_is_fetched_and_reading_goes_on() -> No
             far.bind(("127.0.0.1", 0))
             place = far.getsockname()
             near.connect(place)
-        intake = Fetching(near)
-        reader = Reader([intake])
+        source = Fetching(near)
+        reader = Reader([source])
         reader.start()
         for count in (1, 2):
             near.send(b"to nobody")
@@ -283,5 +283,5 @@ async def test_an_error_on_the_descriptor_is_fetched_and_reading_goes_on() -> No
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as far:
             far.bind(place)
             far.sendto(b"x", near.getsockname())
-            await until(intake, 1)
+            await until(source, 1)
         reader.stop()

@@ -22,12 +22,12 @@ from weftnet.mesh.topology.routes import Graph, Link, broadcast_routes, unicast_
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Event, Message
 from weftnet.router.peer_table import PeerTable
-from weftnet.router.pipeline.intake import CaptureIntake, DatagramIntake, Turn
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
-from weftnet.router.pipeline.stages import PortHolder
+from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, Poll
+from weftnet.router.pipeline.stages import PortRef
 
 MTU = 1438
-TURNS_MAX = 10_000
+POLLS_MAX = 10_000
 
 
 def name_of(number: int) -> bytes:
@@ -63,13 +63,13 @@ class Node:
         self.errors: list[int] = []
         self.port = FakePort(joins=lib.WN_JOIN_ALL if offloads else 0)
         self.events: list[Event] = []
-        holder = PortHolder(self.port)
+        port_ref = PortRef(self.port)
         self.socket = FakeSocket(lambda message: mesh.carry(self, message))
         box = SealedBox(self.datapath)
-        self.egress = build_egress(self.datapath, holder, self.socket, box, self._note)
-        self.ingress = build_ingress(self.datapath, holder, self.socket, box, self._note)
-        self.capture = CaptureIntake(self.datapath, holder, self.egress, self._failed)
-        self.datagrams = DatagramIntake(
+        self.egress = build_egress(self.datapath, port_ref, self.socket, box, self._note)
+        self.ingress = build_ingress(self.datapath, port_ref, self.socket, box, self._note)
+        self.capture = CaptureSource(self.datapath, port_ref, self.egress, self._failed)
+        self.datagrams = DatagramSource(
             self.datapath, self.socket, self.ingress, self.errors.append
         )
 
@@ -80,9 +80,9 @@ class Node:
         raise err
 
     def work(self) -> bool:
-        """Let both intakes work once; return False if there was nothing to do."""
-        turns = [self.capture.turn(burst=True), self.datagrams.turn(burst=True)]
-        return any(turn is not Turn.EMPTY for turn in turns)
+        """Let both sources work once; return False if there was nothing to do."""
+        polls = [self.capture.poll(burst=True), self.datagrams.poll(burst=True)]
+        return any(poll is not Poll.EMPTY for poll in polls)
 
     def take(self) -> list[tuple[bytes, bytes]]:
         """Return the frames delivered since the last call, with their virtio-net headers."""
@@ -158,7 +158,7 @@ class Mesh:
         )
 
     def set_edges(self, edges: Iterable[tuple[int, int]]) -> None:
-        """Replace the connections, and tell the nodes by deltas."""
+        """Replace the connections, and update the nodes by deltas."""
         self.edges = {(min(edge), max(edge)) for edge in edges}
         graph = self.graph()
         for node in self.nodes:
@@ -215,7 +215,7 @@ class Mesh:
 
     def run(self) -> None:
         """Let all nodes work until nothing moves."""
-        for _ in range(TURNS_MAX):
+        for _ in range(POLLS_MAX):
             busy = [node.work() for node in self.nodes]
             if not any(busy):
                 if not self._held:

@@ -186,7 +186,7 @@ def check_everything(count: int, edges: list[tuple[int, int]]) -> None:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_every_frame_arrives_once_by_the_right_way(shape: str) -> None:
+def test_every_frame_arrives_once_by_the_right_route(shape: str) -> None:
     check_everything(*SHAPES[shape])
 
 
@@ -202,14 +202,14 @@ def test_everything_at_once() -> None:
     macs = [100 * number + n for number in range(5) for n in (1, 2)]
     introduce(mesh, *macs)
     wanted: dict[int, Tally[bytes]] = {number: Tally() for number in range(5)}
-    for turn in range(12):
+    for poll in range(12):
         for src in macs:
             for dst in macs:
-                frame = frame_of(src, dst, b"%d %d %d" % (turn, src, dst))
+                frame = frame_of(src, dst, b"%d %d %d" % (poll, src, dst))
                 mesh.nodes[home(src)].port.feed(frame)
                 if home(src) != home(dst):
                     wanted[home(dst)][frame] += 1
-            shout = frame_of(src, BROADCAST, b"%d %d" % (turn, src))
+            shout = frame_of(src, BROADCAST, b"%d %d" % (poll, src))
             mesh.nodes[home(src)].port.feed(shout)
             for number in range(5):
                 wanted[number][shout] += number != home(src)
@@ -231,7 +231,7 @@ def ip4_between(src: int, dst: int, size: int, *, df: bool) -> bytes:
 
 
 @pytest.mark.parametrize("narrow", [0, 1, 2, 3])
-def test_the_router_at_the_bottleneck_answers(narrow: int) -> None:
+def test_the_router_at_the_bottleneck_sends_the_icmp_error(narrow: int) -> None:
     mesh = Mesh(5, line(5))
     mesh.set_mtu(9000)
     mesh.set_mtu(1300, narrow, narrow + 1)
@@ -304,7 +304,7 @@ def test_fragments_are_fragmented_again() -> None:
 # ---- changes while it runs ----
 
 
-def test_a_link_that_goes_is_gone_around() -> None:
+def test_frames_are_rerouted_around_a_lost_link() -> None:
     mesh = Mesh(5, ring(5))
     introduce(mesh, A, 401)
     frame = frame_of(A, 401, b"1")
@@ -345,17 +345,17 @@ def test_bad_wires_lose_and_repeat_frames_but_change_none(seed: int) -> None:
     introduce(mesh, *macs)
     mesh.fate = lambda: rng.choice([0, 1, 1, 1, 1, 1, 2, None])
     sent: set[bytes] = set()
-    for turn in range(60):
+    for poll in range(60):
         for src in macs:
             dst = rng.choice([*macs, 999])
             size = rng.randrange(100, 1400)
-            if turn % 2:
+            if poll % 2:
                 segment = Segment(
                     src=mac_of(src),
                     dst=mac_of(dst),
                     payload=rng.randbytes(size * 4),
-                    seq=turn * 10_000,
-                    ip_id=turn * 10,
+                    seq=poll * 10_000,
+                    ip_id=poll * 10,
                 )
                 header, frame = segment.super_frame(1000)
                 mesh.nodes[home(src)].port.feed(frame, header)

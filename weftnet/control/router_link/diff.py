@@ -8,14 +8,14 @@ from weftnet.base.ipc import Delta, Snapshot
 def diff(old: Snapshot, new: Snapshot) -> Delta | None:
     """Return the delta that turns ``old`` into ``new``; None when they say the same.
 
-    The delta's ``seq`` is ``old.seq + 1``, whatever ``new`` carries. Both states must be of the
+    The delta's ``seq`` is ``old.seq + 1``, whatever that of ``new`` is. Both states must be of the
     same router: name and nickname cannot travel in a delta.
 
     Raises:
         ValueError: name or nickname differ.
     """
     if (old.name, old.nick) != (new.name, new.nick):
-        raise ValueError("a delta cannot change who the router is")
+        raise ValueError("a delta cannot change the router's name or nickname")
     old_peers = {peer.name: peer for peer in old.peers}
     new_peers = {peer.name: peer for peer in new.peers}
     old_connections = {connection.peer: connection for connection in old.connections}

@@ -1,4 +1,4 @@
-"""The check whether this host's kernel can carry frames, made before neighbours are told so."""
+"""Checks whether this host's kernel supports the fast path, before it is announced to peers."""
 
 from __future__ import annotations
 
@@ -43,19 +43,19 @@ class FastPathCheck:
         )
 
     async def refusals(self) -> tuple[str, str]:
-        """Return why the kernel cannot carry frames, and why it cannot encrypt; "" if it can."""
+        """Return why the kernel has no fast path, and why it has no IPsec; "" if it has."""
         if self._process is None:
             return "", "there is no password"
         return await anyio.to_thread.run_sync(self._wait, self._process)
 
     def _wait(self, started: subprocess.Popen[bytes]) -> tuple[str, str]:
         with started as process:
-            said = output_unless_stalled(process, _STALL_S)
-        if said is None:
-            return "the kernel did not answer in time", ""
+            output = output_unless_stalled(process, _STALL_S)
+        if output is None:
+            return "the check of the kernel's fast path timed out", ""
         if process.returncode != 0:
             return "the check of the kernel's fast path failed", ""
-        refused, _, unsealed = said.decode(errors="replace").partition("\n")
+        refused, _, unsealed = output.decode(errors="replace").partition("\n")
         return refused.strip(), unsealed.strip() if self._sealed else "there is no password"
 
 

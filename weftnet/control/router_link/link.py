@@ -1,9 +1,9 @@
-"""Control's end of the control link: the shell around :mod:`control.router_link.link_core`.
+"""Control's end of the control link: the shell around :mod:`weftnet.control.router_link.link_core`.
 
 One task accepts connections; each connection has a task that reads and one that writes. A router
-that reads slowly gets all that has changed meanwhile as one message. It may miss answers to its
-tests, which it repeats. A router is cut off only if it asks and never reads the answers
-(WRITE_QUEUE_LEN of them).
+that reads slowly gets all that has changed meanwhile as one message. It may miss acknowledgements
+of its tests, which it repeats. A router is disconnected only if it sends requests and never reads
+the responses (WRITE_QUEUE_LEN of them).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 
 class RouterUnavailableError(Exception):
-    """The error that no router is connected, or that the router did not answer in time."""
+    """No router is connected, or it did not respond in time."""
 
 
 class _Connection(msgspec.Struct):
@@ -50,7 +50,7 @@ class _Connection(msgspec.Struct):
 
 
 class _Waiter(msgspec.Struct):
-    answered: anyio.Event = msgspec.field(default_factory=anyio.Event)
+    done: anyio.Event = msgspec.field(default_factory=anyio.Event)
     report: RouterReport | None = None
 
 
@@ -65,7 +65,7 @@ class LinkServer:
     ) -> None:
         self._core = LinkCore(snapshot)
         self._on_readiness = on_readiness
-        self._on_news = on_news
+        self._on_event = on_news
         self._connections: dict[int, _Connection] = {}
         self._waiters: dict[int, _Waiter] = {}
 
@@ -92,31 +92,32 @@ class LinkServer:
             ValueError: the state is another router's.
         """
         before = self._core.snapshot
-        self._carry_out(self._core.replace(state))
+        self._run_actions(self._core.replace(state))
         return self._core.snapshot is not before
 
     def tell(self, message: OverlayMessage) -> None:
         """Pass a message on to the router that a neighbour sent over TCP."""
-        self._carry_out(self._core.tell(message))
+        self._run_actions(self._core.tell(message))
 
     async def request_report(self, macs_max: int = 10_000, timeout_s: float = 2.0) -> RouterReport:
-        """Ask the router for its report, with at most ``macs_max`` MAC addresses.
+        """Request the router's report, with at most ``macs_max`` MAC addresses.
 
         Raises:
-            RouterUnavailableError: no router is connected, it went away, or time is up.
+            RouterUnavailableError: no router is connected, it disconnected, or the request timed
+                out.
         """
         ident, actions = self._core.request_report(macs_max)
         if not actions:
             raise RouterUnavailableError("no router is connected")
         waiter = self._waiters[ident] = _Waiter()
         try:
-            self._carry_out(actions)
+            self._run_actions(actions)
             with anyio.move_on_after(timeout_s):
-                await waiter.answered.wait()
+                await waiter.done.wait()
         finally:
             del self._waiters[ident]
         if waiter.report is None:
-            raise RouterUnavailableError("the router went away or did not answer in time")
+            raise RouterUnavailableError("the router disconnected or did not respond in time")
         return waiter.report
 
     async def _serve_connection(self, stream: ByteStream) -> None:
@@ -130,7 +131,7 @@ class LinkServer:
                 tasks.cancel_scope.cancel()
         finally:
             self._connections.pop(session, None)
-            self._carry_out(self._core.closed(session))
+            self._run_actions(self._core.closed(session))
 
     async def _write_all(
         self,
@@ -143,7 +144,7 @@ class LinkServer:
             async for data in queued:
                 await stream.send(data)
                 if not queued.statistics().current_buffer_used:
-                    self._carry_out(self._core.resume(session))
+                    self._run_actions(self._core.resume(session))
         except anyio.BrokenResourceError:
             scope.cancel()
 
@@ -151,11 +152,11 @@ class LinkServer:
         try:
             while True:
                 data = await stream.receive(_CHUNK_BYTES)
-                self._carry_out(self._core.receive(session, data))
+                self._run_actions(self._core.receive(session, data))
         except (anyio.EndOfStream, anyio.BrokenResourceError):
             return
 
-    def _carry_out(self, actions: Iterable[Action]) -> None:
+    def _run_actions(self, actions: Iterable[Action]) -> None:
         for action in actions:
             match action:
                 case Send():
@@ -175,15 +176,15 @@ class LinkServer:
                     )
                     self._on_readiness(True)
                 case RouterJoined() | OverlayNews():
-                    if self._on_news is not None:
-                        self._on_news(action)
+                    if self._on_event is not None:
+                        self._on_event(action)
                 case RouterLost(pid, was_ready):
                     self._lost(pid, was_ready)
                 case ReportArrived(report):
                     waiter = self._waiters.get(report.id)
                     if waiter is not None:
                         waiter.report = report
-                        waiter.answered.set()
+                        waiter.done.set()
                 case RouterEvent(event):
                     _log_event(event, started=self._core.ready is not None)
 
@@ -214,7 +215,7 @@ class LinkServer:
             log.warning("router gone", extra=kv(pid=pid))
         self._on_readiness(False)
         for waiter in self._waiters.values():
-            waiter.answered.set()
+            waiter.done.set()
 
 
 def _log_event(event: BridgeRepaired | PathMtuChanged, *, started: bool) -> None:

@@ -4,9 +4,9 @@ A *session* is one accepted connection. It has no effect until its RouterHello. 
 the session of the router, and an earlier one is closed: a restarted router must not wait until the
 connection of the old process ends. The router gets a snapshot, then one delta per change, numbered
 without a gap. While no router is connected, or it is slow (:meth:`LinkCore.hold`), changes are
-merged into one. Requests for reports are matched to answers by id.
+merged into one. Requests for reports are matched to responses by id.
 
-Bytes and commands go in, actions come out in the order in which they must be carried out. Nothing
+Bytes and commands go in, actions come out in the order in which they must be run. Nothing
 here uses sockets, tasks or time. Source of truth: weftnet/base/ipc.py.
 """
 
@@ -46,7 +46,7 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Close(msgspec.Struct, frozen=True):
-    """The order to close a session's connection; ``fault``: the router broke a rule of the link.
+    """A request to close a session's connection; ``fault``: the router broke a rule of the link.
 
     ``reason`` is for the log.
     """
@@ -90,7 +90,7 @@ class OverlayNews(msgspec.Struct, frozen=True):
 
 
 class ReportArrived(msgspec.Struct, frozen=True):
-    """The router's answer to a request for a report."""
+    """The router's response to a request for a report."""
 
     report: RouterReport
 
@@ -120,7 +120,7 @@ class LinkCore:
     def __init__(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         #: The state that the router was last sent; the numbers continue from there.
-        self._told = snapshot
+        self._sent = snapshot
         self._held = False
         self._sessions: dict[int, _Session] = {}
         self._next_session = 1
@@ -194,7 +194,7 @@ class LinkCore:
         if state.hello is None:
             return self._refuse(session, "sent a message before its hello")
         if isinstance(message, NeedSnapshot):
-            return [self._send_whole(session)]
+            return [self._send_snapshot(session)]
         if isinstance(message, RouterReady):
             state.ready = message
             return [BecameReady(state.hello.pid, message)]
@@ -208,7 +208,7 @@ class LinkCore:
 
     def _handle_hello(self, session: int, state: _Session, hello: RouterHello) -> list[Action]:
         if state.hello is not None:
-            return self._refuse(session, "said hello twice")
+            return self._refuse(session, "sent hello twice")
         if hello.schema != SCHEMA_VERSION:
             return self._refuse(
                 session,
@@ -227,7 +227,7 @@ class LinkCore:
             self.snapshot = without_keys(self.snapshot)
         self._instance = hello.instance
         self._held = False
-        return [*actions, self._send_whole(session), RouterJoined(hello.pid, fresh)]
+        return [*actions, self._send_snapshot(session), RouterJoined(hello.pid, fresh)]
 
     # Commands ------------------------------------------------------------------------------------
 
@@ -237,15 +237,15 @@ class LinkCore:
         Raises:
             ValueError: the state is another router's.
         """
-        told = self._told
-        if state.name != told.name:
+        sent = self._sent
+        if state.name != sent.name:
             raise ValueError("the name of a running router cannot change")
-        if self.snapshot is not told:  # connections that were cut meanwhile are told once as well
+        if self.snapshot is not sent:  # also report connections aborted meanwhile
             cut = tuple(sorted({*self.snapshot.cut, *state.cut}))
             state = msgspec.structs.replace(state, cut=cut)
-        changed = state.nick != told.nick or diff(told, state) is not None
-        self.snapshot = msgspec.structs.replace(state, seq=told.seq + changed)
-        return self._tell_changes()
+        changed = state.nick != sent.nick or diff(sent, state) is not None
+        self.snapshot = msgspec.structs.replace(state, seq=sent.seq + changed)
+        return self._send_changes()
 
     def hold(self, session: int) -> None:
         """Stop sending changes, since the router has not read the previous ones."""
@@ -256,25 +256,25 @@ class LinkCore:
         if session != self._router or not self._held:
             return []
         self._held = False
-        return self._tell_changes()
+        return self._send_changes()
 
-    def _tell_changes(self) -> list[Action]:
+    def _send_changes(self) -> list[Action]:
         if self._router is None or self._held:
             return []
-        told, self._told = self._told, self.snapshot
-        if self.snapshot.nick != told.nick:  # a delta cannot carry the nickname
-            return [self._send_whole(self._router)]
-        delta = diff(told, self.snapshot)
+        sent, self._sent = self._sent, self.snapshot
+        if self.snapshot.nick != sent.nick:  # a delta has no nickname
+            return [self._send_snapshot(self._router)]
+        delta = diff(sent, self.snapshot)
         return [] if delta is None else [Send(self._router, encode(delta))]
 
-    def _send_whole(self, session: int) -> Send:
-        self._told = self.snapshot
+    def _send_snapshot(self, session: int) -> Send:
+        self._sent = self.snapshot
         return Send(session, encode(self.snapshot))
 
     def request_report(self, macs_max: int) -> tuple[int, list[Action]]:
         """Return the id of a new request, and the action that sends it if there is a router.
 
-        A slow router may miss the request, like all that can be asked again.
+        A slow router may miss the request, since it can be repeated.
         """
         ident = self._next_report
         self._next_report += 1

@@ -72,7 +72,7 @@ def test_what_fits_goes_as_it_is(df: bool) -> None:
 
 
 @pytest.mark.parametrize("dst", [OURS, NOBODYS, BROADCAST], ids=["ours", "unknown", "broadcast"])
-def test_ip4_without_df_is_cut(dst: int | bytes) -> None:
+def test_ip4_without_df_is_fragmented(dst: int | bytes) -> None:
     world = world_of()
     frame = ip4(10_028, df=False, dst=dst)
     outcome = world.receive(arriving(frame))
@@ -86,7 +86,7 @@ def test_ip4_without_df_is_cut(dst: int | bytes) -> None:
     assert world.counted()["fragmented_frames"] == 1
 
 
-def test_ip4_with_df_is_told() -> None:
+def test_ip4_with_df_gets_an_icmp_error() -> None:
     world = world_of()
     outcome = world.receive(arriving(ip4(BRIDGE_MTU + 1, df=True)))
     assert outcome.frames == []
@@ -102,7 +102,7 @@ def test_ip4_with_df_is_told() -> None:
     assert "relayed_frames" not in grown
 
 
-def test_ip6_is_told() -> None:
+def test_ip6_gets_an_icmp_error() -> None:
     outcome = world_of().receive(arriving(ip6(3000)))
     assert outcome.frames == []
     (sent,) = outcome.sent
@@ -128,10 +128,10 @@ def tagged(frame: bytes, tags: bytes) -> bytes:
 @pytest.mark.parametrize("tags", TAGS.values(), ids=TAGS)
 @pytest.mark.parametrize("dst", [NOBODYS, BROADCAST], ids=["unknown", "broadcast"])
 @pytest.mark.parametrize("version", [4, 6])
-def test_flooded_frames_are_cut_whatever_they_ask_for(
+def test_flooded_frames_are_fragmented_even_with_df(
     version: int, dst: int | bytes, tags: bytes
 ) -> None:
-    """Flooded frames are fragmented even with DF, because no sender can be told of the limit."""
+    """Flooded frames are fragmented even with DF, because no ICMP error is allowed for them."""
     world = world_of()
     frame = ip4(3000, df=True, dst=dst, identity=0) if version == 4 else ip6(3000, dst)
     outcome = world.receive(*[arriving(tagged(frame, tags))] * 2)
@@ -155,7 +155,7 @@ def test_the_next_peer_gets_what_came() -> None:
     assert [(sent.to, sent.frame) for sent in outcome.sent] == [(2, frame)]
 
 
-def test_ip6_fragments_are_cut_again() -> None:
+def test_ip6_fragments_are_fragmented_again() -> None:
     payload = bytes(number & 0xFF for number in range(4000))
     whole = framed(wire.ip6(payload), 0x86DD, BROADCAST)
     head = bytes.fromhex("11000001c0ffee00")
@@ -169,7 +169,7 @@ def test_ip6_fragments_are_cut_again() -> None:
 
 @pytest.mark.parametrize("tags", TAGS.values(), ids=TAGS)
 @pytest.mark.parametrize("version", [4, 6])
-def test_senders_behind_vlan_tags_are_told(version: int, tags: bytes) -> None:
+def test_senders_behind_vlan_tags_get_icmp_errors(version: int, tags: bytes) -> None:
     frame = ip4(BRIDGE_MTU + 1, df=True) if version == 4 else ip6(BRIDGE_MTU + 1)
     outcome = world_of().receive(arriving(tagged(frame, tags)))
     assert outcome.frames == []
@@ -188,13 +188,13 @@ def test_frames_that_are_no_ip_stay() -> None:
     assert world_of().receive(arriving(frame)).frames == [frame]
 
 
-def test_what_cannot_be_cut_stays() -> None:
+def test_what_cannot_be_fragmented_stays() -> None:
     """A frame without the end of its packet is delivered as it is."""
     frame = ip4(3000, df=True, dst=BROADCAST)[:-1]
     assert world_of().receive(arriving(frame)).frames == [frame]
 
 
-def test_answers_are_bounded() -> None:
+def test_icmp_errors_are_bounded() -> None:
     world = world_of()
     frame = arriving(ip4(2000, df=True))
     for _ in range(30):

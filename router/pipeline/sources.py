@@ -1,6 +1,6 @@
 """Sources that fill batches: the bridge's port, the sleeve socket, and the fast path's upcalls.
 
-An intake takes a free batch, fills it from its source without blocking and sends it into the first
+A source takes a free batch, fills it from its source without blocking and sends it into the first
 channel of its pipeline.
 """
 
@@ -17,7 +17,7 @@ from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.native.fast import FastMaps
 from weftnet.router.pipeline.channel import Pool
 from weftnet.router.pipeline.pipeline import Pipeline
-from weftnet.router.pipeline.stages import DatagramSocket, PortHolder
+from weftnet.router.pipeline.stages import DatagramSocket, PortRef
 
 #: A call that returns fewer datagrams than this has emptied the socket (io/udp.c asks for 16 or
 #: 64).
@@ -28,16 +28,16 @@ FULL_FRAMES: Final = 16
 _BATCHES: Final = COUNTER_NAMES.index(Counter.PIPELINE_BATCHES)
 
 
-class Turn(Enum):
-    """The result of an intake's turn."""
+class Poll(Enum):
+    """The result of polling a source."""
 
-    EMPTY = "nothing there, or no batch free"
-    FAILED = "an error was there"
-    LAST = "got all there was"
+    EMPTY = "no data, or no free batch"
+    FAILED = "the read failed"
+    LAST = "the source is drained"
     MORE = "there may be more"
 
 
-class Intake(Protocol):
+class Source(Protocol):
     """A source that fills batches."""
 
     pool: Pool
@@ -45,7 +45,7 @@ class Intake(Protocol):
     def fileno(self) -> int:
         """Return the descriptor to poll."""
 
-    def turn(self, *, burst: bool) -> Turn:
+    def poll(self, *, burst: bool) -> Poll:
         """Fill a batch and send it into the pipeline; without ``burst`` only the first item."""
 
 
@@ -55,51 +55,51 @@ def _enter(datapath: Datapath, pipeline: Pipeline, batch: Batch) -> None:
     datapath.count(_BATCHES, 1)  # afterwards, so that it does not delay the frames
 
 
-class CaptureIntake:
-    """The intake of frames captured on the bridge."""
+class CaptureSource:
+    """The source of frames captured on the bridge."""
 
     def __init__(
         self,
         datapath: Datapath,
-        holder: PortHolder,
+        port_ref: PortRef,
         pipeline: Pipeline,
         on_error: Callable[[CaptureError], None],
     ) -> None:
         self.pipeline = pipeline
         self.pool = pipeline.pool
         self._datapath = datapath
-        self._holder = holder
+        self._port_ref = port_ref
         self._on_error = on_error
 
     def fileno(self) -> int:
         """Return the descriptor of the present port."""
-        return self._holder.port.fileno()
+        return self._port_ref.port.fileno()
 
-    def turn(self, *, burst: bool) -> Turn:
+    def poll(self, *, burst: bool) -> Poll:
         """Read a batch of captured frames, without ``burst`` one frame, and pass it on."""
         batch = self.pool.take()
         if batch is None:
-            return Turn.EMPTY
+            return Poll.EMPTY
         try:
-            count = self._holder.port.read(self._datapath, batch, burst=burst)
+            count = self._port_ref.port.read(self._datapath, batch, burst=burst)
         except CaptureError as err:
             self.pool.give(batch)
             self._on_error(err)
-            return Turn.FAILED
+            return Poll.FAILED
         if count == 0:
             self.pool.give(batch)
-            return Turn.EMPTY
+            return Poll.EMPTY
         _enter(self._datapath, self.pipeline, batch)
-        return Turn.MORE if count >= FULL_FRAMES else Turn.LAST
+        return Poll.MORE if count >= FULL_FRAMES else Poll.LAST
 
-    def failed(self, batch: Batch) -> Turn:
+    def failed(self, batch: Batch) -> Poll:
         """Free a batch whose read failed, and read again: only an error that lasts is reported."""
         self.pool.give(batch)
-        return self.turn(burst=False)
+        return self.poll(burst=False)
 
 
-class DatagramIntake:
-    """The intake of other peers' datagrams. ``on_error`` gets the errno pending on the socket."""
+class DatagramSource:
+    """The source of other peers' datagrams. ``on_error`` gets the errno pending on the socket."""
 
     def __init__(
         self,
@@ -118,30 +118,30 @@ class DatagramIntake:
         """Return the descriptor of the receiving socket."""
         return self._udp.fileno()
 
-    def turn(self, *, burst: bool) -> Turn:  # noqa: ARG002
+    def poll(self, *, burst: bool) -> Poll:  # noqa: ARG002
         """Receive a batch of datagrams, and pass it on."""
         batch = self.pool.take()
         if batch is None:
-            return Turn.EMPTY
+            return Poll.EMPTY
         count = self._udp.receive(self._datapath, batch)
         if count < 0:
             return self.failed(batch)
         if count == 0:
             self.pool.give(batch)
-            return Turn.EMPTY
+            return Poll.EMPTY
         _enter(self._datapath, self.pipeline, batch)
-        return Turn.LAST if count < BULK_VLEN else Turn.MORE
+        return Poll.LAST if count < BULK_VLEN else Poll.MORE
 
-    def failed(self, batch: Batch) -> Turn:
+    def failed(self, batch: Batch) -> Poll:
         """Free a batch whose read failed, and report the error."""
         code = batch.errno
         self.pool.give(batch)
         self._on_error(code)
-        return Turn.FAILED
+        return Poll.FAILED
 
 
-class UpcallIntake:
-    """The intake of VXLAN frames and heartbeats that the kernel's programs hand up."""
+class UpcallSource:
+    """The source of VXLAN frames and heartbeats that the BPF programs pass up."""
 
     def __init__(
         self,
@@ -159,14 +159,14 @@ class UpcallIntake:
         self._on_heartbeat = on_heartbeat
 
     def fileno(self) -> int:
-        """Return the descriptor of the TAP device for frames that are handed up."""
+        """Return the descriptor of the upcall TAP."""
         return self._fd
 
-    def turn(self, *, burst: bool) -> Turn:  # noqa: ARG002
+    def poll(self, *, burst: bool) -> Poll:  # noqa: ARG002
         """Read a batch; pass frames on and report heartbeats."""
         batch = self.pool.take()
         if batch is None:
-            return Turn.EMPTY
+            return Poll.EMPTY
         got = self._maps.read(self._datapath, batch, self._fd, int(time.monotonic()))
         heartbeats = batch.events() if got > 0 else []
         if got > len(heartbeats):
@@ -176,5 +176,5 @@ class UpcallIntake:
         for event in heartbeats:
             self._on_heartbeat(event)
         if got < 0:
-            return Turn.FAILED
-        return Turn.LAST if got else Turn.EMPTY
+            return Poll.FAILED
+        return Poll.LAST if got else Poll.EMPTY

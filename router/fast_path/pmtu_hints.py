@@ -1,12 +1,12 @@
-"""Signs that a path has become narrower while the kernel carries its frames.
+"""Hints that a path MTU has dropped while the kernel forwards the path's frames.
 
-The router sends none of these frames, so no refusal tells it. Long packets would be lost until the
-next heartbeat, up to ten seconds later. There are two earlier signs:
+The router sends none of these frames, so it gets no EMSGSIZE. Long packets would be lost until the
+next heartbeat, up to ten seconds later. There are two earlier hints:
 
-- ICMP "fragmentation needed", from a router on the way or from this host itself.
+- ICMP "fragmentation needed", from a router on the path or from this host itself.
 - A change of IPsec. In tunnel mode the kernel drops long packets without ICMP.
 
-A sign may be forged. So the router takes no size from it, but asks the kernel and tests the path.
+A hint may be forged. So the router takes no size from it, but re-probes the path.
 
 Ref: docs/design/datapath.md#the-fast-path.
 """
@@ -29,8 +29,8 @@ from weftnet.linux.xfrm import IPSEC_GROUPS, NETLINK_XFRM
 
 log = logging.getLogger(__name__)
 
-#: Called after a sign, with the packed addresses for which ICMP says that a packet was too long.
-OnSign = Callable[[Set[bytes]], None]
+#: Called after a hint, with the packed addresses for which ICMP says that a packet was too long.
+OnHint = Callable[[Set[bytes]], None]
 
 #: ICMP type 3 and code 4.
 _FRAGMENTATION_NEEDED: Final = 0x0304
@@ -45,23 +45,23 @@ _TARGET_AT: Final = 8 + 16
 _READ_LEN: Final = 128
 _READS_MAX: Final = 512
 #: The socket gets an ICMP message before the kernel has changed its own path MTU.
-_SETTLE_S: Final = 0.02
-#: Limits the work that a flood of signs causes.
+_DELAY_S: Final = 0.02
+#: Limits the work that a flood of hints causes.
 _PAUSE_S: Final = 0.5
 
 
-async def watch(on_sign: OnSign) -> None:
-    """Report signs until cancelled. Those that this process may not receive are left out."""
+async def watch(on_hint: OnHint) -> None:
+    """Report hints until cancelled, as far as this process is permitted to receive them."""
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(_watch_icmp, on_sign)
-        tasks.start_soon(_watch_ipsec, on_sign)
+        tasks.start_soon(_watch_icmp, on_hint)
+        tasks.start_soon(_watch_ipsec, on_hint)
 
 
-async def _watch_icmp(on_sign: OnSign) -> None:
+async def _watch_icmp(on_hint: OnHint) -> None:
     while (icmp := _open_icmp()) is not None:
         with icmp:
             while (targets := await _next_targets(icmp)) is not None:
-                on_sign(targets)
+                on_hint(targets)
                 await anyio.sleep(_PAUSE_S)
 
 
@@ -74,7 +74,7 @@ def _open_icmp() -> socket.socket | None:
     except OSError as err:
         if icmp is not None:
             icmp.close()
-        log.info("ICMP not watched; only heartbeats find a narrower path", extra=kv(err=str(err)))
+        log.info("cannot watch ICMP; only heartbeats detect a lower MTU", extra=kv(err=str(err)))
         return None
     return icmp
 
@@ -82,21 +82,21 @@ def _open_icmp() -> socket.socket | None:
 async def _next_targets(icmp: socket.socket) -> set[bytes] | None:
     """Wait for messages and return their targets; None if the socket has to be opened again."""
     await wait_readable(icmp.fileno())
-    await anyio.sleep(_SETTLE_S)
+    await anyio.sleep(_DELAY_S)
     targets = set()
     for _ in range(_READS_MAX):
         try:
             packet = icmp.recv(_READ_LEN)
         except BlockingIOError:
             break
-        except OSError:  # after `ss -K` the socket gets nothing any more
+        except OSError:  # after `ss -K` the socket receives nothing
             return None
         at = 4 * (packet[0] & 0xF) + _TARGET_AT
         targets.add(packet[at : at + 4])
     return targets
 
 
-async def _watch_ipsec(on_sign: OnSign) -> None:
+async def _watch_ipsec(on_hint: OnHint) -> None:
     try:
         # in a thread, since the kernel may load a module first
         events = await anyio.to_thread.run_sync(EventSocket, NETLINK_XFRM, IPSEC_GROUPS)
@@ -107,5 +107,5 @@ async def _watch_ipsec(on_sign: OnSign) -> None:
         while True:
             await wait_readable(events.fileno())
             events.take(length=1)  # the rest may have a key
-            on_sign(frozenset())
+            on_hint(frozenset())
             await anyio.sleep(_PAUSE_S)

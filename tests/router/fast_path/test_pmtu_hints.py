@@ -10,7 +10,7 @@ import anyio
 from scapy.layers.inet import ICMP, IP, UDP
 
 from tests.host.netns_host import in_netns, sh, until
-from weftnet.router.fast_path import narrowing
+from weftnet.router.fast_path import pmtu_hints
 
 TARGET, OTHER = "192.0.2.7", "192.0.2.8"
 #: Four bytes of IP options: three times "no operation", and the end of the list.
@@ -22,7 +22,7 @@ async def _signs() -> AsyncIterator[list[Set[bytes]]]:
     sh("ip link set lo up")
     signs: list[Set[bytes]] = []
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(narrowing.watch, signs.append)
+        tasks.start_soon(pmtu_hints.watch, signs.append)
         await until(lambda: "*" in sh("ss -Hwa") and " 0000000c " in _netlink(), "it listens")
         yield signs
         tasks.cancel_scope.cancel()
@@ -53,7 +53,7 @@ async def test_only_fragmentation_needed_names_a_target() -> None:
 
 
 @in_netns
-async def test_many_messages_of_any_length_are_one_sign() -> None:
+async def test_many_messages_of_any_length_are_one_hint() -> None:
     whole = _unreachable(TARGET)
     async with _signs() as signs:
         _send(*(whole[:length] for length in range(2, len(whole) + 1)))
@@ -63,7 +63,7 @@ async def test_many_messages_of_any_length_are_one_sign() -> None:
 
 
 @in_netns
-async def test_a_change_of_ipsec_is_a_sign() -> None:
+async def test_a_change_of_ipsec_is_a_hint() -> None:
     async with _signs() as signs:
         sh(f"ip xfrm policy add src 127.0.0.1 dst {TARGET} dir out")
         await until(lambda: bool(signs), "a sign")
@@ -71,7 +71,7 @@ async def test_a_change_of_ipsec_is_a_sign() -> None:
 
 
 @in_netns
-async def test_signs_go_on_after_the_socket_was_aborted() -> None:
+async def test_hints_go_on_after_the_socket_was_aborted() -> None:
     async with _signs() as signs:
         sh("ss -K -w -a")
 

@@ -1,8 +1,8 @@
 """The queue of events for control, bounded while control reads slowly. Sans-IO.
 
 Most events give a current state, such as a neighbour's address or MTU. Of these only the latest on
-each subject is needed, but that one must not get lost. The others are answers to tests. They may
-get lost, since tests are repeated.
+each subject is needed, but that one must not get lost. The others are probe acknowledgements and
+reports. They may be dropped, since their requests are repeated.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Final
 from weftnet.base.ipc import OverlayMessage, RouterReport, ToControl
 from weftnet.base.overlays import HEARTBEAT_ACK
 
-#: Length from which events are merged and answers dropped.
+#: Length from which events are merged and replies dropped.
 BACKLOG_MAX: Final = 256
 
 
-class Outbox:
+class EventQueue:
     """A queue of events, in the order in which they are sent."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class Outbox:
 
 
 def _subject(message: ToControl) -> Hashable:
-    """Return the subject whose state an event gives; None for an answer."""
+    """Return the subject whose state an event gives; None for a reply."""
     if isinstance(message, RouterReport):
         return None
     if isinstance(message, OverlayMessage) and message.kind != HEARTBEAT_ACK:
