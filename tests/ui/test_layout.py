@@ -13,7 +13,7 @@ from weftnet.ui.labels import apart
 from weftnet.ui.layout import NAMED_MAX, WIDTH, arrange, grouped
 
 
-@pytest.mark.parametrize("size", [0, 1, 2, 3, 12, 13, 40, 41, 100, 299])
+@pytest.mark.parametrize("size", [0, 1, 2, 3, 12, 13, 40, 56, 57, 100, 299])
 def test_hosts_do_not_touch(size: int) -> None:
     layout = arrange([f"host{index}" for index in range(size)])
     assert len(layout.places) == size

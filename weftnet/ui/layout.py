@@ -20,7 +20,7 @@ import msgspec
 from weftnet.ui.formatting import natural
 
 #: Most hosts whose names all fit next to them, and most for which there is room for figures, too.
-NAMED_MAX: Final = 40
+NAMED_MAX: Final = 56
 DETAILED_MAX: Final = 12
 WIDTH: Final = 960.0
 #: Least height of a host with its name, next to others.
