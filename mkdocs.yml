@@ -3,11 +3,11 @@ site_name: Weftnet
 site_description: A Layer 2 overlay network for containers, compatible with Weave Net
 site_dir: build/site
 use_directory_urls: false
+extra_css: [site.css]
 
 theme:
   font: false # or it would load fonts from another host
   features:
-    - content.code.copy
     - navigation.footer
     - navigation.indexes
     - search.highlight
