@@ -79,7 +79,7 @@ def python_files(package: str) -> list[Path]:
 
 
 def package_of(module: str) -> str:
-    """Return the package of a module, or the first part of a foreign module's name."""
+    """Return the package of a module, or the first part of a third-party module's name."""
     top, _, rest = module.partition(".")
     return rest.partition(".")[0] if top == "weftnet" else top
 
@@ -174,6 +174,19 @@ def test_every_link_of_a_page_leads_somewhere() -> None:
         for page, target, anchor in links
         if not target.exists() or (anchor and anchor not in anchors_of(target))
     ] == []
+
+
+def test_every_path_that_the_manual_names_exists() -> None:
+    named = {
+        (page.name, path)
+        for page in tracked("docs/*.md", "README.md", "CONTRIBUTING.md")
+        for path in re.findall(
+            r"`((?:weftnet|capture|cni|native|router|tests|tools|deploy|examples)/[\w./-]*)`",
+            page.read_text(encoding="utf-8"),
+        )
+    }
+    assert len(named) > 100
+    assert sorted(each for each in named if not (ROOT / each[1]).exists()) == []
 
 
 def anchors_of(page: Path) -> set[str]:

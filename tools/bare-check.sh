@@ -4,11 +4,11 @@
 #   tools/bare-check.sh [--release NAME] [TARGET...]        (default: this machine's; demo test)
 #
 # The script installs a minimal Debian of that release, `trixie` for example, with git, make and CA
-# certificates in a temporary folder. It clones the committed tree into it and runs each target there as
-# root, with the folder as root file system. The folder is removed afterwards, even after a failure.
+# certificates in a temporary directory. It clones the committed tree into it and runs each target there as
+# root, with the directory as root file system. The directory is removed afterwards, even after a failure.
 #
 # The Debian inside uses this machine's apt mirror, apt and pip configuration, CA bundle and proxy
-# variables. BARE_BIND names further folders that are visible inside read-only, separated by spaces: a
+# variables. BARE_BIND names further directories that are visible inside read-only, separated by spaces: a
 # local package index, for example. Needs root and debootstrap.
 set -euo pipefail
 
@@ -50,9 +50,9 @@ mount --bind "$root" "$root" # pivot_root below needs a mount
 mount -t proc proc "$root/proc"
 mount --rbind /sys "$root/sys"
 mount --rbind /dev "$root/dev"
-for folder in ${BARE_BIND:-}; do
-    mkdir -p "$root$folder"
-    mount --bind -o ro "$folder" "$root$folder"
+for directory in ${BARE_BIND:-}; do
+    mkdir -p "$root$directory"
+    mount --bind -o ro "$directory" "$root$directory"
 done
 git clone --quiet "file://$source_root" "$root/weftnet"
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Install a minimal Debian in a folder, with this machine's sources of packages.
+# Install a minimal Debian in a directory, with this machine's sources of packages.
 #
-#   tools/bare-root.sh FOLDER RELEASE [PACKAGE...]
+#   tools/bare-root.sh DIRECTORY RELEASE [PACKAGE...]
 #
 # The Debian uses this machine's apt mirror, apt and pip configuration and CA bundle. Needs root and
 # debootstrap.
@@ -12,8 +12,8 @@ die() {
     exit 1
 }
 
-root=${1:?usage: tools/bare-root.sh FOLDER RELEASE [PACKAGE...]}
-release=${2:?usage: tools/bare-root.sh FOLDER RELEASE [PACKAGE...]}
+root=${1:?usage: tools/bare-root.sh DIRECTORY RELEASE [PACKAGE...]}
+release=${2:?usage: tools/bare-root.sh DIRECTORY RELEASE [PACKAGE...]}
 shift 2
 [[ $(id -u) -eq 0 ]] || die "needs root: run it with sudo"
 command -v debootstrap >/dev/null || die "debootstrap is missing: apt-get install debootstrap"
@@ -33,7 +33,7 @@ unshare --mount --propagation private \
 }
 rm "$root.log"
 
-take() { # copy a file or folder to the same place inside
+take() { # copy a file or directory to the same place inside
     [[ -e $1 ]] || return 0
     mkdir -p "$root$(dirname "$1")"
     cp -aL "$1" "$root$(dirname "$1")/"

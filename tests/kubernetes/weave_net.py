@@ -61,7 +61,7 @@ trap leave TERM
 until weft expose >/dev/null 2>&1; do sleep 0.2; done
 wait $router
 """
-#: It hears of blocked connections in the kernel's log, and does nothing here.
+#: It reads blocked connections from the kernel's log, and does nothing here.
 _CONTROLLER: Final = """\
 #!/usr/bin/env python3
 import signal, socket, struct, sys

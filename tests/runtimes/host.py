@@ -26,7 +26,7 @@ TIMEOUT_S = 90
 
 
 class Node:
-    """Folders and commands of one host."""
+    """Directories and commands of one host."""
 
     def __init__(self, host: Host, folder: Path) -> None:
         self.host = host
@@ -86,7 +86,7 @@ class Node:
         self.add_network(name, plugin)
 
     async def attached(self) -> dict[str, list[str]]:
-        """Container, cut short → its addresses, as ``weft ps`` shows them."""
+        """Return the addresses by short container ID, as ``weft ps`` shows them."""
         shown = await self.host.weft_command("ps", "--http-addr", self.host.http_socket)
         found = {}
         for line in shown.splitlines():
