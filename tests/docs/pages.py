@@ -2,7 +2,7 @@
 
 An indented block has commands only. In a ``console`` block each command follows a prompt, ``$`` or
 ``[host]$``, and its output follows it. With WEFT_RECORD=1, a replay writes the real output into the
-page where that has other output, or only ``…``.
+page, except where that was shortened with ``…`` and still agrees.
 """
 
 from __future__ import annotations
@@ -107,8 +107,9 @@ class Page:
                 if agrees or time.monotonic() >= deadline:
                     break
                 time.sleep(0.5)
-            if not agrees:
-                assert recording, f"{self.name}: {step.command} printed:\n{output}"
+            assert agrees or recording, f"{self.name}: {step.command} printed:\n{output}"
+            # also what agrees, so that all addresses and IDs of a page are from one run
+            if recording and not (agrees and ANY_LINES in step.output.splitlines()):
                 self._record(step, output)
 
     def _record(self, step: Step, output: str) -> None:
