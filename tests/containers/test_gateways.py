@@ -103,6 +103,6 @@ async def test_the_nodes_own_bridge_of_another_name(tmp_path: Path, owner: str) 
             connection.execute("INSERT INTO ipam_owned VALUES (?, 12, ?, 0, 0)", (address, owner))
         with closing(Attacher()) as attacher:
             store = AttachmentStore(state)
-            found = prepare(store, attacher, "wb7", IpamStore(state).owner)
+            found = prepare(store, attacher, "wb7", IpamStore(state).holder)
         idents = [each.ident for each in found.holdings()]
     assert idents == ([EXPOSE_IDENT] if owner != "c1" else [])
