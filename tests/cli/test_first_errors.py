@@ -76,7 +76,7 @@ def test_a_runtimes_closed_socket_is_not_an_unknown_container(tmp_path, monkeypa
         raise SocketDeniedError("permission denied")
 
     monkeypatch.setattr(names, "_docker_sockets", lambda _: [tmp_path])
-    monkeypatch.setattr(names, "ask_socket", refuse)
+    monkeypatch.setattr(names, "inspect_by_socket", refuse)
     monkeypatch.setattr(names, "cri_sockets", list)
     monkeypatch.setenv("PATH", "")
     with pytest.raises(AccessDeniedError, match=f"permission denied for {tmp_path}"):
