@@ -448,9 +448,8 @@ def test_demo(hosts: list[Machine]) -> None:
     """The demo exits with 0 only if all pairs pass traffic. Two run at a time, to save a minute."""
     (host,) = hosts
     page = Page("start/demo.md")
+    page.replay(shell_on(host))  # alone, since a recording keeps its figures
     with ThreadPoolExecutor(2) as threads:
-        shown = threads.submit(page.replay, shell_on(host))
         tables = list(threads.map(lambda command: follow(host, [command]), page.commands()))
-        shown.result()
     assert "raw veth" in tables[0]
     assert len(json.loads(host.shell("cat /root/figures.json"))["pairs"]) == 6
