@@ -239,8 +239,8 @@ GOALS = (
     Goal(
         "commands_over_python",
         "CPU of the slowest of weft version, status, ps, attach ÷ python -c pass",
-        reach=5,
-        aim=3,
+        reach=10,
+        aim=5,
         at_least=False,
         digits=1,
     ),

@@ -18,8 +18,8 @@ from weftnet.base.errors import CaptureError
 from weftnet.capture.bridge import BridgeLayout
 from weftnet.linux import openvswitch
 from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, index_of
+from weftnet.linux.iproute import find_link, kind_of, netlink, remove_link
 from weftnet.linux.listeners import is_read
-from weftnet.linux.netlink import find_link, kind_of, netlink, remove_link
 
 
 def adopt(layout: BridgeLayout) -> list[str]:

@@ -17,7 +17,7 @@ from weftnet.base.errors import CaptureError, NetlinkError
 from weftnet.capture.offloads import disable_unsupported_offloads
 from weftnet.capture.renamed import mark_device
 from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, PORT
-from weftnet.linux.netlink import find_link, kind_of, name_of, netlink
+from weftnet.linux.iproute import find_link, kind_of, name_of, netlink
 from weftnet.linux.settings import sysctl
 from weftnet.linux.settings.interfaces import NEIGHBOUR_TIMING
 from weftnet.linux.settings.router_advertisements import refuse_advertisements
@@ -48,7 +48,7 @@ class BridgeLayout(msgspec.Struct, frozen=True):
         return TAP_MTU_MAX if self.capture == "tap" else MTU_MAX
 
 
-def check_foreign(layout: BridgeLayout) -> None:
+def check_name_conflicts(layout: BridgeLayout) -> None:
     """Check that no third-party device has one of the layout's names; change nothing.
 
     Raises:
@@ -225,5 +225,5 @@ def _configure_interface(ip: Any, link: Any) -> list[str]:
     """
     for family in ("ipv4", "ipv6"):
         for key, value in NEIGHBOUR_TIMING:
-            sysctl.settle(sysctl.NET / family / "neigh" / link.get_attr("IFLA_IFNAME") / key, value)
+            sysctl.ensure(sysctl.NET / family / "neigh" / link.get_attr("IFLA_IFNAME") / key, value)
     return refuse_advertisements(ip, link)

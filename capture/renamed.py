@@ -13,7 +13,7 @@ from typing import Any
 from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
 from weftnet.linux.devices import USUAL_NAME
-from weftnet.linux.netlink import find_link, name_of, netlink
+from weftnet.linux.iproute import find_link, name_of, netlink
 
 
 def mark_device(ip: Any, link: Any, name: str) -> None:

@@ -20,7 +20,7 @@ from weftnet.base.errors import CaptureError, NetlinkError, PlatformError
 from weftnet.capture.tap import TapDevice, open_device
 from weftnet.linux import links
 from weftnet.linux.devices import VXLAN
-from weftnet.linux.netlink import find_link, kind_of, netlink
+from weftnet.linux.iproute import find_link, kind_of, netlink
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
 from weftnet.linux.tc import Hook, Side
@@ -154,9 +154,9 @@ def ensure_vxlan(ip: Any, udp_port: int) -> int:
     if link.get_attr("IFLA_MTU") != _MTU:
         ip.link("set", index=index, mtu=_MTU)
     # without an address on the device, this drops all packets while the hook is missing
-    sysctl.settle(sysctl.NET / "ipv4" / "conf" / name / "rp_filter", "1")
+    sysctl.ensure(sysctl.NET / "ipv4" / "conf" / name / "rp_filter", "1")
     if not link["flags"] & 1:
-        sysctl.settle(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")
+        sysctl.ensure(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")
         try:
             ip.link("set", index=index, state="up")  # the kernel binds the UDP port only now
         except KernelRefusal as err:
@@ -193,7 +193,7 @@ def _open_tap(name: str) -> pytun.TunTapDevice:
         code = err.errno or 0
         raise CaptureError("open TAP", name, os.strerror(code), code) from err
     os.set_blocking(device.fileno(), False)
-    sysctl.settle(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")
+    sysctl.ensure(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")
     try:
         with netlink("configure", name) as ip:
             ip.link("set", index=_index(ip, name), mtu=65521, state="up")

@@ -123,7 +123,7 @@ def parse_base(given: bytes) -> BaseConfig:
     return BaseConfig(version, name, fields.text(raw, "type"), ipam_type, raw, plain)
 
 
-def patience(timeout_s: float) -> float:
+def allocation_timeout(timeout_s: float) -> float:
     """Return how long to wait for an address, so that there is time left to report a failure."""
     return timeout_s * _ALLOCATION_SHARE
 

@@ -40,7 +40,7 @@ from weftnet.cni.config import (
 from weftnet.cni.delegate import DelegateError
 from weftnet.cni.environment import parse_environment
 from weftnet.cni.plugin import Call, Plugin
-from weftnet.cni.readiness import Readiness, Served
+from weftnet.cni.readiness import LastReady, Readiness
 from weftnet.cni.releases import PendingRelease, PendingReleases
 from weftnet.cni.request import (
     Request,
@@ -97,7 +97,7 @@ class Dispatcher:
         self,
         plugins: Mapping[str, Plugin],
         pending: PendingReleases,
-        served: Served,
+        served: LastReady,
         readiness: Readiness | None,
         watches: Sequence[OrphanWatch],
         admission: Admission | None = None,
@@ -205,7 +205,7 @@ class Dispatcher:
         return None
 
     def _require_ready(self, call: Call) -> None:
-        """Fail STATUS while the node has a problem; :class:`Served` has the reasons.
+        """Fail STATUS while the node has a problem; :class:`LastReady` has the reasons.
 
         Raises:
             CniError: the node has a problem. With ``statusGrace`` above 0 this holds only for a

@@ -31,22 +31,14 @@ from weftnet.base.errors import CniError
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.cni import fields
 from weftnet.cni.codes import Code, unsupported
+from weftnet.cni.config import BUILT_IN_IPAM, allocation_timeout, parse_weave_ipam
 from weftnet.cni.fields import Address, Interface, Network
 from weftnet.cni.hostlocal.ranges import parse_address
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, Ipams, no_allocation
+from weftnet.cni.plugin import Call
 from weftnet.cni.records import ExposeRecord, Records
-from weftnet.cni.request import (
-    BUILT_IN_IPAM,
-    DEFAULT_BRIDGE,
-    Call,
-    parse_weave_ipam,
-    patience,
-)
 from weftnet.cni.result import Ip, Result, Route
-from weftnet.containers.interfaces import read_addresses
-from weftnet.host.exposure import HostExposure as HostExposure  # noqa: PLC0414
-from weftnet.host.exposure import _give
-from weftnet.host.exposure import withdraw as withdraw  # noqa: PLC0414
+from weftnet.containers.inventory import read_addresses
 from weftnet.ipam.addresses import Addresses, expose_ident
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
@@ -62,7 +54,7 @@ _PREFIX_LEN_MAX: Final = 30
 _CACHE_S: Final = 0.1
 
 
-class Ways(msgspec.Struct, frozen=True):
+class RoutePlan(msgspec.Struct, frozen=True):
     """The gateway that the CNI result names, and the routes that the container gets."""
 
     gateway: Address | None
@@ -95,7 +87,9 @@ class Gateways:
         """Return container id and interface of each bridge address that GC must not release."""
         return {(one.container, one.ifname) for one in self._records.of_network(network)}
 
-    async def foreign_ways(self, call: Call, bridge: str, given: Result, ips: Sequence[Ip]) -> Ways:
+    async def plan_delegated(
+        self, call: Call, bridge: str, given: Result, ips: Sequence[Ip]
+    ) -> RoutePlan:
         """Return gateway and routes for the addresses ``ips``, which another IPAM allocated.
 
         Raises:
@@ -109,7 +103,7 @@ class Gateways:
         networks = [(ip.address.network, ip.gateway) for ip in ips]
         if routes and call.base.ipam_type in HOST_LOCAL_TYPES and bridge != self._exposure.own:
             await self._add_first_address(call, bridge, routes, ips)
-        return await self.ways(call, bridge, routes, networks, own)
+        return await self.plan(call, bridge, routes, networks, own)
 
     async def _add_first_address(
         self, call: Call, bridge: str, routes: Iterable[Route], ips: Sequence[Ip]
@@ -129,14 +123,14 @@ class Gateways:
                     await self._exposure.expose(bridge, address)
                     self._bridges.changed()
 
-    async def ways(
+    async def plan(
         self,
         call: Call,
         bridge: str,
         routes: tuple[Route, ...] | None,
         networks: Sequence[tuple[Network, Address | None]],
         own: Address | None,
-    ) -> Ways:
+    ) -> RoutePlan:
         """Return gateway and routes for addresses in ``networks``.
 
         Each network comes with the gateway that IPAM named for it. If ``routes`` is None, no routes
@@ -144,7 +138,7 @@ class Gateways:
         the bridge.
 
         Raises:
-            CniError, WeftError: as :meth:`foreign_ways`.
+            CniError, WeftError: as :meth:`plan_delegated`.
         """
         gateways: dict[int, Address | None] = {}
         if own is not None:
@@ -158,7 +152,7 @@ class Gateways:
                 if gateways[network.version] is not None:
                     made[everywhere] = Route(everywhere, gateways[network.version])
             await self._open(bridge, made.values())
-            return Ways(next(iter(gateways.values()), None), tuple(made.values()))
+            return RoutePlan(next(iter(gateways.values()), None), tuple(made.values()))
         default = {one.destination.version for one in routes if _lacks_gateway(one)}
         for network, named in networks:
             if named is None and network.version in default and network.version not in gateways:
@@ -173,7 +167,7 @@ class Gateways:
         ]
         kept = tuple(one for one in completed if not _lacks_gateway(one))
         await self._open(bridge, kept)
-        return Ways(next(iter(gateways.values()), None), kept)
+        return RoutePlan(next(iter(gateways.values()), None), kept)
 
     async def _open(self, bridge: str, routes: Iterable[Route]) -> None:
         """Apply the rules for those addresses of the bridge that routes lead to."""
@@ -228,7 +222,7 @@ class Gateways:
             return None  # the subnet of a requested address has no second address
         ipam = parse_weave_ipam(call.base, call.environment.args)
         ident = expose_ident("" if own else bridge)
-        return await addresses.allocate(ident, subnet, timeout_s=patience(ipam.timeout_s))
+        return await addresses.allocate(ident, subnet, timeout_s=allocation_timeout(ipam.timeout_s))
 
     async def _delegated_gateway(self, call: Call) -> IPv4Interface:
         """Get an address for the bridge from another IPAM, and record it."""
@@ -365,16 +359,3 @@ class Exposure(Protocol):
         Raises:
             WeftError: the packet filter refused the rules.
         """
-
-
-class PlainExposure:
-    """An exposure without any rules, for a node that does not manage the packet filter."""
-
-    own = DEFAULT_BRIDGE
-
-    async def expose(self, bridge: str, address: IPv4Interface) -> None:
-        """Give the bridge the address, unless it has it."""
-        await anyio.to_thread.run_sync(_give, bridge, address)
-
-    async def open(self, bridge: str, address: IPv4Interface) -> None:
-        """Do nothing, since there are no rules to change."""

@@ -26,7 +26,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.cni.config import DEFAULT_BRIDGE
 from weftnet.cni.result import SUPPORTED, at_least
 
-PLUGIN_FOLDERS: Final = (Path("/opt/cni/bin"), Path("/home/kubernetes/bin"))
+PLUGIN_DIRECTORIES: Final = (Path("/opt/cni/bin"), Path("/home/kubernetes/bin"))
 CONFLIST: Final = "10-weave.conflist"
 OLD_CONF: Final = "10-weave.conf"
 #: Names under which a runtime calls the executable.
@@ -50,7 +50,7 @@ _PORTMAP_TIMEOUT_S: Final = 10
 _CONFIG_LEN_MAX: Final = 1 << 20
 
 
-class Wishes(msgspec.Struct, frozen=True):
+class ConflistOptions(msgspec.Struct, frozen=True):
     """The options of the network configuration list.
 
     The defaults apply where a path is None or ``bridge`` is "".
@@ -70,7 +70,7 @@ class Installed(msgspec.Struct):
     warnings: list[str] = msgspec.field(default_factory=list)
 
 
-def plugin_folder(given: Path | None) -> Path:
+def plugin_directory(given: Path | None) -> Path:
     """Return the directory for executables: the given one, else the first usual one that exists.
 
     If none of them exists, return the first.
@@ -78,7 +78,7 @@ def plugin_folder(given: Path | None) -> Path:
     if given is not None:
         return given
     return next(
-        (directory for directory in PLUGIN_FOLDERS if directory.is_dir()), PLUGIN_FOLDERS[0]
+        (directory for directory in PLUGIN_DIRECTORIES if directory.is_dir()), PLUGIN_DIRECTORIES[0]
     )
 
 
@@ -189,7 +189,7 @@ def parse_plugins(text: str, option: str) -> tuple[Mapping[str, Any], ...]:
     return tuple(found)
 
 
-def conflist(options: Wishes, portmap: Sequence[str] | None) -> dict[str, Any]:
+def conflist(options: ConflistOptions, portmap: Sequence[str] | None) -> dict[str, Any]:
     """Return the list of plugins.
 
     ``portmap`` holds the versions that the portmap plugin supports; None: there is no such plugin.

@@ -20,7 +20,7 @@ from weftnet.cni.config import (
     WeaveNetConfig,
 )
 from weftnet.cni.result import Ip, Link, Result, Route
-from weftnet.containers.interfaces import Wanted
+from weftnet.containers.interfaces import DesiredInterface
 from weftnet.containers.records import Attachment
 
 
@@ -75,7 +75,7 @@ def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:
     )
 
 
-def expected_state(known: Attachment, config: WeaveNetConfig, previous: Result) -> Wanted:
+def expected_state(known: Attachment, config: WeaveNetConfig, previous: Result) -> DesiredInterface:
     """Return the expected state: the parts of our attachment that the runtime still lists.
 
     The hairpin mode is the one configured now.

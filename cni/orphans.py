@@ -29,9 +29,9 @@ import anyio
 import anyio.to_thread
 
 from weftnet.base.errors import ConfigError, RemoteProtocolError
-from weftnet.base.importing import code_folder
+from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
-from weftnet.cni.releases import GRACE_S, file_name, write_down
+from weftnet.cni.releases import file_name, store_as_del
 from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request
 from weftnet.containers.ended import ENDED_S
 from weftnet.containers.runtimes.names import cri_sockets
@@ -45,6 +45,10 @@ _WATCHED_PLUGINS: Final = ("weave-ipam", "weft-host-local")
 _NETNS_POLL_S: Final = 10.0
 #: The variable of a recorded request that identifies the namespace by device and inode.
 _IDENT: Final = "WEFT_NETNS_ID"
+#: The directory of pods' recorded DELs, inside the directory of the node's state.
+PODS_DIRECTORY: Final = "cni-pods"
+#: The time for which a sandbox has to be missing before its pod is released.
+GRACE_S: Final = 60.0
 #: The time between two polls of the runtimes, while no sandbox is missing.
 POLL_S: Final = 180.0
 _FIRST_S: Final = 10.0
@@ -95,7 +99,7 @@ class NetnsWatch:
         if netns_fd is not None and ident != _text(os.fstat(netns_fd)):
             return  # the path leads to another namespace here than in the runtime's file system
         try:
-            name = write_down(self._directory, request, **{_IDENT: ident})
+            name = store_as_del(self._directory, request, **{_IDENT: ident})
         except OSError as err:  # then only a DEL or a reboot releases the address
             log.warning(
                 "cannot watch for the container's end", extra=kv(file=file_name(request), err=err)
@@ -184,7 +188,7 @@ class SandboxWatch:
         if _MARK not in request.variables.get("CNI_ARGS", ""):
             return
         try:
-            name = write_down(self._directory, request)
+            name = store_as_del(self._directory, request)
         except OSError as err:  # then only a DEL of its runtime releases the pod
             log.warning(
                 "cannot watch for the pod's end", extra=kv(file=file_name(request), err=err)
@@ -254,7 +258,7 @@ async def query_sandboxes(seen: Callable[[str], str]) -> set[str] | None:
     try:
         with anyio.fail_after(_LIST_TIMEOUT_S):
             done = await anyio.run_process(
-                argv, check=False, env={**os.environ, "PYTHONPATH": code_folder()}
+                argv, check=False, env={**os.environ, "PYTHONPATH": code_directory()}
             )
     except (OSError, TimeoutError) as err:
         log.warning("cannot list sandboxes", extra=kv(reason=err or "no response"))

@@ -29,7 +29,7 @@ class Problem(NamedTuple):
 Readiness = Callable[[], Problem | None]
 
 
-class Served:
+class LastReady:
     """The time at which this node last served containers, kept by a file next to ``socket``.
 
     The file outlives control. Some runtimes call STATUS every few seconds. At the first failure

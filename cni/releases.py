@@ -31,12 +31,6 @@ _FNV_OFFSET: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3
 
 
-#: The directory of pods' recorded DELs, inside the directory of the node's state.
-FOLDER: Final = "cni-pods"
-#: The time for which a sandbox has to be missing before its pod is released.
-GRACE_S: Final = 60.0
-
-
 class PendingRelease(msgspec.Struct, frozen=True):
     """A pending release: the file, and the request for DEL that it holds."""
 
@@ -59,7 +53,7 @@ def file_name(request: Request) -> str:
     return f"{variables['CNI_CONTAINERID']}@{variables['CNI_IFNAME']}.{digest:016x}"
 
 
-def write_down(directory: Path, request: Request, **more: str) -> str:
+def store_as_del(directory: Path, request: Request, **more: str) -> str:
     """Store an ADD in ``directory`` as the DEL that undoes it; return the file's name.
 
     ``more`` are additional variables.

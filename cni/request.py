@@ -15,28 +15,6 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.cni.config import (
-    BUILT_IN_IPAM,
-    DEFAULT_BRIDGE,
-    parse_base,
-    parse_weave_ipam,
-    parse_weave_net,
-    patience,
-)
-from weftnet.cni.plugin import Call
-from weftnet.cni.readiness import Problem, Readiness
-
-__all__ = [
-    "BUILT_IN_IPAM",
-    "DEFAULT_BRIDGE",
-    "Call",
-    "Problem",
-    "Readiness",
-    "parse_base",
-    "parse_weave_ipam",
-    "parse_weave_net",
-    "patience",
-]
 
 LENGTH_LEN: Final = 4
 REQUEST_LEN_MAX: Final = (1 << 20) + 64 + (256 << 10)

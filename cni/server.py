@@ -21,8 +21,7 @@ from weftnet.base.errors import (
     RemoteProtocolError,
 )
 from weftnet.base.log import kv
-from weftnet.cni.dispatch import Dispatcher, translate
-from weftnet.cni.readiness import Served
+from weftnet.cni.dispatch import Dispatcher
 from weftnet.cni.request import (
     LENGTH_LEN,
     Request,
@@ -31,8 +30,6 @@ from weftnet.cni.request import (
     encode_response,
     request_length,
 )
-
-__all__ = ["Served", "translate"]
 
 log = logging.getLogger(__name__)
 

@@ -31,15 +31,15 @@ from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
 from weftnet.cni.dispatch import Admission, Dispatcher
-from weftnet.cni.gateway import Bridges, Exposure, Gateways, PlainExposure
+from weftnet.cni.gateway import Bridges, Exposure, Gateways
 from weftnet.cni.hostlocal.plugin import HostLocal
 from weftnet.cni.ipams import Ipams
 from weftnet.cni.lent import StandaloneHostLocal
-from weftnet.cni.orphans import NetnsWatch, SandboxWatch, query_sandboxes
+from weftnet.cni.orphans import PODS_DIRECTORY, NetnsWatch, SandboxWatch, query_sandboxes
 from weftnet.cni.plugin import Plugin
-from weftnet.cni.readiness import Readiness, Served
+from weftnet.cni.readiness import LastReady, Readiness
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.releases import FOLDER, PendingReleases
+from weftnet.cni.releases import PendingReleases
 from weftnet.cni.server import CniServer
 from weftnet.cni.weave_ipam import WeaveIpam
 from weftnet.cni.weave_net import WeaveNet
@@ -74,8 +74,8 @@ class CniSettings(msgspec.Struct, frozen=True):
 class CniService:
     """The CNI side of a node; each object runs once.
 
-    ``records`` are those of addresses without an attachment. Without ``exposure`` bridges get their
-    addresses without any packet filter rules. ``readiness`` returns the node's problem for STATUS,
+    ``records`` are those of addresses without an attachment.
+    ``readiness`` returns the node's problem for STATUS,
     ``mtu`` the MTU of containers whose configuration names none, 0 for the bridge's, and ``dns``
     their resolver settings. For ``admission`` see :class:`Dispatcher`.
 
@@ -88,7 +88,7 @@ class CniService:
         settings: CniSettings,
         attachments: Attachments,
         records: AddressRecords,
-        exposure: Exposure | None = None,
+        exposure: Exposure,
         readiness: Readiness | None = None,
         mtu: Callable[[], int] | None = None,
         dns: Callable[[], dict[str, Any]] | None = None,
@@ -103,7 +103,7 @@ class CniService:
                     settings.state / "cni-calls", pending, attachments.host.files
                 )
                 self._pods = SandboxWatch(
-                    settings.state / FOLDER,
+                    settings.state / PODS_DIRECTORY,
                     pending,
                     partial(query_sandboxes, attachments.host.files.path),
                 )
@@ -120,7 +120,6 @@ class CniService:
                 weave = WeaveIpam(addresses, records.given, attachments.registry.has_ident)
             ipams = Ipams(weave, local, files)
             bridges = Bridges(attachments.host.netlink, attachments.host.run)
-            exposure = exposure or PlainExposure()
             gateways = Gateways(bridges, addresses, ipams, records.exposed, exposure)
             weave_net = WeaveNet(
                 attachments, ipams, gateways, bridges, exposure.own, readiness, mtu, dns
@@ -134,7 +133,7 @@ class CniService:
             self._dispatcher = Dispatcher(
                 plugins,
                 self._pending,
-                Served(settings.socket),
+                LastReady(settings.socket),
                 readiness,
                 (self._ended, self._pods),
                 admission,

@@ -18,9 +18,9 @@ from weftnet.base.log import kv
 from weftnet.cni.codes import Code, invalid
 from weftnet.cni.config import (
     WeaveIpamConfig,
+    allocation_timeout,
     parse_static,
     parse_weave_ipam,
-    patience,
     valid_attachments,
 )
 from weftnet.cni.ipams import AddressClaims
@@ -108,7 +108,7 @@ class WeaveIpam:
             await self._addresses.claim(ident, address)
         if wanted:
             return wanted
-        limit_s = patience(config.timeout_s)
+        limit_s = allocation_timeout(config.timeout_s)
         return [await self._addresses.allocate(ident, config.subnet, timeout_s=limit_s)]
 
     def _record(self, call: Call, ident: str, given: list[IPv4Interface]) -> None:

@@ -24,14 +24,14 @@ from weftnet.cni.codes import Code, invalid, unsupported
 from weftnet.cni.config import (
     BUILT_IN_IPAM,
     WeaveNetConfig,
+    allocation_timeout,
     parse_static,
     parse_weave_ipam,
     parse_weave_net,
-    patience,
     valid_attachments,
 )
 from weftnet.cni.fields import requested_names
-from weftnet.cni.gateway import Bridges, Gateways, Ways
+from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
 from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
 from weftnet.cni.memo import Memo, compose, expected_state
@@ -49,9 +49,6 @@ from weftnet.linux.link_requests import Interface
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
-
-__all__ = ["Memo"]
-
 
 #: The part of an ADD's timeout for which it waits for the bridge of a node that is not ready.
 _BRIDGE_SHARE: Final = 0.5
@@ -173,10 +170,10 @@ class WeaveNet:
         if ipam.static:
             first = specs[0]
             network = first.address.network if isinstance(first, FixedAddress) else network
-        ways = await self._gateways.ways(
+        plan = await self._gateways.plan(
             call, config.bridge, ipam.routes, [(network, ipam.gateway)], ipam.gateway
         )
-        return await self._attach(call, config, netns, ways, addresses=tuple(specs))
+        return await self._attach(call, config, netns, plan, addresses=tuple(specs))
 
     async def _attach_delegated(
         self, call: Call, config: WeaveNetConfig, netns: Netns
@@ -195,11 +192,11 @@ class WeaveNet:
         given = await claims.obtain(call, ipam)
         try:
             ips = [ip for ip in given.ips if _is_for(ip, given, call.ifname)]
-            ways = await self._gateways.foreign_ways(call, config.bridge, given, ips)
+            plan = await self._gateways.plan_delegated(call, config.bridge, given, ips)
             gateways = {str(ip.address): str(ip.gateway) for ip in ips if ip.gateway}
             fixed = tuple(ip.address for ip in ips)
             return await self._attach(
-                call, config, netns, ways, fixed=fixed, gateways=gateways, dns=given.dns
+                call, config, netns, plan, fixed=fixed, gateways=gateways, dns=given.dns
             )
         except BaseException:
             await claims.release(call, ipam)
@@ -210,7 +207,7 @@ class WeaveNet:
         call: Call,
         config: WeaveNetConfig,
         netns: Netns,
-        ways: Ways,
+        plan: RoutePlan,
         *,
         addresses: tuple[AddressSpec, ...] = (),
         fixed: tuple[Interface, ...] = (),
@@ -221,7 +218,7 @@ class WeaveNet:
         memo = Memo(
             ipam_type=call.base.ipam_type,
             sandbox=call.environment.netns,
-            gateway="" if ways.gateway is None else str(ways.gateway),
+            gateway="" if plan.gateway is None else str(plan.gateway),
             gateways=gateways or {},
             dns=dict(config.dns or dns or self._usual_dns(config)),
             pod={key: args[key] for key in _POD_KEYS if key in args},
@@ -238,7 +235,7 @@ class WeaveNet:
                 bridge=config.bridge,
                 addresses=addresses,
                 fixed=fixed,
-                routes=tuple(req.Route(one.destination, one.gateway) for one in ways.routes),
+                routes=tuple(req.Route(one.destination, one.gateway) for one in plan.routes),
                 mtu=config.mtu or self._usual_mtu(config) or None,
                 mac=config.mac or None,
                 hairpin=config.hairpin,
@@ -246,7 +243,7 @@ class WeaveNet:
                 network=call.base.name,
                 label=_label(call),
                 memo=msgspec.json.encode(memo).decode(),
-                timeout_s=patience(config.timeout_s),
+                timeout_s=allocation_timeout(config.timeout_s),
             )
         )
 

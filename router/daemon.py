@@ -35,9 +35,9 @@ from weftnet.base.ipc import (
 )
 from weftnet.base.log import kv, setup
 from weftnet.base.overlays import VXLAN_PORT_STEP
-from weftnet.base.standby import wait_for_turn
+from weftnet.base.standby import wait_for_activation
 from weftnet.capture.adopt import adopt
-from weftnet.capture.bridge import BridgeLayout, check_foreign
+from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
 from weftnet.capture.device import FramePort
 from weftnet.capture.renamed import restore_names
 from weftnet.capture.tap import HandedTap, TapPort
@@ -165,7 +165,7 @@ class Router:
                 log.warning("host taken over", extra=kv(what=done))
         for done in restore_names((layout.bridge, layout.port)):
             log.warning("bridge repaired", extra=kv(reason=done))
-        check_foreign(layout)
+        check_name_conflicts(layout)
 
     async def _open(self) -> Running:
         """Set up the bridge, and open the port and the fast path."""
@@ -325,7 +325,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         settings = parse(sys.argv[1:] if argv is None else argv)
         setup(settings.log_level, settings.log_format)
-        succeeds = wait_for_turn()
+        succeeds = wait_for_activation()
         anyio.run(
             partial(_serve, settings, succeeds=succeeds), backend_options={"use_uvloop": True}
         )

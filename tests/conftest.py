@@ -1,6 +1,6 @@
 """Fixtures for all tests: the event loops, and the rule that nothing is skipped in silence.
 
-Markers choose the tier of a test: docs/testing.md#markers.
+Markers choose the tier of a test: docs/internals/testing.md#markers.
 
 Async tests carry ``@pytest.mark.anyio`` and run on plain asyncio and on uvloop. Tests marked
 ``netns`` start real routers, which choose their own loop, so those run once.

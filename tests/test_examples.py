@@ -11,8 +11,8 @@ import pytest
 
 from tests.control.processes import weft
 from tests.tree import ROOT
+from weftnet.cni.config import parse_base, parse_weave_ipam, parse_weave_net
 from weftnet.cni.hostlocal.config import parse_host_local
-from weftnet.cni.request import parse_base, parse_weave_ipam, parse_weave_net
 from weftnet.control.membership.peers_file import read_file
 
 FOLDER = ROOT / "examples"

@@ -16,7 +16,8 @@ import sys
 from pathlib import Path
 
 from weftnet.linux import openvswitch
-from weftnet.linux.rtnetlink import Request, RouteSocket, attribute, read_attributes
+from weftnet.linux.netlink import attribute, read_attributes
+from weftnet.linux.rtnetlink import Request, RouteSocket
 
 VECTORS = Path(__file__).parent / "vectors" / "weave-host"
 HOST, NODE, IPSEC, LINKS = (

@@ -26,7 +26,7 @@ from tests import weave_host
 from tests.state.bolt_file import bolt_file, owned, ring
 from weftnet.base.go import gob
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Holding, Identity, Stored
+from weftnet.ipam.store import Allocation, Identity, Stored
 from weftnet.state.store import StateStore, state_path
 
 STATE_FILE = "var/lib/weave/weave-netdata.db"
@@ -48,19 +48,19 @@ def main(prefix: str, root: str, *lost: str) -> None:
     _change_rules()
 
 
-def _held(text: str) -> Holding:
+def _held(text: str) -> Allocation:
     ident, _, address = text.partition("=")
-    return Holding(int(IPv4Address(address)), 12, ident, is_container=False)
+    return Allocation(int(IPv4Address(address)), 12, ident, is_container=False)
 
 
-def _values(whose: Identity, stored: Stored, lost: Iterable[Holding]) -> dict[bytes, bytes]:
+def _values(whose: Identity, stored: Stored, lost: Iterable[Allocation]) -> dict[bytes, bytes]:
     name = int(whose.name)
     seeds = [int(seed) for seed in stored.seeds]
     return {
         b"version": b"\1\0",
         b"peername": gob.uint_value(name),
         b"ring": ring(stored.entries, whose.universe, name, seeds),
-        b"ownedAddresses": owned([*stored.holdings, *lost]),
+        b"ownedAddresses": owned([*stored.allocations, *lost]),
         b"flag:peer-reclaim": gob.string_value("ok"),
     }
 

@@ -25,7 +25,7 @@ from weftnet.base.names import PeerName
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
-from weftnet.ipam.events import Answered
+from weftnet.ipam.events import RequestResult
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import Entry, Stored
@@ -49,7 +49,9 @@ def _commit(core: Allocator) -> int:
     """Commit changes as if the store took no time; return the number of successful requests."""
     if core.take_change() is not None:
         core.committed()
-    return sum(isinstance(event, Answered) and event.error is None for event in core.take_events())
+    return sum(
+        isinstance(event, RequestResult) and event.error is None for event in core.take_events()
+    )
 
 
 def full_range(universe: Cidr = UNIVERSE) -> dict[str, float]:

@@ -29,7 +29,7 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.packet_filter.nft_events import NftEvents
-from weftnet.policy.knowledge.memory import FILE
+from weftnet.policy.knowledge.snapshot import FILE
 
 BUILD: Final = ROOT / "build" / "bench"
 POLICY_COUNT: Final = 1000

@@ -11,7 +11,7 @@ import msgspec
 from bench.rivals.overlays import device
 from bench.system import load
 from bench.system.load import Pair
-from weftnet.lab.host import Host
+from weftnet.lab.machine import Machine
 
 _ETHERNET_LEN = 14
 
@@ -40,13 +40,13 @@ class Offloads(msgspec.Struct, frozen=True):
         return [name for name, length in self.by_name().items() if length <= longest]
 
 
-def _traffic(host: Host, interface: str, direction: str) -> tuple[int, int]:
+def _traffic(host: Machine, interface: str, direction: str) -> tuple[int, int]:
     """Return the bytes and packets of an interface; a super-frame counts as one packet."""
     prefix = f"/sys/class/net/{interface}/statistics/{direction}"
     return int(host.read(f"{prefix}_bytes")), int(host.read(f"{prefix}_packets"))
 
 
-def _udp_reads(host: Host) -> int:
+def _udp_reads(host: Machine) -> int:
     """Return the datagrams that the host's programs have read; joined ones count as one."""
     lines = host.read("/proc/thread-self/net/snmp").splitlines()
     names, values = (line.split() for line in lines if line.startswith("Udp:"))

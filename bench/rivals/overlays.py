@@ -22,6 +22,7 @@ from bench.system.load import LoadError, Pair
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
+from weftnet.lab.machine import Machine
 from weftnet.lab.process import Process
 
 _PORT: Final = 4242
@@ -32,7 +33,7 @@ _BUFFER_BYTES: Final = 8 << 20
 _NEBULA_OFFLOADS_SINCE: Final = (1, 12)
 
 
-def device(host: Host) -> str:
+def device(host: Machine) -> str:
     """Return the name of a host's TUN device; unique, since wireguard-go's sockets share /run."""
     return f"tun{host.index}"
 

@@ -267,7 +267,7 @@ class SystemBench:
             "tcp_s": self.settings.tcp_s,
             "udp_s": self.settings.udp_s,
             "idle_s": self.settings.idle_s,
-            "overlay": (await client.host.connections())[0]["Overlay"],
+            "overlay": (await self.lab.hosts[client.host.index - 1].connections())[0]["Overlay"],
         }
 
 

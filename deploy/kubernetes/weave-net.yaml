@@ -1,7 +1,7 @@
 # Weftnet as the pod network of a Kubernetes cluster: kubectl apply -f weave-net.yaml
 #
 # All names are those of Weave Net's manifest, so that the same command puts Weftnet in its place.
-# docs/kubernetes.md tells about the image, the settings and updates.
+# docs/operate/kubernetes.md tells about the image, the settings and updates.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

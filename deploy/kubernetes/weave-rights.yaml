@@ -1,5 +1,5 @@
 # What pods of Weave Net may do, for as long as a cluster has them next to those of Weftnet:
-# weave-net.yaml takes these rights from the account that both use. docs/kubernetes-migration.md
+# weave-net.yaml takes these rights from the account that both use. docs/migrate/kubernetes.md
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -108,7 +108,7 @@ void wn_sleeve_put_record(uint8_t out[WN_RECORD_LEN], const uint8_t src[WN_NAME_
  * fragmentation test be acknowledged. */
 int wn_sleeve_special(const uint8_t *frame, size_t len, int *all_zero);
 
-/* ---- ICMP "too big" and IPv4 fragmentation (docs/protocol/sleeve.md#icmp-answers, docs/protocol/sleeve.md#ip-fragments) ---- */
+/* ---- ICMP "too big" and IPv4 fragmentation (docs/protocol/sleeve.md#icmp-errors, docs/protocol/sleeve.md#ip-fragments) ---- */
 /* Build the Ethernet frame with the ICMP error that reports `mtu` to the sender of `frame`. Returns its length; or 0
  * if RFC 1122 3.2.2 / RFC 4443 2.4(e) forbid the error (ICMP error inside, not the first fragment,
  * multicast or broadcast source or destination, unspecified source), the frame is not an IPv4 frame

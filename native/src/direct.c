@@ -1,7 +1,7 @@
 /* direct.c - threads that wait for frames and datagrams, and take them through all stages without Python.
  *
  * A lone frame would find the interpreter's code out of the cache, which lengthens its round trip. So Python gets only
- * a batch that express.c could not finish. The source of that batch is not read until Python gives it a batch again.
+ * a batch that direct_stages.c could not finish. The source of that batch is not read until Python gives it a batch again.
  *
  * A source has one owner at a time, and so needs no lock: it is in the epoll set of one thread, or with Python.
  * Unlike poll, epoll holds no reference to a socket, so that wn_udp_reopen finds the port free.

@@ -15,7 +15,7 @@ import sys
 from weftnet.base.errors import PlatformError
 from weftnet.capture.vxlan import ensure_vxlan, remove_vxlan
 from weftnet.linux.devices import VXLAN
-from weftnet.linux.netlink import find_link, netlink
+from weftnet.linux.iproute import find_link, netlink
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.tc import Hook, Side
 from weftnet.linux.xfrm import Ipsec

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from weftnet.base.clock import FakeClock
+from tests.base.fake_clock import FakeClock
 from weftnet.base.log import UNLIMITED, RateLimiter, kv, setup
 
 

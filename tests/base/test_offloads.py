@@ -33,10 +33,10 @@ def test_peers_that_take_segments() -> None:
     assert summary(ALL, (), *peers).endswith(", UDP segments to 2 of 3 peers")
 
 
-def test_a_refusal_is_told_beside_what_else_is_worse() -> None:
-    assert offloads.worse(forwarder()) == ""
-    assert offloads.worse(forwarder(degraded="so slow")) == "so slow"
-    said = offloads.worse(forwarder("Input/output error", "so slow"))
+def test_a_refusal_is_told_beside_what_else_is_degradation() -> None:
+    assert offloads.degradation(forwarder()) == ""
+    assert offloads.degradation(forwarder(degraded="so slow")) == "so slow"
+    said = offloads.degradation(forwarder("Input/output error", "so slow"))
     assert said.startswith("so slow; the kernel refuses UDP segments (Input/output error)")
 
 

@@ -15,7 +15,7 @@ from tests.native.namespace import in_new_netns
 from weftnet.base.errors import CaptureError, NetlinkError
 from weftnet.capture.adopt import adopt
 from weftnet.capture.bridge import (
-    check_foreign,
+    check_name_conflicts,
     ensure_bridge,
     ensure_pair,
     ensure_port,
@@ -52,7 +52,7 @@ def test_the_pair_goes_and_everything_else_stays() -> None:
     bridge, container = link("weave")["index"], link("vethweplc1")["index"]
     assert adopt(TAP) == REMOVED
     assert not {TAP.port, PACKET_END} & links()
-    check_foreign(TAP)
+    check_name_conflicts(TAP)
     port = open_tap(TAP.port)
     ensure_bridge(TAP)
     ensure_port(TAP)
@@ -110,7 +110,7 @@ def test_the_port_of_another_bridge_is_left_alone() -> None:
     other = replace(TAP, bridge="other")
     assert adopt(other) == []
     with pytest.raises(CaptureError):
-        check_foreign(other)
+        check_name_conflicts(other)
 
 
 def change_away(name: str) -> None:

@@ -14,7 +14,7 @@ from weftnet.capture.bridge import (
     MTU_MAX,
     TAP_MTU_MAX,
     BridgeLayout,
-    check_foreign,
+    check_name_conflicts,
     ensure_bridge,
     ensure_pair,
     ensure_port,
@@ -234,30 +234,30 @@ def test_a_failed_start_takes_back_only_what_it_made() -> None:
 
 @in_new_netns
 def test_a_clean_host_and_our_own_devices_are_fine() -> None:
-    check_foreign(TAP)
+    check_name_conflicts(TAP)
     assert links() == {"lo"}
     port = open_tap(TAP.port)
-    check_foreign(TAP)
+    check_name_conflicts(TAP)
     ensure_bridge(TAP)
     ensure_port(TAP)
-    check_foreign(TAP)
+    check_name_conflicts(TAP)
     port.close()
-    check_foreign(TAP)
+    check_name_conflicts(TAP)
 
 
 @in_new_netns
 def test_conflicting_devices_are_refused_with_a_remedy() -> None:
     add("weave", kind="veth", peer={"ifname": "x"})
     with pytest.raises(CaptureError, match=r"weave: .* is a veth, not a bridge; .*--weave-bridge"):
-        check_foreign(TAP)
+        check_name_conflicts(TAP)
 
 
 @in_new_netns
 def test_a_port_of_the_wrong_kind() -> None:
     ensure_pair(PACKET)
-    check_foreign(PACKET)
+    check_name_conflicts(PACKET)
     with pytest.raises(CaptureError, match=r"not a tun; .* start with --adopt, or") as err:
-        check_foreign(TAP)
+        check_name_conflicts(TAP)
     assert "\n" not in str(err.value)
 
 
@@ -265,7 +265,7 @@ def test_a_port_of_the_wrong_kind() -> None:
 def test_a_tap_where_a_pair_is_wanted() -> None:
     port = open_tap(TAP.port)
     with pytest.raises(CaptureError, match="is a tun, not a veth"):
-        check_foreign(PACKET)
+        check_name_conflicts(PACKET)
     port.close()
 
 
@@ -278,7 +278,7 @@ def test_the_port_of_another_bridge() -> None:
     with pytest.raises(
         CaptureError, match="it is a port of weave; that bridge already has a router"
     ):
-        check_foreign(other)
+        check_name_conflicts(other)
     assert "other" not in links()
     port.close()
 
@@ -287,7 +287,7 @@ def test_the_port_of_another_bridge() -> None:
 def test_a_fast_datapath_of_weave_net() -> None:
     add("datapath", kind="veth", peer={"ifname": "x"})
     with pytest.raises(CaptureError, match=r"fast datapath .* start with --adopt"):
-        check_foreign(TAP)
+        check_name_conflicts(TAP)
 
 
 @in_new_netns

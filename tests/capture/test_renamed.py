@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from weftnet.capture.bridge import BridgeLayout, check_foreign, ensure_bridge, ensure_port
+from weftnet.capture.bridge import BridgeLayout, check_name_conflicts, ensure_bridge, ensure_port
 from weftnet.capture.renamed import restore_names
 from weftnet.capture.tap import open_tap
 
@@ -25,7 +25,7 @@ def test_renamed_devices_keep_their_ports() -> None:
     sh("ip link set weave down name other up; ip link set vethwe-bridge down name another up")
     assert restore_names(NAMES) == ["other renamed to weave", "another renamed to vethwe-bridge"]
     assert "p1" in sh("ip -br link show master weave")
-    check_foreign(LAYOUT)
+    check_name_conflicts(LAYOUT)
     assert restore_names(NAMES) == []
 
 

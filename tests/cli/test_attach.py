@@ -20,11 +20,11 @@ import pytest
 
 from tests.containers.wires import (
     addresses_in,
-    answers,
     links_here,
     links_in,
     make_bridge,
     new_netns,
+    responds_to_ping,
     routes_in,
 )
 from tests.control.processes import Running, until
@@ -141,7 +141,7 @@ def test_attach_list_and_detach(tmp_path: Path) -> None:
             assert made["Addresses"] == ["10.32.1.2/24"]
             assert (made["Interface"], made["MTU"], made["Bridge"]) == ("eth7", 1300, "weave")
             assert "224.0.0.0/4 dev eth7 scope link" not in routes_in(other)
-            assert answers(one, "10.32.1.2")
+            assert responds_to_ping(one, "10.32.1.2")
             # host, container, container
             host, first, last = node.says("ps").splitlines()
             assert host == f"weave:expose 7a:9f:eb:b6:0c:6e {BRIDGE_ADDRESS}"
@@ -206,7 +206,7 @@ def test_attach_reports_its_wait_and_the_stop_of_the_node(tmp_path: Path) -> Non
             assert main(["attach", "--netns", path, "c1", "--http-addr", str(node.api)]) == 1
         first, last = stderr.getvalue().splitlines()
         assert first.startswith("weft: waiting for ")
-        assert "the node stops" in last
+        assert "the node is shutting down" in last
 
 
 @in_new_netns
@@ -217,7 +217,7 @@ def test_mistakes_are_one_line(tmp_path: Path) -> None:
         process = one.run(lambda: holder(one.fileno()))
         pid = ("--pid", str(process.pid))
         try:
-            assert "has bits of a host" in node.refuses("attach", *pid, "net:10.32.2.1/24", "c1")
+            assert "has host bits set" in node.refuses("attach", *pid, "net:10.32.2.1/24", "c1")
             assert "no usable addresses" in node.refuses("attach", *pid, "net:10.32.2.0/31", "c1")
             assert "no prefix length" in node.refuses("attach", *pid, "10.32.2.1", "c1")
             assert "container id" in node.refuses("attach", *pid, "ä")
@@ -325,7 +325,7 @@ def test_killed_and_started_again(tmp_path: Path) -> None:
                 assert "weave:expose" in left[0]
                 assert node.says("detach", "--all", "c2") in ("", "10.32.1.2\n")
                 assert node.says("audit") == "nothing is left over\n"
-                assert answers(one, "10.32.1.254")
+                assert responds_to_ping(one, "10.32.1.254")
         finally:
             for each in (process, second):
                 each.kill()

@@ -83,4 +83,4 @@ def test_add_look_up_and_remove_names(tmp_path: Path) -> None:
 def test_commands_with_dns_turned_off(tmp_path: Path) -> None:
     with node_with_web(tmp_path, "--no-dns") as node:
         assert node.says("dns-args") == "\n"
-        assert "names are switched off" in node.refuses("dns-add", "web", "-h", "shop")
+        assert "DNS is turned off" in node.refuses("dns-add", "web", "-h", "shop")

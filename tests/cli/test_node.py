@@ -26,7 +26,7 @@ from weftnet.control.run_lock import LOCK_NAME
 from weftnet.host import files
 from weftnet.mesh import options as mesh_options
 from weftnet.state import store as state
-from weftnet.state.own_bridge import remember_bridge
+from weftnet.state.own_bridge import save_bridge
 from weftnet.state.store import StateStore
 
 
@@ -69,7 +69,7 @@ def test_commands_find_the_nodes_bridge(served: Served, tmp_path: Path) -> None:
     nowhere = str(tmp_path / "none.sock")
     assert own_bridge(None, nowhere, prefix) == "weave"
     with StateStore.open(prefix) as store:
-        remember_bridge(store, "wb9")
+        save_bridge(store, "wb9")
         assert own_bridge(None, nowhere, prefix) == "weave"  # another process has the file
     assert own_bridge(None, nowhere, prefix) == "wb9"
 

@@ -125,7 +125,7 @@ class ApiServer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.cut()
+        self.abort_watches()
         self._server.should_exit = True
         self._thread.join(20)
         self._listener.close()
@@ -210,7 +210,7 @@ class ApiServer:
             self.oldest = self.revision + 1
             self._changes.clear()
 
-    def cut(self) -> None:
+    def abort_watches(self) -> None:
         """Abort all watches without an error event."""
         self._generation += 1
         for each in self.collections.values():
@@ -222,7 +222,7 @@ class ApiServer:
             self.nodes, self.revision = copy.deepcopy(nodes), revision
             self._changes.clear()
             self.oldest = 0
-        self.cut()
+        self.abort_watches()
 
     def annotations(self) -> dict[str, str]:
         """Return the ConfigMap's."""

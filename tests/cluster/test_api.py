@@ -94,11 +94,11 @@ async def test_cache_tracks_changes_and_survives_an_outage(server: ApiServer) ->
         server.add_node("n8", "192.0.2.250")
         await until(lambda: "n7" not in copy.nodes, "a deletion")
         await until(lambda: copy.nodes["n8"].address == "192.0.2.250", "a change")
-        server.cut()
+        server.abort_watches()
         server.add_node("n300")
         await until(lambda: "n300" in copy.nodes, "a change after the watch was aborted")
         server.refuses = 500
-        server.cut()
+        server.abort_watches()
         await until(lambda: "(500)" in copy.problem(), "the problem is named")
         assert len(copy.nodes) == 250
         server.delete_node("n9")

@@ -61,7 +61,7 @@ def nodes(*names: str, **uids: str) -> dict[str, ClusterNode]:
 def step(
     one: Planner, shared: Map, here: dict[str, ClusterNode], now: float = 0, **at: bool
 ) -> Any:
-    return one.next_step(shared.peer_list, here, now, knows_division=at.get("knows", False))
+    return one.next_step(shared.peer_list, here, now, has_ring=at.get("knows", False))
 
 
 def test_first_writer_seeds() -> None:
@@ -144,7 +144,7 @@ def test_nobody_seeds_beside_weave_net() -> None:
 
 def test_no_seeding_if_ipalloc_init_is_set() -> None:
     shared, here = Map(), nodes("n1")
-    one = Planner(A, "n1", divides=False)
+    one = Planner(A, "n1", may_seed=False)
     shared.write(step(one, shared, here))
     assert step(one, shared, here) is None
     assert shared.peer_list.seed == ""
@@ -240,18 +240,18 @@ def test_the_smallest_mtu_of_the_cluster_is_known_to_all() -> None:
     one, other = Planner(A, "n1"), Planner(B, "n2")
 
     def step(at: Planner, mtu: int) -> Any:
-        return at.next_step(shared.peer_list, here, 0, knows_division=True, mtu=mtu)
+        return at.next_step(shared.peer_list, here, 0, has_ring=True, mtu=mtu)
 
-    def narrowest() -> ListedPeer | None:
-        return shared.peer_list.narrowest
+    def lowest_mtu_peer() -> ListedPeer | None:
+        return shared.peer_list.lowest_mtu_peer
 
     shared.write(step(one, 0))
-    assert narrowest() is None
+    assert lowest_mtu_peer() is None
     shared.write(step(one, 1438))
     shared.write(step(other, 1338))
     assert step(other, 0) is None, "a router that restarts changes nothing"
-    assert narrowest() == ListedPeer(B, "n2", "u-n2", 1338)
+    assert lowest_mtu_peer() == ListedPeer(B, "n2", "u-n2", 1338)
     shared.write(step(other, 8938))
-    assert narrowest() == ListedPeer(A, "n1", "u-n1", 1438)
+    assert lowest_mtu_peer() == ListedPeer(A, "n1", "u-n1", 1438)
     shared.changes["weft/mtus"] = json.dumps({A: 5, B: -1})
-    assert narrowest() is None, "nobody can mean that"
+    assert lowest_mtu_peer() is None, "nobody can mean that"

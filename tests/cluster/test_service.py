@@ -28,18 +28,18 @@ class FakeNode:
 
     def __init__(self, peer: str = OWN) -> None:
         self.peer = peer
-        self.is_divided = False
+        self.is_seeded = False
         self.peers: list[str] | None = None
         self.taken: list[str] = []
         self.reachable: set[str] = set()
         self.said: list[str] = []
         self.mtu = 1438
 
-    def knows_division(self) -> bool:
-        return self.is_divided
+    def has_ring(self) -> bool:
+        return self.is_seeded
 
-    def divide(self) -> None:
-        self.is_divided = True
+    def seed_ring(self) -> None:
+        self.is_seeded = True
 
     async def connect(self, peers: list[str]) -> None:
         self.peers = peers
@@ -69,10 +69,12 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ApiServe
 
 @asynccontextmanager
 async def part(
-    server: ApiServer, node: FakeNode, name: str = "n1", *, follows: bool = True
+    server: ApiServer, node: FakeNode, name: str = "n1", *, sync_targets: bool = True
 ) -> AsyncIterator[ClusterService]:
     api = Api(Server.of(server.environ))
-    made = ClusterService(api, "kube-system", name, node, follows=follows, rng=random.Random(7))
+    made = ClusterService(
+        api, "kube-system", name, node, sync_targets=sync_targets, rng=random.Random(7)
+    )
     serving = anyio.Event()
     serving.set()
     async with anyio.create_task_group() as tasks:
@@ -85,7 +87,7 @@ async def test_peers_condition_and_ring(server: ApiServer) -> None:
     node = FakeNode()
     async with part(server, node):
         await until(lambda: node.peers == ["192.0.2.2", "192.0.2.3"], "peers")
-        await until(lambda: node.is_divided, "the only node seeds the ring")
+        await until(lambda: node.is_seeded, "the only node seeds the ring")
         await until(lambda: server.condition("n1") == "False", "the network is said to work")
         server.add_node(
             "n1", "192.0.2.1", conditions=[{"type": "NetworkUnavailable", "status": "True"}]
@@ -108,9 +110,9 @@ async def test_only_one_of_two_nodes_seeds(server: ApiServer) -> None:
     async with part(server, one), part(server, other, "n2"):
         await until(lambda: OTHER in str(server.annotations()), "both are listed")
         await until(lambda: OWN in str(server.annotations()), "both are listed")
-        await until(lambda: one.is_divided or other.is_divided, "a ring")
+        await until(lambda: one.is_seeded or other.is_seeded, "a ring")
         await anyio.sleep(0.5)
-    assert one.is_divided != other.is_divided
+    assert one.is_seeded != other.is_seeded
 
 
 async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
@@ -119,11 +121,11 @@ async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
     one, other = FakeNode(), FakeNode(OTHER)
     async with part(server, other, "n2"):
         await until(lambda: OTHER in str(server.annotations()), "it is listed")
-    one.is_divided = True
+    one.is_seeded = True
     async with part(server, one) as made:
         await until(lambda: OWN in str(server.annotations()), "it is listed")
         server.refuses = 500
-        server.cut()
+        server.abort_watches()
         await until(lambda: "(500)" in made.problem(), "the problem is reported")
         server.delete_node("n2")
         server.forget_changes()
@@ -142,7 +144,7 @@ async def test_reachable_removed_node_keeps_its_addresses(server: ApiServer) -> 
     one, other = FakeNode(), FakeNode(OTHER)
     async with part(server, other, "n2"):
         await until(lambda: OTHER in str(server.annotations()), "it is listed")
-    one.is_divided, one.reachable = True, {OTHER}
+    one.is_seeded, one.reachable = True, {OTHER}
     server.delete_node("n2")
     lock = f"kube-peers.weave.works/{OTHER.replace(':', '_')}"
     async with part(server, one):
@@ -161,8 +163,8 @@ _MAP = "/api/v1/namespaces/kube-system/configmaps/weave-net"
 
 async def test_configured_peers_stay(server: ApiServer) -> None:
     node = FakeNode()
-    async with part(server, node, follows=False):
-        await until(lambda: node.is_divided, "the rest goes on")
+    async with part(server, node, sync_targets=False):
+        await until(lambda: node.is_seeded, "the rest goes on")
     assert node.peers is None
 
 

@@ -85,7 +85,7 @@ class Life:
                 pass
         one.seen = self.shared.version
         one.step = one.planner.next_step(
-            self.shared.peer_list, nodes(**self.uids), self.now, knows_division=one.knows
+            self.shared.peer_list, nodes(**self.uids), self.now, has_ring=one.knows
         )
         if isinstance(one.step, SeedRing):  # which takes no time
             assert not any(each.knows for each in self.peers), "a second ring"

@@ -14,12 +14,12 @@ from weftnet.base.errors import ConfigError
 from weftnet.cni.install import (
     CONFLIST,
     NAMES,
+    ConflistOptions,
     Installed,
-    Wishes,
     conflist,
     install_plugins,
     is_managed,
-    plugin_folder,
+    plugin_directory,
     portmap_versions,
     remove_records,
     uninstall,
@@ -90,7 +90,7 @@ def test_weaves_installation_is_taken_over(tmp_path: Path) -> None:
 
 
 def test_directories(tmp_path: Path) -> None:
-    assert plugin_folder(tmp_path) == tmp_path
+    assert plugin_directory(tmp_path) == tmp_path
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
     (tmp_path / "open").mkdir()
@@ -99,7 +99,7 @@ def test_directories(tmp_path: Path) -> None:
         with pytest.raises(ConfigError):
             install_plugins(tmp_path / name, "1.0", Installed())
         with pytest.raises(ConfigError):
-            write_conflist(tmp_path / name, conflist(Wishes(), None), Installed())
+            write_conflist(tmp_path / name, conflist(ConflistOptions(), None), Installed())
     assert list((tmp_path / "real").iterdir()) == []
 
 
@@ -115,7 +115,7 @@ def test_executable_is_not_written_through_a_link(tmp_path: Path) -> None:
 
 
 def test_conflist() -> None:
-    assert conflist(Wishes(), ["0.3.1", "0.4.0", "1.0.0", "1.1.0"]) == {
+    assert conflist(ConflistOptions(), ["0.3.1", "0.4.0", "1.0.0", "1.1.0"]) == {
         "cniVersion": "1.0.0",
         "cniVersions": ["0.3.1", "0.4.0", "1.0.0", "1.1.0"],
         "name": "weave",
@@ -127,13 +127,13 @@ def test_conflist() -> None:
 
 
 def test_conflist_for_an_old_portmap() -> None:
-    shape = conflist(Wishes(hairpin=False), ["0.3.1", "0.4.0"])
+    shape = conflist(ConflistOptions(hairpin=False), ["0.3.1", "0.4.0"])
     assert (shape["cniVersion"], shape["cniVersions"]) == ("0.4.0", ["0.3.1", "0.4.0"])
     assert shape["plugins"][0]["hairpinMode"] is False
 
 
 def test_conflist_without_portmap_and_with_more() -> None:
-    shape = conflist(Wishes(extra=[{"type": "bandwidth"}], pending=Path("/p")), None)
+    shape = conflist(ConflistOptions(extra=[{"type": "bandwidth"}], pending=Path("/p")), None)
     assert [one["type"] for one in shape["plugins"]] == ["weave-net", "bandwidth"]
     assert shape["plugins"][0]["pendingDir"] == "/p"
     assert shape["cniVersions"][-1] == "1.1.0"
@@ -155,12 +155,12 @@ def test_portmap_with_invalid_output(tmp_path: Path, text: str) -> None:
 def test_written_when_absent_changed_when_ours(tmp_path: Path) -> None:
     path = tmp_path / CONFLIST
     into = Installed()
-    write_conflist(tmp_path, conflist(Wishes(), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions(), None), into)
     assert path.stat().st_mode & 0o777 == 0o600
     assert len(into.done) == 1
-    write_conflist(tmp_path, conflist(Wishes(), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions(), None), into)
     assert len(into.done) == 1
-    write_conflist(tmp_path, conflist(Wishes(hairpin=False), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions(hairpin=False), None), into)
     assert json.loads(path.read_bytes())["plugins"][0]["hairpinMode"] is False
     assert list(tmp_path.iterdir()) == [path]
 
@@ -172,7 +172,7 @@ def test_weave_nets_conflist_is_replaced(tmp_path: Path, hairpin: bool) -> None:
     (tmp_path / CONFLIST).write_text(json.dumps(weaves))
     (tmp_path / "10-weave.conf").write_text("{}")
     into = Installed()
-    write_conflist(tmp_path, conflist(Wishes(), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions(), None), into)
     assert len(into.done) == 2
     assert [path.name for path in tmp_path.iterdir()] == [CONFLIST]
 
@@ -191,7 +191,7 @@ def test_a_users_conflist_stays(tmp_path: Path, users: str) -> None:
     path.write_text(users)
     assert not is_managed(users.encode())
     into = Installed()
-    write_conflist(tmp_path, conflist(Wishes(), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions(), None), into)
     assert path.read_text() == users
     assert len(into.warnings) == 1
     uninstall(tmp_path, tmp_path, into)
@@ -205,7 +205,7 @@ def test_conflist_that_is_a_link(tmp_path: Path) -> None:
     directory.mkdir()
     (directory / CONFLIST).symlink_to(victim)
     with pytest.raises(ConfigError, match="symbolic link"):
-        write_conflist(directory, conflist(Wishes(), None), Installed())
+        write_conflist(directory, conflist(ConflistOptions(), None), Installed())
     with pytest.raises(ConfigError, match="symbolic link"):
         uninstall(directory, directory, Installed())
     assert json.loads(victim.read_text()) == WEAVES
@@ -213,7 +213,7 @@ def test_conflist_that_is_a_link(tmp_path: Path) -> None:
 
 def test_uninstall(plugins: Path, tmp_path: Path) -> None:
     configs = tmp_path / "net.d"
-    write_conflist(configs, conflist(Wishes(), None), Installed())
+    write_conflist(configs, conflist(ConflistOptions(), None), Installed())
     (plugins / "portmap").write_text("another's")
     into = Installed()
     uninstall(plugins, configs, into)

@@ -24,9 +24,9 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Audit, audit
 from weftnet.containers.gateways import is_gateway
 from weftnet.containers.interfaces import Attacher
+from weftnet.containers.monitor import AttachmentMonitor
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare
-from weftnet.containers.upkeep import Upkeep
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.files import HostFiles
 from weftnet.ipam.database import IpamStore
@@ -59,7 +59,7 @@ class Node:
     def __init__(
         self,
         state: StateStore,
-        containers: Upkeep,
+        containers: AttachmentMonitor,
         ipam: IpamService | None,
         records: AddressRecords,
     ) -> None:
@@ -144,12 +144,16 @@ async def running(
             settings = parse_ipam(RANGE, DEFAULT_SUBNET, init)
             assert settings is not None
             options = settings.options(PeerName.parse("ce:01:00:00:00:01"), "host1", 1)
-            service = IpamService(options, IpamStore(state), found.holdings(), is_gateway=is_used)
+            service = IpamService(
+                options, IpamStore(state), found.addresses_in_use(), is_gateway=is_used
+            )
             service.allocator.set_targets(0, 0.0)
         addresses = None if service is None else IpamAddresses(service)
         records = AddressRecords(directory)
         others = Leftovers(records, state, HostFiles())
-        containers = Upkeep(Attachments(store, attacher, addresses, others), found, state, "weave")
+        containers = AttachmentMonitor(
+            Attachments(store, attacher, addresses, others), found, state, "weave"
+        )
         async with anyio.create_task_group() as tasks:
             if service is not None:
                 await tasks.start(service.run)

@@ -12,13 +12,13 @@ import pytest
 from tests.containers.wires import Wire, addresses_in, interface, links_here, links_in
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import NetlinkError
-from weftnet.containers.interfaces import Wanted
+from weftnet.containers.interfaces import DesiredInterface
 from weftnet.linux import link_requests as req
 from weftnet.linux.link_requests import Route
-from weftnet.linux.rtnetlink import Answer, RouteSocket
+from weftnet.linux.rtnetlink import Response, RouteSocket
 from weftnet.linux.settings import interfaces as sysctl
 
-WANTED = Wanted(
+WANTED = DesiredInterface(
     "c1",
     (interface("10.32.0.2/12"), interface("10.33.0.2/24")),
     routes=(Route(ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_address("192.0.2.1")),),
@@ -125,6 +125,6 @@ def test_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_full_bridge_is_reported() -> None:
-    answer = Answer(req.join(7, "vethwepl0000000", 2), errno.EXFULL)
+    answer = Response(req.join(7, "vethwepl0000000", 2), errno.EXFULL)
     with pytest.raises(NetlinkError, match="vethwepl0000000: the bridge has as many ports as"):
         answer.check()

@@ -13,12 +13,12 @@ from tests.containers.attached_node import on_a_host, running, until
 from tests.containers.test_attach_failures import Fault
 from tests.containers.wires import (
     addresses_in,
-    answers,
     ip_json,
     links_here,
     links_in,
     make_bridge,
     new_netns,
+    responds_to_ping,
     routes_in,
 )
 from weftnet.base.errors import AllocationError, ConfigError, NetlinkError, RequestCancelledError
@@ -42,7 +42,7 @@ async def test_a_container_gets_an_address(tmp_path: Path) -> None:
             second = await node.attach("c2", other)
             assert [str(each) for each in first.addresses] == ["10.32.1.1/24"]
             assert [str(each) for each in second.addresses] == ["10.32.1.2/24"]
-            assert answers(one, "10.32.1.2")
+            assert responds_to_ping(one, "10.32.1.2")
             assert "224.0.0.0/4 dev ethwe scope link" in routes_in(one)
             assert node.store.load() == node.attachments.registry.records == [first, second]
             assert node.attachments.registry.get("c1", "ethwe") == first
@@ -219,7 +219,7 @@ async def test_an_address_has_one_prefix_length(tmp_path: Path) -> None:
         with new_netns() as one, new_netns() as again:
             await node.attach("c1", one, "net:10.32.2.0/24")
             for specs in (["10.32.2.1/25"], ["10.32.3.3/24", "10.32.3.3/25"]):
-                with pytest.raises(ConfigError, match="take that one off first"):
+                with pytest.raises(ConfigError, match="remove that one first"):
                     await node.attach("c1", one, *specs)
             assert addresses_in(one) == ["10.32.2.1/24"]
             assert node.owned() == {"c1": ["10.32.2.1/24"]}

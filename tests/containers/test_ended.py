@@ -16,7 +16,7 @@ from weftnet.containers.ended import ENDED_S
 
 async def is_left_with(node: Node, *containers: str) -> None:
     def is_so() -> bool:
-        node.containers.look_at_bridges()  # as when the kernel reports link changes
+        node.containers.links_changed()  # as when the kernel reports link changes
         return {record.container for record in node.attachments.registry.records} == set(containers)
 
     await until(is_so)

@@ -14,7 +14,7 @@ from tests.containers.wires import ip_json, make_bridge, new_netns
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
-from weftnet.host.gateways import give_gateway
+from weftnet.host.gateways import add_gateway
 from weftnet.ipam.addresses import EXPOSE_IDENT, expose_ident
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.node_addresses import IpamAddresses
@@ -43,7 +43,7 @@ def master_of(link: str) -> str:
 
 def looked(node: Node) -> None:
     """Do what the host's service does after a change of links or addresses."""
-    node.containers.look_at_bridges()
+    node.containers.links_changed()
 
 
 @on_a_host
@@ -52,7 +52,7 @@ async def test_a_removed_gateway_is_restored(tmp_path: Path) -> None:
     with new_netns() as one:
         async with running(tmp_path) as node:
             made = await node.attach("c1", one, "10.41.0.2/16", bridge="storage")
-            assert give_gateway(node.attacher.host, "storage", GATEWAY)
+            assert add_gateway(node.attacher.host, "storage", GATEWAY)
             looked(node)
             await until(lambda: node.state.setting("gateways") == f"storage={GATEWAY}")
             ip("addr", "flush", "dev", "storage")
@@ -103,6 +103,6 @@ async def test_the_nodes_own_bridge_of_another_name(tmp_path: Path, owner: str) 
             connection.execute("INSERT INTO ipam_owned VALUES (?, 12, ?, 0, 0)", (address, owner))
         with closing(Attacher()) as attacher:
             store = AttachmentStore(state)
-            found = prepare(store, attacher, "wb7", IpamStore(state).holder)
-        idents = [each.ident for each in found.holdings()]
+            found = prepare(store, attacher, "wb7", IpamStore(state).ident_at)
+        idents = [each.ident for each in found.addresses_in_use()]
     assert idents == ([EXPOSE_IDENT] if owner != "c1" else [])

@@ -11,20 +11,20 @@ from tests.containers.wires import (
     BRIDGE_MTU,
     Wire,
     addresses_in,
-    answers,
     brport,
     interface,
     ip_json,
     links_here,
     links_in,
     make_bridge,
+    responds_to_ping,
     routes_in,
     run_in,
     sysctl_in,
 )
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import ConfigError, NetlinkError
-from weftnet.containers.interfaces import Wanted
+from weftnet.containers.interfaces import DesiredInterface
 from weftnet.linux.errors import BridgeMissingError, InterfaceExistsError, NetnsError
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import Netns
@@ -36,7 +36,7 @@ DEFAULT = ipaddress.ip_network("0.0.0.0/0")
 def test_a_container_is_attached() -> None:
     with Wire.up("10.32.0.1/12") as wire:
         inner = wire.netns()
-        made = wire.attacher.attach(inner, Wanted("c1", (interface("10.32.0.2/12"),)))
+        made = wire.attacher.attach(inner, DesiredInterface("c1", (interface("10.32.0.2/12"),)))
         assert made.created
         assert made.added == (interface("10.32.0.2/12"),)
         assert made.mtu == BRIDGE_MTU
@@ -45,7 +45,7 @@ def test_a_container_is_attached() -> None:
         assert addresses_in(inner) == ["10.32.0.2/12"]
         assert routes_in(inner) == ["10.32.0.0/12 dev ethwe proto kernel scope link src 10.32.0.2"]
         assert f"link/ether {made.mac}" in run_in(inner, "ip", "link", "show", "ethwe")
-        assert answers(inner, "10.32.0.1")
+        assert responds_to_ping(inner, "10.32.0.1")
 
 
 @in_new_netns
@@ -71,7 +71,7 @@ def test_what_is_set_on_both_ends() -> None:
 @pytest.mark.parametrize("hairpin", [True, False])
 def test_hairpin(hairpin: bool) -> None:
     with Wire.up("10.32.0.1/12") as wire:
-        wanted = Wanted("c1", (interface("10.32.0.2/12"),), hairpin=hairpin)
+        wanted = DesiredInterface("c1", (interface("10.32.0.2/12"),), hairpin=hairpin)
         made = wire.attacher.attach(wire.netns(), wanted)
         assert brport(made.host_ifname, "hairpin") == str(hairpin)
         assert brport(made.host_ifname, "state") == "forwarding"
@@ -84,7 +84,7 @@ def test_the_multicast_route_as_asked(wanted: bool) -> None:
     with Wire.up() as wire:
         inner = wire.netns()
         address = (interface("10.32.0.2/12"),)
-        wire.attacher.attach(inner, Wanted("c1", address, multicast_route=wanted))
+        wire.attacher.attach(inner, DesiredInterface("c1", address, multicast_route=wanted))
         assert ("224.0.0.0/4 dev ethwe scope link" in routes_in(inner)) is wanted
 
 
@@ -93,7 +93,7 @@ def test_mtu_mac_and_name_as_asked() -> None:
     with Wire.up() as wire:
         inner = wire.netns()
         address = (interface("10.32.0.2/12"),)
-        wanted = Wanted("c1", address, ifname="eth0.7", mtu=1300, mac="02:00:00:00:00:07")
+        wanted = DesiredInterface("c1", address, ifname="eth0.7", mtu=1300, mac="02:00:00:00:00:07")
         made = wire.attacher.attach(inner, wanted)
         assert (made.mtu, made.mac) == (1300, "02:00:00:00:00:07")
         shown = run_in(inner, "ip", "link", "show", "eth0.7")
@@ -110,7 +110,9 @@ def test_a_gateway_on_the_link() -> None:
             Route(DEFAULT, ipaddress.ip_address("10.32.0.1")),
             Route(ipaddress.ip_network("192.0.2.0/24")),
         )
-        wire.attacher.attach(inner, Wanted("c1", (interface("10.32.0.2/12"),), routes=routes))
+        wire.attacher.attach(
+            inner, DesiredInterface("c1", (interface("10.32.0.2/12"),), routes=routes)
+        )
         found = routes_in(inner)
         assert "default via 10.32.0.1 dev ethwe" in found
         assert "192.0.2.0/24 dev ethwe scope link" in found
@@ -124,7 +126,9 @@ def test_a_gateway_off_the_link_gets_a_route_of_its_own() -> None:
         gateway = ipaddress.ip_address("10.32.0.1")
         other = ipaddress.ip_network("172.16.0.0/12")
         routes = (Route(DEFAULT, gateway), Route(other, gateway))
-        wire.attacher.attach(inner, Wanted("c1", (interface("10.40.7.2/24"),), routes=routes))
+        wire.attacher.attach(
+            inner, DesiredInterface("c1", (interface("10.40.7.2/24"),), routes=routes)
+        )
         found = routes_in(inner)
         assert "10.32.0.1 dev ethwe scope link" in found
         assert "default via 10.32.0.1 dev ethwe" in found
@@ -144,8 +148,8 @@ def test_several_addresses_of_several_subnets() -> None:
     with Wire.up("10.32.0.1/24", "10.33.0.1/24") as wire:
         inner = wire.container("c1", "10.32.0.2/24", "10.33.0.2/24", "10.32.0.3/24")
         assert addresses_in(inner) == ["10.32.0.2/24", "10.33.0.2/24", "10.32.0.3/24"]
-        assert answers(inner, "10.32.0.1")
-        assert answers(inner, "10.33.0.1")
+        assert responds_to_ping(inner, "10.32.0.1")
+        assert responds_to_ping(inner, "10.33.0.1")
 
 
 @in_new_netns
@@ -154,7 +158,7 @@ def test_attached_again_only_adds() -> None:
         inner = wire.container("c1", "10.32.0.2/12")
         before = run_in(inner, "ip", "-o", "link")
         run_in(inner, "ip", "route", "add", "192.0.2.0/24", "dev", "ethwe")
-        wanted = Wanted("c1", (interface("10.32.0.2/12"), interface("10.33.0.2/24")))
+        wanted = DesiredInterface("c1", (interface("10.32.0.2/12"), interface("10.33.0.2/24")))
         made = wire.attacher.attach(inner, wanted)
         assert not made.created
         assert made.added == (interface("10.33.0.2/24"),)
@@ -166,11 +170,11 @@ def test_attached_again_only_adds() -> None:
 @in_new_netns
 def test_attached_again_is_put_back_on_its_bridge() -> None:
     with Wire.up("10.32.0.1/24") as wire:
-        wanted = Wanted("c1", (interface("10.32.0.2/24"),))
+        wanted = DesiredInterface("c1", (interface("10.32.0.2/24"),))
         inner = wire.container("c1", "10.32.0.2/24")
         subprocess.run(["ip", "link", "set", wanted.host_ifname, "nomaster"], check=True)
         assert not wire.attacher.attach(inner, wanted).created
-        assert answers(inner, "10.32.0.1")
+        assert responds_to_ping(inner, "10.32.0.1")
 
 
 @in_new_netns
@@ -178,11 +182,11 @@ def test_an_interface_that_is_on_another_bridge() -> None:
     with Wire.up("10.32.0.1/24") as wire:
         make_bridge("blue")
         inner = wire.container("c1", "10.32.0.2/24")
-        elsewhere = Wanted("c1", (interface("10.33.0.2/24"),), bridge="blue")
+        elsewhere = DesiredInterface("c1", (interface("10.33.0.2/24"),), bridge="blue")
         with pytest.raises(InterfaceExistsError, match="is on bridge weave, not blue; detach it"):
             wire.attacher.attach(inner, elsewhere)
         assert addresses_in(inner) == ["10.32.0.2/24"]
-        assert answers(inner, "10.32.0.1")
+        assert responds_to_ping(inner, "10.32.0.1")
 
 
 @in_new_netns
@@ -190,11 +194,11 @@ def test_two_networks_of_one_container_on_two_bridges() -> None:
     with Wire.up("10.32.0.1/24") as wire:
         make_bridge("blue", "10.33.0.1/24")
         inner = wire.container("c1", "10.32.0.2/24")
-        second = Wanted("c1", (interface("10.33.0.2/24"),), ifname="net1", bridge="blue")
+        second = DesiredInterface("c1", (interface("10.33.0.2/24"),), ifname="net1", bridge="blue")
         wire.attacher.attach(inner, second)
         assert links_in(inner) == {"lo", "ethwe", "net1"}
-        assert answers(inner, "10.32.0.1")
-        assert answers(inner, "10.33.0.1")
+        assert responds_to_ping(inner, "10.32.0.1")
+        assert responds_to_ping(inner, "10.33.0.1")
         assert wire.attacher.detach("c1", "net1")
         assert links_in(inner) == {"lo", "ethwe"}
 
@@ -214,7 +218,9 @@ def test_ids_of_all_lengths(container: str) -> None:
 def test_a_label_of_any_length() -> None:
     """Namespace and name of a pod have up to 63 and 253 characters."""
     with Wire.up() as wire:
-        wanted = Wanted("0" * 64, (interface("10.32.0.2/12"),), label=f"{'n' * 63}/{'p' * 253}")
+        wanted = DesiredInterface(
+            "0" * 64, (interface("10.32.0.2/12"),), label=f"{'n' * 63}/{'p' * 253}"
+        )
         made = wire.attacher.attach(wire.netns(), wanted)
         (link,) = ip_json("link", "show", made.host_ifname)
         assert link["ifalias"] == f"{'0' * 64} ethwe {wanted.label}"[:254]
@@ -224,7 +230,7 @@ def test_a_label_of_any_length() -> None:
 @in_new_netns
 def test_legacy_names() -> None:
     with Wire.up() as wire:
-        wanted = Wanted("0123456789ab", (interface("10.32.0.2/12"),), legacy_name=True)
+        wanted = DesiredInterface("0123456789ab", (interface("10.32.0.2/12"),), legacy_name=True)
         assert wire.attacher.attach(wire.netns(), wanted).host_ifname == "vethwepl0123456"
         assert wire.attacher.detach("0123456789ab", "ethwe")
         assert links_here() == {"lo", "weave"}
@@ -239,14 +245,16 @@ def test_a_reused_address_answers_at_once() -> None:
     with Wire.up() as wire:
         witness = wire.container("witness", "10.32.0.2/12")
         wire.container("old", "10.32.0.3/12")
-        assert answers(witness, "10.32.0.3")
+        assert responds_to_ping(witness, "10.32.0.3")
         (before,) = run_in(witness, "ip", "neigh", "show", "10.32.0.3").splitlines()
         wire.attacher.detach("old", "ethwe")
-        made = wire.attacher.attach(wire.netns(), Wanted("new", (interface("10.32.0.3/12"),)))
+        made = wire.attacher.attach(
+            wire.netns(), DesiredInterface("new", (interface("10.32.0.3/12"),))
+        )
         (after,) = run_in(witness, "ip", "neigh", "show", "10.32.0.3").splitlines()
         assert made.mac in after
         assert made.mac not in before
-        assert answers(witness, "10.32.0.3")
+        assert responds_to_ping(witness, "10.32.0.3")
 
 
 @in_new_netns
@@ -255,10 +263,10 @@ def test_a_moved_address_answers_at_once() -> None:
     with Wire.up() as wire:
         witness = wire.container("witness", "10.32.0.2/12")
         old = wire.container("old", "10.32.0.3/12")
-        assert answers(witness, "10.32.0.3")
+        assert responds_to_ping(witness, "10.32.0.3")
         run_in(old, "ip", "link", "set", "ethwe", "down")
         wire.container("new", "10.32.0.3/12")
-        assert answers(witness, "10.32.0.3")
+        assert responds_to_ping(witness, "10.32.0.3")
 
 
 # ---- refusals ----
@@ -268,7 +276,7 @@ def test_a_moved_address_answers_at_once() -> None:
 def test_the_hosts_own_namespace_is_refused() -> None:
     with Wire.up() as wire, Netns.open("/proc/thread-self/ns/net") as own:
         with pytest.raises(NetnsError, match="host's own"):
-            wire.attacher.attach(own, Wanted("c1", (interface("10.32.0.2/12"),)))
+            wire.attacher.attach(own, DesiredInterface("c1", (interface("10.32.0.2/12"),)))
         assert links_here() == {"lo", "weave"}
 
 
@@ -276,16 +284,16 @@ def test_the_hosts_own_namespace_is_refused() -> None:
 def test_no_bridge() -> None:
     with Wire.up() as wire:
         with pytest.raises(BridgeMissingError, match="no such bridge"):
-            wire.attacher.attach(wire.netns(), Wanted("c1", bridge="green"))
+            wire.attacher.attach(wire.netns(), DesiredInterface("c1", bridge="green"))
         with pytest.raises(BridgeMissingError, match="not a bridge"):
-            wire.attacher.attach(wire.netns(), Wanted("c1", bridge="lo"))
+            wire.attacher.attach(wire.netns(), DesiredInterface("c1", bridge="lo"))
 
 
 @in_new_netns
 @pytest.mark.parametrize("mtu", [0, 67, BRIDGE_MTU + 1, 70000])
 def test_an_mtu_above_the_bridges(mtu: int) -> None:
     with Wire.up() as wire, pytest.raises(ConfigError, match=f"MTU of bridge weave, {BRIDGE_MTU}"):
-        wire.attacher.attach(wire.netns(), Wanted("c1", mtu=mtu))
+        wire.attacher.attach(wire.netns(), DesiredInterface("c1", mtu=mtu))
 
 
 @in_new_netns
@@ -294,7 +302,7 @@ def test_an_unmanaged_interface_of_the_same_name() -> None:
         inner = wire.netns()
         run_in(inner, "ip", "link", "add", "ethwe", "type", "veth", "peer", "name", "other")
         with pytest.raises(InterfaceExistsError, match="was not created for this container"):
-            wire.attacher.attach(inner, Wanted("c1", (interface("10.32.0.2/12"),)))
+            wire.attacher.attach(inner, DesiredInterface("c1", (interface("10.32.0.2/12"),)))
         assert links_in(inner) == {"lo", "ethwe", "other"}
         assert links_here() == {"lo", "weave"}
 
@@ -304,14 +312,14 @@ def test_an_interface_of_another_container() -> None:
     with Wire.up() as wire:
         inner = wire.container("c1", "10.32.0.2/12")
         with pytest.raises(InterfaceExistsError, match="shares its network namespace"):
-            wire.attacher.attach(inner, Wanted("c2", (interface("10.32.0.3/12"),)))
+            wire.attacher.attach(inner, DesiredInterface("c2", (interface("10.32.0.3/12"),)))
         assert addresses_in(inner) == ["10.32.0.2/12"]
 
 
 @in_new_netns
 def test_a_name_on_the_host_that_is_not_ours() -> None:
     with Wire.up() as wire:
-        wanted = Wanted("c1", (interface("10.32.0.2/12"),))
+        wanted = DesiredInterface("c1", (interface("10.32.0.2/12"),))
         argv = ["ip", "link", "add", wanted.host_ifname, "type", "veth", "peer", "name", "x"]
         subprocess.run(argv, check=True)
         inner = wire.netns()
@@ -335,7 +343,7 @@ def test_what_the_kernel_refuses_leaves_nothing() -> None:
     with Wire.up() as wire:
         inner = wire.netns()
         nobody = Route(DEFAULT, ipaddress.ip_address("10.47.255.255"))
-        wanted = Wanted("c1", (interface("10.32.0.2/12"),), routes=(nobody,))
+        wanted = DesiredInterface("c1", (interface("10.32.0.2/12"),), routes=(nobody,))
         with pytest.raises(NetlinkError, match=r"route 0\.0\.0\.0/0: .*gateway"):
             wire.attacher.attach(inner, wanted)
         assert links_in(inner) == {"lo"}

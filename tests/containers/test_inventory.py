@@ -7,16 +7,16 @@ import subprocess
 
 import msgspec
 
-from tests.containers.wires import Wire, answers, brport, interface, make_bridge, run_in
+from tests.containers.wires import Wire, brport, interface, make_bridge, responds_to_ping, run_in
 from tests.native.namespace import in_new_netns
-from weftnet.containers.interfaces import Attacher, Wanted
+from weftnet.containers.interfaces import Attacher, DesiredInterface
 from weftnet.containers.inventory import container_end, host_ends, is_other_end_in
 from weftnet.containers.verify import host_problems, problems, repair_host_end
 from weftnet.linux.interface_names import Alias
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import Netns
 
-WANTED = Wanted(
+WANTED = DesiredInterface(
     "c1",
     (interface("10.32.0.2/12"),),
     routes=(Route(ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_address("10.32.0.1")),),
@@ -33,7 +33,9 @@ def test_attachments_are_found_by_the_hosts_ends() -> None:
     with Wire.up() as wire:
         make_bridge("blue")
         wire.container("c1", "10.32.0.2/12", "10.33.0.2/24", "fd00::2/64")
-        blue = Wanted("c1", (interface("10.34.0.2/24"),), ifname="net1", bridge="blue", label="p/q")
+        blue = DesiredInterface(
+            "c1", (interface("10.34.0.2/24"),), ifname="net1", bridge="blue", label="p/q"
+        )
         wire.attacher.attach(wire.netns(), blue)
         ip("link", "add", "vethwepl0000000", "type", "veth", "peer", "name", "other")
         first, second, third = host_ends(wire.attacher.host)
@@ -66,7 +68,7 @@ def test_the_other_end_is_seen_without_a_path() -> None:
         assert container_end(wire.attacher.host, end.link) is None
 
 
-def found_problems(wire: Wire, inner: Netns, wanted: Wanted = WANTED) -> list[str]:
+def found_problems(wire: Wire, inner: Netns, wanted: DesiredInterface = WANTED) -> list[str]:
     return problems(wire.attacher.host, inner, wanted)
 
 
@@ -134,7 +136,7 @@ def test_ports_of_a_bridge_that_was_made_again() -> None:
         assert repair_host_end(wire.attacher.host, WANTED) == [f"{name} joined to weave"]
         assert host_problems(wire.attacher.host, WANTED) == []
         assert brport(name, "hairpin") == "True"
-        assert answers(inner, "10.32.0.1")
+        assert responds_to_ping(inner, "10.32.0.1")
         assert repair_host_end(wire.attacher.host, WANTED) == []
 
 
@@ -154,7 +156,7 @@ def test_a_port_moved_to_another_bridge_stays_there() -> None:
 def test_a_host_end_that_is_down() -> None:
     with Wire.up() as wire:
         wire.container("c1", "10.32.0.2/12")
-        wanted = Wanted("c1")
+        wanted = DesiredInterface("c1")
         ip("link", "set", wanted.host_ifname, "down")
         assert host_problems(wire.attacher.host, wanted) == [f"{wanted.host_ifname} is down"]
         assert repair_host_end(wire.attacher.host, wanted) == [f"{wanted.host_ifname} set up"]

@@ -12,11 +12,11 @@ import pytest
 from tests.containers.attached_node import BRIDGE_ADDRESS, on_a_host, running, until
 from tests.containers.wires import (
     addresses_in,
-    answers,
     links_here,
     links_in,
     make_bridge,
     new_netns,
+    responds_to_ping,
 )
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.attaching import Attaching
@@ -38,7 +38,7 @@ async def test_a_restart_keeps_everything(tmp_path: Path) -> None:
             before = node.attachments.registry.records
         async with running(tmp_path) as node:
             assert node.attachments.registry.records == before
-            assert answers(one, "10.32.1.2")
+            assert responds_to_ping(one, "10.32.1.2")
             await node.clean()
             with new_netns() as third:
                 made = await node.attach("c3", third)
@@ -130,20 +130,20 @@ async def test_a_recreated_bridge(tmp_path: Path) -> None:
             problems = (await node.audit()).problems
             assert "c1 ethwe: bridge weave is missing" in problems
             make_bridge("weave", BRIDGE_ADDRESS)
-            node.containers.mend_soon()
+            node.containers.request_repair()
             await until(node.is_clean)
-            assert answers(one, "10.32.1.254")
+            assert responds_to_ping(one, "10.32.1.254")
             await node.clean()
             ip("link", "del", "weave")
         make_bridge("weave", BRIDGE_ADDRESS)
         async with running(tmp_path) as node:
-            node.containers.mend_soon()
+            node.containers.request_repair()
 
             async def repaired() -> bool:
                 return not (await node.audit()).problems
 
             await until(repaired)
-            assert answers(one, "10.32.1.254")
+            assert responds_to_ping(one, "10.32.1.254")
 
 
 @on_a_host

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.containers.attached_node import BRIDGE_ADDRESS, Node, on_a_host, running, until
-from tests.containers.wires import BRIDGE_MTU, answers, ip_json, make_bridge, new_netns
+from tests.containers.wires import BRIDGE_MTU, ip_json, make_bridge, new_netns, responds_to_ping
 from weftnet.containers import watch as attachment_watch
 from weftnet.containers.ports import PortEvents, list_ports
 from weftnet.containers.repairs import OFTEN, Repairs
@@ -57,7 +57,7 @@ async def test_a_changed_port_is_repaired(tmp_path: Path, bridge: str) -> None:
                 await until(lambda n=number: node.containers.view().repairs >= n)
             assert (await node.audit()).problems == []
             if bridge == "blue":
-                assert answers(one, "10.32.7.254")
+                assert responds_to_ping(one, "10.32.7.254")
             await node.detach("c1", everything=True)
 
 
@@ -138,9 +138,9 @@ async def test_a_bridge_made_again_has_all_its_ports_back(tmp_path: Path) -> Non
                 await node.attach(f"c{number}", netns)
             ip("link", "del", "weave")
             make_bridge("weave", BRIDGE_ADDRESS)
-            node.containers.look_at_bridges()
+            node.containers.links_changed()
             await until(node.is_clean)
-            assert answers(namespaces[0], "10.32.1.2")
+            assert responds_to_ping(namespaces[0], "10.32.1.2")
 
 
 @on_a_host

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
-from weftnet.containers.interfaces import Attacher, Wanted
+from weftnet.containers.interfaces import Attacher, DesiredInterface
 from weftnet.lab.syscalls import CLONE_NEWNET, unshare
 from weftnet.linux.link_requests import Interface
 from weftnet.linux.netns import Netns
@@ -69,7 +69,7 @@ def run_in(netns: Netns, *argv: str) -> str:
     return netns.run(run)
 
 
-def answers(netns: Netns, address: str) -> bool:
+def responds_to_ping(netns: Netns, address: str) -> bool:
     """Whether one ping, and one only, is answered."""
 
     def run() -> bool:
@@ -134,5 +134,5 @@ class Wire:
     def container(self, name: str, *addresses: str) -> Netns:
         """Attach a new container with these addresses."""
         made = self.netns()
-        self.attacher.attach(made, Wanted(name, tuple(map(interface, addresses))))
+        self.attacher.attach(made, DesiredInterface(name, tuple(map(interface, addresses))))
         return made

@@ -14,11 +14,11 @@ from weftnet.base.names import PeerName
 from weftnet.control.identity import (
     MACHINE_IDS,
     UUIDS,
+    assign_name,
     bridge_mac,
     choose_name,
     parse_name,
     random_name,
-    settle_name,
     weave_name,
 )
 from weftnet.host.files import HostFiles
@@ -130,21 +130,21 @@ def test_no_name_is_derived_without_host_ids(
 def test_a_name_is_generated_once(tmp_path: Path) -> None:
     files = _host(tmp_path / "host", (MACHINE_IDS[0], MACHINE_ID.encode()))
     with StateStore.open(f"{tmp_path}/adopted-") as store:
-        assert str(settle_name(store, None, "none", lambda: weave_name(files))) == MACHINE_NAME
-        assert str(settle_name(store, None, "none")) == MACHINE_NAME, "remembered"
+        assert str(assign_name(store, None, "none", lambda: weave_name(files))) == MACHINE_NAME
+        assert str(assign_name(store, None, "none")) == MACHINE_NAME, "remembered"
     with StateStore.open(f"{tmp_path}/new-") as store:
-        first = settle_name(store, None, "none")
+        first = assign_name(store, None, "none")
         assert str(first) != MACHINE_NAME
-        again = settle_name(store, None, "none", lambda: weave_name(files))
+        again = assign_name(store, None, "none", lambda: weave_name(files))
         assert again == first, "it has a name already"
 
 
 def test_a_multicast_name_is_accepted_only_if_stored(tmp_path: Path) -> None:
     with StateStore.open(f"{tmp_path}/x-") as store:
         with pytest.raises(ConfigError, match=r"^--name: cf:.* is a multicast address; make the"):
-            settle_name(store, ODD, "none")
+            assign_name(store, ODD, "none")
         store.set_name(ODD)  # by a release that took it
-        assert settle_name(store, ODD, "none") == ODD
+        assert assign_name(store, ODD, "none") == ODD
 
 
 def test_on_the_command_line(tmp_path: Path) -> None:

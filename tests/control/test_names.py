@@ -10,7 +10,7 @@ import pytest
 
 from tests.containers.runtimes.test_names import docker_at
 from weftnet.base.errors import ConfigError
-from weftnet.cni.weave_net import Memo
+from weftnet.cni.memo import Memo
 from weftnet.containers.records import Attachment
 from weftnet.control.names import Containers, parse_names
 from weftnet.control.options.names import DOMAIN, NameOptions

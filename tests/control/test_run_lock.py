@@ -111,7 +111,7 @@ def test_stop_says_that_it_waits(sock: Path) -> None:
 def test_stop_gives_up(sock: Path) -> None:
     with _holder(sock, "signal.SIG_IGN") as process:
         with pytest.raises(ConfigError) as caught:
-            stop(sock, lambda _: None, quiet_s=0.05, patience_s=0.2)
+            stop(sock, lambda _: None, quiet_s=0.05, timeout_s=0.2)
         assert str(caught.value).startswith(
             f"stop: process {process.pid} has not ended in 0.2 s; see its log"
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import socket
 from ipaddress import IPv4Interface, IPv4Network
@@ -24,7 +25,7 @@ from weftnet.host.files import HostFiles
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
-from weftnet.host.gateways import give_gateway
+from weftnet.host.gateways import add_gateway
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.prepare import DROP_INS
 from weftnet.linux.rtnetlink import RouteSocket
@@ -48,7 +49,7 @@ def install(rules: HostRules = FULL) -> None:
     async def run() -> None:
         firewall = Firewall(rules)
         await firewall.reconcile()
-        await firewall.change_ports(PORTS)
+        await firewall.apply(dataclasses.replace(rules, ports=PORTS))
 
     anyio.run(run)
 
@@ -247,7 +248,7 @@ def test_a_gateway_of_the_nodes_own_is_no_overlap() -> None:
     sh(WELL + "; ip link add storage type bridge; ip link set storage up")
     install()
     with RouteSocket() as host:
-        give_gateway(host, "storage", IPv4Interface("10.41.0.1/16"))
+        add_gateway(host, "storage", IPv4Interface("10.41.0.1/16"))
     assert found() == {}
     # the node has opened the chain for its own bridge only, so far
     sh("iptables-nft -P FORWARD DROP")

@@ -99,7 +99,7 @@ def test_an_option_is_named_by_its_variable(
         )
         (event,) = server.events
     assert done.stderr.splitlines()[-1] == f"weft: {event['message']}"
-    assert re.match("IPALLOC_RANGE: .* divides 10.40.0.0/16; give that, .*", event["message"])
+    assert re.match("IPALLOC_RANGE: .* has the range 10.40.0.0/16; give that, .*", event["message"])
     assert event["message"].endswith("; it is set in the ConfigMap weave-net-settings")
 
 

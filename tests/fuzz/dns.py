@@ -12,9 +12,9 @@ from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import NEW, Name, decode, encode
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
-from weftnet.nameserver.answers import DATAGRAM_LEN_MAX, Answers
 from weftnet.nameserver.channel import NameChannel
-from weftnet.nameserver.exchange import Exchange, question_of
+from weftnet.nameserver.exchange import UpstreamExchange, question_of
+from weftnet.nameserver.responder import DATAGRAM_LEN_MAX, Responder
 from weftnet.nameserver.table import NameTable
 
 NOW = 1_600_000_000
@@ -61,23 +61,23 @@ def dns_query(data: bytes) -> None:
     table = NameTable(int(PEERS[0]))
     names = [Name("web.weave.local.", int(PEERS[1]), "c", 0x0A200000 + at) for at in range(60)]
     table.merge([(name, NEW) for name in names], NOW)
-    answers = Answers(table, DOMAIN, 1, random.Random(1))
+    responder = Responder(table, DOMAIN, 1, random.Random(1))
     for tcp in (False, True):
-        reply = answers.answer(data, tcp=tcp)
+        reply = responder.respond(data, tcp=tcp)
         if reply:
             assert reply[:2] == data[:2]
             assert tcp or len(reply) <= DATAGRAM_LEN_MAX
             dns.message.from_wire(reply)
-    again = answers.kept(data)
-    assert again is None or len(again) == len(answers.answer(data) or b"")
+    again = responder.cached(data)
+    assert again is None or len(again) == len(responder.respond(data) or b"")
     question_of(data)
     query = dns.message.make_query("www.example.org.", "A").to_wire()
-    exchange = Exchange(query, ["192.0.2.1"], 0.0, 1.0)
+    exchange = UpstreamExchange(query, ["192.0.2.1"], 0.0, 1.0)
     exchange.next_server(0.0)
-    exchange.answered("192.0.2.1", data, 0.1)
+    exchange.handle_response("192.0.2.1", data, 0.1)
     exchange.next_server(2.0)
-    assert exchange.reply is not None
-    assert exchange.reply[:2] == query[:2]
+    assert exchange.response is not None
+    assert exchange.response[:2] == query[:2]
 
 
 def one_message() -> bytes:

@@ -12,8 +12,8 @@ from weftnet.base.names import Mac, PeerName, parse_nickname
 from weftnet.control.membership.peers_file import identify, parse, parse_address, snapshot_of
 from weftnet.control.password import find_password
 from weftnet.mesh.dialer import join_addr, parse_peer_text, split_addr
+from weftnet.policy.explain import Explainer
 from weftnet.policy.files.manifests import read_manifests
-from weftnet.policy.questions import Cluster
 from weftnet.policy.rules.evaluator import Rules
 
 
@@ -87,11 +87,11 @@ def policies(data: bytes) -> None:
     except ConfigError as err:
         _check_message(err, "f.yaml")
         return
-    cluster = Cluster(
+    cluster = Explainer(
         Rules.of(found.policies, found.namespaces, nodes=found.nodes), found.pods, "f.yaml"
     )
     for key, pod in [*found.pods.items()][:3]:
         if "/" not in pod.name and "=" not in pod.name:
-            cluster.ask(key).text()
-            cluster.ask(key, "192.0.2.1").text()
-            cluster.ask("192.0.2.1", key, "80").text()
+            cluster.explain(key).text()
+            cluster.explain(key, "192.0.2.1").text()
+            cluster.explain("192.0.2.1", key, "80").text()

@@ -34,7 +34,7 @@ from weftnet.mesh.topology.topology import decode_update
 from weftnet.policy.knowledge.announcements import Announcements, decode_confirmation
 from weftnet.policy.knowledge.announcements import decode as decode_pods
 from weftnet.policy.knowledge.announcements import encode as encode_pods
-from weftnet.policy.knowledge.roster import Attached
+from weftnet.policy.knowledge.pod_addresses import Attached
 
 KEY = bytes(range(32))
 PASSWORD = b"fuzzing, not guessing"
@@ -307,7 +307,7 @@ def pods(data: bytes) -> None:
         return
     if found is not None:
         again = [Attached("", tuple(pod.addresses), pod.key, pod.uid) for pod in found.pods]
-        Announcements().hear(found, 0.0)
+        Announcements().receive(found, 0.0)
         for message in encode_pods(again, found.node, found.hosts, request=found.request):
             assert decode_pods(message) is not None
 

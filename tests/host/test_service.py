@@ -20,9 +20,9 @@ from weftnet.base.errors import ConfigError, NetlinkError, RequestCancelledError
 from weftnet.control.http_addr import loopback_ports
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, parse_spec, parse_specs
-from weftnet.host.firewall.foreign import Backend
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed
+from weftnet.host.firewall.third_party import Backend
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.addresses import EXPOSE_IDENT
@@ -214,7 +214,7 @@ async def test_several_subnets() -> None:
             "10.2.1.8/24",
             "10.32.0.1/16",
         ]
-        with pytest.raises(ConfigError, match="take that one off first"):
+        with pytest.raises(ConfigError, match="remove that one first"):
             await host.expose([parse_spec("10.2.1.7/25")])
         # the first address of a subnet goes, the other stays
         await host.hide([parse_spec("10.2.1.7/24")])

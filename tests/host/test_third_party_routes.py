@@ -12,25 +12,25 @@ from tests.containers.wires import ip_json, make_bridge
 from tests.control.processes import weft
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import ConfigError
-from weftnet.cli.commands.ranges import settle_range
-from weftnet.host.foreign_routes import foreign_routes
-from weftnet.host.gateways import give_gateway, given_gateways, remove_gateway
+from weftnet.cli.commands.ranges import resolve_range
+from weftnet.host.gateways import add_gateway, list_gateways, remove_gateway
 from weftnet.host.overlap import OverlapError
+from weftnet.host.third_party_routes import third_party_routes
 from weftnet.ipam.settings import DEFAULT_RANGE
 from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.state.own_bridge import remember_bridge
+from weftnet.state.own_bridge import save_bridge
 from weftnet.state.store import StateStore, state_path
 
 GATEWAY = IPv4Interface("10.41.0.1/16")
 
 
 def networks(db_prefix: str | None = None) -> set[str]:
-    return {str(route.network) for route in foreign_routes("weave", db_prefix)}
+    return {str(route.network) for route in third_party_routes("weave", db_prefix)}
 
 
 def give(bridge: str, address: IPv4Interface = GATEWAY) -> bool:
     with RouteSocket() as host:
-        return give_gateway(host, bridge, address)
+        return add_gateway(host, bridge, address)
 
 
 @in_new_netns
@@ -44,11 +44,11 @@ def test_gateways_of_other_bridges_do_not_count(tmp_path: Path) -> None:
         assert not give(bridge, IPv4Interface(f"10.4{number}.0.1/16"))
     assert networks() == set()
     prefix = str(tmp_path / "weft-")
-    assert settle_range(None, "weave", [], prefix) == DEFAULT_RANGE
+    assert resolve_range(None, "weave", [], prefix) == DEFAULT_RANGE
     with RouteSocket() as host:
-        assert [bridge for bridge, _ in given_gateways(host)] == list(bridges)
+        assert [bridge for bridge, _ in list_gateways(host)] == list(bridges)
         remove_gateway(host, "storage", IPv4Interface("10.40.0.1/16"))
-        assert [bridge for bridge, _ in given_gateways(host)] == list(bridges[1:])
+        assert [bridge for bridge, _ in list_gateways(host)] == list(bridges[1:])
 
 
 @in_new_netns
@@ -63,7 +63,7 @@ def test_third_party_addresses_of_a_bridge_count(tmp_path: Path) -> None:
     subprocess.run(["ip", "route", "add", "10.36.0.0/16", "dev", "storage"], check=True)
     assert networks() == {"10.33.0.0/16", "10.35.0.0/16", "10.36.0.0/16"}
     with pytest.raises(OverlapError, match=r"existing route 10\.3[356]\.0\.0/16"):
-        settle_range(None, "weave", [], str(tmp_path / "weft-"))
+        resolve_range(None, "weave", [], str(tmp_path / "weft-"))
 
 
 @in_new_netns
@@ -78,7 +78,7 @@ def test_a_gateway_that_an_earlier_release_gave(tmp_path: Path) -> None:
             "INSERT INTO ipam_owned VALUES (?, 16, 'weave:expose:storage', 0, 0)", (int(GATEWAY),)
         )
     assert networks(prefix) == set()
-    assert settle_range(None, "weave", [], prefix) == DEFAULT_RANGE
+    assert resolve_range(None, "weave", [], prefix) == DEFAULT_RANGE
     # the start gets as far as the next mistake
     done = weft("control", "--db-prefix", prefix, "--ipalloc-init", "nonsense")
     assert (done.returncode, "overlaps" in done.stderr) == (1, False)
@@ -108,12 +108,12 @@ def test_the_nodes_bridge_under_another_name(tmp_path: Path) -> None:
     prefix = str(tmp_path / "weft-")
     make_bridge("wb7", "10.32.0.1/12")
     with pytest.raises(OverlapError):
-        settle_range(None, "weave", [], prefix)
+        resolve_range(None, "weave", [], prefix)
     with StateStore.open(prefix) as state:
-        remember_bridge(state, "wb7")
+        save_bridge(state, "wb7")
     with pytest.raises(ConfigError, match="give --weave-bridge wb7, or remove the old node"):
-        settle_range(None, "weave", [], prefix)
-    assert settle_range(None, "wb7", [], prefix) == DEFAULT_RANGE
+        resolve_range(None, "weave", [], prefix)
+    assert resolve_range(None, "wb7", [], prefix) == DEFAULT_RANGE
     nowhere = ("--http-addr", str(tmp_path / "none.sock"))
     assert weft("bridge-type", *nowhere).returncode == 1
     done = weft(

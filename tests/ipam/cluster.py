@@ -13,9 +13,16 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.lifecycle import LEAVING_S
-from weftnet.ipam.events import Answered, Broadcast, Event, Notice, SendUnicast, TellOutside
+from weftnet.ipam.events import (
+    AnnounceOutside,
+    Broadcast,
+    Event,
+    Notice,
+    RequestResult,
+    SendUnicast,
+)
 from weftnet.ipam.options import AllocatorOptions, KnownPeer
-from weftnet.ipam.store import Change, Entry, Holding
+from weftnet.ipam.store import Allocation, Change, Entry
 from weftnet.ipam.wire import GossipState, RingState
 
 CANCELLED = "RequestCancelledError"
@@ -34,7 +41,7 @@ class Host:
         self.name = name_of(number)
         self.options = options
         self.store = MemoryStore()
-        self.results: dict[int, Answered] = {}
+        self.results: dict[int, RequestResult] = {}
         self.notices: list[str] = []
         self.sent: list[Event] = []
         self.changes: list[Change] = []
@@ -48,13 +55,13 @@ class Host:
         )
         return Allocator(options, self.cluster.now, random.Random(self.number))
 
-    def restart(self, *in_use: Holding, **options: Any) -> None:
+    def restart(self, *in_use: Allocation, **options: Any) -> None:
         self.options.update(options)
         self.core = self._new()
         self.core.restore(self.store.load(), in_use, self.cluster.now)
         self.cluster.settle()
 
-    def ask(self, kind: str, *arguments: Any, **options: Any) -> Answered | None:
+    def ask(self, kind: str, *arguments: Any, **options: Any) -> RequestResult | None:
         """Make a request; return its result if it completes at once."""
         request = next(self.cluster.requests)
         getattr(self.core, kind)(request, *arguments, self.cluster.now, **options)
@@ -89,7 +96,7 @@ class Host:
         return self.core.take_events()
 
 
-def text_of(answer: Answered | None) -> str:
+def text_of(answer: RequestResult | None) -> str:
     if answer is None:
         return ""
     if answer.error is not None:
@@ -163,7 +170,7 @@ class Cluster:
                     self._act(to, event)
 
     def _act(self, host: Host, event: Event) -> None:
-        if isinstance(event, Answered):
+        if isinstance(event, RequestResult):
             host.results[event.request] = event
         elif isinstance(event, Notice):
             host.notices.append(event.text)
@@ -172,7 +179,7 @@ class Cluster:
             for other in self.up():
                 if other.name == event.peer and host in self.up():
                     self.queue.append((host, other, "unicast", event.data))
-        elif isinstance(event, TellOutside):
+        elif isinstance(event, AnnounceOutside):
             host.sent.append(event)
             for other in self.up() if self.announces_outside else ():
                 if other is not host and host in self.up():

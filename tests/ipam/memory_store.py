@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from weftnet.base.names import PeerName
-from weftnet.ipam.store import Change, Entry, Holding, Identity, Stored
+from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
 
 
 class MemoryStore:
@@ -13,7 +13,7 @@ class MemoryStore:
         self._identity: Identity | None = None
         self._seeds: tuple[PeerName, ...] = ()
         self._entries: dict[int, Entry] = {}
-        self._holdings: dict[int, Holding] = {}
+        self._holdings: dict[int, Allocation] = {}
         self._drained = False
 
     def load(self) -> Stored:
@@ -41,6 +41,6 @@ class MemoryStore:
         self._entries.update((entry.token, entry) for entry in change.entries)
         for addr in change.addrs_gone:
             self._holdings.pop(addr, None)
-        self._holdings.update((holding.addr, holding) for holding in change.holdings)
+        self._holdings.update((holding.addr, holding) for holding in change.allocations)
         if change.drained is not None:
             self._drained = change.drained

@@ -14,7 +14,6 @@ import json
 import subprocess
 import sys
 import time
-from functools import partial
 from typing import Any, Final, cast
 
 import anyio
@@ -27,9 +26,14 @@ from tests.router.fakes import FakeSocket
 from weftnet.base.ipc import Connection, Delta, OverlayMessage, Peer, Snapshot, ToControl
 from weftnet.capture.tap import TapPort, open_tap
 from weftnet.crypto.sealed import SealedBox
+from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
-from weftnet.router.fast_path.fast_path import FastPath
+from weftnet.router.control_state import ControlState
+from weftnet.router.fast_path.esp import EspManager
+from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.fast_path.kernel import KernelPath
 from weftnet.router.paths.connections import SleeveConnections
+from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.peer_table import PeerTable
 
 MTU: Final = 1414
@@ -76,7 +80,7 @@ class End:
             key=b"an example of a session key: 32b",
         )
         self.datapath = Datapath()
-        self.table = PeerTable(self.datapath, lambda coming: self.fast.leave(coming))
+        self.table = PeerTable(self.datapath)
         self.said: list[ToControl] = []
         self.connections = SleeveConnections(
             self.datapath,
@@ -85,15 +89,19 @@ class End:
             SealedBox(self.datapath),
             self.said.append,
             lambda *_: 1500,
-            on_change=lambda name: self.fast.follow(name),
         )
-        self.fast: FastPath = FastPath(
-            self.datapath, self.table, self.connections, self.said.append, 6783
-        )
+        esp_manager = EspManager(6784)
+        starting = NoFastPath("starting", self.table, esp_manager)
+        static_links = StaticLinks(self.datapath, "", lib.WN_OVERHEAD_PLAIN, lambda *_: None)
+        self.state = ControlState(self.table, static_links, self.connections, starting, None)
         peers = (Peer(ours, "us", side), Peer(theirs, "they", 3 - side))
         snapshot = Snapshot(1, ours, "us", peers, (self.connection,), sealed=True, clear=False)
-        self.table.apply_snapshot(snapshot, time.monotonic())
-        self.connections.update(whole=True)
+        self.state.apply(snapshot)
+        esp_manager.open(remove_old=True)
+        kernel = KernelPath.open(self.table, esp_manager, "port0", MTU)
+        self.fast = self.state.fast = FastPath(
+            kernel, self.datapath, self.table, self.connections, self.said.append
+        )
         places = [(bytes.fromhex(mac(each).replace(":", "")), each != side) for each in (1, 2)]
         indices = (self.table.index_of(ours), self.table.index_of(theirs))
         self.datapath.fill_fdb([(each, indices[far]) for each, far in places], 0)
@@ -107,8 +115,7 @@ class End:
         }
         self.connection = msgspec.structs.replace(self.connection, **changes[kind])
         delta = Delta(self.table.seq + 1, connections=(self.connection,))
-        self.table.apply_delta(delta, time.monotonic())
-        self.fast.update()
+        self.state.apply(delta)
 
 
 async def _listen(end: End, stream: ByteStream) -> None:
@@ -122,11 +129,11 @@ async def _poll(end: End, port: TapPort, stream: ByteStream) -> None:
     """Hand on what the fast path and the kernel say."""
     told, batch = "", Batch()
     while True:
-        while end.fast.kernel.maps is not None and end.fast.kernel.maps.read(
+        while end.fast.kernel.maps.read(
             end.datapath, batch, end.fast.kernel.upcall_fd, int(time.monotonic())
         ):
             for event in batch.events():
-                end.fast.heard(event)
+                end.fast.handle_heartbeat(event)
         while end.said:
             said = end.said.pop(0)
             if isinstance(said, OverlayMessage) and said.overlay == "fastdp":
@@ -157,11 +164,8 @@ async def _connect(side: int, own: str, other: str) -> SocketStream:
 async def main(side: int, own: str, other: str) -> None:
     """Run until killed."""
     port = _set_up_port(side)
-    end = End(side, other)
     stream = await _connect(side, own, other)
-    await anyio.to_thread.run_sync(
-        partial(end.fast.kernel.open, "port0", MTU, sealed=True, clear=False)
-    )
+    end = await anyio.to_thread.run_sync(End, side, other)  # it blocks on netlink
     end.fast.start()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(end.fast.run)

@@ -28,7 +28,7 @@ _GROUPS: Final = (8, 32, 64)
 #: Print the legacy chains that were opened, and what else drops traffic of the network.
 _OPEN_CHAINS: Final = """
 import anyio
-from weftnet.host.firewall.foreign import Backend, open_chains
+from weftnet.host.firewall.third_party import Backend, open_chains
 found = anyio.run(open_chains, "weave", Backend.LEGACY)
 for text in (*found.chains, *found.refused):
     print(text)
@@ -259,7 +259,7 @@ async def the_kernel_encrypts(_: Hosts) -> None:
                     await one.run("ip", "xfrm", flushed, "flush", timeout_s=60.0)
                     talk.send("10.9.0.2", 200)
                     await says(ends[0], "IPsec was removed")
-                    await says(ends[1], "heartbeats do not arrive there")
+                    await says(ends[1], "peer receives no VXLAN heartbeats")
                     talk.send("10.9.0.2", 20)
                 ours = [each for each in capture.packets() if forged.WORDS not in each.data]
                 assert in_clear(ours) == []

@@ -12,7 +12,7 @@ import anyio
 from tests import weave_host
 from tests.weave_host import run
 from weftnet.capture.adopt import adopt
-from weftnet.capture.bridge import BridgeLayout, check_foreign
+from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
 from weftnet.containers.hand_back import fit_containers, make_datapath
 from weftnet.host import reset, weave_net_ipsec
 from weftnet.host.files import HostFiles
@@ -29,7 +29,7 @@ def default_mode() -> None:
     weave_host.add_ipsec("iptables-legacy", keys=True)
     assert "UDP port 6784 is in use" in refusal(6784)
     adopt(LAYOUT)
-    check_foreign(LAYOUT)
+    check_name_conflicts(LAYOUT)
     assert refusal(6784) == ""
     anyio.run(weave_net_ipsec.remove, "weave")
     assert run("ip", "xfrm", "state") == run("ip", "xfrm", "policy") == ""
@@ -52,7 +52,7 @@ def datapath_as_bridge() -> None:
     run("ip", "link", "set", "weave", "address", MAC)
     run("ip", "address", "add", "10.32.0.1/12", "dev", "weave")
     adopt(LAYOUT)
-    check_foreign(LAYOUT)
+    check_name_conflicts(LAYOUT)
     assert "master weave" in run("ip", "link", "show", "vethwepl1")
     shown = run("ip", "address", "show", "weave")
     assert MAC in shown

@@ -8,7 +8,7 @@ from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from weftnet.linux.packet_filter.conntrack import forget_addresses, forget_flows
+from weftnet.linux.packet_filter.conntrack import delete_address_flows, delete_flows
 
 PORT = 6783
 
@@ -39,14 +39,14 @@ def test_flows_of_the_data_path_are_forgotten_and_no_others() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as second:
             second.sendto(b"x", ("127.0.0.1", PORT))
     assert _ports() == [PORT, PORT, PORT + 7]
-    assert forget_flows(PORT) == 2
+    assert delete_flows(PORT) == 2
     assert _ports() == [PORT + 7]
-    assert forget_flows(PORT) == 0
+    assert delete_flows(PORT) == 0
 
 
 @in_new_netns
 def test_nothing_to_forget() -> None:
-    assert forget_flows(PORT) == 0
+    assert delete_flows(PORT) == 0
 
 
 @in_new_netns
@@ -59,6 +59,6 @@ def test_the_flows_of_an_address_are_forgotten_also_behind_a_service() -> None:
             sender.sendto(b"x", (address, 9))
             sender.connect(("0.0.0.0", 0))  # forget the refusal
     assert len(_ports()) == 3
-    assert forget_addresses([]) == 0
-    assert forget_addresses(["127.0.0.46", "127.0.0.2"]) == 2
+    assert delete_address_flows([]) == 0
+    assert delete_address_flows(["127.0.0.46", "127.0.0.2"]) == 2
     assert len(_ports()) == 1

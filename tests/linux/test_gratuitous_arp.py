@@ -11,7 +11,7 @@ import pytest
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import NetlinkError
 from weftnet.base.names import Mac
-from weftnet.linux.gratuitous_arp import Announcer, announcing_socket, gratuitous_arp
+from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcing_socket, gratuitous_arp
 
 MAC = Mac.parse("62:66:3f:b7:2e:c1")
 
@@ -25,7 +25,7 @@ def test_the_frame() -> None:
 
 
 def test_an_announcement_is_made_three_times() -> None:
-    announcer = Announcer()
+    announcer = ArpAnnouncer()
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         theirs.settimeout(20)
@@ -36,7 +36,7 @@ def test_an_announcement_is_made_three_times() -> None:
 
 
 def test_cancelling_closes_the_socket() -> None:
-    announcer = Announcer()
+    announcer = ArpAnnouncer()
     pairs = {key: socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for key in "ab"}
     for key, (ours, theirs) in pairs.items():
         theirs.settimeout(20)
@@ -53,7 +53,7 @@ def test_cancelling_closes_the_socket() -> None:
 
 
 def test_the_thread_ends_and_another_begins() -> None:
-    announcer = Announcer()
+    announcer = ArpAnnouncer()
     for _ in range(2):
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         before = set(threading.enumerate())
@@ -67,7 +67,7 @@ def test_the_thread_ends_and_another_begins() -> None:
 
 
 def test_nobody_listening_is_no_error() -> None:
-    announcer = Announcer()
+    announcer = ArpAnnouncer()
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     theirs.close()
     announcer.announce("x", ours, [b"."])

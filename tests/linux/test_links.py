@@ -12,7 +12,7 @@ from msgspec.structs import astuple
 from tests.native.namespace import in_new_netns
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import read_link, read_whole
-from weftnet.linux.netlink_socket import read_attributes
+from weftnet.linux.netlink import read_attributes
 from weftnet.linux.rtnetlink import RouteSocket
 
 _LINKS = """

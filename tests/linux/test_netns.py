@@ -13,7 +13,7 @@ import pytest
 from tests.containers.wires import Wire, addresses_in, interface, links_in, new_netns, sysctl_in
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import PlatformError
-from weftnet.containers.interfaces import Wanted
+from weftnet.containers.interfaces import DesiredInterface
 from weftnet.linux import netns as module
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.netns import Netns, NetnsId
@@ -67,7 +67,7 @@ def test_a_process_without_proc() -> None:
             assert child.stdout is not None
             assert child.stdout.readline() == b"ready\n"
             with Netns.open(f"/proc/{child.pid}/ns/net") as found:
-                wire.attacher.attach(found, Wanted("c1", (interface("10.32.0.2/12"),)))
+                wire.attacher.attach(found, DesiredInterface("c1", (interface("10.32.0.2/12"),)))
             assert addresses_in(inner) == ["10.32.0.2/12"]
             assert sysctl_in(inner, "ipv4/neigh/ethwe/base_reachable_time_ms") == "5000"
         finally:

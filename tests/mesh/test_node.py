@@ -75,7 +75,7 @@ async def test_noise_is_refused_and_the_node_lives() -> None:
                     await _read_to_the_end(stream)
         await nodes[1].node.connect([HOST.format(1)])
         await until(lambda: nodes[0].established() == 1)
-        await until(lambda: len(nodes[0].node.core.connections()) == 1)
+        await until(lambda: len(nodes[0].node._core.connections()) == 1)
 
 
 async def test_a_refused_peer_receives_our_introduction() -> None:
@@ -111,13 +111,13 @@ async def test_unresolvable_peers_do_not_stop_the_others() -> None:
         assert '"y" is not a port number' in errors[1]
         await until(lambda: nodes[0].established() == 1)
         nodes[1].node.forget([HOST.format(1)])
-        assert nodes[1].node.core.dialer.direct == {}
+        assert nodes[1].node._core.dialer.direct == {}
 
 
 async def test_dial_failure_is_kept_with_the_target() -> None:
     async with running_nodes(1) as nodes:
         await nodes[0].node.connect([f"{HOST.format(9)}:1"])
-        target = nodes[0].node.core.dialer.targets
+        target = nodes[0].node._core.dialer.targets
         await until(lambda: bool(target) and next(iter(target.values())).last_error is not None)
         assert "refused" in str(next(iter(target.values())).last_error)
 
@@ -165,14 +165,14 @@ async def test_a_live_peer_keeps_its_connection() -> None:
     async with running_nodes(2) as (one, two):
         await two.node.connect([HOST.format(1)])
         await until(lambda: one.established() == 1)
-        (conn,) = one.node.core.connections()
+        (conn,) = one.node._core.connections()
         conn.alive_at -= 10  # nothing was received for a while
         clone = Recorder(3, one.node.port, None, name=two.node.options.name)
         async with anyio.create_task_group() as tasks:
             await tasks.start(clone.node.run)
             await clone.node.connect([HOST.format(1)])
             await until(lambda: any(isinstance(e, events.NameCollision) for e in clone.seen))
-            assert one.node.core.connections() == [conn]
+            assert one.node._core.connections() == [conn]
             assert any(isinstance(e, events.DuplicateNameSeen) for e in one.seen)
             tasks.cancel_scope.cancel()
 

@@ -142,7 +142,7 @@ def test_names_that_arrive_before_the_topology() -> None:
     assert ours.table.lookup(early.hostname) == []
     ours.meet(TWO)
     assert ours.table.lookup(early.hostname) == [early]
-    assert said(ours.channel.take_news()[1]) == [(early, NEW)]  # it is relayed to neighbours
+    assert said(ours.channel.take_updates()[1]) == [(early, NEW)]  # it is relayed to neighbours
     late = WEB._replace(origin=int(THREE))
     ours.receive((late, NEW))
     ours.clock.now += channel.EARLY_S + 1

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from weftnet.nameserver.exchange import AGAIN_S, NEXT_S, PAUSE_S, Exchange, question_of
+from weftnet.nameserver.exchange import AGAIN_S, NEXT_S, PAUSE_S, UpstreamExchange, question_of
 
 QUERY = dns.message.make_query("www.Example.org.", "A")
 WIRE = QUERY.to_wire()
@@ -22,11 +22,11 @@ def reply(rcode: int = dns.rcode.NOERROR, name: str = "WWW.example.org.") -> byt
     return made.to_wire()
 
 
-def asked(exchange: Exchange, until: float) -> list[tuple[float, str]]:
+def asked(exchange: UpstreamExchange, until: float) -> list[tuple[float, str]]:
     """List the servers that are queried while none responds."""
     found = []
     now = 0.0
-    while exchange.reply is None and now <= until:
+    while exchange.response is None and now <= until:
         while (server := exchange.next_server(now)) is not None:
             found.append((now, server))
         now = max(now, exchange.due)
@@ -35,44 +35,44 @@ def asked(exchange: Exchange, until: float) -> list[tuple[float, str]]:
     return found
 
 
-def rcode_of(exchange: Exchange) -> int:
-    assert exchange.reply is not None
-    assert exchange.reply[:2] == WIRE[:2]
-    return exchange.reply[3] & 15
+def rcode_of(exchange: UpstreamExchange) -> int:
+    assert exchange.response is not None
+    assert exchange.response[:2] == WIRE[:2]
+    return exchange.response[3] & 15
 
 
 def test_slow_servers_are_queried_in_turn_until_the_timeout() -> None:
-    exchange = Exchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
+    exchange = UpstreamExchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
     second = NEXT_S + AGAIN_S
     wanted = [(0.0, "a"), (NEXT_S, "b"), (second, "a"), (second + AGAIN_S, "b")]
     assert asked(exchange, 3.0) == wanted
-    assert exchange.reply is None
+    assert exchange.response is None
     asked(exchange, 10.0)
     assert rcode_of(exchange) == dns.rcode.SERVFAIL
     assert exchange.silent == {"a", "b"}
 
 
 def test_the_first_response_wins() -> None:
-    exchange = Exchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
+    exchange = UpstreamExchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
     asked(exchange, NEXT_S)
-    exchange.answered("b", reply(dns.rcode.NXDOMAIN), 0.6)
-    exchange.answered("a", reply(), 0.7)
+    exchange.handle_response("b", reply(dns.rcode.NXDOMAIN), 0.6)
+    exchange.handle_response("a", reply(), 0.7)
     assert rcode_of(exchange) == dns.rcode.NXDOMAIN
     assert exchange.silent == {"a"}
     assert exchange.next_server(5.0) is None
 
 
 def test_an_error_is_returned_if_no_server_succeeds() -> None:
-    exchange = Exchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
+    exchange = UpstreamExchange(WIRE, ["a", "b"], 0.0, LIMIT_S)
     assert exchange.next_server(0.0) == "a"
-    exchange.answered("a", reply(dns.rcode.REFUSED), 0.01)
+    exchange.handle_response("a", reply(dns.rcode.REFUSED), 0.01)
     assert exchange.next_server(0.01) == "b"  # at once
     exchange.failed("b", 0.02)
     assert rcode_of(exchange) == dns.rcode.REFUSED
 
 
 def test_an_unreachable_resolver_is_retried_once() -> None:
-    exchange = Exchange(WIRE, ["a"], 0.0, LIMIT_S)
+    exchange = UpstreamExchange(WIRE, ["a"], 0.0, LIMIT_S)
     assert exchange.next_server(0.0) == "a"
     exchange.failed("a", 0.0)
     assert exchange.next_server(PAUSE_S / 2) is None
@@ -82,7 +82,7 @@ def test_an_unreachable_resolver_is_retried_once() -> None:
 
 
 def test_no_servers_means_servfail_at_once() -> None:
-    assert rcode_of(Exchange(WIRE, [], 0.0, LIMIT_S)) == dns.rcode.SERVFAIL
+    assert rcode_of(UpstreamExchange(WIRE, [], 0.0, LIMIT_S)) == dns.rcode.SERVFAIL
 
 
 @pytest.mark.parametrize(
@@ -91,14 +91,14 @@ def test_no_servers_means_servfail_at_once() -> None:
     ids=["nothing", "the question", "another name", "no question", "rubbish"],  # WIRE is random
 )
 def test_unrelated_datagrams_are_ignored(data: bytes) -> None:
-    exchange = Exchange(WIRE, ["a"], 0.0, LIMIT_S)
-    exchange.answered("a", data, 0.1)
-    assert exchange.reply is None
+    exchange = UpstreamExchange(WIRE, ["a"], 0.0, LIMIT_S)
+    exchange.handle_response("a", data, 0.1)
+    assert exchange.response is None
 
 
 def test_an_error_may_omit_the_question_section() -> None:
-    exchange = Exchange(WIRE, ["a"], 0.0, LIMIT_S)
-    exchange.answered("a", reply()[:2] + b"\x81\x81\0\0" + bytes(6), 0.1)
+    exchange = UpstreamExchange(WIRE, ["a"], 0.0, LIMIT_S)
+    exchange.handle_response("a", reply()[:2] + b"\x81\x81\0\0" + bytes(6), 0.1)
     assert rcode_of(exchange) == dns.rcode.FORMERR
 
 
@@ -115,7 +115,7 @@ def test_an_error_may_omit_the_question_section() -> None:
 def test_every_exchange_ends_in_time_with_a_response(
     events: list[tuple[float, str, bytes | None]],
 ) -> None:
-    exchange = Exchange(WIRE, ["a", "b", "c"], 0.0, LIMIT_S)
+    exchange = UpstreamExchange(WIRE, ["a", "b", "c"], 0.0, LIMIT_S)
     now = 0.0
     for wait, server, data in events:
         while exchange.next_server(now) is not None:
@@ -124,10 +124,10 @@ def test_every_exchange_ends_in_time_with_a_response(
         if data is None:
             exchange.failed(server, now)
         else:
-            exchange.answered(server, data, now)
+            exchange.handle_response(server, data, now)
     exchange.next_server(max(now, LIMIT_S))
-    assert exchange.reply is not None
-    assert exchange.reply[:2] == WIRE[:2]
+    assert exchange.response is not None
+    assert exchange.response[:2] == WIRE[:2]
 
 
 @given(st.binary(max_size=60))

@@ -15,7 +15,7 @@ import pytest
 
 from tests.nameserver.upstream import PORT, answer, is_silent, refuse, upstream
 from weftnet.nameserver import resolvers
-from weftnet.nameserver.forwarder import Forwarder
+from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.resolvers import HostResolvers, Resolvers, parse
 
 pytestmark = pytest.mark.anyio
@@ -32,13 +32,13 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "resolv.conf"
 
 
-def forwarder(file: Path, *servers: str, timeout_s: float = 4.0) -> Forwarder:
+def forwarder(file: Path, *servers: str, timeout_s: float = 4.0) -> DnsForwarder:
     file.write_text("".join(f"nameserver {server}\n" for server in servers))
-    return Forwarder(HostResolvers(lambda: str(file)), OURS.__eq__, timeout_s, PORT)
+    return DnsForwarder(HostResolvers(lambda: str(file)), OURS.__eq__, timeout_s, PORT)
 
 
 async def ask(
-    ours: Forwarder, name: str = "www.example.org.", client: str = CLIENT, *, tcp: bool = False
+    ours: DnsForwarder, name: str = "www.example.org.", client: str = CLIENT, *, tcp: bool = False
 ) -> dns.message.Message:
     query = dns.message.make_query(name, "A")
     found = dns.message.from_wire(await ours.forward(query.to_wire(), client, tcp=tcp))
@@ -47,7 +47,9 @@ async def ask(
 
 
 @asynccontextmanager
-async def forwarding(file: Path, *servers: str, timeout_s: float = 4.0) -> AsyncIterator[Forwarder]:
+async def forwarding(
+    file: Path, *servers: str, timeout_s: float = 4.0
+) -> AsyncIterator[DnsForwarder]:
     ours = forwarder(file, *servers, timeout_s=timeout_s)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(ours.run)

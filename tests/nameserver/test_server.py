@@ -13,10 +13,10 @@ import dns.message
 import dns.rcode
 import pytest
 
-from tests.nameserver.test_answers import ADDRESSES, addresses, answers
+from tests.nameserver.test_responder import ADDRESSES, addresses, responder
 from tests.nameserver.upstream import PORT, upstream
 from weftnet.nameserver import server as module
-from weftnet.nameserver.forwarder import Forwarder
+from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.server import DnsServer
 from weftnet.nameserver.tcp import MessageStream
@@ -30,8 +30,8 @@ HERE, UPSTREAM = "127.0.9.1", "127.0.9.2"
 async def serving(tmp_path: Path) -> AsyncIterator[DnsServer]:
     file = tmp_path / "resolv.conf"
     _write(file)
-    forwarder = Forwarder(HostResolvers(lambda: str(file)), HERE.__eq__, 1.0, PORT)
-    with DnsServer((HERE, PORT), answers(), forwarder) as served:
+    forwarder = DnsForwarder(HostResolvers(lambda: str(file)), HERE.__eq__, 1.0, PORT)
+    with DnsServer((HERE, PORT), responder(), forwarder) as served:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(forwarder.run)
             tasks.start_soon(served.run)
@@ -118,4 +118,4 @@ async def test_a_vanished_client_blocks_no_other(tmp_path: Path) -> None:
 async def test_a_port_in_use_is_an_error(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
         with pytest.raises(OSError, match="in use"):
-            DnsServer(served.address, served._answers, served._forwarder)
+            DnsServer(served.address, served._responder, served._forwarder)

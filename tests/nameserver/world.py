@@ -66,7 +66,7 @@ class Router:
 
     def updates(self) -> list[Entry]:
         """Return what this router broadcasts now."""
-        changed, _ = self.channel.take_news()
+        changed, _ = self.channel.take_updates()
         return said(changed)
 
 

@@ -11,7 +11,7 @@ import pytest
 from tests.mesh.loopback import HOST, running_nodes, until
 from weftnet.policy.knowledge import channel as module
 from weftnet.policy.knowledge.channel import PodChannel
-from weftnet.policy.knowledge.roster import Attached
+from weftnet.policy.knowledge.pod_addresses import Attached
 
 pytestmark = pytest.mark.anyio
 
@@ -23,7 +23,7 @@ async def _channels() -> AsyncIterator[list[PodChannel]]:
     async with running_nodes(2) as nodes:
         channels = [PodChannel(each.node, lambda: None) for each in nodes]
         await nodes[1].node.connect([HOST.format(1)])
-        await until(lambda: all(len(each.node.core.routes.frame_routes()) == 2 for each in nodes))
+        await until(lambda: all(len(each.node.routes.frame_routes()) == 2 for each in nodes))
         yield channels
 
 
@@ -40,8 +40,8 @@ async def test_a_confirmation_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> 
         with anyio.fail_after(15):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(one.until_confirmed, PODS)
-                await until(lambda: other.news)
-                other.set_in_force(other.news)
+                await until(lambda: other.updates)
+                other.set_enforced(other.updates)
                 requests = await other.due()
                 other.confirm(requests)
     assert [each.addresses for each in requests] == [PODS[0].addresses]

@@ -7,13 +7,17 @@ import pytest
 
 from weftnet.base.names import PeerName
 from weftnet.policy.knowledge.announcements import decode_confirmation, encode_confirmation
-from weftnet.policy.knowledge.confirmations import Awaited, Owed, Request
+from weftnet.policy.knowledge.confirmations import (
+    AwaitedConfirmations,
+    ConfirmationRequest,
+    OwedConfirmations,
+)
 
 ONE, TWO = PeerName.from_int(1), PeerName.from_int(2)
 
 
 def test_each_request_needs_all_peers() -> None:
-    awaited = Awaited()
+    awaited = AwaitedConfirmations()
     first, second = awaited.begin([ONE, TWO]), awaited.begin([ONE, TWO])
     assert not awaited.confirmed(ONE, first)
     assert not awaited.confirmed(TWO, second)
@@ -23,7 +27,7 @@ def test_each_request_needs_all_peers() -> None:
 
 
 def test_a_silent_peer_delays_one_pod() -> None:
-    awaited = Awaited()
+    awaited = AwaitedConfirmations()
     missed = awaited.begin([ONE])
     awaited.end(missed)
     assert awaited.is_complete(awaited.begin([ONE]))
@@ -32,7 +36,7 @@ def test_a_silent_peer_delays_one_pod() -> None:
 
 
 def test_a_cancelled_wait_makes_no_peer_silent() -> None:
-    awaited = Awaited()
+    awaited = AwaitedConfirmations()
     cancelled = awaited.begin([ONE])
     awaited.cancel(cancelled)
     assert not awaited.is_complete(awaited.begin([ONE]))
@@ -40,22 +44,22 @@ def test_a_cancelled_wait_makes_no_peer_silent() -> None:
 
 
 def test_a_silent_peer_that_left_and_came_back_is_waited_for() -> None:
-    awaited = Awaited()
+    awaited = AwaitedConfirmations()
     awaited.end(awaited.begin([ONE]))
     awaited.begin([])
     assert not awaited.is_complete(awaited.begin([ONE]))
 
 
 def test_request_is_due_when_earlier_updates_are_enforced() -> None:
-    owed = Owed()
-    early, late = Request(ONE, 1, ()), Request(ONE, 2, ())
+    owed = OwedConfirmations()
+    early, late = ConfirmationRequest(ONE, 1, ()), ConfirmationRequest(ONE, 2, ())
     owed.add(early)
     assert owed.take_due() == []  # no rules at all yet
-    owed.news += 1
+    owed.updates += 1
     owed.add(late)
-    owed.in_force = 0
+    owed.enforced = 0
     assert owed.take_due() == [early]
-    owed.in_force = 1
+    owed.enforced = 1
     assert (owed.take_due(), owed.take_due()) == ([late], [])
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.policy.kernel.compiler import LocalPod
-from weftnet.policy.knowledge import memory
+from weftnet.policy.knowledge import snapshot
 from weftnet.policy.knowledge.announcements import (
     KEEP_S,
     REPEAT_S,
@@ -19,8 +19,8 @@ from weftnet.policy.knowledge.announcements import (
     decode,
     encode,
 )
-from weftnet.policy.knowledge.memory import ClusterSnapshot
-from weftnet.policy.knowledge.roster import Assignment, Attached, PodAddresses, PodRef
+from weftnet.policy.knowledge.pod_addresses import Assignment, Attached, PodAddresses, PodRef
+from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.rules.objects import KnownPod, read_pod
 
@@ -133,28 +133,28 @@ def arrived(messages: list[bytes]) -> list[Announcement]:
 def test_announcements_expire() -> None:
     received = Announcements()
     (message,) = arrived(encode([POD], "192.0.2.1", ["10.32.0.9"]))
-    assert received.hear(message, 0.0)
-    assert not received.hear(message, 1.0)
+    assert received.receive(message, 0.0)
+    assert not received.receive(message, 1.0)
     assert received.pods == {"10.32.0.1": PodRef("x/a", "uid")}
     assert received.hosts == {"10.32.0.9": "192.0.2.1"}
-    assert not received.forget_old(KEEP_S)
-    assert received.forget_old(KEEP_S + 2 * REPEAT_S)
+    assert not received.expire(KEEP_S)
+    assert received.expire(KEEP_S + 2 * REPEAT_S)
     assert not received.pods
     assert not received.hosts
 
 
 def test_announcements_do_not_expire_while_the_api_is_down() -> None:
     received = Announcements()
-    received.hear(arrived(encode([POD]))[0], 0.0)
-    received.keep_pods(KEEP_S - 1)
-    assert not received.forget_old(KEEP_S + 1)
-    assert received.forget_old(2 * KEEP_S)
+    received.receive(arrived(encode([POD]))[0], 0.0)
+    received.refresh_pods(KEEP_S - 1)
+    assert not received.expire(KEEP_S + 1)
+    assert received.expire(2 * KEEP_S)
 
 
 def test_a_pod_with_a_former_address_of_a_host_is_not_that_host() -> None:
     received = Announcements()
     for message in arrived(encode([], "192.0.2.1", POD.addresses) + encode([POD])):
-        received.hear(message, 0.0)
+        received.receive(message, 0.0)
     assert not received.hosts
 
 
@@ -164,7 +164,7 @@ def test_many_pods_need_several_messages() -> None:
     messages = arrived(encode(pods, request=7))
     assert [each.request for each in messages] == [0, 7]
     for message in messages:
-        received.hear(message, 0.0)
+        received.receive(message, 0.0)
     assert len(received.pods) == 5000
 
 
@@ -203,18 +203,18 @@ def test_any_bytes() -> None:
         except RemoteProtocolError:
             continue
         if found is not None:
-            Announcements().hear(found, 0.0)
+            Announcements().receive(found, 0.0)
 
 
 # ---- memory ----
 
 
 def test_last_state_is_persisted(tmp_path: Path) -> None:
-    file = tmp_path / memory.FILE
-    assert memory.load(file) is None
+    file = tmp_path / snapshot.FILE
+    assert snapshot.load(file) is None
     state = ClusterSnapshot({"x/a": known("a", "10.32.0.1")}, {"x": {"team": "a"}}, {}, {})
-    memory.save(file, state)
-    assert memory.load(file) == state
+    snapshot.save(file, state)
+    assert snapshot.load(file) == state
     assert file.stat().st_mode & 0o777 == 0o600
     file.write_bytes(file.read_bytes()[:-3])
-    assert memory.load(file) is None
+    assert snapshot.load(file) is None

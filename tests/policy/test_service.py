@@ -29,8 +29,8 @@ from weftnet.policy import service as module
 from weftnet.policy.denials import Denial
 from weftnet.policy.knowledge.announcements import encode
 from weftnet.policy.knowledge.channel import PodChannel
-from weftnet.policy.knowledge.roster import Attached
-from weftnet.policy.service import NotInForceError, PolicyService, PolicySettings
+from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.service import NotEnforcedError, PolicyService, PolicySettings
 
 LOCAL = Attached("vethwepl1", ("10.32.0.1",), "x/a", "uid-a")
 OTHER = "10.32.9.9"
@@ -104,7 +104,7 @@ async def test_policies_from_the_api_are_enforced() -> None:
         async with running(api) as node:
             node.pod("a", app="db")
             node.pod("b", OTHER, app="other")
-            await node.service.in_force()
+            await node.service.wait_enforced()
             assert "weave_npc" not in ruleset()
             node.policy("p", podSelector={}, policyTypes=["Ingress"], **ONLY_WEB)
             await until(lambda: "10.32.0.1 : jump" in ruleset(), "it is isolated")
@@ -154,13 +154,15 @@ async def test_no_pod_starts_before_the_policies_are_known() -> None:
             await until(lambda: bool(node.service._cache.problem()), "the API refuses")
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(module, "ENFORCE_TIMEOUT_S", 0.3)
-                with pytest.raises(NotInForceError, match=r"not known yet: .*apply the manifest's"):
-                    await node.service.in_force()
+                with pytest.raises(
+                    NotEnforcedError, match=r"not known yet: .*apply the manifest's"
+                ):
+                    await node.service.wait_enforced()
             (warning,) = (await node.service.view()).warnings
             assert "no pod starts" in warning.text
             api.refuses = 0
             await until(node.service.established.is_set, "the API responds")
-            await node.service.in_force()
+            await node.service.wait_enforced()
 
 
 @in_netns
@@ -173,7 +175,7 @@ async def test_the_last_known_policies_after_a_restart() -> None:
         sh("nft flush ruleset")
         api.refuses = 500
         async with running(api) as node:
-            await node.service.in_force()
+            await node.service.wait_enforced()
             assert "10.32.0.1 : jump" in ruleset()
             await until(lambda: bool(node.service._cache.problem()), "the API refuses")
             assert "changes of network policy do not arrive" in "".join(
@@ -210,7 +212,7 @@ async def test_nodes_are_watched_and_saved_once_a_policy_selects_them() -> None:
         api.add_node("own", "192.0.2.9")
         async with running(api) as node:
             node.pod("a")
-            await node.service.in_force()
+            await node.service.wait_enforced()
             assert not node.service._cache.snapshot().nodes
             api.collections[CLUSTER_POLICIES].put({"metadata": {"name": "c"}, "spec": spec})
             await until(lambda: "hook input" in ruleset(), "the own node is closed")
@@ -221,7 +223,7 @@ async def test_nodes_are_watched_and_saved_once_a_policy_selects_them() -> None:
         sh("nft flush ruleset")
         api.refuses = 500
         async with running(api) as node:
-            await node.service.in_force()
+            await node.service.wait_enforced()
             assert allows("192.0.2.77")
 
 

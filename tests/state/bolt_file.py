@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from tests.golden import load
 from weftnet.base.go import gob
 from weftnet.ipam.address import Range
-from weftnet.ipam.store import Entry, Holding
+from weftnet.ipam.store import Allocation, Entry
 
 VECTOR = load("weave_state")
 #: By key.
@@ -99,10 +99,10 @@ def bolt_file(
 _OWNED, _CONTAINER, _CIDRS, _CIDR = range(gob.FIRST_TYPE_ID, gob.FIRST_TYPE_ID + 4)
 
 
-def owned(holdings: list[Holding]) -> bytes:
+def owned(allocations: list[Allocation]) -> bytes:
     """Return the map of addresses in use, as a gob stream."""
-    by_ident: dict[str, list[Holding]] = {}
-    for holding in holdings:
+    by_ident: dict[str, list[Allocation]] = {}
+    for holding in allocations:
         by_ident.setdefault(holding.ident, []).append(holding)
     body = gob.encode_uint(len(by_ident))
     for ident, some in by_ident.items():

@@ -34,7 +34,7 @@ def test_format_3(tmp_path: Path) -> None:
             (first, int(US), 3),
             (first + 524288, int(THEM), 1),
         ]
-        assert [(each.ident, each.addr) for each in stored.holdings] == [
+        assert [(each.ident, each.addr) for each in stored.allocations] == [
             ("weave:expose", first + 1),
             ("web1", first + 2),
         ]

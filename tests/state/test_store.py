@@ -71,7 +71,7 @@ def test_callers_get_an_error_while_the_disk_is_stalled(
             answers.wait(30)
 
     with StateStore.open(_prefix(tmp_path)) as store:
-        assert store.trouble() is None
+        assert store.stall_reason() is None
         waiting = threading.Thread(target=change)
         waiting.start()
         begun.wait(30)
@@ -79,10 +79,10 @@ def test_callers_get_an_error_while_the_disk_is_stalled(
             store.set_peers(["a"])
         with pytest.raises(ConfigError, match=r"cannot read .*the disk has not responded for"):
             store.peers()
-        assert "the disk has not responded" in str(store.trouble())
+        assert "the disk has not responded" in str(store.stall_reason())
         answers.set()
         waiting.join()
-        assert store.trouble() is None
+        assert store.stall_reason() is None
         store.set_peers(["a"])
     assert caplog.messages == ["disk not responding", "disk responds again"]
 

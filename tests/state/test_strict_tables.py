@@ -13,7 +13,7 @@ from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Change, Entry, Holding, Identity
+from weftnet.ipam.store import Allocation, Change, Entry, Identity
 from weftnet.state.store import StateStore
 from weftnet.state.strict_tables import supports_strict
 
@@ -25,9 +25,9 @@ OLD = (3, 34, 1)
 def _write(store: StateStore, number: int) -> None:
     store.set_name(NAME)
     store.set_peers([f"host{number}"])
-    holding = Holding(number, 12, f"c{number}", True)
+    holding = Allocation(number, 12, f"c{number}", True)
     IpamStore(store).commit(Change(False, IDENTITY, (NAME,), entries=(Entry(1, 2, 3, number),)))
-    IpamStore(store).commit(Change(holdings=(holding,)))
+    IpamStore(store).commit(Change(allocations=(holding,)))
     address = ipaddress.ip_interface("10.32.0.1/12")
     AttachmentStore(store).put(
         Attachment(f"c{number}", "ethwe", f"c{number}", "weave", "vethwepl1", addresses=(address,))
@@ -38,7 +38,7 @@ def _content(store: StateStore) -> tuple[object, ...]:
     ipam = IpamStore(store).load()
     return (
         (store.name(), store.peers(), ipam.identity, ipam.seeds, ipam.entries),
-        [held.ident for held in ipam.holdings],
+        [held.ident for held in ipam.allocations],
         [record.container for record in AttachmentStore(store).load()],
     )
 

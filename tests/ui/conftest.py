@@ -66,7 +66,7 @@ def serve(tmp_path: Path) -> Iterator[Callable[[Network], Site]]:
                 None,
                 Leftovers(AddressRecords(tmp_path), state, HostFiles()),
             )
-            attachments.begin(CONTAINERS)
+            attachments.registry.open(CONTAINERS)
             site = Site(tmp_path, network, attachments)
             held.enter_context(site.running())
             return site

@@ -191,7 +191,7 @@ def test_changes_appear_by_themselves(serve: Serve, chromium: Browser) -> None:
     assert chromium.run("return document.querySelector('#hosts > .unreachable').mark") == 1
     site.network.slow = {1}
     site.network.unreachable = set()
-    site.attachments.begin([container("web1", 1, "lo"), container("db", 3)])
+    site.attachments.registry.open([container("web1", 1, "lo"), container("db", 3)])
     chromium.until_text("#changes", "h2 became slow: 122 ms")
     changes = chromium.text("#changes")
     for text in ("h4 is back", "container db was attached", "container default/frontend"):
@@ -207,7 +207,7 @@ def test_names_are_only_text(serve: Serve, chromium: Browser) -> None:
         "&lt;b&gt; ' onfocus='alert(1)",
     ]
     site = serve(Network(hostile, unreachable={1}, slow={2}))
-    site.attachments.begin([container("<svg/onload=alert(1)>")])
+    site.attachments.registry.open([container("<svg/onload=alert(1)>")])
     chromium.open(site.page)
     for key in ("", f"?host={name_of(2)}", "?find=%3Cimg%20onerror%3Dalert(1)%3E"):
         chromium.open(f"{site.page}{key}")

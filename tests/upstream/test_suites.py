@@ -24,7 +24,7 @@ FOCUS = {
     r"|Connectivity Pod Lifecycle)",
     "netpol": r"\[sig-network\] Netpol",
 }
-#: docs/kubernetes.md has the reasons.
+#: docs/internals/testing.md has the reasons.
 LEFT_OUT = r"IPv6DualStack|SCTPConnectivity"
 
 

@@ -33,6 +33,15 @@ class ConfigError(WeftError):
         )
 
 
+class OptionError(ConfigError):
+    """A ``problem`` with the value of one ``option``, which a pod reports by its variable."""
+
+    def __init__(self, option: str, problem: str) -> None:
+        super().__init__(f"{option}: {problem}")
+        self.option = option
+        self.problem = problem
+
+
 class AccessDeniedError(ConfigError):
     """A file, socket or process that this user may not use."""
 

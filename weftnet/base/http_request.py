@@ -31,14 +31,6 @@ class ServerDownError(RequestError):
     """A connection that failed, or was closed before the response was complete."""
 
 
-NO_ANSWER: Final = RequestError
-
-
-def is_denied(error: RequestError) -> bool:
-    """Return whether a request failed because this user may not open the socket."""
-    return error.denied
-
-
 class Response(NamedTuple):
     """The server's response to a request for ``path``."""
 

@@ -29,6 +29,6 @@ def importing() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def code_folder() -> str:
+def code_directory() -> str:
     """Return the directory that contains the package, for the import path of child processes."""
     return str(Path(__file__).absolute().parents[2])

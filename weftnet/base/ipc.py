@@ -8,7 +8,7 @@ send events at any time. Both ends treat undecodable bytes as
 :class:`~weftnet.base.errors.RemoteProtocolError`: the link is closed and dialled again, and the
 router keeps forwarding with the state that it has.
 
-This module does no I/O. See docs/architecture.md.
+This module does no I/O. See docs/internals/architecture.md.
 """
 
 from __future__ import annotations

@@ -56,12 +56,12 @@ def refusals(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         )
 
 
-def worse(forwarder: ForwarderReport) -> str:
+def degradation(forwarder: ForwarderReport) -> str:
     """Describe how a connection is degraded; "" if it is not."""
-    return "; ".join(_worse(forwarder))
+    return "; ".join(_degradation(forwarder))
 
 
-def _worse(forwarder: ForwarderReport) -> Iterator[str]:
+def _degradation(forwarder: ForwarderReport) -> Iterator[str]:
     if forwarder.degraded:
         yield forwarder.degraded
     if forwarder.segments_refused:

@@ -24,7 +24,7 @@ _POLL_S: Final = 2.0
 log = logging.getLogger(__name__)
 
 
-def wait_for_turn(blocker: Callable[[], str] = str) -> bool:
+def wait_for_activation(blocker: Callable[[], str] = str) -> bool:
     """Wait until the parent closes standard input; return True.
 
     A process that was not started as a standby does not wait: the result is False. While

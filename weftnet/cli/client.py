@@ -167,7 +167,7 @@ def _request(
             return response
         break  # this endpoint is only for users who may open the socket
     if denied:
-        text = f"{OPTION}: {denied[0]}: permission denied; run as root"
+        text = f"permission denied for {denied[0]}; run as root"
         raise NodeUnreachableError(text, EXIT_NOT_LAUNCHED, denied=True)
     raise _not_running(addresses)
 

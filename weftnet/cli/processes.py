@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from weftnet.base.importing import code_folder
+from weftnet.base.importing import code_directory
 from weftnet.cli.dataclass_options import arguments
 from weftnet.control.options.node import ControlOptions, RouterOptions
 
@@ -32,6 +32,6 @@ def control_argv(options: ControlOptions) -> list[str]:
 def replace_process(argv: Sequence[str]) -> NoReturn:
     """Replace this process with ``argv``, with this program's code on the import path."""
     others = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
-    os.environ["PYTHONPATH"] = os.pathsep.join([code_folder(), *others])
+    os.environ["PYTHONPATH"] = os.pathsep.join([code_directory(), *others])
     sys.stdout.flush()
     os.execv(argv[0], list(argv))

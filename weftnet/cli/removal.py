@@ -13,16 +13,16 @@ from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.stop import stop
 from weftnet.cli.launch import service
 from weftnet.cni import install
-from weftnet.cni.gateway import withdraw
-from weftnet.cni.server import Served
+from weftnet.cni.readiness import LastReady
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
-from weftnet.control.adopt.take_over import aside_of
+from weftnet.control.adopt.take_over import adopted_path
 from weftnet.control.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.control.run_lock import RunLock
+from weftnet.host.exposure import withdraw
 from weftnet.host.reset import Keep, clean
-from weftnet.policy.knowledge import memory
+from weftnet.policy.knowledge import snapshot
 from weftnet.state.store import StateInUseError, StateStore, remove_state, state_path
 
 
@@ -55,7 +55,7 @@ class Removal(msgspec.Struct, frozen=True):
             service.disable()
         stop(self.control_socket, lambda line: print(line, file=sys.stderr))
         RunLock(self.control_socket).forget()
-        Served(self.control_socket.with_name(CNI_SOCKET)).forget()
+        LastReady(self.control_socket.with_name(CNI_SOCKET)).forget()
 
     def remove_state(self, bridge: str) -> None:
         """Remove the node's files, and the veth pairs on other bridges that only they record.
@@ -67,9 +67,9 @@ class Removal(msgspec.Struct, frozen=True):
         self._detach_elsewhere(bridge)
         remove_state(self.db_prefix)
         install.remove_records(self.directory)
-        (self.directory / memory.FILE).unlink(missing_ok=True)
+        (self.directory / snapshot.FILE).unlink(missing_ok=True)
         # a later --adopt would take this file for a state that is still to be taken over
-        aside_of(state_path(self.db_prefix)).unlink(missing_ok=True)
+        adopted_path(state_path(self.db_prefix)).unlink(missing_ok=True)
 
     @staticmethod
     def clean_host(bridge: str, keep: Keep) -> None:

@@ -35,7 +35,7 @@ class NodeEvents:
         #: Message → time at which it was sent.
         self._sent: dict[str, float] = {}
 
-    async def tell(self, reason: str, message: str, uid: str, *, warning: bool = False) -> None:
+    async def record(self, reason: str, message: str, uid: str, *, warning: bool = False) -> None:
         """Send an event, unless the same message was sent within the last hour.
 
         ``reason`` is a single word, ``uid`` that of the Node.

@@ -19,10 +19,10 @@ class LocalNode(Protocol):
     def mtu(self) -> int:
         """The MTU of this host's bridge; 0 while it is unknown."""
 
-    def knows_division(self) -> bool:
+    def has_ring(self) -> bool:
         """Return whether this peer has an IPAM ring."""
 
-    def divide(self) -> None:
+    def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
 
     async def connect(self, peers: list[str]) -> None:

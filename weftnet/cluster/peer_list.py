@@ -104,7 +104,7 @@ class PeerList(msgspec.Struct, frozen=True):
         return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""))
 
     @property
-    def narrowest(self) -> ListedPeer | None:
+    def lowest_mtu_peer(self) -> ListedPeer | None:
         """The peer with the smallest MTU; None if no MTU is known."""
         known = [entry for entry in self.entries.values() if entry.mtu >= _MTU_MIN]
         return min(known, key=lambda entry: (entry.mtu, entry.peer), default=None)

@@ -63,13 +63,13 @@ Step = Write | SeedRing | TakeOver
 class Planner:
     """The decisions of one peer about its cluster.
 
-    ``divides`` is false if the user has configured how the ring is initialised.
+    ``may_seed`` is false if the user has configured how the ring is initialised.
     """
 
-    def __init__(self, peer: str, node: str, *, divides: bool = True) -> None:
+    def __init__(self, peer: str, node: str, *, may_seed: bool = True) -> None:
         self._peer = peer
         self._node = node
-        self._may_seed = divides
+        self._may_seed = may_seed
         #: Peer → time since which its Node has been gone.
         self._gone: dict[str, float] = {}
         #: Peer → time before which its take-over is not retried.
@@ -87,7 +87,7 @@ class Planner:
         nodes: Mapping[str, ClusterNode],
         now: float,
         *,
-        knows_division: bool,
+        has_ring: bool,
         mtu: int = 0,
     ) -> Step | None:
         """Return the next step; None if nothing is to be done now.
@@ -105,20 +105,20 @@ class Planner:
             mtu = peer_list.entries[self._peer].mtu
         changes = dict(peer_list.register(ListedPeer(self._peer, self._node, own.uid, mtu)))
         if peer_list.seed not in peer_list.entries or peer_list.seed in gone:
-            if knows_division or self._may_seed_now(peer_list, now):
+            if has_ring or self._may_seed_now(peer_list, now):
                 changes |= peer_list.choose_seed(self._peer)
                 self._is_chosen = True
         else:
             self._unknown_since = None
         if changes:
             return Write(changes)
-        if self._may_seed and not knows_division and peer_list.seed == self._peer:
+        if self._may_seed and not has_ring and peer_list.seed == self._peer:
             if self._await_ring_until is None:
                 may_have_ring = not self._is_chosen and self._others(peer_list, now)
                 self._await_ring_until = now + GONE_S if may_have_ring else now
             return SeedRing() if now >= self._await_ring_until else None
         # without the ring this peer does not know the removed peer's ranges and would lose them
-        return self._removal(peer_list, gone, now) if knows_division else None
+        return self._removal(peer_list, gone, now) if has_ring else None
 
     def _gone_peers(
         self, peer_list: PeerList, nodes: Collection[ClusterNode]

@@ -37,7 +37,7 @@ _NOT_FOUND: Final = 404
 class PeerListReconciler:
     """The task that reconciles this node's entry in the ConfigMap, and removes dead peers.
 
-    ``namespace`` is that of the ConfigMap. ``divides`` is explained at :class:`Planner`.
+    ``namespace`` is that of the ConfigMap. ``may_seed`` is explained at :class:`Planner`.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class PeerListReconciler:
         events: NodeEvents,
         rng: random.Random,
         *,
-        divides: bool,
+        may_seed: bool,
     ) -> None:
         self._api = api
         self._maps = f"/api/v1/namespaces/{namespace}/configmaps"
@@ -58,9 +58,9 @@ class PeerListReconciler:
         self._local = local
         self._events = events
         self._rng = rng
-        self._planner = Planner(local.peer, node_cache.name, divides=divides)
+        self._planner = Planner(local.peer, node_cache.name, may_seed=may_seed)
         #: The peer with the smallest known MTU.
-        self.narrowest: ListedPeer | None = None
+        self.lowest_mtu_peer: ListedPeer | None = None
         #: The last failure; "" after a success.
         self.problem = ""
 
@@ -106,19 +106,19 @@ class PeerListReconciler:
         """
         for _ in range(_STEPS_MAX):
             peer_list = await self._read()
-            self.narrowest = peer_list.narrowest
+            self.lowest_mtu_peer = peer_list.lowest_mtu_peer
             step = self._planner.next_step(
                 peer_list,
                 self._node_cache.nodes,
                 anyio.current_time(),
-                knows_division=self._local.knows_division(),
+                has_ring=self._local.has_ring(),
                 mtu=self._local.mtu,
             )
             match step:
                 case Write(changes):
                     await self._write(peer_list, changes)
                 case SeedRing():
-                    self._local.divide()
+                    self._local.seed_ring()
                     log.info("IPAM ring initialised", extra=kv(peer=self._local.peer))
                 case TakeOver():
                     if not await self._take_over(step, peer_list):
@@ -147,7 +147,7 @@ class PeerListReconciler:
         )
         if count and (own := self._node_cache.own) is not None:
             text = f"{count:,} addresses of the removed node {node} taken over"
-            await self._events.tell("AddressesReclaimed", text, own.uid)
+            await self._events.record("AddressesReclaimed", text, own.uid)
         return True
 
     async def _read(self) -> PeerList:

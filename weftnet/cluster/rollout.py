@@ -64,7 +64,7 @@ class _Pods(msgspec.Struct):
     items: list[_Pod]
 
 
-async def find_obstacle(api: Api, node: str) -> str:
+async def find_wait_reason(api: Api, node: str) -> str:
     """Return why the new pod of ``node`` has to wait; "" if it need not, or the API fails."""
     path = f"/api/v1/namespaces/{api.server.namespace()}/pods"
     try:

@@ -42,7 +42,7 @@ _ECHO_S: Final = 2.0
 class ClusterService:
     """The task of one node in its cluster.
 
-    ``follows`` is false if the user has configured the peers, and ``divides`` if the user has
+    ``sync_targets`` is false if the user has configured the peers, and ``may_seed`` if the user has
     configured how the ring is initialised.
     """
 
@@ -53,18 +53,18 @@ class ClusterService:
         node: str,
         local: LocalNode,
         *,
-        follows: bool = True,
-        divides: bool = True,
+        sync_targets: bool = True,
+        may_seed: bool = True,
         rng: random.Random | None = None,
     ) -> None:
         self._api = api
         self._local = local
-        self._sync_targets = follows
+        self._sync_targets = sync_targets
         self._rng = rng or random.SystemRandom()
         self._node_cache = NodeCache(api, node, self._rng)
         self._events = NodeEvents(api, node)
         self._reconciler = PeerListReconciler(
-            api, namespace, self._node_cache, local, self._events, self._rng, divides=divides
+            api, namespace, self._node_cache, local, self._events, self._rng, may_seed=may_seed
         )
 
     def problem(self) -> str:
@@ -77,9 +77,9 @@ class ClusterService:
         return "" if self._node_cache.own is None else self._node_cache.own.address
 
     @property
-    def narrowest(self) -> ListedPeer | None:
+    def lowest_mtu_peer(self) -> ListedPeer | None:
         """The peer with the smallest MTU; None while no MTU is known."""
-        return self._reconciler.narrowest
+        return self._reconciler.lowest_mtu_peer
 
     async def run(self, serving: anyio.Event) -> None:
         """Run all parts until cancelled; ``serving`` is set once the node serves pods."""
@@ -164,4 +164,4 @@ class ClusterService:
             known = set(texts)
             if (own := self._node_cache.own) is not None:
                 for text in texts:
-                    await self._events.tell("PodNetwork", text, own.uid, warning=True)
+                    await self._events.record("PodNetwork", text, own.uid, warning=True)

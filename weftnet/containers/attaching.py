@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from weftnet.base.errors import ConfigError, NoAddressError, RequestCancelledError, WeftError
 from weftnet.containers.allocations import NO_IPAM, Allocations
 from weftnet.containers.host_access import HostAccess
-from weftnet.containers.interfaces import VethPair, Wanted, logged
+from weftnet.containers.interfaces import DesiredInterface, VethPair, logged
 from weftnet.containers.inventory import is_other_end_in
 from weftnet.containers.records import Attachment, unrelated
 from weftnet.containers.registry import LockedContainer
@@ -42,7 +42,7 @@ class AttachRequest(msgspec.Struct, frozen=True):
     which the container gets them; ``fixed`` are further addresses, which this node does not
     allocate. ``timeout_s`` limits the wait for each address; None means no limit. For the other
     fields see :class:`weftnet.containers.records.Attachment` and
-    :class:`weftnet.containers.interfaces.Wanted`.
+    :class:`weftnet.containers.interfaces.DesiredInterface`.
     """
 
     container: str
@@ -150,7 +150,7 @@ class Attaching:
         link = find_link(self._host.netlink, before.host_ifname)
         return link is not None and is_other_end_in(self._host.netlink, link, netns)
 
-    def _attach(self, desired: Wanted) -> VethPair:
+    def _attach(self, desired: DesiredInterface) -> VethPair:
         attacher, before = self._host.attacher, self._before
         if before is not None and self._known is None and before.host_ifname != desired.host_ifname:
             # attach() replaces an old pair of the same name; under another name the old pair would
@@ -217,9 +217,9 @@ class Attaching:
         if found not in self._obtained:
             self._obtained.append(found)
 
-    def _desired(self, addresses: tuple[Interface, ...]) -> Wanted:
+    def _desired(self, addresses: tuple[Interface, ...]) -> DesiredInterface:
         request = self._request
-        return Wanted(
+        return DesiredInterface(
             container=request.container,
             addresses=addresses,
             ifname=request.ifname,

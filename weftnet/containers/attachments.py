@@ -22,7 +22,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import anyio
@@ -39,7 +39,6 @@ from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.files import HostFiles
-from weftnet.host.firewall.ports import Port, Ports
 from weftnet.ipam.addresses import Addresses
 from weftnet.linux.interface_names import (
     DEFAULT_IFNAME,
@@ -118,31 +117,6 @@ class Attachments:
         self._running: dict[Key, Attaching] = {}
         self._attach_durations = Durations()
         self._detach_durations = Durations()
-
-    @property
-    def records(self) -> list[Attachment]:
-        """The records of all attachments."""
-        return self.registry.records
-
-    def begin(self, records: Iterable[Attachment]) -> None:
-        """Open the registry."""
-        self.registry.open(records)
-
-    def has_ident(self, ident: str) -> bool:
-        """Return whether an attachment has this ident."""
-        return self.registry.has_ident(ident)
-
-    def macs(self, bridge: str) -> list[bytes]:
-        """Return the MAC addresses on a bridge."""
-        return self.registry.macs(bridge)
-
-    def ports(self) -> dict[str, Port]:
-        """Return the ports of all containers."""
-        return self.registry.ports()
-
-    def watch(self, watcher: Callable[[Ports], None]) -> None:
-        """Watch the registry."""
-        self.registry.watch(watcher)
 
     async def attach(self, request: AttachRequest) -> Attachment:
         """Attach a container, or add what is missing to its attachment; return the record.

@@ -131,7 +131,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
             continue
         if ident == GATEWAY_IDENT:
             result.notes += [
-                f"{each.ip} is kept for the bridge: containers use it as their gateway"
+                f"{each.ip} is reserved for the bridge: containers use it as their gateway"
                 for each in cidrs
             ]
             continue

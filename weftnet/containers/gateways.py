@@ -25,7 +25,7 @@ from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.host.files import HostFiles
-from weftnet.host.gateways import give_gateway, given_gateways
+from weftnet.host.gateways import add_gateway, list_gateways
 from weftnet.ipam.addresses import Addresses, expose_ident
 from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
@@ -130,11 +130,11 @@ class GatewayKeeper:
 def _compare(known: set[Gateway], bridges: set[str]) -> tuple[list[Gateway], list[Gateway]]:
     """Restore missing gateways; return those that were present and those that were restored."""
     with RouteSocket() as host:
-        given = given_gateways(host)
+        given = list_gateways(host)
         missing = [
             (bridge, address)
             for bridge, address in known - set(given)
-            if bridge in bridges and index_of(bridge) and give_gateway(host, bridge, address)
+            if bridge in bridges and index_of(bridge) and add_gateway(host, bridge, address)
         ]
         return given, missing
 

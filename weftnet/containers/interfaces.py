@@ -34,19 +34,16 @@ from weftnet.base.names import Mac
 from weftnet.containers.inventory import (
     container_end,
     is_host_end,
-    read_addresses,
 )
 from weftnet.linux import link_requests as req
 from weftnet.linux.errors import BridgeMissingError, InterfaceExistsError
-from weftnet.linux.gratuitous_arp import Announcer, announcing_socket, gratuitous_arp
+from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcing_socket, gratuitous_arp
 from weftnet.linux.interface_names import DEFAULT_IFNAME, Alias, host_ifname
 from weftnet.linux.link_requests import Interface, Route
 from weftnet.linux.links import Link, find_link, find_link_of, read_link
 from weftnet.linux.netns import Netns
-from weftnet.linux.rtnetlink import Answer, RouteSocket
+from weftnet.linux.rtnetlink import Response, RouteSocket
 from weftnet.linux.settings.interfaces import guard_container_end, guard_host_end
-
-__all__ = ["read_addresses"]
 
 #: Longest time that an attachment waits for the bridge's port to forward.
 _FORWARDING_TIMEOUT_S: Final = 1.0
@@ -57,7 +54,7 @@ _ANNOUNCE_AFTER_S: Final = 0.001
 log = logging.getLogger(__name__)
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class DesiredInterface(msgspec.Struct, frozen=True):
     """The desired state of a container's interface.
 
     ``container`` and ``ifname`` are validated names (:mod:`weftnet.linux.interface_names`). ``mtu``
@@ -108,7 +105,7 @@ class VethPair(msgspec.Struct, frozen=True):
 class _Job(msgspec.Struct):
     """The progress of one attach."""
 
-    desired: Wanted
+    desired: DesiredInterface
     netns: Netns
     inside: RouteSocket
     bridge: Link
@@ -127,7 +124,7 @@ class Attacher:
 
     def __init__(self) -> None:
         self.host = RouteSocket()
-        self._announcer = Announcer()
+        self._announcer = ArpAnnouncer()
 
     def close(self) -> None:
         """Close the netlink socket and cancel the remaining announcements."""
@@ -136,7 +133,7 @@ class Attacher:
 
     # --- attach ----------------------------------------------------------------------------------
 
-    def attach(self, netns: Netns, desired: Wanted) -> VethPair:
+    def attach(self, netns: Netns, desired: DesiredInterface) -> VethPair:
         """Attach a container, or add to its attachment what is missing.
 
         Raises:
@@ -163,7 +160,7 @@ class Attacher:
                 self._undo(job)
                 raise
 
-    def _bridge(self, desired: Wanted) -> Link:
+    def _bridge(self, desired: DesiredInterface) -> Link:
         bridge = find_link(self.host, desired.bridge)
         if bridge is None or bridge.kind != "bridge":
             reason = (
@@ -180,7 +177,7 @@ class Attacher:
             )
         return bridge
 
-    def _own_host_end(self, desired: Wanted, container: Link) -> Link:
+    def _own_host_end(self, desired: DesiredInterface, container: Link) -> Link:
         """Find the host end of a container's interface by its index and alias.
 
         Its name does not count, since adopted host ends keep the name that Weave Net gave them.
@@ -203,7 +200,7 @@ class Attacher:
             raise InterfaceExistsError("create", desired.ifname, reason, errno.EEXIST)
         return host
 
-    def _joined(self, host: Link, desired: Wanted, bridge: Link) -> Link:
+    def _joined(self, host: Link, desired: DesiredInterface, bridge: Link) -> Link:
         """Return an existing host end on ``bridge``; add it there if it is on no bridge."""
         if host.bridge == bridge.index:
             return host
@@ -220,7 +217,7 @@ class Attacher:
         return host
 
     def _make_pair(
-        self, netns: Netns, desired: Wanted, bridge: Link, inside: RouteSocket
+        self, netns: Netns, desired: DesiredInterface, bridge: Link, inside: RouteSocket
     ) -> tuple[Link, Link]:
         name = desired.host_ifname
         pair = req.Pair(
@@ -249,7 +246,7 @@ class Attacher:
             raise
         return host, container
 
-    def _request_pair(self, pair: req.Pair) -> list[Answer]:
+    def _request_pair(self, pair: req.Pair) -> list[Response]:
         try:
             return self.host.batch([req.make_pair(pair), req.get_link(pair.host_ifname)])
         except BaseException:
@@ -258,7 +255,7 @@ class Attacher:
             self._delete_named(pair.host_ifname, unmarked=True)
             raise
 
-    def _remove_stale(self, host: Link, desired: Wanted) -> None:
+    def _remove_stale(self, host: Link, desired: DesiredInterface) -> None:
         """Delete this container's old pair, whose other end is in an earlier namespace."""
         if host.kind != "veth" or not is_host_end(host, desired.alias):
             raise InterfaceExistsError(

@@ -10,7 +10,7 @@ from weftnet.linux import link_requests as req
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.links import Link, read_link
-from weftnet.linux.netlink_socket import split
+from weftnet.linux.netlink import split
 from weftnet.linux.rtnetlink import NEWLINK, RouteSocket
 
 _LINK_GROUP: Final = 0x1

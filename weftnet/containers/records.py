@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.containers.interfaces import Wanted
+from weftnet.containers.interfaces import DesiredInterface
 from weftnet.linux.link_requests import Interface, Route
 from weftnet.linux.netns import NetnsId
 from weftnet.state.store import StateStore
@@ -69,9 +69,9 @@ class Attachment(msgspec.Struct, frozen=True):
         """The container id and interface name, which no two attachments share."""
         return self.container, self.ifname
 
-    def desired(self) -> Wanted:
+    def desired(self) -> DesiredInterface:
         """Return the desired state of the attachment's interface."""
-        return Wanted(
+        return DesiredInterface(
             container=self.container,
             addresses=self.addresses,
             ifname=self.ifname,

@@ -45,7 +45,7 @@ from weftnet.containers.inventory import (
 )
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.ipam.addresses import expose_ident
-from weftnet.ipam.store import Holding
+from weftnet.ipam.store import Allocation
 from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
 from weftnet.linux.link_requests import Interface
@@ -55,7 +55,7 @@ from weftnet.linux.rtnetlink import RouteSocket
 log = logging.getLogger(__name__)
 
 
-class Found(msgspec.Struct):
+class Recovered(msgspec.Struct):
     """The attachments that :func:`prepare` has found, for :func:`reconcile`.
 
     ``alive`` has records of the existing attachments, ``gone`` records of those that no longer
@@ -71,7 +71,7 @@ class Found(msgspec.Struct):
     kept: set[Key] = msgspec.field(default_factory=set)
     gateways: list[IPv4Interface] = msgspec.field(default_factory=list)
 
-    def holdings(self) -> list[Holding]:
+    def addresses_in_use(self) -> list[Allocation]:
         """List the addresses in use on this host, for the allocator's start."""
         found: dict[IPv4Address, tuple[str, IPv4Interface]] = {}
         for record in self.alive:  # attachments with a record come first and get the address
@@ -80,7 +80,7 @@ class Found(msgspec.Struct):
                     found.setdefault(address.ip, (record.ident, address))
         in_use = [*found.values(), *((expose_ident(), each) for each in self.gateways)]
         return [
-            Holding(int(each.ip), each.network.prefixlen, ident, is_container=False)
+            Allocation(int(each.ip), each.network.prefixlen, ident, is_container=False)
             for ident, each in in_use
         ]
 
@@ -90,7 +90,7 @@ def prepare(
     attacher: Attacher,
     bridge: str,
     owner_of: OwnerLookup = lambda _: None,
-) -> Found:
+) -> Recovered:
     """Find the existing attachments by comparing the records with the kernel's interfaces.
 
     This blocks, and deletes only veth pairs that were never finished. Attachments without a
@@ -104,7 +104,7 @@ def prepare(
     records = {record.key: record for record in store.load()}
     by_link = {record.host_ifname: record for record in records.values()}
     _restore_names(attacher.host, records.values())
-    found = Found(store, gateways=_own_gateways(attacher.host, bridge, owner_of))
+    found = Recovered(store, gateways=_own_gateways(attacher.host, bridge, owner_of))
     ends: dict[Key, HostEnd] = {}
     others: list[HostEnd] = []
     for end in host_ends(attacher.host):
@@ -171,7 +171,7 @@ def _restore_names(host: RouteSocket, records: Iterable[Attachment]) -> None:
         log.warning("container interface was renamed, name restored", extra=kv(ifname=name))
 
 
-async def release_leftovers(found: Found, host: HostAccess, allocations: Allocations) -> None:
+async def release_leftovers(found: Recovered, host: HostAccess, allocations: Allocations) -> None:
     """Release the addresses that other IPAMs and plugins gave to containers that are gone.
 
     This comes before :func:`reconcile`, which deletes the records of these containers.
@@ -186,7 +186,7 @@ async def release_leftovers(found: Found, host: HostAccess, allocations: Allocat
     await host.run(others.store_boot)
 
 
-async def reconcile(found: Found, attachments: Attachments) -> None:
+async def reconcile(found: Recovered, attachments: Attachments) -> None:
     """Release and claim addresses, write the records, and open the registry.
 
     An address that the allocator refuses to release or claim is logged; the next start tries again.

@@ -11,7 +11,7 @@ import ipaddress
 from pathlib import Path
 from typing import Any
 
-from weftnet.containers.interfaces import Wanted
+from weftnet.containers.interfaces import DesiredInterface
 from weftnet.containers.inventory import is_host_end, is_other_end_in, read_addresses
 from weftnet.linux import link_requests as req
 from weftnet.linux.link_requests import Route
@@ -22,7 +22,12 @@ from weftnet.linux.settings.interfaces import guard_host_end, guard_problems
 
 
 def problems(
-    host: RouteSocket, netns: Netns, desired: Wanted, *, host_name: str = "", mac: str = ""
+    host: RouteSocket,
+    netns: Netns,
+    desired: DesiredInterface,
+    *,
+    host_name: str = "",
+    mac: str = "",
 ) -> list[str]:
     """List the faults of an attachment as sentences; the list is empty if there are none.
 
@@ -52,7 +57,9 @@ def problems(
     return found
 
 
-def host_problems(host: RouteSocket, desired: Wanted, *, host_name: str = "") -> list[str]:
+def host_problems(
+    host: RouteSocket, desired: DesiredInterface, *, host_name: str = ""
+) -> list[str]:
     """List only those faults of an attachment that show without the container's namespace.
 
     Raises:
@@ -64,7 +71,7 @@ def host_problems(host: RouteSocket, desired: Wanted, *, host_name: str = "") ->
 def _host_problems(
     host: RouteSocket,
     netns: Netns | None,
-    desired: Wanted,
+    desired: DesiredInterface,
     outer: Link | None,
     inner: Link | None = None,
 ) -> list[str]:
@@ -93,7 +100,7 @@ def _host_problems(
     return found
 
 
-def is_as_desired(port: Link, desired: Wanted, bridge: int) -> bool:
+def is_as_desired(port: Link, desired: DesiredInterface, bridge: int) -> bool:
     """Return whether a port needs no repair by :func:`repair_host_end`.
 
     ``bridge`` is the index of the bridge that the port belongs on. A port that was moved to another
@@ -109,7 +116,9 @@ def is_as_desired(port: Link, desired: Wanted, bridge: int) -> bool:
     )
 
 
-def repair_host_end(host: RouteSocket, desired: Wanted, *, host_name: str = "") -> list[str]:
+def repair_host_end(
+    host: RouteSocket, desired: DesiredInterface, *, host_name: str = ""
+) -> list[str]:
     """Repair a host end: its bridge, state, MTU and hairpin mode. Return the changes as phrases.
 
     A bridge that was recreated has lost all of its ports. A host end that was moved to another
@@ -158,7 +167,7 @@ def guard_port(name: str) -> list[str]:
     return [f"{name} set to ignore router advertisements"]
 
 
-def _missing_routes(inside: RouteSocket, index: int, desired: Wanted) -> list[str]:
+def _missing_routes(inside: RouteSocket, index: int, desired: DesiredInterface) -> list[str]:
     routes: list[Route] = list(desired.routes)
     if desired.multicast_route:
         routes.append(Route(req.MULTICAST))

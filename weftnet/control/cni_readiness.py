@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from weftnet.cni.codes import Code
-from weftnet.cni.request import Problem
+from weftnet.cni.readiness import Problem
 from weftnet.control.node import Membership
 from weftnet.ipam.status import IpamView, State
 
@@ -29,8 +29,8 @@ def cni_problem(
     if peers > 1 and not established:
         return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")
     if ipam is not None:
-        if ipam.trouble is not None:
-            return Problem(Code.UNAVAILABLE, f"addresses cannot be recorded: {ipam.trouble}")
+        if ipam.store_error is not None:
+            return Problem(Code.UNAVAILABLE, f"addresses cannot be recorded: {ipam.store_error}")
         if (state := ipam.status.state) in _CANNOT_ALLOCATE:
             reason = f"no address can be allocated: {state.value}"
             return Problem(Code.UNAVAILABLE, reason, is_grave=state is State.STOPPED)

@@ -20,7 +20,7 @@ from weftnet.control.api.app import Tenants
 from weftnet.control.node import Membership, NodeView
 from weftnet.control.options.node import ControlOptions
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
-from weftnet.control.router_link.link_core import OverlayNews, RouterJoined
+from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 
 
 class Part(NamedTuple):
@@ -42,7 +42,7 @@ class Control(abc.ABC):
         self,
         options: ControlOptions,
         snapshot: Snapshot,
-        on_router_message: Callable[[RouterJoined | OverlayNews], None] | None = None,
+        on_router_message: Callable[[RouterJoined | OverlayEvent], None] | None = None,
     ) -> None:
         self.options = options
         #: The router has become ready (True), or is gone (False).

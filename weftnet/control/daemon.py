@@ -30,7 +30,7 @@ from weftnet.control.mesh_control import MeshControl
 from weftnet.control.options.node import ControlOptions
 from weftnet.control.run_lock import RunLock
 from weftnet.control.static_control import StaticControl
-from weftnet.linux.packet_filter.conntrack import forget_flows
+from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.unix_sockets import listen_unix
 
 ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
@@ -86,7 +86,7 @@ async def _run(options: ControlOptions) -> None:
                     await part.stop()
             tasks.cancel_scope.cancel()
         if control.link.core.ready is None:  # weft launch stops the router first
-            await anyio.to_thread.run_sync(forget_flows, options.port)
+            await anyio.to_thread.run_sync(delete_flows, options.port)
         control.stopped()
 
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import OptionError
 from weftnet.linux.unix_sockets import listen_unix
 
 OPTION: Final = "--http-addr"
@@ -69,9 +69,10 @@ def _parse(text: str, option: str) -> HttpAddr:
             ipaddress.IPv4Address("127.0.0.1" if host == "localhost" else host), int(port)
         )
     except ValueError:
-        raise ConfigError(
-            f'{option}: "{text}" is not an address; give absolute paths of Unix sockets or '
-            "IP:PORT, separated by commas"
+        raise OptionError(
+            option,
+            f'"{text}" is not an address; give absolute paths of Unix sockets or '
+            "IP:PORT, separated by commas",
         ) from None
 
 
@@ -86,8 +87,8 @@ def parse_group(text: str) -> int | None:
     try:
         return int(text) if text.isascii() and text.isdigit() else grp.getgrnam(text).gr_gid
     except KeyError:
-        raise ConfigError(
-            f'--http-group: there is no group "{text}"; create it with: groupadd --system {text}'
+        raise OptionError(
+            "--http-group", f'there is no group "{text}"; create it with: groupadd --system {text}'
         ) from None
 
 
@@ -125,9 +126,10 @@ def _listen(
     address: TcpAddr, held: contextlib.ExitStack, option: str, *, anywhere: bool
 ) -> socket.socket:
     if address.ip.is_unspecified and not anywhere:
-        raise ConfigError(
-            f"{option}: {address} would open the API, which has no password, on every interface; "
-            "name one address"
+        raise OptionError(
+            option,
+            f"{address} would open the API, which has no password, on every interface; "
+            "name one address",
         )
     family = socket.AF_INET if address.ip.version == 4 else socket.AF_INET6
     sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
@@ -138,9 +140,10 @@ def _listen(
         sock.bind((str(address.ip), address.port))
         sock.listen(_BACKLOG)
     except OSError as err:
-        raise ConfigError(
-            f"{option}: cannot listen on {address} ({err.strerror}); free it, or name other "
-            f"addresses, such as {option} /run/weave/weave.sock"
+        raise OptionError(
+            option,
+            f"cannot listen on {address} ({err.strerror}); free it, or name other "
+            f"addresses, such as {option} /run/weave/weave.sock",
         ) from err
     return sock
 

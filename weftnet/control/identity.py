@@ -102,7 +102,7 @@ def _unicast(octets: bytes) -> PeerName:
     return PeerName(bytes([(octets[0] & ~_MULTICAST) | _LOCAL, *octets[1:]]))
 
 
-def settle_name(
+def assign_name(
     store: StateStore,
     given: PeerName | None,
     bridge: str,

@@ -28,21 +28,20 @@ from weftnet.base.ipc import RouterReport, Snapshot
 from weftnet.base.signals import Signal
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission
-from weftnet.cni.gateway import HostExposure
 from weftnet.cni.leftovers import Leftovers
+from weftnet.cni.readiness import Problem
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.request import Problem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.gateways import is_gateway
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.mac_announcer import MacAnnouncer
+from weftnet.containers.monitor import AttachmentMonitor
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
-from weftnet.containers.runtimes.foreign import RuntimeContainers, sockets_of
-from weftnet.containers.upkeep import Upkeep
+from weftnet.containers.runtimes.unmanaged import UnmanagedContainers, sockets_of
 from weftnet.control.adopt.clean_up import clean_up
-from weftnet.control.adopt.in_the_way import refuse_running
+from weftnet.control.adopt.conflicts import refuse_running
 from weftnet.control.adopt.take_over import Adoption, open_state
 from weftnet.control.api.app import Tenants
 from weftnet.control.api.attach import ContainerHost
@@ -50,11 +49,11 @@ from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
 from weftnet.control.http_addr import loopback_ports
 from weftnet.control.identity import (
+    assign_name,
     bridge_mac,
     choose_name,
     parse_name,
     random_name,
-    settle_name,
     weave_name,
 )
 from weftnet.control.membership.mesh_service import (
@@ -69,8 +68,9 @@ from weftnet.control.options.node import ControlOptions
 from weftnet.control.password import take_password
 from weftnet.crypto.ciphers import offer
 from weftnet.host import bridge as bridges
+from weftnet.host.exposure import HostExposure
 from weftnet.host.files import HostFiles
-from weftnet.host.firewall.foreign import Backend
+from weftnet.host.firewall.third_party import Backend
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.address import Range
 from weftnet.ipam.addresses import EXPOSE_IDENT
@@ -78,8 +78,8 @@ from weftnet.ipam.database import IpamStore
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
-from weftnet.ipam.store import Holding
-from weftnet.state.own_bridge import remember_bridge
+from weftnet.ipam.store import Allocation
+from weftnet.state.own_bridge import save_bridge
 from weftnet.state.store import StateStore
 
 #: Variable with the ciphers to offer, for tests and comparisons; unset: what this CPU does best.
@@ -119,11 +119,11 @@ class MeshControl(Control):
         self._router_ready = anyio.Event()
 
         ipam_store = IpamStore(store)
-        remember_bridge(store, options.bridge)
+        save_bridge(store, options.bridge)
         attacher = Attacher()
         held.callback(attacher.close)
         attached = AttachmentStore(store)
-        found = prepare(attached, attacher, options.bridge, ipam_store.holder)
+        found = prepare(attached, attacher, options.bridge, ipam_store.ident_at)
         self.ipam: IpamService | None = None
         unknown = []
         if allocation is not None:
@@ -133,10 +133,10 @@ class MeshControl(Control):
             self.ipam = IpamService(
                 allocation.options(ours.name, ours.nick, ours.uid),
                 ipam_store,
-                found.holdings(),
+                found.addresses_in_use(),
                 on_bridge,
                 mesh=self.mesh.node,
-                disk_error=store.trouble,
+                disk_error=store.stall_reason,
                 on_ranges=ranges_changed.emit,
                 is_gateway=self._is_gateway,
             )
@@ -152,23 +152,29 @@ class MeshControl(Control):
             files,
             legacy_names=options.legacy_veth_names,
         )
-        self._containers = Upkeep(attachments, found, store, options.bridge, exposure.look_soon)
-        self.names = make_names(options, self.mesh.node, store, lambda: attachments.records, files)
-        self._announcer = MacAnnouncer(exposure.own, lambda: attachments.macs(exposure.own))
+        self._containers = AttachmentMonitor(
+            attachments, found, store, options.bridge, exposure.reconcile_soon
+        )
+        self.names = make_names(
+            options, self.mesh.node, store, lambda: attachments.registry.records, files
+        )
+        self._announcer = MacAnnouncer(
+            exposure.own, lambda: attachments.registry.macs(exposure.own)
+        )
 
         self.router_changed.connect(self._on_router)
         signals.snapshot_changed.connect(self._on_snapshot)
-        signals.overlay_message.connect(self.link.tell)
+        signals.overlay_message.connect(self.link.send_overlay)
         ranges_changed.connect(self.host.set_local_ranges)
-        links_changed.connect(self._containers.look_at_bridges)
-        attachments.watch(self.host.set_ports)
+        links_changed.connect(self._containers.links_changed)
+        attachments.registry.watch(self.host.set_ports)
         self._ipam_parts: list[Part] = []
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
-            attachments.watch(lambda _: ipam.gateways.look_soon())
-            runtimes = RuntimeContainers(
-                ipam, ipam_store.containers, attachments.has_ident, sockets_of(files)
+            attachments.registry.watch(lambda _: ipam.gateways.request_check())
+            runtimes = UnmanagedContainers(
+                ipam, ipam_store.containers, attachments.registry.has_ident, sockets_of(files)
             )
             self._ipam_parts = [
                 Part(ipam.run, awaited=True, stop=ipam.stop),
@@ -177,8 +183,8 @@ class MeshControl(Control):
             ]
         if (names := self.names) is not None:
             signals.topology_changed.connect(lambda _: names.topology_changed())
-            signals.peer_timed_out.connect(names.fell_silent)
-            attachments.watch(lambda _: names.look_soon())
+            signals.peer_timed_out.connect(names.peer_timed_out)
+            attachments.registry.watch(lambda _: names.reconcile_soon())
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""
@@ -238,7 +244,7 @@ class MeshControl(Control):
 
     def cni_problem(self) -> Problem | None:
         """Return the problem that keeps this node from serving containers; None without one."""
-        if (error := self._store.trouble()) is not None:
+        if (error := self._store.stall_reason()) is not None:
             return Problem(Code.UNAVAILABLE, error)
         view = None if self.ipam is None else self.ipam.view()
         return cni_problem(self.link.core.ready is not None, view, self.mesh.membership())
@@ -291,7 +297,7 @@ class MeshControl(Control):
     def _on_router(self, ready: bool) -> None:
         if ready:
             self._router_ready.set()
-            self._containers.mend_soon()  # the router has created the bridge, or found it
+            self._containers.request_repair()  # the router has created the bridge, or found it
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self.link.publish(snapshot)
@@ -335,7 +341,7 @@ def _open_mesh(
     elif options.adopt_db is not None:
         raise ConfigError("--adopt-db: the file is taken over only with --adopt; give both")
     store = held.enter_context(open_state(options.db_prefix, adoption))
-    name = settle_name(store, given, options.bridge, fresh)
+    name = assign_name(store, given, options.bridge, fresh)
     settings = MeshSettings(
         nickname=options.nickname,
         name=name,
@@ -354,19 +360,19 @@ def _open_mesh(
     return MeshService(settings, password, store, signals), store
 
 
-def _on_bridge(bridge: str) -> list[Holding]:
+def _on_bridge(bridge: str) -> list[Allocation]:
     """Return the addresses that the bridge has, which are the host's own."""
     # the netlink library cannot be called in a thread that runs an event loop
     with ThreadPoolExecutor(1) as pool:
         state = pool.submit(bridges.read, bridge).result()
     return [
-        Holding(int(each.ip), each.network.prefixlen, EXPOSE_IDENT, is_container=False)
+        Allocation(int(each.ip), each.network.prefixlen, EXPOSE_IDENT, is_container=False)
         for each in (() if state is None else state.addresses)
     ]
 
 
 def _unknown(
-    on_bridge: list[Holding], ipam_store: IpamStore, universe: Range
+    on_bridge: list[Allocation], ipam_store: IpamStore, universe: Range
 ) -> list[IPv4Interface]:
     """Return the bridge's addresses outside the range that the range's records do not mention."""
     identity = ipam_store.identity()
@@ -375,7 +381,7 @@ def _unknown(
         IPv4Interface((one.addr, one.prefix_len))
         for one in on_bridge
         if not universe.contains(one.addr)
-        and not (is_known and ipam_store.holder(one.addr) is not None)
+        and not (is_known and ipam_store.ident_at(one.addr) is not None)
     ]
 
 

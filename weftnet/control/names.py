@@ -11,10 +11,10 @@ from typing import Final
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.durations import parse_duration
-from weftnet.cni.weave_net import Memo
+from weftnet.cni.memo import Memo
 from weftnet.containers.records import Attachment
-from weftnet.containers.runtimes.foreign import runs, sockets_of
-from weftnet.containers.runtimes.hostnames import ask_hostnames
+from weftnet.containers.runtimes.hostnames import fetch_hostnames
+from weftnet.containers.runtimes.unmanaged import runs, sockets_of
 from weftnet.control.options.names import NameOptions
 from weftnet.control.options.node import ControlOptions
 from weftnet.host.files import HostFiles
@@ -71,7 +71,7 @@ class Containers:
             if slash:
                 return (pod, f"{pod}.{namespace}")
         if _GENERATED_ID.fullmatch(ident):
-            return ask_hostnames(self._sockets, ident)
+            return fetch_hostnames(self._sockets, ident)
         return () if ident.startswith(HOST_PREFIX) else (ident,)
 
     def runs(self, ident: str) -> bool | None:

@@ -27,11 +27,11 @@ from weftnet.doctor.managers import examine_managers
 from weftnet.host import bridge as bridges
 from weftnet.host import overlap
 from weftnet.host.files import PROC, HostFiles
-from weftnet.host.firewall import bridge_netfilter, firewalld, foreign, ruleset, weave_net
-from weftnet.host.foreign_routes import foreign_routes
-from weftnet.host.gateways import given_gateways
+from weftnet.host.firewall import bridge_netfilter, firewalld, ruleset, third_party, weave_net
+from weftnet.host.gateways import list_gateways
 from weftnet.host.kernel_tables import kernel_tables
 from weftnet.host.needed_settings import closed_forwarding, sysctl
+from weftnet.host.third_party_routes import third_party_routes
 from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, PORT
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
@@ -295,9 +295,9 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
     """Check what others drop, for the node's bridge and for those that it gave a gateway."""
     name = "forward policy"
     given = await anyio.to_thread.run_sync(_bridges_with_gateway)
-    found: dict[foreign.Obstacle, None] = {}
+    found: dict[third_party.Blocker, None] = {}
     for bridge in dict.fromkeys((options.bridge, *given)):
-        obstacles = await foreign.find_obstacles(bridge)
+        obstacles = await third_party.find_blockers(bridge)
         found |= dict.fromkeys(obstacles)
         if not obstacles and (zone := await firewalld.other_zone(bridge)):
             detail = f"firewalld has {bridge} in its zone {zone}, which may refuse traffic"
@@ -317,7 +317,7 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
 
 def _bridges_with_gateway() -> list[str]:
     with RouteSocket() as host:
-        return [bridge for bridge, _ in given_gateways(host)]
+        return [bridge for bridge, _ in list_gateways(host)]
 
 
 async def _iptables(_: DoctorOptions) -> list[Check]:
@@ -344,7 +344,7 @@ async def _weave_net(_: DoctorOptions) -> list[Check]:
 
 
 async def _overlap(options: DoctorOptions) -> list[Check]:
-    routes = await anyio.to_thread.run_sync(foreign_routes, options.bridge)
+    routes = await anyio.to_thread.run_sync(third_party_routes, options.bridge)
     try:
         overlap.check_range(options.range_, routes, options.allowed)
     except overlap.OverlapError as err:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.warnings import WarningCode
-from weftnet.cni.install import CONFLIST, WRITABLE, plugin_folder
+from weftnet.cni.install import CONFLIST, WRITABLE, plugin_directory
 from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.host.files import HostFiles
 
@@ -31,7 +31,7 @@ def examine_cluster(
     networks = Path(files.path(str(NETWORKS)))
     if (networks / CONFLIST).exists():
         yield first_network(networks) or Check("CNI network", OK, f"{CONFLIST} is the one in use")
-        directory = Path(files.path(str(plugin_folder(None))))
+        directory = Path(files.path(str(plugin_directory(None))))
         if (read_only := unwritable(directory)) is not None:
             yield read_only
     if (overlap := service_overlap(universe, environ)) is not None:

@@ -50,7 +50,7 @@ def _loop(port: BridgePort, reported: Sequence[NodeWarning] | None) -> Check:
     for warning in reported or ():
         if warning.code is WarningCode.LAN_LOOP and warning.subject == port.name:
             return Check.of(_JOINED, warning)
-    if port.role is Role.CABLE:
+    if port.role is Role.JOIN:
         if port.vlans == frozenset():
             far = THEIR_END + port.name.removeprefix(OUR_END)
             detail = f"bridge {port.other} filters VLANs and lets none pass by {far}"
@@ -102,7 +102,7 @@ async def _advertisements(bridge: str, ports: BridgePorts) -> list[Check]:
     if filtered:
         detail = "router advertisements of containers are dropped before they reach this host"
         return [*checks, Check("advertisements", OK, detail)]
-    others = [each.other for each in ports.ports.values() if each.role is Role.CABLE and each.other]
+    others = [each.other for each in ports.ports.values() if each.role is Role.JOIN and each.other]
     if open_ones := _accepting(others):
         detail = f"{danger} by {', '.join(open_ones)}, which is joined"
         remedy = f"run weft launch with its packet filter, or refuse them: {_refuse(open_ones)}"

@@ -91,7 +91,9 @@ def check_length(address: IPv4Interface, present: Iterable[IPv4Interface | IPv6I
     """
     for other in present:
         if other.ip == address.ip and other != address:
-            raise ConfigError(f"address: {address} is there as {other}; take that one off first")
+            raise ConfigError(
+                f"address: {address} is already present as {other}; remove that one first"
+            )
 
 
 def parse_subnet(text: str) -> IPv4Network:
@@ -102,7 +104,7 @@ def parse_subnet(text: str) -> IPv4Network:
     """
     cidr = parse_cidr(text)
     if cidr.ip != cidr.network.network_address:
-        raise ConfigError(f"address: net:{text} has bits of a host; write net:{cidr.network}")
+        raise ConfigError(f"address: net:{text} has host bits set; write net:{cidr.network}")
     if cidr.network.prefixlen > PREFIX_LEN_MAX:
         raise ConfigError(f"address: net:{text} has no usable addresses; /30 is the smallest")
     return cidr.network

@@ -25,8 +25,8 @@ from weftnet.base.errors import NetlinkError
 from weftnet.linux import link_requests as req
 from weftnet.linux import listeners
 from weftnet.linux.devices import FAST_DATAPATH, PORT
+from weftnet.linux.iproute import find_link, kind_of, netlink
 from weftnet.linux.links import read_whole
-from weftnet.linux.netlink import find_link, kind_of, netlink
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.router_advertisements import refuse_advertisements
 from weftnet.linux.settings.router_port import settings_to_change

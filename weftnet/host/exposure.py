@@ -21,7 +21,7 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall import ruleset
-from weftnet.host.gateways import give_gateway, given_gateways, remove_gateway
+from weftnet.host.gateways import add_gateway, list_gateways, remove_gateway
 from weftnet.host.reset import remove_rules
 from weftnet.host.service import HostService
 from weftnet.linux.devices import index_of
@@ -54,7 +54,7 @@ class HostExposure:
         elif all(each.address != address for each in self._host.exposed):
             await self._host.expose_address(address)
 
-    def look_soon(self) -> None:
+    def reconcile_soon(self) -> None:
         """Read the gateways of the other bridges again soon, since one was restored."""
         self._changed.set()
 
@@ -95,12 +95,12 @@ class HostExposure:
 
 def _give(bridge: str, address: IPv4Interface) -> None:
     with RouteSocket() as host:
-        give_gateway(host, bridge, address)
+        add_gateway(host, bridge, address)
 
 
 def _list() -> list[tuple[str, IPv4Interface]]:
     with RouteSocket() as host:
-        return given_gateways(host)
+        return list_gateways(host)
 
 
 async def withdraw() -> None:
@@ -119,7 +119,7 @@ async def withdraw() -> None:
 
 def _remove_all() -> list[str]:
     with RouteSocket() as host:
-        given = given_gateways(host)
+        given = list_gateways(host)
         for bridge, address in given:
             remove_gateway(host, bridge, address)
         return [bridge for bridge, _ in given]

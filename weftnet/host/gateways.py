@@ -25,7 +25,7 @@ _MARK: Final = ":weft"
 _LABEL_LEN_MAX: Final = 15
 
 
-def give_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> bool:
+def add_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> bool:
     """Add a marked address to a bridge; return False if the bridge has it already.
 
     An address without the mark, as earlier releases added it, is replaced by a marked one.
@@ -64,7 +64,7 @@ def remove_gateway(host: RouteSocket, bridge: str, address: IPv4Interface) -> No
         host.one(req.delete_address(link.index, address), errno.EADDRNOTAVAIL)
 
 
-def given_gateways(host: RouteSocket) -> list[tuple[str, IPv4Interface]]:
+def list_gateways(host: RouteSocket) -> list[tuple[str, IPv4Interface]]:
     """List bridge and address of every marked address on this host.
 
     Raises:

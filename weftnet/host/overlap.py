@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.linux.netlink import netlink
+from weftnet.linux.iproute import netlink
 
 _AF_INET: Final = 2
 _TABLE_LOCAL: Final = 255

@@ -2,7 +2,7 @@
 
 It loads a kernel module, changes one kernel setting, and installs files that keep other programs
 from changing the node's links. For a node outside of containers the operator does the same by hand
-(docs/host.md). Blocking.
+(docs/reference/host.md). Blocking.
 """
 
 from __future__ import annotations

@@ -26,8 +26,8 @@ from weftnet.host.firewall import (
     bridge_table,
     direct_access,
     firewalld,
-    foreign,
     ruleset,
+    third_party,
     weave_net,
 )
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
@@ -35,7 +35,7 @@ from weftnet.linux import openvswitch
 from weftnet.linux.devices import FAST_DATAPATH, VXLAN
 from weftnet.linux.guards import Guards
 from weftnet.linux.interface_names import HOST_PREFIX
-from weftnet.linux.netlink import find_link, kind_of, netlink, remove_link
+from weftnet.linux.iproute import find_link, kind_of, netlink, remove_link
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.xfrm import Ipsec
 
@@ -110,7 +110,7 @@ async def remove_rules(bridge: str) -> list[str]:
                 removed += await _remove_table(family, name)
             except PlatformError as err:
                 errors.append(err)
-    for undo in (foreign.close_chains, direct_access.close, firewalld.forget):
+    for undo in (third_party.close_chains, direct_access.close, firewalld.forget):
         try:
             await undo(bridge)
         except PlatformError as err:

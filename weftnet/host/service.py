@@ -46,17 +46,17 @@ from weftnet.host.expose import Exposer
 from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
-from weftnet.host.firewall.foreign import BACKEND_VARIABLE, Backend
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.reconciler import Reconciler
 from weftnet.host.firewall.ruleset import Exposed, HostRules
+from weftnet.host.firewall.third_party import BACKEND_VARIABLE, Backend
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.joined_lans import JoinedLans
 from weftnet.host.needed_settings import warnings_of
 from weftnet.host.status import HostView
 from weftnet.ipam.addresses import Addresses
 from weftnet.linux.devices import PORT
-from weftnet.linux.gratuitous_arp import Announcer, announcing_socket, gratuitous_arp
+from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcing_socket, gratuitous_arp
 from weftnet.linux.link_events import LinkEvents
 from weftnet.linux.packet_filter import nft
 
@@ -135,7 +135,7 @@ class HostService:
         self._exposer = Exposer(
             settings.bridge, addresses, self._apply_own, self._announce, unknown
         )
-        self._announcer = Announcer()
+        self._announcer = ArpAnnouncer()
         # Inputs of the packet filter; see _desired_rules.
         self._owned: tuple[IPv4Network, ...] | None = None
         self._ports: Ports = {}
@@ -296,8 +296,8 @@ class HostService:
             local_ranges=(self._owned or ()) if self._settings.no_masq_local else None,
             ports=self._ports,
             other_routers=self._routers,
-            joined=tuple(port.other or port.name for port in others if port.role is Role.CABLE),
-            unmanaged_ports=tuple(port.name for port in others if port.role is not Role.CABLE),
+            joined=tuple(port.other or port.name for port in others if port.role is Role.JOIN),
+            unmanaged_ports=tuple(port.name for port in others if port.role is not Role.JOIN),
             uplinks=tuple(port.name for port in others if port.role is Role.UPLINK),
         )
 

@@ -10,13 +10,12 @@ Source of truth: docs/protocol/addresses.md#messages; docs/protocol/mesh.md#goss
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import msgspec
 
 from weftnet.base.names import PeerName
 from weftnet.ipam.allocator.allocator import Allocator
-from weftnet.ipam.allocator.outside import OUTSIDE_CHANNEL, Outside
+from weftnet.ipam.allocator.outside import OUTSIDE_CHANNEL, OutsideLists
 from weftnet.ipam.options import CHANNEL, KnownPeer
 from weftnet.mesh.gossip.gossip import Blobs, GossipData
 from weftnet.mesh.interface import Mesh
@@ -42,7 +41,7 @@ class OutsideChannel:
     Broadcasts are forwarded unchanged, as their senders encoded them.
     """
 
-    def __init__(self, outside: Outside, wake: Callable[[], None]) -> None:
+    def __init__(self, outside: OutsideLists, wake: Callable[[], None]) -> None:
         self._outside = outside
         self._wake = wake
 
@@ -71,7 +70,6 @@ class MeshChannel:
     """
 
     def __init__(self, mesh: Mesh, allocator: Allocator, wake: Callable[[], None]) -> None:
-        mesh = _as_mesh(mesh)
         self._mesh = mesh
         self._allocator = allocator
         self._state = CurrentState(allocator.encode_state)
@@ -97,12 +95,9 @@ class MeshChannel:
         else:
             self._ring_channel.relay(source, self._state)
 
-    def tell_outside(self) -> None:
+    def announce_outside(self) -> None:
         """Send the list of our addresses outside the range to every peer."""
         self._outside_channel.broadcast(self._outside)
-
-    def flush(self) -> None:
-        """Do nothing: every message is flushed when it is sent."""
 
     # --- from the mesh (Gossiper) ----------------------------------------------------------------
 
@@ -157,8 +152,3 @@ class MeshChannel:
             self._targets = targets
             self._allocator.set_targets(targets, now)
         self._wake()
-
-
-def _as_mesh(node: Any) -> Mesh:
-    """Accept a simulated node in place of a mesh."""
-    return node if isinstance(node, Mesh) else Mesh(node.core, node.now, node.process_events)

@@ -20,7 +20,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.store import Change, Entry, Holding, Identity, Stored
+from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
 from weftnet.state.store import SET_SETTING, StateStore
 
 _NAME: Final = "ipam_name"
@@ -36,8 +36,10 @@ _PUT_ENTRIES: Final = (
     "INSERT OR REPLACE INTO ipam_ring (token, peer, version, free) "
     f"SELECT {_FOUR} FROM json_each(?)"
 )
-_DROP_HOLDINGS: Final = "DELETE FROM ipam_owned WHERE address IN (SELECT value FROM json_each(?))"
-_PUT_HOLDINGS: Final = (
+_DROP_ALLOCATIONS: Final = (
+    "DELETE FROM ipam_owned WHERE address IN (SELECT value FROM json_each(?))"
+)
+_PUT_ALLOCATIONS: Final = (
     "INSERT INTO ipam_owned (address, prefix_len, ident, is_container, position) "
     f"SELECT {_FOUR}, json_extract(value, '$[4]') FROM json_each(?) "
     "WHERE true "  # without it the parser reads ON as a join's
@@ -91,8 +93,8 @@ class IpamStore:
                     "SELECT token, peer, version, free FROM ipam_ring ORDER BY token"
                 )
             ),
-            holdings=(
-                Holding(addr, prefix_len, ident, bool(is_container))
+            allocations=(
+                Allocation(addr, prefix_len, ident, bool(is_container))
                 for addr, prefix_len, ident, is_container in state.stream(
                     "SELECT address, prefix_len, ident, is_container FROM ipam_owned "
                     "ORDER BY position"
@@ -101,7 +103,7 @@ class IpamStore:
             drained=state.setting(_DRAINED) is not None,
         )
 
-    def holder(self, addr: int) -> str | None:
+    def ident_at(self, addr: int) -> str | None:
         """Return the ident that an address is allocated to, as of the last commit.
 
         Raises:
@@ -155,8 +157,11 @@ class IpamStore:
             for statement, rows in (
                 (_DROP_ENTRIES, change.tokens_gone),
                 (_PUT_ENTRIES, change.entries),
-                (_DROP_HOLDINGS, change.addrs_gone),
-                (_PUT_HOLDINGS, [(*each, n) for n, each in enumerate(change.holdings, position)]),
+                (_DROP_ALLOCATIONS, change.addrs_gone),
+                (
+                    _PUT_ALLOCATIONS,
+                    [(*each, n) for n, each in enumerate(change.allocations, position)],
+                ),
             ):
                 if rows:
                     connection.execute(statement, (msgspec.json.encode(rows).decode(),))
@@ -165,7 +170,7 @@ class IpamStore:
             elif change.drained is False:
                 connection.execute("DELETE FROM setting WHERE key = ?", (_DRAINED,))
             write_more(connection)
-        self._position = position + len(change.holdings)
+        self._position = position + len(change.allocations)
 
 
 def _set_identity(connection: sqlite3.Connection, identity: Identity) -> None:

@@ -18,7 +18,7 @@ from weftnet.ipam.address import Cidr
 Value = Cidr | tuple[Cidr, ...] | int | None
 
 
-class Answered(msgspec.Struct, frozen=True):
+class RequestResult(msgspec.Struct, frozen=True):
     """The result of a request: ``error`` None means success; otherwise ``value`` is None.
 
     The error's text is the line that HTTP clients parse, without the prefixes ``Unable to claim:``
@@ -51,8 +51,8 @@ class Broadcast(msgspec.Struct, frozen=True):
     source: PeerName | None = None
 
 
-class TellOutside(msgspec.Struct, frozen=True):
-    """A request to broadcast the result of ``Outside.encode`` to all peers."""
+class AnnounceOutside(msgspec.Struct, frozen=True):
+    """A request to broadcast the result of ``OutsideLists.encode`` to all peers."""
 
 
 class Notice(msgspec.Struct, frozen=True):
@@ -62,4 +62,4 @@ class Notice(msgspec.Struct, frozen=True):
     warning: bool = False
 
 
-Event = Answered | SendUnicast | Broadcast | TellOutside | Notice
+Event = RequestResult | SendUnicast | Broadcast | AnnounceOutside | Notice

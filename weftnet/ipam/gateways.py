@@ -34,7 +34,7 @@ class _Allocations(Protocol):
     async def lookup(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
         """List the addresses that ``ident`` holds."""
 
-    async def change_holder(self, ident: str, addr: int, to: str) -> None:
+    async def reassign(self, ident: str, addr: int, to: str) -> None:
         """Reassign an address to another ident."""
 
     async def free(self, ident: str, addr: int) -> None:
@@ -48,9 +48,9 @@ class KeptGateways:
     """The former addresses of the bridge that containers need; for the event loop's thread only."""
 
     def __init__(
-        self, holdings: _Allocations, is_used: Callable[[int], Awaitable[bool]] | None
+        self, allocations: _Allocations, is_used: Callable[[int], Awaitable[bool]] | None
     ) -> None:
-        self._allocations = holdings
+        self._allocations = allocations
         self._is_used = is_used or _unused
         self._changed = Trigger()
 
@@ -66,7 +66,7 @@ class KeptGateways:
             or not await self._is_used(addr)
         ):
             return False
-        await self._allocations.change_holder(ident, addr, GATEWAY_IDENT)
+        await self._allocations.reassign(ident, addr, GATEWAY_IDENT)
         reason = "containers use it as their gateway"
         log.info("former gateway address kept", extra=kv(addr=format_address(addr), reason=reason))
         return True
@@ -80,12 +80,12 @@ class KeptGateways:
         kept = [one for one in await self._kept() if where.contains(one.addr)]
         held = await self._allocations.lookup(EXPOSE_IDENT, EVERYWHERE) if kept else ()
         if kept and not any(where.contains(one.addr) for one in held):
-            await self._allocations.change_holder(GATEWAY_IDENT, kept[-1].addr, EXPOSE_IDENT)
+            await self._allocations.reassign(GATEWAY_IDENT, kept[-1].addr, EXPOSE_IDENT)
 
     async def _kept(self) -> tuple[Cidr, ...]:
         return await self._allocations.lookup(GATEWAY_IDENT, EVERYWHERE)
 
-    def look_soon(self) -> None:
+    def request_check(self) -> None:
         """Request a check of the addresses, because containers have started or stopped."""
         self._changed.set()
 
@@ -94,12 +94,12 @@ class KeptGateways:
         while True:
             await self._changed.wait()
             try:
-                await self.look()
+                await self.release_unused()
             except AllocationError as err:
                 log.warning("former gateway address not released", extra=kv(err=err))
             await anyio.sleep(_PAUSE_S)
 
-    async def look(self) -> None:
+    async def release_unused(self) -> None:
         """Release the addresses that no container needs any more.
 
         Raises:

@@ -28,7 +28,7 @@ def make_status(
     claims += [
         (held.ident, Cidr(held.addr, held.prefix_len))
         for addr in context.state.unconfirmed
-        if (held := context.state.holdings.at(addr)) is not None
+        if (held := context.state.allocations.at(addr)) is not None
     ]
     return IpamStatus(
         state,

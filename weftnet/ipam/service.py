@@ -50,7 +50,7 @@ from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.owned_ranges import OwnedTokens
 from weftnet.ipam.ring.ring import RingError
 from weftnet.ipam.status import IpamView, Waiting
-from weftnet.ipam.store import Holding, Store
+from weftnet.ipam.store import Allocation, Store
 from weftnet.mesh.interface import Mesh
 
 log = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class _Request(msgspec.Struct):
     """
 
     done: anyio.Event = msgspec.field(default_factory=anyio.Event)
-    result: events.Answered | None = None
+    result: events.RequestResult | None = None
     cause: str = ""
     disk_error: str = ""
 
@@ -83,8 +83,8 @@ class IpamService:
         self,
         options: AllocatorOptions,
         store: Store,
-        in_use: Iterable[Holding] = (),
-        on_bridge: Iterable[Holding] = (),
+        in_use: Iterable[Allocation] = (),
+        on_bridge: Iterable[Allocation] = (),
         *,
         mesh: Mesh | None = None,
         disk_error: Callable[[], str | None] = lambda: None,
@@ -207,9 +207,9 @@ class IpamService:
         if not await self.gateways.keep(ident, addr):
             await self._submit(self.allocator.free, ident, addr)
 
-    async def change_holder(self, ident: str, addr: int, to: str) -> None:
+    async def reassign(self, ident: str, addr: int, to: str) -> None:
         """Make ``to`` the owner of an address of ``ident``. Raises NotHeldError."""
-        await self._submit(self.allocator.change_holder, ident, addr, to)
+        await self._submit(self.allocator.reassign, ident, addr, to)
 
     def owns(self, addr: int) -> bool:
         """Return whether this peer owns an address, held or free."""
@@ -227,9 +227,9 @@ class IpamService:
         """Wait until there is a ring; start its initialisation if necessary."""
         await self._submit(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
 
-    def divide(self) -> None:
+    def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
-        self.allocator.divide(self._clock.now())
+        self.allocator.seed_ring(self._clock.now())
         self._work.set()
 
     async def take_over(self, peer: str, *, force: bool = False) -> int:
@@ -294,7 +294,7 @@ class IpamService:
         if request.result is None:
             if request.disk_error:
                 raise NotStoredError(request.disk_error)
-            raise NoAddressError("the node stops; try again when it runs")
+            raise NoAddressError("the node is shutting down; try again when it runs")
         error = request.result.error
         if isinstance(error, NoAddressError) and request.cause:
             raise type(error)(f"gave up waiting for {request.cause}") from error
@@ -337,7 +337,7 @@ class IpamService:
             counters=dict(self.allocator.counters),
             commits=self.commits,
             failures=self.failures,
-            trouble=self._store_error,
+            store_error=self._store_error,
             gateways=self.allocator.held(GATEWAY_IDENT),
         )
 
@@ -401,7 +401,7 @@ class IpamService:
     def _release(self) -> None:
         for event in self.allocator.take_events():
             match event:
-                case events.Answered():
+                case events.RequestResult():
                     if (request := self._requests.get(event.request)) is not None:
                         request.result = event
                         request.done.set()
@@ -410,9 +410,9 @@ class IpamService:
                 case events.Broadcast(source):
                     if self._channel is not None:
                         self._channel.broadcast(source)
-                case events.TellOutside():
+                case events.AnnounceOutside():
                     if self._channel is not None:
-                        self._channel.tell_outside()
+                        self._channel.announce_outside()
                 case events.Notice(text, warning):
                     level = logging.WARNING if warning else logging.INFO
                     log.log(level, "address allocation", extra=kv(reason=text))

@@ -1,7 +1,7 @@
 """The options of address allocation, checked and turned into the allocator's options.
 
 ``--ipalloc-range ""`` turns address allocation off. Source of truth:
-docs/protocol/addresses.md#first-division.
+docs/protocol/addresses.md#initialising-the-ring.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import OptionError
 from weftnet.base.names import UNKNOWN_PEER, PeerName
 from weftnet.ipam.address import AddressError, Cidr, parse_universe
 from weftnet.ipam.options import AllocatorOptions, Mode
@@ -70,16 +70,16 @@ def parse_ipam(range_text: str, subnet_text: str, init_text: str) -> IpamSetting
     if not range_text:
         for option, text in (("--ipalloc-default-subnet", subnet_text), (_INIT, init_text)):
             if text:
-                raise ConfigError(f"{option}: needs a range; give --ipalloc-range, too")
+                raise OptionError(option, "needs a range; give --ipalloc-range, too")
         return None
     universe = _parse("--ipalloc-range", range_text, universe=True)
     subnet = universe
     if subnet_text:
         subnet = _parse("--ipalloc-default-subnet", subnet_text)
         if not subnet.range.overlaps(universe.range):
-            raise ConfigError(
-                f"--ipalloc-default-subnet: {subnet} lies outside the range {universe}; "
-                "choose one inside"
+            raise OptionError(
+                "--ipalloc-default-subnet",
+                f"{subnet} lies outside the range {universe}; choose one inside",
             )
     mode, expected, seeds = _parse_init(init_text)
     return IpamSettings(universe, subnet, mode, expected, seeds)
@@ -89,8 +89,8 @@ def _parse(option: str, text: str, *, universe: bool = False) -> Cidr:
     try:
         return parse_universe(text) if universe else Cidr.parse_subnet(text)
     except AddressError as err:
-        raise ConfigError(
-            f'{option}: {err}; write a network as "10.32.0.0/12", /30 or larger'
+        raise OptionError(
+            option, f'{err}; write a network as "10.32.0.0/12", /30 or larger'
         ) from err
 
 
@@ -105,9 +105,10 @@ def _parse_init(text: str) -> tuple[Mode, int, tuple[PeerName, ...]]:
         case "" | "consensus":
             return Mode.CONSENSUS, _parse_count(value) if equals else 0, ()
         case _:
-            raise ConfigError(
-                f'{_INIT}: "{text}" is not a valid value; use consensus, consensus=N, '
-                "seed=NAME,NAME or observer"
+            raise OptionError(
+                _INIT,
+                f'"{text}" is not a valid value; use consensus, consensus=N, '
+                "seed=NAME,NAME or observer",
             )
 
 
@@ -118,9 +119,9 @@ def _parse_count(text: str) -> int:
             raise ValueError
         count = int(text)
     except ValueError:
-        raise ConfigError(f'{_INIT}: consensus={text}: "{text}" is not a number of peers') from None
+        raise OptionError(_INIT, f'consensus={text}: "{text}" is not a number of peers') from None
     if count > _PEERS_MAX:
-        raise ConfigError(f"{_INIT}: consensus={count}: at most {_PEERS_MAX} peers")
+        raise OptionError(_INIT, f"consensus={count}: at most {_PEERS_MAX} peers")
     return max(count, 0)
 
 
@@ -130,12 +131,10 @@ def _parse_seeds(text: str) -> tuple[PeerName, ...]:
         try:
             name = PeerName.parse(part)
         except ValueError as err:
-            raise ConfigError(
-                f'{_INIT}: seed: {err}; write names like "ce:01:00:00:00:01"'
-            ) from err
+            raise OptionError(_INIT, f'seed: {err}; write names like "ce:01:00:00:00:01"') from err
         if name == UNKNOWN_PEER:
-            raise ConfigError(f"{_INIT}: seed: {name} is not a valid peer name")
+            raise OptionError(_INIT, f"seed: {name} is not a valid peer name")
         found[name] = None
     if len(found) > _PEERS_MAX:
-        raise ConfigError(f"{_INIT}: seed: at most {_PEERS_MAX} peers")
+        raise OptionError(_INIT, f"seed: at most {_PEERS_MAX} peers")
     return tuple(found)

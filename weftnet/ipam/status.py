@@ -150,7 +150,7 @@ class IpamView(msgspec.Struct, frozen=True):
     """A snapshot of address allocation: its status, its counters, and the last failure to record.
 
     ``counters`` are the messages ignored and merges refused, by reason.
-    ``trouble`` is the reason why nothing can be stored, None if the last commit succeeded.
+    ``store_error`` is the reason why nothing can be stored, None if the last commit succeeded.
     ``gateways`` are addresses removed from the bridge that containers still use as their gateway.
     """
 
@@ -158,5 +158,5 @@ class IpamView(msgspec.Struct, frozen=True):
     counters: dict[str, int]
     commits: int
     failures: int
-    trouble: str | None = None
+    store_error: str | None = None
     gateways: tuple[Cidr, ...] = ()

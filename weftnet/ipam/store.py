@@ -36,7 +36,7 @@ class Entry(NamedTuple):
     free: int
 
 
-class Holding(NamedTuple):
+class Allocation(NamedTuple):
     """An address in use on this host. ``addr`` is the key: an address has one ident.
 
     ``ident`` is any text of up to 65,535 bytes, usually a container's ID. With ``is_container`` the
@@ -59,14 +59,14 @@ class Identity(msgspec.Struct, frozen=True):
 class Stored(msgspec.Struct, frozen=True):
     """The whole content of a store; ``identity`` is None before the first commit.
 
-    ``holdings`` come in the order in which they were first committed, and can be read only once.
+    ``allocations`` come in the order in which they were first committed, and can be read only once.
     ``drained``: the node allocates no addresses until it is resumed.
     """
 
     identity: Identity | None = None
     seeds: tuple[PeerName, ...] = ()
     entries: tuple[Entry, ...] = ()
-    holdings: Iterable[Holding] = ()
+    allocations: Iterable[Allocation] = ()
     drained: bool = False
 
 
@@ -76,7 +76,7 @@ class Change(msgspec.Struct, frozen=True):
     - ``reset``: delete everything first.
     - ``identity``, ``seeds``, ``drained``: set each unless it is None.
     - ``tokens_gone``: delete these entries. ``entries``: insert or replace these.
-    - ``addrs_gone``: delete the allocations of these. ``holdings``: insert or replace these.
+    - ``addrs_gone``: delete the allocations of these. ``allocations``: insert or replace these.
     """
 
     reset: bool = False
@@ -85,7 +85,7 @@ class Change(msgspec.Struct, frozen=True):
     tokens_gone: tuple[int, ...] = ()
     entries: tuple[Entry, ...] = ()
     addrs_gone: tuple[int, ...] = ()
-    holdings: tuple[Holding, ...] = ()
+    allocations: tuple[Allocation, ...] = ()
     drained: bool | None = None
 
 
@@ -107,43 +107,3 @@ class Store(Protocol):
             WeftError: the change cannot be written, for example because the disk is full.
         """
         ...
-
-
-class MemoryStore:
-    """A store in memory, lost with its process: for tests and nodes without durable state."""
-
-    def __init__(self) -> None:
-        self._identity: Identity | None = None
-        self._seeds: tuple[PeerName, ...] = ()
-        self._entries: dict[int, Entry] = {}
-        self._allocations: dict[int, Holding] = {}
-        self._drained = False
-
-    def load(self) -> Stored:
-        """Return a copy of the stored state."""
-        return Stored(
-            self._identity,
-            self._seeds,
-            tuple(self._entries[token] for token in sorted(self._entries)),
-            tuple(self._allocations.values()),
-            self._drained,
-        )
-
-    def commit(self, change: Change) -> None:
-        """Apply ``change``; never fail."""
-        if change.reset:
-            self._identity, self._seeds, self._drained = None, (), False
-            self._entries.clear()
-            self._allocations.clear()
-        if change.identity is not None:
-            self._identity = change.identity
-        if change.seeds is not None:
-            self._seeds = change.seeds
-        for token in change.tokens_gone:
-            self._entries.pop(token, None)
-        self._entries.update((entry.token, entry) for entry in change.entries)
-        for addr in change.addrs_gone:
-            self._allocations.pop(addr, None)
-        self._allocations.update((allocation.addr, allocation) for allocation in change.holdings)
-        if change.drained is not None:
-            self._drained = change.drained

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import anyio
 
 from weftnet.lab import vlan
+from weftnet.lab.machine import Machine
 from weftnet.lab.measure import IperfResult, PingResult, parse_iperf, parse_ping
 from weftnet.lab.namespaces import Namespace, Namespaces
 from weftnet.lab.node import Node
 from weftnet.lab.process import CommandError, Process
-
-if TYPE_CHECKING:
-    from weftnet.lab.host import Host
 
 IPERF_PORT = 5201
 _LISTEN = "0A"
@@ -37,7 +35,7 @@ class Container(Node):
         namespaces: Namespaces,
         namespace: Namespace,
         *,
-        host: Host,
+        host: Machine,
         port: str,
         mac: str,
         ipv4: str,

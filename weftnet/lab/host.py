@@ -17,7 +17,7 @@ import anyio
 import httpcore
 import msgspec
 
-from weftnet.base.importing import code_folder
+from weftnet.base.importing import code_directory
 from weftnet.lab import plan
 from weftnet.lab.container import Container
 from weftnet.lab.machine import Machine
@@ -42,7 +42,7 @@ def weft_argv() -> list[str]:
 
 def weft_environment() -> dict[str, str]:
     """Return this process's environment, with the directory of its code in PYTHONPATH."""
-    root = code_folder()
+    root = code_directory()
     inherited = os.environ.get("PYTHONPATH")
     return {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
 

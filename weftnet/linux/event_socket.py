@@ -10,7 +10,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.readiness import wait_readable
-from weftnet.linux.netlink_socket import RECEIVE_LEN, NetlinkSocket
+from weftnet.linux.netlink import RECEIVE_LEN, NetlinkSocket
 
 #: Limits the work that a flood of changes causes.
 _PAUSE_S: Final = 0.5

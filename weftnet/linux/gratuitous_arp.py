@@ -81,7 +81,7 @@ class _Waiting:
                 break  # the other frames would fail, too
 
 
-class Announcer:
+class ArpAnnouncer:
     """The sender of announcements and their repeats; its threads end when it is idle."""
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import rtnetlink as rt
 from weftnet.linux import tc
-from weftnet.linux.netlink_socket import HEADER
+from weftnet.linux.netlink import HEADER
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: ifaddrmsg: family and interface.

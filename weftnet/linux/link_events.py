@@ -11,7 +11,7 @@ import msgspec
 
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.links import read_link
-from weftnet.linux.netlink_socket import split
+from weftnet.linux.netlink import split
 from weftnet.linux.rtnetlink import DELLINK, NEWLINK
 
 _GROUPS: Final = 0x1 | 0x10  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR

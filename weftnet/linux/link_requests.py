@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.netlink_socket import attribute
+from weftnet.linux.netlink import attribute
 from weftnet.linux.rtnetlink import Request
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface

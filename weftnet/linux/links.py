@@ -22,7 +22,7 @@ from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
 from weftnet.linux import link_requests as req
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.netlink_socket import read_attributes, text_of
+from weftnet.linux.netlink import read_attributes, text_of
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
 _HEAD: Final = struct.Struct("=4xH10xBxxxiI")

@@ -26,7 +26,7 @@ def lock_holder(fd: int) -> int | None:
     return None if kind == fcntl.F_UNLCK else int(pid)
 
 
-def say_in_use(path: Path) -> str:
+def in_use_message(path: Path) -> str:
     """Return a message that a file is locked, with the process that holds the lock and a remedy.
 
     This closes a descriptor of the file, which drops all locks that the calling process has on it.

@@ -1,73 +1,205 @@
-"""Link operations through pyroute2's IPRoute. All calls block; use a worker thread."""
+"""The netlink codec and socket, for all protocols: routing, netfilter, XFRM and sock_diag.
+
+A datagram holds messages, aligned to 4 bytes and in host byte order::
+
+    0        4      6       8          12        16
+    | length | type | flags | sequence | port ID | header of the protocol | attributes ...
+    attribute: length u16, type u16, value
+
+pyroute2's sockets take milliseconds to open and need a system call for each request, so they are
+used only where time does not matter: to set up, examine and clean up a host
+(:mod:`weftnet.linux.iproute`). Whatever runs for each container or notification, or handles keys,
+uses this socket. pyroute2 then at most encodes or decodes a rare message.
+
+Source of truth: Linux include/uapi/linux/netlink.h.
+"""
 
 from __future__ import annotations
 
-import errno
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+import os
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Final, Self, TypeVar
 
-from pyroute2 import IPRoute
-from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
+from weftnet.linux import socket_filter
+from weftnet.linux.socket_filter import Instruction
 
-from weftnet.base.errors import NetlinkError
-from weftnet.linux import openvswitch
+_Buffer = TypeVar("_Buffer", bytes, memoryview)
+
+NETFILTER: Final = 12
+#: Message types: an error or acknowledgement, and the end of a dump.
+ERROR, DONE = 2, 3
+#: Flags of a request.
+ACK, EXCL, CREATE, DUMP = 0x4, 0x200, 0x400, 0x300
+HEADER: Final = struct.Struct("=IHHII")
+#: Length of a message up to the end of its error code.
+STATUS_LEN: Final = HEADER.size + 4
+RECEIVE_LEN: Final = 1 << 17
+#: The kernel responds during the send call, and is slow only while another process holds RTNL.
+TIMEOUT_S: Final = 30
+
+_REQUEST: Final = 0x1
+_ACK_TLVS: Final = 0x200
+_ATTR_MSG: Final = 1
+_ATTRIBUTE: Final = struct.Struct("=HH")
+_TYPE_MASK: Final = 0x3FFF
+_SO_RCVBUFFORCE: Final = 33
 
 
-@contextmanager
-def netlink(operation: str, subject: str) -> Iterator[Any]:
-    """Open a netlink socket and translate the kernel's errors into NetlinkError.
+def split(datagram: _Buffer) -> Iterator[tuple[int, int, int, _Buffer]]:
+    """Yield type, flags, sequence number and all bytes of each whole message in a datagram."""
+    offset = 0
+    while offset + HEADER.size <= len(datagram):
+        length, kind, flags, sequence, _ = HEADER.unpack_from(datagram, offset)
+        if length < HEADER.size or offset + length > len(datagram):
+            return
+        yield kind, flags, sequence, datagram[offset : offset + length]
+        offset += (length + 3) & ~3
+
+
+def attribute(kind: int, value: bytes | bytearray | str | int) -> bytes:
+    """Encode an attribute with its padding; a number takes 32 bits."""
+    if isinstance(value, int):
+        value = struct.pack("=i", value)
+    elif isinstance(value, str):
+        value = value.encode() + b"\0"
+    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
+
+
+def read_attributes(data: bytes) -> dict[int, bytes]:
+    """Return the values of all attributes by their types; ignore a truncated one at the end."""
+    found: dict[int, bytes] = {}
+    start, end = 0, len(data)
+    while start + _ATTRIBUTE.size <= end:
+        length, kind = _ATTRIBUTE.unpack_from(data, start)
+        if length < _ATTRIBUTE.size or start + length > end:
+            break
+        found[kind & _TYPE_MASK] = data[start + _ATTRIBUTE.size : start + length]
+        start += (length + 3) & ~3
+    return found
+
+
+def text_of(value: bytes) -> str:
+    """Decode a NUL-terminated attribute."""
+    return value.partition(b"\0")[0].decode("utf-8", "replace")
+
+
+def read_status(kind: int, flags: int, message: bytes) -> tuple[int, str]:
+    """Decode an ERROR or DONE message: errno, and the kernel's explanation or ""."""
+    if len(message) < STATUS_LEN:
+        return 0, ""
+    (code,) = struct.unpack_from("=i", message, HEADER.size)
+    reason = ""
+    if kind == ERROR and flags & _ACK_TLVS:
+        extended = message[STATUS_LEN + HEADER.size :]  # after the header of the request
+        reason = text_of(read_attributes(extended).get(_ATTR_MSG, b""))
+    return -code, reason
+
+
+class NetlinkSocket:
+    """A netlink socket in the calling thread's network namespace. Use it as a context manager.
+
+    ``groups`` is the mask of the multicast groups to join. The kernel drops the messages that the
+    socket filter ``program`` rejects.
 
     Raises:
-        NetlinkError: the kernel refused, or the socket cannot be opened.
+        OSError: the kernel lacks the protocol, or this process the privilege.
     """
-    with map_refusals(operation, subject), IPRoute() as ip:
-        yield ip
 
+    def __init__(
+        self,
+        protocol: int,
+        groups: int = 0,
+        *,
+        buffer_bytes: int = 0,
+        program: Sequence[Instruction] = (),
+    ) -> None:
+        self._sequence = 0
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
+        try:
+            timeout = struct.pack("ll", TIMEOUT_S, 0)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)
+            if buffer_bytes:
+                try:
+                    self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, buffer_bytes)
+                except OSError:  # without the privilege the size is limited by net.core.rmem_max
+                    self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
+            if program:
+                socket_filter.attach(self._socket, program)
+            self._socket.bind((0, groups))
+            self.port_id = int(self._socket.getsockname()[0])
+        except BaseException:
+            self._socket.close()
+            raise
 
-@contextmanager
-def map_refusals(operation: str, subject: str) -> Iterator[None]:
-    """Translate errors of pyroute2 and of sockets into NetlinkError."""
-    try:
-        yield
-    except KernelRefusal as err:
-        denied = err.code in (errno.EPERM, errno.EACCES)
-        reason = "permission denied; run as root" if denied else str(err.args[1])
-        raise NetlinkError(operation, subject, reason, err.code) from err
-    except OSError as err:
-        raise NetlinkError(operation, subject, str(err.strerror), err.errno or 0) from err
+    def __enter__(self) -> Self:
+        return self
 
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
-def find_link(ip: Any, name: str) -> Any | None:
-    """Return the link with this name, None if there is none."""
-    try:
-        found = ip.link("get", ifname=name)
-    except KernelRefusal as err:
-        if err.code == errno.ENODEV:
-            return None
-        raise
-    return found[0] if found else None
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
 
+    def fileno(self) -> int:
+        """Return the file descriptor."""
+        return self._socket.fileno()
 
-def remove_link(ip: Any, link: Any) -> None:
-    """Remove a link; an Open vSwitch datapath needs generic netlink."""
-    if kind_of(link) == openvswitch.KIND:
-        openvswitch.remove_datapath(link.get_attr("IFLA_IFNAME"))
-    else:
-        ip.link("del", index=link["index"])
+    def request(
+        self, kind: int, body: bytes | bytearray, flags: int = 0, *, length: int = RECEIVE_LEN
+    ) -> bytes:
+        """Send a request and return the first ``length`` bytes of the response, with its header.
 
+        A request without a response of its own needs the flag ACK.
 
-def name_of(ip: Any, index: int) -> str:
-    """Return the name of the link with this index.
+        Raises:
+            OSError: the kernel refused.
+        """
+        sequence = self._send(kind, flags, body)
+        while True:  # notifications may arrive first
+            response = self._socket.recv(length)
+            _, kind, flags, responds_to, _ = HEADER.unpack_from(response)
+            if responds_to == sequence:
+                break
+        if kind == ERROR and (code := read_status(kind, flags, response)[0]):
+            raise OSError(code, os.strerror(code))
+        return response
 
-    Raises:
-        KernelRefusal: there is no such link (any more).
-    """
-    found = ip.link("get", index=index)
-    return str(found[0].get_attr("IFLA_IFNAME")) if found else f"device {index}"
+    def dump(self, kind: int) -> list[bytearray]:
+        """List all objects of a kind, without message headers, in buffers that can be wiped.
 
+        Raises:
+            OSError: the socket failed.
+        """
+        self._send(kind, DUMP, b"")
+        found: list[bytearray] = []
+        buffer = bytearray(RECEIVE_LEN)
+        try:
+            while True:
+                size = self._socket.recv_into(buffer)
+                for response, _, _, message in split(memoryview(buffer)[:size]):
+                    if response in (DONE, ERROR):
+                        return found
+                    found.append(bytearray(message[HEADER.size :]))
+        finally:
+            buffer[:] = bytes(len(buffer))
 
-def kind_of(link: Any) -> str:
-    """Return the kind of a link, such as ``bridge``, ``veth`` or ``tun``; "" for a plain device."""
-    info = link.get_attr("IFLA_LINKINFO")
-    return str(info.get_attr("IFLA_INFO_KIND") or "") if info is not None else ""
+    def _send(self, kind: int, flags: int, body: bytes | bytearray) -> int:
+        message = self._encode(kind, flags, body)
+        try:
+            self._socket.send(message)
+        finally:
+            message[:] = bytes(len(message))  # it may contain a key
+        return self._sequence
+
+    def _encode(self, kind: int, flags: int, body: bytes | bytearray) -> bytearray:
+        """Encode a request with the next sequence number."""
+        self._sequence = self._sequence % 0x7FFFFFFF + 1  # never 0, which notifications have
+        length = HEADER.size + len(body)
+        message = bytearray((length + 3) & ~3)
+        # XFRM copies the port ID into the notifications that the request causes
+        HEADER.pack_into(message, 0, length, kind, _REQUEST | flags, self._sequence, self.port_id)
+        message[HEADER.size : length] = body
+        return message

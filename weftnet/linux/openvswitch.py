@@ -10,7 +10,7 @@ import struct
 from typing import Final
 
 from weftnet.base.errors import NetlinkError
-from weftnet.linux.netlink_socket import HEADER, attribute, read_attributes
+from weftnet.linux.netlink import HEADER, attribute, read_attributes
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The kind of a datapath's own device.

@@ -10,7 +10,7 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.netlink_socket import HEADER, attribute, read_attributes
+from weftnet.linux.netlink import HEADER, attribute, read_attributes
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The netlink group with changes of the host's IPv4 addresses.

@@ -22,8 +22,7 @@ from pyroute2.netlink.rtnl.nsidmsg import nsidmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from weftnet.base.errors import NetlinkError
-from weftnet.linux import netlink_socket as nl
-from weftnet.linux.netlink_socket import attribute, read_attributes  # noqa: F401
+from weftnet.linux import netlink as nl
 
 T = TypeVar("T")
 
@@ -69,7 +68,7 @@ class Request(msgspec.Struct):
     flags: int = 0
 
 
-class Answer(msgspec.Struct):
+class Response(msgspec.Struct):
     """The result of a request: ``errno`` is 0 for success; ``found`` has the requested messages.
 
     Messages about links are undecoded, because pyroute2 is slow at that;
@@ -116,7 +115,7 @@ class RouteSocket(nl.NetlinkSocket):
             self.close()
             raise _translated(err, "a netlink socket") from err
 
-    def batch(self, requests: Sequence[Request]) -> list[Answer]:
+    def batch(self, requests: Sequence[Request]) -> list[Response]:
         """Execute requests and return the response to each, failures included.
 
         Dump requests are not allowed in a batch.
@@ -127,7 +126,7 @@ class RouteSocket(nl.NetlinkSocket):
         with self._lock:
             return self._exchange(requests)
 
-    def one(self, request: Request, *tolerated: int) -> Answer:
+    def one(self, request: Request, *tolerated: int) -> Response:
         """Execute one request, which may be a dump, and return the response.
 
         Raises:
@@ -151,15 +150,15 @@ class RouteSocket(nl.NetlinkSocket):
 
     def _exchange(
         self, requests: Sequence[Request], read: Callable[[bytes], Any] | None = None
-    ) -> list[Answer]:
-        responses: dict[int, Answer] = {}
+    ) -> list[Response]:
+        responses: dict[int, Response] = {}
         octets = bytearray()
         for request in requests:
             # a dump ends with DONE; there is no separate acknowledgement
             is_dump = request.flags & DUMP == DUMP and request.kind in _LISTS
             flags = request.flags if is_dump else request.flags | nl.ACK
             octets += self._encode(request.kind, flags, _body(request))
-            responses[self._sequence] = Answer(request)
+            responses[self._sequence] = Response(request)
         waiting = set(responses)
         try:
             if octets:
@@ -173,7 +172,7 @@ class RouteSocket(nl.NetlinkSocket):
     def _take(
         self,
         datagram: bytes,
-        responses: dict[int, Answer],
+        responses: dict[int, Response],
         waiting: set[int],
         read: Callable[[bytes], Any] | None,
     ) -> None:

@@ -16,7 +16,7 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.netlink_socket import CREATE, HEADER, attribute, read_attributes, text_of
+from weftnet.linux.netlink import CREATE, HEADER, attribute, read_attributes, text_of
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The netlink group with changes of qdiscs and filters.

@@ -13,7 +13,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, OptionError
 
 _PATH_LEN_MAX: Final = 107  # sun_path without its final zero
 
@@ -56,7 +56,7 @@ def listen_unix(
             or the socket cannot be created there.
     """
     if len(os.fsencode(path)) > _PATH_LEN_MAX:
-        raise ConfigError(f"{option}: {path} is longer than {_PATH_LEN_MAX} bytes; shorten it")
+        raise OptionError(option, f"{path} is longer than {_PATH_LEN_MAX} bytes; shorten it")
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     try:
         sock.setblocking(False)
@@ -71,8 +71,8 @@ def listen_unix(
     except OSError as err:
         sock.close()
         reason = err.strerror or str(err)
-        raise ConfigError(
-            f"{option}: cannot listen on {path} ({reason}); run as root or name another path"
+        raise OptionError(
+            option, f"cannot listen on {path} ({reason}); run as root or name another path"
         ) from err
     except ConfigError:
         sock.close()
@@ -85,8 +85,8 @@ def _remove_stale(path: Path, option: str, owner: str) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(kind):
-        raise ConfigError(
-            f"{option}: {path} exists and is not a socket; remove it or name another path"
+        raise OptionError(
+            option, f"{path} exists and is not a socket; remove it or name another path"
         )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as probe:
         probe.setblocking(False)
@@ -99,6 +99,6 @@ def _remove_stale(path: Path, option: str, owner: str) -> None:
             return
         except BlockingIOError:
             pass  # its backlog is full, so its process is alive
-    raise ConfigError(
-        f"{option}: {owner} is already running on {path}; stop it first or name another path"
+    raise OptionError(
+        option, f"{owner} is already running on {path}; stop it first or name another path"
     )

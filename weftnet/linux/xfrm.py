@@ -26,7 +26,7 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.netlink_socket import (
+from weftnet.linux.netlink import (
     ACK,
     CREATE,
     EXCL,

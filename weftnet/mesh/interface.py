@@ -64,7 +64,7 @@ class Mesh:
     """
 
     def __init__(self, core: MeshCore, now: Callable[[], float], flush: Callable[[], None]) -> None:
-        self.core = core
+        self._core = core
         self._flush = flush
         self.now = now
         self.options = core.options
@@ -73,28 +73,28 @@ class Mesh:
 
     def channel(self, name: str, gossiper: Gossiper) -> GossipChannel:
         """Register the receiver of a channel, before the first connection; return its sender."""
-        self.core.register(name, gossiper)
-        return GossipChannel(name, self.core, self.now, self._flush)
+        self._core.register(name, gossiper)
+        return GossipChannel(name, self._core, self.now, self._flush)
 
     # --- peers to dial ---------------------------------------------------------------------------
 
     def add(self, peers: Iterable[DirectPeer], *, replace: bool = False) -> None:
         """Keep connected to ``peers``; with ``replace`` they replace all direct peers."""
-        self.core.connect(peers, self.now(), replace=replace)
+        self._core.connect(peers, self.now(), replace=replace)
         self._flush()
 
     def forget(self, texts: Iterable[str]) -> None:
         """Remove direct peers; their connections stay."""
-        self.core.forget(texts, self.now())
+        self._core.forget(texts, self.now())
         self._flush()
 
     def direct_peers(self) -> tuple[str, ...]:
         """Return the direct peers as the user gave them."""
-        return tuple(self.core.dialer.direct)
+        return tuple(self._core.dialer.direct)
 
     def count_other_direct_peers(self) -> int:
         """Count the direct peers, except those that turned out to be this node."""
-        dialer = self.core.dialer
+        dialer = self._core.dialer
 
         def may_be_another(addr: str) -> bool:
             target = dialer.targets.get(addr)
@@ -105,44 +105,44 @@ class Mesh:
 
     def is_target(self, addr: str) -> bool:
         """Return whether this node dials ``addr`` (``IP:port``)."""
-        return addr in self.core.dialer.targets
+        return addr in self._core.dialer.targets
 
     def has_pending_attempts(self) -> bool:
         """Return whether a target is being dialled, or waits for its first attempt."""
         return any(
             target.state is TargetState.ATTEMPTING
             or (target.state is TargetState.WAITING and target.last_error is None)
-            for target in self.core.dialer.targets.values()
+            for target in self._core.dialer.targets.values()
         )
 
     def cached_addresses(self) -> dict[PeerName, str]:
         """Return the addresses of peers, to be stored for the next run."""
-        return self.core.address_cache.addrs
+        return self._core.address_cache.addrs
 
     def restore_addresses(self, addrs: Mapping[PeerName, str]) -> None:
         """Load the addresses of peers that the previous run stored."""
-        self.core.address_cache.load(addrs)
+        self._core.address_cache.load(addrs)
 
     # --- overlays --------------------------------------------------------------------------------
 
     def prefer_overlay(self, overlay: str, *, encrypted_too: bool) -> None:
         """Offer ``overlay`` first on new connections whose datagrams go in clear, or on all."""
-        self.core.factory.clear_overlays = (overlay,)
-        self.core.factory.sealed_overlays = (overlay,) if encrypted_too else ()
+        self._core.factory.clear_overlays = (overlay,)
+        self._core.factory.sealed_overlays = (overlay,) if encrypted_too else ()
 
     def send_overlay_control(self, conn: int, overlay: str, kind: int, data: bytes) -> None:
         """Send a control message to the neighbour's side of an overlay; ``kind`` is the sub-tag."""
-        self.core.send_overlay_control(conn, overlay, kind, data, self.now())
+        self._core.send_overlay_control(conn, overlay, kind, data, self.now())
         self._flush()
 
     def overlay_established(self, conn: int) -> None:
         """Mark a connection as established: the neighbour has acknowledged our datagrams."""
-        self.core.overlay_established(conn, self.now())
+        self._core.overlay_established(conn, self.now())
         self._flush()
 
     def overlay_failed(self, conn: int, reason: str) -> None:
         """Close a connection on which no overlay works."""
-        self.core.overlay_failed(conn, reason, self.now())
+        self._core.overlay_failed(conn, reason, self.now())
         self._flush()
 
     # --- status ----------------------------------------------------------------------------------
@@ -150,21 +150,21 @@ class Mesh:
     @property
     def connection_count(self) -> int:
         """The number of connections to neighbours."""
-        return len(self.core.local)
+        return len(self._core.local)
 
     @property
     def terminations(self) -> int:
         """The number of connections that have ended."""
-        return self.core.dialer.terminations
+        return self._core.dialer.terminations
 
     def connections(self) -> list[ConnectionStatus]:
         """List the connections to neighbours, ordered by address."""
-        return connection_statuses(self.core, self.now())
+        return connection_statuses(self._core, self.now())
 
     def targets(self) -> list[TargetStatus]:
         """List the targets without a connection, ordered by address."""
-        return target_statuses(self.core, self.now())
+        return target_statuses(self._core, self.now())
 
     def unreachable_peers(self) -> list[UnreachablePeer]:
         """List the direct peers that were never reached, or not for a long time."""
-        return unreachable_peers(self.core, self.now())
+        return unreachable_peers(self._core, self.now())

@@ -142,15 +142,15 @@ class MeshNode(Mesh):
             return  # a command of the handler: the loop below takes its events in order
         self._processing = True
         try:
-            while taken := self.core.take_events():
+            while taken := self._core.take_events():
                 for event in taken:
                     self._act(event)
         finally:
             self._processing = False
-        for ident in self.core.ready():
+        for ident in self._core.ready():
             if (link := self._links.get(ident)) is not None:
                 link.wake.set()
-        deadline = self.core.next_deadline()
+        deadline = self._core.next_deadline()
         if deadline is not None and deadline < self._wakes_at:
             self._rearm.set()
 
@@ -190,14 +190,14 @@ class MeshNode(Mesh):
             stream = await _stream(raw)
         except OSError:
             return  # the other end has closed the connection already
-        ident = self.core.accepted(addr, self.now(), _source(stream))
+        ident = self._core.accepted(addr, self.now(), _source(stream))
         await self._serve(ident, stream)
 
     async def _await_ack(self, ident: int, link: _Link, before: int) -> None:
         """Notify the core once the other end's kernel acknowledges more than ``before`` bytes."""
         while self._links.get(ident) is link:
             if _acknowledged(link.stream) > before:
-                self.core.acknowledged(ident, self.now())
+                self._core.acknowledged(ident, self.now())
                 self._flush()
                 return
             await anyio.sleep(ACK_POLL_S)
@@ -208,7 +208,7 @@ class MeshNode(Mesh):
             peer = await resolve(text)
         except ConfigError as err:
             log.debug("peer's name not resolved", extra=kv(reason=str(err)))
-        self.core.looked_up(text, peer, self.now())
+        self._core.looked_up(text, peer, self.now())
         self._flush()
 
     async def _dial(self, event: events.Dial) -> None:
@@ -222,10 +222,10 @@ class MeshNode(Mesh):
             reason = _error_text(err)
         if stream is None:
             log.info("dial failed", extra=kv(addr=event.addr, reason=reason))
-            self.core.dial_failed(event.conn, reason, self.now())
+            self._core.dial_failed(event.conn, reason, self.now())
             self._flush()
             return
-        self.core.dialled(event.conn, event.addr, self.now(), _source(stream))
+        self._core.dialled(event.conn, event.addr, self.now(), _source(stream))
         await self._serve(event.conn, stream)
 
     async def _serve(self, ident: int, stream: SocketStream) -> None:
@@ -247,7 +247,7 @@ class MeshNode(Mesh):
                 with anyio.move_on_after(FINAL_BYTES_S, shield=True), suppress(*_SOCKET_ERRORS):
                     await stream.send(link.final_bytes)
         self._links.pop(ident, None)
-        self.core.closed(ident, self.now(), reason)
+        self._core.closed(ident, self.now(), reason)
         self._flush()
 
     async def _read(self, ident: int, stream: SocketStream) -> str:
@@ -259,13 +259,13 @@ class MeshNode(Mesh):
                 return ""
             except (OSError, anyio.BrokenResourceError) as err:
                 return _socket_error(err)
-            self.core.receive(ident, data, self.now())
+            self._core.receive(ident, data, self.now())
             self._flush()
 
     async def _write(self, ident: int, link: _Link, tasks: TaskGroup) -> None:
         while True:
             link.wake.clear()
-            if data := self.core.bytes_to_send(ident, self.now()):
+            if data := self._core.bytes_to_send(ident, self.now()):
                 if _silent_s(link.stream) > KEEP_ALIVE_S[0] + 1:
                     tasks.start_soon(_end_if_dead, link.stream)
                 link.writing = True
@@ -277,10 +277,10 @@ class MeshNode(Mesh):
     async def _run_timers(self) -> None:
         while True:
             self._rearm.clear()
-            deadline = self.core.next_deadline()
+            deadline = self._core.next_deadline()
             self._wakes_at = math.inf if deadline is None else deadline
             await self._rearm.wait(max(0.0, self._wakes_at - self.now()))
-            self.core.timeout(self.now())
+            self._core.timeout(self.now())
             self._flush()
 
 

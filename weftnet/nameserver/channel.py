@@ -108,7 +108,7 @@ class _Table(msgspec.Struct, frozen=True):
 class NameChannel:
     """The owner of the channel. ``clock`` returns the time in seconds since 1970.
 
-    ``wake`` is called when :meth:`take_news` has something to send.
+    ``wake`` is called when :meth:`take_updates` has something to send.
     """
 
     def __init__(self, peers: Peers, clock: Callable[[], float], wake: Callable[[], None]) -> None:
@@ -150,7 +150,7 @@ class NameChannel:
         self._announce([name for name in names if self.table.remove(name, self.now())])
         self._merged.clear()  # a router that misses this has to be corrected
 
-    def take_news(self) -> tuple[GossipData | None, GossipData | None]:
+    def take_updates(self) -> tuple[GossipData | None, GossipData | None]:
         """Return the updates to broadcast, and those to gossip to neighbours."""
         changed, to_relay = frozenset(self._changed), frozenset(self._to_relay)
         self._changed.clear()

@@ -13,7 +13,7 @@ from typing import Final
 
 import dns.rcode
 
-from weftnet.nameserver.answers import HEADER_LEN, error_response
+from weftnet.nameserver.responder import HEADER_LEN, error_response
 
 #: Time after which a further server is queried, and between the rounds after the first.
 NEXT_S: Final = 0.5
@@ -23,15 +23,15 @@ PAUSE_S: Final = 0.25
 _ERROR_CODES: Final = (dns.rcode.SERVFAIL, dns.rcode.NOTIMP, dns.rcode.REFUSED)
 
 
-class Exchange:
-    """One query to ``servers``, which ends with :attr:`reply` within ``timeout_s``.
+class UpstreamExchange:
+    """One query to ``servers``, which ends with :attr:`response` within ``timeout_s``.
 
     Before each wait until :attr:`due`, query the server that :meth:`next_server` names, if any.
     """
 
     def __init__(self, query: bytes, servers: Sequence[str], now: float, timeout_s: float) -> None:
         #: The response for the client, with the query's id; None while the exchange is in progress.
-        self.reply: bytes | None = None
+        self.response: bytes | None = None
         #: The servers that were queried and have not responded.
         self.silent: set[str] = set()
         self._query = query
@@ -54,9 +54,9 @@ class Exchange:
 
     def next_server(self, now: float) -> str | None:
         """Return the server to query now, None if it is too early or the exchange is over."""
-        if self.reply is None and now >= self.end:
+        if self.response is None and now >= self.end:
             self._give_up()
-        if self.reply is not None or now < self._due:
+        if self.response is not None or now < self._due:
             return None
         server = self._servers[self._turn % len(self._servers)]
         self._turn += 1
@@ -64,9 +64,9 @@ class Exchange:
         self.silent.add(server)
         return server
 
-    def answered(self, server: str, response: bytes, now: float) -> None:
+    def handle_response(self, server: str, response: bytes, now: float) -> None:
         """Process a datagram from a server; it may hold any bytes."""
-        if self.reply is not None or not self._matches(response):
+        if self.response is not None or not self._matches(response):
             return
         self.silent.discard(server)
         whole = self._query[:2] + response[2:]
@@ -74,7 +74,7 @@ class Exchange:
             self._first_error = self._first_error or whole
             self.failed(server, now)
         else:
-            self.reply = whole
+            self.response = whole
 
     def failed(self, server: str, now: float) -> None:
         """Record that a server returned an error, or is unreachable."""
@@ -89,7 +89,7 @@ class Exchange:
             self._due = now + PAUSE_S
 
     def _give_up(self) -> None:
-        self.reply = self._first_error or error_response(self._query, dns.rcode.SERVFAIL)
+        self.response = self._first_error or error_response(self._query, dns.rcode.SERVFAIL)
 
     def _matches(self, response: bytes) -> bool:
         """Return whether a datagram is a response to this query, and not to an earlier one."""

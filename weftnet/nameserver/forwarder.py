@@ -16,11 +16,11 @@ import anyio
 import dns.rcode
 
 from weftnet.base.readiness import wait_readable
-from weftnet.nameserver.answers import error_response
-from weftnet.nameserver.exchange import Exchange, question_of
+from weftnet.nameserver.exchange import UpstreamExchange, question_of
 from weftnet.nameserver.loops import LoopGuard
 from weftnet.nameserver.queries import UpstreamQueries, UpstreamQuery, connect
 from weftnet.nameserver.resolvers import HostResolvers
+from weftnet.nameserver.responder import error_response
 from weftnet.nameserver.tcp import MessageStream
 
 PORT: Final = 53
@@ -32,7 +32,7 @@ SILENT_S: Final = 30.0
 TCP_S: Final = 2.0
 
 
-class Forwarder:
+class DnsForwarder:
     """Forwards queries to the host's resolvers.
 
     ``is_ours`` returns whether this node serves DNS on an address. ``port`` is that of the servers.
@@ -114,18 +114,18 @@ class Forwarder:
         servers: list[str],
         on_response: Callable[[bytes], None],
     ) -> None:
-        def ended(exchange: Exchange) -> None:
+        def ended(exchange: UpstreamExchange) -> None:
             on_response(self._end(question, exchange))
 
-        exchange = Exchange(query, servers, time.monotonic(), self._timeout_s)
+        exchange = UpstreamExchange(query, servers, time.monotonic(), self._timeout_s)
         self._pending[question] += 1
         self._queries.begin(UpstreamQuery(query, exchange, ended))
 
     async def _by_tcp(self, query: bytes, question: bytes, servers: list[str]) -> bytes:
-        exchange = Exchange(query, servers, time.monotonic(), self._timeout_s)
+        exchange = UpstreamExchange(query, servers, time.monotonic(), self._timeout_s)
         self._pending[question] += 1
         try:
-            while exchange.reply is None:
+            while exchange.response is None:
                 now = time.monotonic()
                 if (server := exchange.next_server(now)) is None:
                     await anyio.sleep(exchange.due - now)
@@ -136,22 +136,22 @@ class Forwarder:
                 if response is None:
                     exchange.failed(server, time.monotonic())
                 else:
-                    exchange.answered(server, response, time.monotonic())
+                    exchange.handle_response(server, response, time.monotonic())
         finally:
             found = self._end(question, exchange)
         return found
 
-    def _end(self, question: bytes, exchange: Exchange) -> bytes:
+    def _end(self, question: bytes, exchange: UpstreamExchange) -> bytes:
         """Count a query that has ended; return the response, b"" if it was cancelled."""
         self._pending[question] -= 1
         if not self._pending[question]:
             del self._pending[question]
-        if exchange.reply is None:
+        if exchange.response is None:
             return b""
         for server in exchange.silent:
             self._silent_until[server] = time.monotonic() + SILENT_S
-        self.unanswered += exchange.reply[3] & 15 == dns.rcode.SERVFAIL
-        return exchange.reply
+        self.unanswered += exchange.response[3] & 15 == dns.rcode.SERVFAIL
+        return exchange.response
 
     async def _probe(self, server: str, query: bytes) -> None:
         with suppress(OSError), connect(server, self._port) as sock:

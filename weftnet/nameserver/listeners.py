@@ -12,8 +12,8 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from weftnet.base.log import kv
-from weftnet.nameserver.answers import Answers
-from weftnet.nameserver.forwarder import Forwarder
+from weftnet.nameserver.forwarder import DnsForwarder
+from weftnet.nameserver.responder import Responder
 from weftnet.nameserver.server import Address, DnsServer
 
 log = logging.getLogger(__name__)
@@ -48,10 +48,10 @@ class _Running(msgspec.Struct):
 class Listeners:
     """A server for each address."""
 
-    def __init__(self, answers: Answers, forwarder: Forwarder) -> None:
+    def __init__(self, responder: Responder, forwarder: DnsForwarder) -> None:
         #: Why DNS is not served on an address, with the remedy, by address.
         self.problems: dict[Address, str] = {}
-        self._answers = answers
+        self._responder = responder
         self._forwarder = forwarder
         self._wanted: list[Address] = []
         self._running: dict[Address, _Running] = {}
@@ -73,7 +73,7 @@ class Listeners:
         """The number of queries so far that were forwarded."""
         return self._forwarded + sum(each.server.forwarded for each in self._running.values())
 
-    def follow(self, wanted: Iterable[Address], tasks: TaskGroup) -> None:
+    def sync(self, wanted: Iterable[Address], tasks: TaskGroup) -> None:
         """Serve exactly these addresses, as far as their ports are free."""
         self._wanted = list(dict.fromkeys(wanted))
         for address in self._running.keys() - set(self._wanted):
@@ -83,7 +83,7 @@ class Listeners:
             if address in self._running:
                 continue
             try:
-                server = DnsServer(address, self._answers, self._forwarder)
+                server = DnsServer(address, self._responder, self._forwarder)
             except OSError as err:
                 self.problems[address] = explain(address, err)
                 if before.get(address) != self.problems[address]:

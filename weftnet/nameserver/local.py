@@ -65,7 +65,7 @@ class LocalNames:
         self._exposed: Collection[int] = ()
         self._undecided: set[str] = set()
 
-    async def follow(self, exposed: Collection[int], tasks: TaskGroup) -> None:
+    async def sync(self, exposed: Collection[int], tasks: TaskGroup) -> None:
         """Update the names from the attached containers and the host's exposed addresses."""
         self._exposed = exposed
         attached = {ident: one.addresses for ident, one in self._host.attached().items()}
@@ -76,7 +76,7 @@ class LocalNames:
         self._apply()
         await self._try_to_save()
 
-    async def follow_others(self) -> None:
+    async def poll_unmanaged(self) -> None:
         """Remove the names of containers that others have attached and that have ended."""
         while True:
             await anyio.sleep(OTHERS_S)

@@ -22,8 +22,8 @@ import anyio
 import msgspec
 
 from weftnet.base.trigger import Trigger
-from weftnet.nameserver.answers import TCP_LEN_MAX
-from weftnet.nameserver.exchange import Exchange
+from weftnet.nameserver.exchange import UpstreamExchange
+from weftnet.nameserver.responder import TCP_LEN_MAX
 
 #: Time for which an open socket may wait for a query: the host's addresses may change.
 FRESH_S: Final = 1.0
@@ -33,8 +33,8 @@ class UpstreamQuery(msgspec.Struct, eq=False):
     """A query in flight; ``on_end`` is called when its exchange has ended."""
 
     query: bytes
-    exchange: Exchange
-    on_end: Callable[[Exchange], None]
+    exchange: UpstreamExchange
+    on_end: Callable[[UpstreamExchange], None]
     sockets: dict[str, socket.socket] = msgspec.field(default_factory=dict)
 
 
@@ -89,7 +89,7 @@ class UpstreamQueries:
             now = time.monotonic()
             while self._due and self._due[0][0] <= now:
                 _, _, upstream = heapq.heappop(self._due)
-                if upstream.exchange.reply is None:
+                if upstream.exchange.response is None:
                     self._advance(upstream, now)
 
     def _advance(self, upstream: UpstreamQuery, now: float) -> None:
@@ -98,7 +98,7 @@ class UpstreamQueries:
         while (server := exchange.next_server(now)) is not None:
             if not self._send(upstream, server):
                 exchange.failed(server, now)
-        if exchange.reply is not None:
+        if exchange.response is not None:
             upstream.on_end(exchange)
             self._close(upstream)
             return
@@ -121,7 +121,7 @@ class UpstreamQueries:
             else:
                 if response[:2] != attempt.ident:
                     continue
-                upstream.exchange.answered(server, response, now)
+                upstream.exchange.handle_response(server, response, now)
             self._advance(upstream, now)
 
     def _send(self, upstream: UpstreamQuery, server: str) -> bool:

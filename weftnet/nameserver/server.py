@@ -16,8 +16,8 @@ import anyio
 from anyio.abc import SocketStream, TaskGroup
 
 from weftnet.base.readiness import Readiness
-from weftnet.nameserver.answers import Answers
-from weftnet.nameserver.forwarder import Forwarder
+from weftnet.nameserver.forwarder import DnsForwarder
+from weftnet.nameserver.responder import Responder
 from weftnet.nameserver.tcp import MessageStream
 
 #: Datagrams after which other tasks have their turn.
@@ -40,9 +40,9 @@ class DnsServer:
         OSError: the host lacks the address, or another server has the port.
     """
 
-    def __init__(self, address: Address, answers: Answers, forwarder: Forwarder) -> None:
+    def __init__(self, address: Address, responder: Responder, forwarder: DnsForwarder) -> None:
         self.address = address
-        self._answers = answers
+        self._responder = responder
         self._forwarder = forwarder
         self._connections = anyio.CapacityLimiter(CONNECTIONS_MAX)
         #: Number of queries, and of those that went to other servers.
@@ -84,14 +84,14 @@ class DnsServer:
 
     def _read(self, tasks: TaskGroup) -> None:
         """Serve the queries that have arrived."""
-        receive, send, kept = self._udp.recvfrom, self._udp.sendto, self._answers.kept
+        receive, send, cached = self._udp.recvfrom, self._udp.sendto, self._responder.cached
         for _ in range(BURST):
             try:
                 query, client = receive(QUERY_LEN_MAX)
                 self.queries += 1
-                response = kept(query)
+                response = cached(query)
                 if response is None:
-                    response = self._answers.answer(query)
+                    response = self._responder.respond(query)
                 if response is None:
                     self.forwarded += 1
                     if not self._forwarder.begin(query, partial(self._respond, client)):
@@ -137,7 +137,7 @@ class DnsServer:
                     with anyio.fail_after(IDLE_S):
                         query = await messages.receive()
                     self.queries += 1
-                    response = self._answers.answer(query, tcp=True)
+                    response = self._responder.respond(query, tcp=True)
                     if response is None:
                         self.forwarded += 1
                         response = await self._forwarder.forward(query, address[0], tcp=True)

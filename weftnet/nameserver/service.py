@@ -7,7 +7,7 @@
         await tasks.start(names.run)       # this host's names are in the table
         ...
         names.topology_changed()           # routers have joined or left
-        names.look_soon()                  # containers were attached or detached
+        names.reconcile_soon()                  # containers were attached or detached
 
 The service itself watches the links and addresses of the host.
 
@@ -34,13 +34,13 @@ from weftnet.linux.addresses import addresses_of
 from weftnet.linux.link_events import LinkEvents
 from weftnet.mesh.gossip.dns_wire import CHANNEL
 from weftnet.mesh.interface import Mesh
-from weftnet.nameserver.answers import Answers
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain
-from weftnet.nameserver.forwarder import PORT, Forwarder
+from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.listeners import Listeners
 from weftnet.nameserver.local import Host, LocalNames
 from weftnet.nameserver.resolvers import HostResolvers
+from weftnet.nameserver.responder import Responder
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
@@ -96,15 +96,15 @@ class NameService:
         self._gossip = mesh.channel(CHANNEL, self._channel)
         self.local = LocalNames(self._channel, settings.domain, store, host)
         self._resolvers = HostResolvers(resolver_file)
-        self._forwarder = Forwarder(self._resolvers, self._serves, settings.timeout_s)
-        answers = Answers(
+        self._forwarder = DnsForwarder(self._resolvers, self._serves, settings.timeout_s)
+        responder = Responder(
             self._channel.table,
             settings.domain.name,
             settings.ttl,
             random.SystemRandom(),
             prefer_local=settings.prefer_local,
         )
-        self._listeners = Listeners(answers, self._forwarder)
+        self._listeners = Listeners(responder, self._forwarder)
         self._on_bridges: list[str] = []
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
@@ -115,14 +115,14 @@ class NameService:
                 tasks.start_soon(self._gossip_updates)
                 tasks.start_soon(self._forwarder.run)
                 tasks.start_soon(self._watch_links, links)
-                tasks.start_soon(self.local.follow_others)
+                tasks.start_soon(self.local.poll_unmanaged)
                 task_status.started()
                 while True:
                     is_idle = self._channel.is_settled and not self._listeners.problems
                     await self._change.wait(None if is_idle else RETRY_S, debounce_s=DEBOUNCE_S)
                     await self._reconcile(tasks)
 
-    def look_soon(self) -> None:
+    def reconcile_soon(self) -> None:
         """Reconcile with the host's containers and addresses soon, because some have changed."""
         self._change.set()
 
@@ -130,9 +130,9 @@ class NameService:
         """Handle routers that have joined or left the mesh."""
         self._channel.topology_changed()
         if not self._channel.is_settled:
-            self.look_soon()
+            self.reconcile_soon()
 
-    def fell_silent(self, peer: PeerName) -> None:
+    def peer_timed_out(self, peer: PeerName) -> None:
         """Handle a router whose connection has timed out."""
         self._channel.fell_silent(peer)
         self.topology_changed()
@@ -187,22 +187,22 @@ class NameService:
         bridges = self._settings.bridges
         found = await anyio.to_thread.run_sync(partial(addresses_of, bridges))
         exposed = found.get(bridges[0], [])
-        await self.local.follow({int(address) for address in exposed}, tasks)
+        await self.local.sync({int(address) for address in exposed}, tasks)
         self._on_bridges = [str(address) for name in bridges for address in found.get(name, [])]
         default = [(address, PORT) for address in self._on_bridges]
-        self._listeners.follow(self._settings.listen or default, tasks)
+        self._listeners.sync(self._settings.listen or default, tasks)
 
     async def _watch_links(self, links: LinkEvents) -> None:
         while True:
             await links.wait()
-            self.look_soon()
+            self.reconcile_soon()
             await anyio.sleep(DEBOUNCE_S)
 
     async def _gossip_updates(self) -> None:
         """Gossip the changes in batches."""
         while True:
             await self._updates.wait(debounce_s=GOSSIP_DELAY_S)
-            changed, received = self._channel.take_news()
+            changed, received = self._channel.take_updates()
             if changed is not None:
                 self._gossip.broadcast(changed)
             if received is not None:

@@ -23,7 +23,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.mesh.gossip.dns_wire import NEW, Name, State, is_expired, is_sound
+from weftnet.mesh.gossip.dns_wire import NEW, Name, State, is_expired, is_valid
 
 _Key = TypeVar("_Key", str, int)
 
@@ -126,7 +126,7 @@ class NameTable:
         known = self._states.get(name)
         if known is not None and not known.tombstone:
             return None
-        if not is_sound(name, NEW, now):
+        if not is_valid(name, NEW, now):
             raise ConfigError(
                 f'name "{hostname}" of "{container}": a name has letters, digits, "-", "_" and "."'
             )
@@ -153,7 +153,7 @@ class NameTable:
             known = states.get(name)
             if known == state or is_expired(state, now):
                 continue
-            if not is_sound(name, state, now):
+            if not is_valid(name, state, now):
                 merge.refused += 1
                 merge.invalid = merge.invalid or name
             elif name.origin == self.ourself:

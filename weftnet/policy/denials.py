@@ -17,7 +17,7 @@ import msgspec
 
 from weftnet.base.log import kv
 from weftnet.base.trigger import Notification
-from weftnet.linux.packet_filter.packet_log import LoggedPacket, PacketLog
+from weftnet.linux.packet_filter.packet_log import LoggedPacket, NflogSocket
 from weftnet.policy.kernel.chains import LOG_GROUP
 from weftnet.policy.rules.describe import describe_verdict
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
@@ -75,7 +75,7 @@ class Denials:
         """Read the kernel's log until cancelled; retry if another program is bound to it."""
         while True:
             try:
-                with PacketLog(LOG_GROUP) as packets:
+                with NflogSocket(LOG_GROUP) as packets:
                     while True:
                         self.add(await packets.wait())
             except OSError as err:

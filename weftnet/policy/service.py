@@ -7,7 +7,7 @@ Every change sets the same trigger. The service then computes the whole desired 
 transaction changes only what differs. A change during the computation begins another round.
 
 Until the policies are known, from the API or from the last run, the rules in the kernel are left
-untouched, and :meth:`PolicyService.in_force` does not let pods start.
+untouched, and :meth:`PolicyService.wait_enforced` does not let pods start.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.host import bridge as bridges
 from weftnet.host.firewall.bridge_netfilter import REMEDY
-from weftnet.linux.packet_filter.conntrack import forget_addresses
+from weftnet.linux.packet_filter.conntrack import delete_address_flows
 from weftnet.policy.conditions import Conditions
 from weftnet.policy.denials import Denials
+from weftnet.policy.explain import Explainer
 from weftnet.policy.kernel.chains import ACCEPTED, DENIED, counter_name
 from weftnet.policy.kernel.compiler import Compiler, Tables
 from weftnet.policy.kernel.enforcer import Enforcer
 from weftnet.policy.kernel.pod_index import PodIndex
-from weftnet.policy.knowledge import memory
+from weftnet.policy.knowledge import snapshot
 from weftnet.policy.knowledge.announcements import REPEAT_S
 from weftnet.policy.knowledge.api_cache import ApiCache
 from weftnet.policy.knowledge.channel import PodChannel
-from weftnet.policy.knowledge.memory import ClusterSnapshot
-from weftnet.policy.knowledge.roster import Assignment, Attached, PodAddresses, PodRef
+from weftnet.policy.knowledge.pod_addresses import Assignment, Attached, PodAddresses, PodRef
+from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.other_controllers import find_other_controllers
-from weftnet.policy.questions import Cluster
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.status import PolicyCount, PolicyView
@@ -69,7 +69,7 @@ _PERSIST_S: Final = 5.0
 _PERSIST_S_PER_BYTE: Final = 60e-6
 
 
-class NotInForceError(WeftError):
+class NotEnforcedError(WeftError):
     """A pod's policies could not be enforced; the text has the reason."""
 
 
@@ -108,11 +108,11 @@ class PolicyService:
     ) -> None:
         self._settings = settings
         self._own_addresses = own_addresses
-        self._file = settings.state / memory.FILE
+        self._file = settings.state / snapshot.FILE
         self._changed = Trigger()
         #: Set when a pod's start waits for the next round.
         self._urgent = Trigger()
-        self._cache = ApiCache(settings.api, memory.load(self._file), self._request_round)
+        self._cache = ApiCache(settings.api, snapshot.load(self._file), self._request_round)
         self._channel = channel(self._request_round)
         self._conditions = Conditions(settings.api, lambda: self._cache.cluster_policies)
         self._enforcer = Enforcer()
@@ -146,11 +146,11 @@ class PolicyService:
         self._channel.set_pods(each for each in self._attached if each.pod)
         self._request_round()
 
-    async def in_force(self) -> None:
+    async def wait_enforced(self) -> None:
         """Wait until the rules for all attached pods are enforced.
 
         Raises:
-            NotInForceError: this takes too long, or the kernel refuses the rules.
+            NotEnforcedError: this takes too long, or the kernel refuses the rules.
         """
         self._requested += 1
         wanted = self._requested
@@ -163,9 +163,9 @@ class PolicyService:
         reason = self._enforcer.problem or self._cache.problem() or "no response yet"
         if not self._cache.is_known:
             reason = f"the policies of the cluster are not known yet: {reason}"
-        raise NotInForceError(f"network policy is not enforced: {reason}")
+        raise NotEnforcedError(f"network policy is not enforced: {reason}")
 
-    async def known_everywhere(self, pods: Iterable[Attached]) -> None:
+    async def wait_confirmed(self, pods: Iterable[Attached]) -> None:
         """Wait, with a timeout, until other nodes have confirmed these new pods."""
         if self._result.rules.policies:
             await self._channel.until_confirmed(each for each in pods if each.pod)
@@ -190,9 +190,9 @@ class PolicyService:
 
     # --- for operators ---------------------------------------------------------------------------
 
-    def cluster(self) -> Cluster:
+    def explainer(self) -> Explainer:
         """Return the state of the cluster for policy queries."""
-        return Cluster(self._result.rules, self._result.assignment.pods, "the cluster")
+        return Explainer(self._result.rules, self._result.assignment.pods, "the cluster")
 
     async def view(self) -> PolicyView:
         """Return the current state of enforcement."""
@@ -260,10 +260,10 @@ class PolicyService:
             self._urgent.clear()
             if self._attached is None or not self._cache.is_known:
                 continue
-            number, synced, updates = self._requested, self._cache.synced, self._channel.news
+            number, synced, updates = self._requested, self._cache.synced, self._channel.updates
             node, own = self._own_addresses()
-            announced = self._channel.heard.pods
-            aliases = {**self._channel.heard.hosts, **dict.fromkeys(own if node else (), node)}
+            announced = self._channel.received.pods
+            aliases = {**self._channel.received.hosts, **dict.fromkeys(own if node else (), node)}
             inputs = self._cache.snapshot(), announced, aliases, self._attached, self._filtered
             try:
                 result = await anyio.to_thread.run_sync(self._compute, *inputs)
@@ -274,7 +274,7 @@ class PolicyService:
                 continue
             self._result = result
             self._done = number
-            self._channel.set_in_force(updates)
+            self._channel.set_enforced(updates)
             if synced:
                 self.established.set()
             self._finished.notify_all()
@@ -322,7 +322,7 @@ class PolicyService:
             requests = await self._channel.due()
             if self._result.tables.pods:
                 addresses = [address for each in requests for address in each.addresses]
-                await anyio.to_thread.run_sync(forget_addresses, addresses)
+                await anyio.to_thread.run_sync(delete_address_flows, addresses)
             self._channel.confirm(requests)
 
     async def _poll_bridge(self) -> None:
@@ -345,11 +345,11 @@ class PolicyService:
         while True:
             now, present = anyio.current_time(), self._own_addresses()
             if all(present) and (present != announced or now - announced_at >= REPEAT_S):
-                self._channel.tell_host(*present)
+                self._channel.announce_host(*present)
                 if present != announced:
                     self._request_round()
                 announced_at, announced = now, present
-            if self._channel.forget_old(api_is_away=bool(self._cache.problem())):
+            if self._channel.expire(api_is_down=bool(self._cache.problem())):
                 self._request_round()
             await anyio.sleep(_POLL_S)
 
@@ -361,11 +361,11 @@ class PolicyService:
             while True:
                 await anyio.sleep(pause_s)
                 if self._cache.synced and (state := self._cache.snapshot()) != written:
-                    length = await anyio.to_thread.run_sync(memory.save, self._file, state)
+                    length = await anyio.to_thread.run_sync(snapshot.save, self._file, state)
                     written, pause_s = state, max(_PERSIST_S, length * _PERSIST_S_PER_BYTE)
         finally:
             if self._cache.synced and (state := self._cache.snapshot()) != written:
-                memory.save(self._file, state)
+                snapshot.save(self._file, state)
 
     async def _poll_other_controllers(self) -> None:
         """Poll for other policy controllers on this host."""

@@ -10,7 +10,7 @@ from weftnet.state.store import SET_SETTING, StateStore, state_path
 _SETTING: Final = "bridge"
 
 
-def remember_bridge(state: StateStore, bridge: str) -> None:
+def save_bridge(state: StateStore, bridge: str) -> None:
     """Store the name of the bridge of this run.
 
     Raises:

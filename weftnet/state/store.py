@@ -33,7 +33,7 @@ from typing import Any, Final, Self
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
-from weftnet.linux.lock_holder import say_in_use
+from weftnet.linux.lock_holder import in_use_message
 from weftnet.state.bolt import BOLT_START_LEN, is_bolt
 from weftnet.state.disk_watch import DiskStalledError, DiskWatch, log_if_slow
 from weftnet.state.file import file_at, make_directory, make_private, new_file, wal_path
@@ -276,7 +276,7 @@ class StateStore:
         except (sqlite3.Error, DiskStalledError) as err:
             raise StateWriteError(f"--db-prefix: cannot write {self.path}: {err}") from err
 
-    def trouble(self) -> str | None:
+    def stall_reason(self) -> str | None:
         """Return why writes have to wait; None while the disk responds. Never blocks."""
         reason = self._disk.stall_reason()
         return None if reason is None else f"{self.path} cannot be written: {reason}"
@@ -331,7 +331,7 @@ class StateStore:
             execute("COMMIT")
         except sqlite3.OperationalError as err:
             if err.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-                raise StateInUseError(f"--db-prefix: {say_in_use(self.path)}") from err
+                raise StateInUseError(f"--db-prefix: {in_use_message(self.path)}") from err
             raise ConfigError(f"--db-prefix: cannot use {self.path}: {err}") from err
         except (sqlite3.DatabaseError, UnicodeDecodeError) as err:  # the latter: in SQLite's text
             with self.path.open("rb") as file:

@@ -68,7 +68,7 @@ bool wn_icmp_allowed(wn_datapath *dp, uint32_t now_s)
     return __atomic_fetch_sub(&dp->icmp_budget, 1, __ATOMIC_RELAXED) > 0;
 }
 
-/* Send an ICMP error as if the frame's destination had sent it (docs/protocol/sleeve.md#icmp-answers). */
+/* Send an ICMP error as if the frame's destination had sent it (docs/protocol/sleeve.md#icmp-errors). */
 static void route_icmp(const unit *u, uint8_t *error, uint32_t len)
 {
     wn_batch *batch = u->batch;

@@ -6,7 +6,7 @@
  *   IPv4 without DF                   fragment it
  *   IPv4 with DF, IPv6; flooded       fragment it, since no ICMP error is allowed (see encap.c)
  *   IPv4 with DF, IPv6; for us        drop it, and send an ICMP error in the destination's name
- *                                     (docs/protocol/sleeve.md#icmp-answers)
+ *                                     (docs/protocol/sleeve.md#icmp-errors)
  *   anything else                     deliver it unchanged: it may be for a port that takes more
  */
 #include "inject.h"

@@ -1,7 +1,7 @@
 /* icmp.c - the error for a frame that is too big: ICMP "fragmentation needed", ICMPv6 "packet too big".
  *
  * The error has the addresses of the frame's destination as its source, MAC included. So it needs no address of
- * ours, and the MAC tables on its path learn where the destination is (docs/protocol/sleeve.md#icmp-answers).
+ * ours, and the MAC tables on its path learn where the destination is (docs/protocol/sleeve.md#icmp-errors).
  *
  *     | dst = its src MAC | src = its dst MAC | tags, type | IP 20 / 40 | ICMP 8 | quote |
  *

@@ -209,9 +209,9 @@ class Node:
             connection.row_factory = sqlite3.Row
             return [dict(row) for row in connection.execute("SELECT * FROM attachment")]
 
-    def book(self) -> dict[str, list[str]]:
+    def allocations(self) -> dict[str, list[str]]:
         """Return the addresses of each container."""
-        path = self.folder / "book.json"
+        path = self.folder / "allocations.json"
         return json.loads(path.read_text()) if path.exists() else {}
 
     def call(
@@ -256,7 +256,7 @@ class Node:
         # tests of host-local alone leave their directories to pytest
         spared = ("weave-expose", ".lent")
         assert [name for name in self.records() if not any(one in name for one in spared)] == []
-        assert [one for one in self.book() if not one.startswith("weave:expose")] == []
+        assert [one for one in self.allocations() if not one.startswith("weave:expose")] == []
         assert not self.pending.exists() or list(self.pending.iterdir()) == []
 
     def reset(self) -> None:
@@ -265,7 +265,7 @@ class Node:
         for link in self.host_links():
             self.host.run("ip", "link", "del", link, check=False)
         shutil.rmtree(self.folder / "state", ignore_errors=True)
-        for file in (*self.folder.glob("weft-*"), self.folder / "book.json"):
+        for file in (*self.folder.glob("weft-*"), self.folder / "allocations.json"):
             file.unlink(missing_ok=True)
         self.start()
 

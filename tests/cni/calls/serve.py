@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
+from ipaddress import IPv4Interface
 from pathlib import Path
 
 import anyio
 
-from tests.cni.calls.book import Book
+from tests.cni.calls.file_ipam import FileIpam
 from weftnet.base import log
 from weftnet.cni.codes import Code
 from weftnet.cni.leftovers import Leftovers
@@ -25,6 +26,8 @@ from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare, reconcile
 from weftnet.host.files import HostFiles
+from weftnet.host.gateways import add_gateway
+from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import StateStore
 
 
@@ -41,13 +44,26 @@ class Disk(AttachmentStore):
         super().put(record)
 
 
+class PlainExposure:
+    """Adds gateway addresses to bridges, without any firewall rules."""
+
+    own = "weave"
+
+    async def expose(self, bridge: str, address: IPv4Interface) -> None:
+        with RouteSocket() as host:
+            add_gateway(host, bridge, address)
+
+    async def open(self, bridge: str, address: IPv4Interface) -> None:
+        pass
+
+
 async def main(directory: Path, universe: str, default: str) -> None:
     def readiness() -> Problem | None:
         with contextlib.suppress(FileNotFoundError):
             return Problem(Code.UNAVAILABLE, (directory / "not-ready").read_text().strip(), True)
         return None
 
-    book = Book(directory, universe, default)
+    allocator = FileIpam(directory, universe, default)
     with contextlib.ExitStack() as held:
         state = held.enter_context(StateStore.open(f"{directory}/weft-"))
         store = Disk(state, directory)
@@ -57,9 +73,9 @@ async def main(directory: Path, universe: str, default: str) -> None:
         settings = CniSettings(directory / "cni.sock", directory / "state")
         records = AddressRecords(settings.state)
         others = Leftovers(records, state, HostFiles())
-        attachments = Attachments(store, attacher, book, others)
+        attachments = Attachments(store, attacher, allocator, others)
         await reconcile(found, attachments)
-        service = CniService(settings, attachments, records, readiness=readiness)
+        service = CniService(settings, attachments, records, PlainExposure(), readiness=readiness)
         held.callback(service.close)
         async with anyio.create_task_group() as tasks:
             await tasks.start(service.run)

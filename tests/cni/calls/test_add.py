@@ -161,7 +161,7 @@ def test_static_address(node: Node, pod: Pod, ask: str) -> None:
         keys = {"args": {"cni": {"ips": [address]}}}
     result = node.call("ADD", node.config(**keys), pod, **variables).result
     assert result["ips"][0]["address"] == f"{address}/16"
-    assert node.book()[pod.container] == [f"{address}/16"]
+    assert node.allocations()[pod.container] == [f"{address}/16"]
     node.call("DEL", None, pod).nothing()
 
 
@@ -192,14 +192,14 @@ def test_pod_is_recorded(node: Node, pod: Pod) -> None:
 @pytest.mark.parametrize("ipam", [None, {}, {"type": ""}, {"type": "weave-ipam"}])
 def test_weave_ipam_is_the_default(node: Node, pod: Pod, ipam: dict[str, Any] | None) -> None:
     node.call("ADD", node.config(ipam=ipam), pod).result  # noqa: B018
-    assert node.book()[pod.container] == pod.addresses()
+    assert node.allocations()[pod.container] == pod.addresses()
     node.call("DEL", node.config(ipam=ipam), pod).nothing()
 
 
 def test_first_container_gives_the_bridge_an_address(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     assert bridge_address(node) != pod.addresses()[0].partition("/")[0]
-    assert node.book()["weave:expose"] == [f"{bridge_address(node)}/16"]
+    assert node.allocations()["weave:expose"] == [f"{bridge_address(node)}/16"]
     assert pod.routes()["default"] == bridge_address(node)
     pod.run("ping", "-n", "-c1", "-W2", bridge_address(node))
     node.call("DEL", None, pod).nothing()
@@ -291,7 +291,7 @@ def test_an_unmanaged_interface_is_a_conflict(node: Node, pod: Pod) -> None:
     pod.run("ip", "link", "add", "eth0", "type", "bridge")
     assert node.call("ADD", None, pod).code == 101
     assert pod.links() == {"lo", "eth0"}
-    assert pod.container not in node.book()
+    assert pod.container not in node.allocations()
 
 
 def test_second_network_second_interface(node: Node, pod: Pod) -> None:
@@ -302,7 +302,7 @@ def test_second_network_second_interface(node: Node, pod: Pod) -> None:
         second = node.call("ADD", other, pod, ifname="net1").result
         assert pod.links() == {"lo", "eth0", "net1"}
         assert first["interfaces"][1] != second["interfaces"][1]
-        assert set(node.book()) >= {pod.container, f"{pod.container}:net1"}
+        assert set(node.allocations()) >= {pod.container, f"{pod.container}:net1"}
         node.call("DEL", other, pod, ifname="net1").nothing()
         assert pod.links() == {"lo", "eth0"}
         node.call("DEL", None, pod).nothing()
@@ -316,7 +316,7 @@ def test_second_network_of_the_same_subnet_has_another_address(node: Node, pod: 
     second = node.call("ADD", other, pod, ifname="net1").result["ips"][0]["address"]
     assert first != second
     node.call("DEL", None, pod).nothing()
-    assert node.book()[f"{pod.container}:net1"] == [second]
+    assert node.allocations()[f"{pod.container}:net1"] == [second]
     node.call("DEL", other, pod, ifname="net1").nothing()
 
 
@@ -369,7 +369,7 @@ def test_subnets_that_overlap_are_warned_of(node: Node, pod: Pod) -> None:
 
 def test_netns_that_is_gone(node: Node, pod: Pod) -> None:
     assert node.call("ADD", None, pod, CNI_NETNS="/var/run/netns/nowhere").code == 3
-    assert node.book().get(pod.container) is None
+    assert node.allocations().get(pod.container) is None
 
 
 def test_path_that_is_not_a_netns(node: Node, pod: Pod, tmp_path: Path) -> None:
@@ -456,7 +456,7 @@ def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> No
             process.stdin.close()
             waiting.append(process)
         node.call("DEL", None, pod).nothing()
-        assert pod.container not in node.book()
+        assert pod.container not in node.allocations()
         for process in waiting:  # the runtime gives up: the requests are withdrawn
             process.kill()
             process.wait()

@@ -211,8 +211,8 @@ def test_gc_removes_what_is_not_valid(node: Node, pod: Pod) -> None:
     collect(node, (stays.container, "eth0")).nothing()
     assert pod.links() == {"lo"}
     assert stays.links() == {"lo", "eth0"}
-    assert pod.container not in node.book()
-    assert stays.container in node.book()
+    assert pod.container not in node.allocations()
+    assert stays.container in node.allocations()
     node.call("DEL", None, stays).nothing()
 
 
@@ -223,7 +223,7 @@ def test_gc_of_nothing_valid_takes_everything_of_this_network(node: Node, pod: P
     collect(node).nothing()
     assert pod.links() == {"lo"}
     assert other.links() == {"lo", "eth0"}
-    assert "weave:expose" in node.book()
+    assert "weave:expose" in node.allocations()
     node.call("DEL", node.config(name="other"), other).nothing()
 
 

@@ -88,7 +88,7 @@ def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
         outcome.nothing()
         assert "the release is pending" in outcome.stderr
         assert pod.links() == {"lo"}
-        assert pod.container in node.book()
+        assert pod.container in node.allocations()
         (entry,) = node.pending.iterdir()
         assert entry.name.startswith(f"{pod.container}@eth0.")
     finally:
@@ -110,7 +110,7 @@ def test_service_is_down(node: Node, pod: Pod) -> None:
     assert "the release is pending" in outcome.stderr
     (entry,) = node.pending.iterdir()
     assert entry.stat().st_mode & 0o777 == 0o600
-    assert node.book()[pod.container] == [first]
+    assert node.allocations()[pod.container] == [first]
     node.start()
     node.audit()
     assert pod.links() == {"lo"}
@@ -144,7 +144,7 @@ def test_add_runs_the_pending_release_first(node: Node, pod: Pod) -> None:
     kept = entry.read_bytes()
     node.start()
     node.call("ADD", None, pod).result  # noqa: B018
-    assert node.book()[pod.container] == pod.addresses()
+    assert node.allocations()[pod.container] == pod.addresses()
     # were the file to come back now, it would take away what is in use: so it must be gone
     assert not entry.exists()
     assert kept

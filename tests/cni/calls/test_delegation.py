@@ -195,11 +195,11 @@ def test_weave_ipam_behind_bridge(node: Node, pod: Pod, version: str) -> None:
     try:
         result = node.call("ADD", config, pod).result
         check_result(result, version)
-        assert [result["ips"][0]["address"]] == pod.addresses() == node.book()[pod.container]
+        assert [result["ips"][0]["address"]] == pod.addresses() == node.allocations()[pod.container]
         if version != "0.3.0":
             node.call("CHECK", {**config, "prevResult": result}, pod).nothing()
         node.call("DEL", config, pod).nothing()
-        assert pod.container not in node.book()
+        assert pod.container not in node.allocations()
     finally:
         node.host.run("ip", "link", "del", "theirs", check=False)
 
@@ -227,7 +227,7 @@ def pod_addresses(node: Node, pod: Pod) -> list[str]:
     """All addresses that are held for a container."""
     return [
         address
-        for ident, addresses in node.book().items()
+        for ident, addresses in node.allocations().items()
         for address in addresses
         if ident.partition(":")[0] == pod.container
     ]

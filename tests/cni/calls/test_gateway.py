@@ -52,7 +52,7 @@ def test_whichever_network_is_first_all_are_served_alike(node: Node, first: int)
         node.call("ADD", node.config(name=name, ipam=NETWORKS[name]), pod).result  # noqa: B018
         reaches(node, pod, pod.routes()["default"])
     assert sorted(one.partition("/")[2] for one in addresses(node)) == ["17", "20"]
-    assert list(node.book()["weave:expose"]) == list(addresses(node))
+    assert list(node.allocations()["weave:expose"]) == list(addresses(node))
 
 
 def test_a_network_of_host_local_has_a_gateway_of_its_own(node: Node) -> None:
@@ -115,7 +115,7 @@ def test_bridges_of_the_user_have_marked_gateways(node: Node) -> None:
         node.call("ADD", config, pod).result  # noqa: B018
         reaches(node, pod, pod.routes()["default"])
         assert list(addresses(node, bridge).values()) == [f"{bridge}:weft"]
-        assert node.book()[f"weave:expose:{bridge}"] == list(addresses(node, bridge))
+        assert node.allocations()[f"weave:expose:{bridge}"] == list(addresses(node, bridge))
     assert addresses(node) == {}
 
 

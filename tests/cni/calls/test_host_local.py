@@ -426,7 +426,7 @@ def test_an_address_in_the_nodes_range_is_claimed(
 ) -> None:
     given = config(subnet="10.32.250.0/24", routes=[])
     assert ips(node.call("ADD", given, pod).result) == ["10.32.250.2/24"]
-    assert node.book()[pod.container] == ["10.32.250.2/24"]
+    assert node.allocations()[pod.container] == ["10.32.250.2/24"]
     other = node.pod("wants-the-same")
     ours = node.config(ipam={"routes": []})
     assert node.call("ADD", ours, other, CNI_ARGS="IP=10.32.250.2").code == 104
@@ -440,14 +440,14 @@ def test_an_address_in_the_nodes_range_is_claimed(
     assert other.container in error["msg"]
     assert node.call("ADD", config(subnet="10.32.250.0/30", routes=[]), pod).code == 104
     assert list((directory / "weave").glob("10.*")) == []
-    assert pod.container not in node.book()
+    assert pod.container not in node.allocations()
     node.call("DEL", ours, other).nothing()
 
 
 def test_a_failed_attachment_leaves_no_claim(node: Node, pod: Pod, config: Config) -> None:
     given = config({"mtu": 9000}, subnet="10.32.250.0/24", routes=[])
     assert node.call("ADD", given, pod).code == 7
-    assert pod.container not in node.book()
+    assert pod.container not in node.allocations()
 
 
 def test_behind_another_plugin_it_is_claimed_too(node: Node, pod: Pod, config: Config) -> None:
@@ -455,8 +455,8 @@ def test_behind_another_plugin_it_is_claimed_too(node: Node, pod: Pod, config: C
     given["ipam"]["type"] = OURS
     try:
         assert ips(node.call("ADD", given, pod).result) == ["10.32.250.2/24"]
-        assert node.book()[pod.container] == ["10.32.250.2/24"]
+        assert node.allocations()[pod.container] == ["10.32.250.2/24"]
         node.call("DEL", given, pod).nothing()
-        assert pod.container not in node.book()
+        assert pod.container not in node.allocations()
     finally:
         node.host.run("ip", "link", "del", "theirs", check=False)

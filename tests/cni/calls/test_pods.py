@@ -11,8 +11,8 @@ import pytest
 from tests.cni.calls.runtime import Node, Pod
 from tests.containers.runtimes.cri.served import FakeRuntime, hosted
 from tests.control.processes import until
-from weftnet.cni.orphans import SandboxWatch, query_sandboxes
-from weftnet.cni.releases import GRACE_S, PendingReleases
+from weftnet.cni.orphans import GRACE_S, SandboxWatch, query_sandboxes
+from weftnet.cni.releases import PendingReleases
 from weftnet.cni.request import Request
 from weftnet.containers.runtimes.names import CRI_VARIABLE
 
@@ -29,19 +29,19 @@ def call(container: str, arguments: str = POD) -> Request:
     return Request("weave-net", variables, b'{"name": "weave"}')
 
 
-class Followed:
+class Watched:
     """A node's pods, and the sandboxes that its runtimes report."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self.told: set[str] | None = set()
+        self.sandboxes: set[str] | None = set()
         (directory / "pending").mkdir(exist_ok=True)
-        self.calls = SandboxWatch(directory / "pods", directory / "pending", self._tell)
+        self.calls = SandboxWatch(directory / "pods", directory / "pending", self._list)
 
-    async def _tell(self) -> set[str] | None:
-        return self.told
+    async def _list(self) -> set[str] | None:
+        return self.sandboxes
 
-    def look(self, now: float) -> list[str]:
+    def poll(self, now: float) -> list[str]:
         """Poll, and return the containers with pending releases."""
         anyio.run(self.calls.poll, now)
         entries = anyio.run(PendingReleases(self._directory / "pending").entries)
@@ -50,29 +50,29 @@ class Followed:
 
 
 def test_a_sandbox_missing_in_two_polls_is_released(tmp_path: Path) -> None:
-    one = Followed(tmp_path)
+    one = Watched(tmp_path)
     for name in ("lives", "gone", "ended", "back"):
         one.calls.begin(call(name), None)
     one.calls.begin(call("podman", "IgnoreUnknown=1"), None)
     one.calls.end(call("ended"))
-    one.told = {"lives"}
-    assert one.look(0) == []
-    one.told = {"lives", "back"}
-    assert one.look(GRACE_S - 1) == []
-    assert one.look(GRACE_S) == ["gone"]
+    one.sandboxes = {"lives"}
+    assert one.poll(0) == []
+    one.sandboxes = {"lives", "back"}
+    assert one.poll(GRACE_S - 1) == []
+    assert one.poll(GRACE_S) == ["gone"]
     # also what an earlier control has written
-    again = Followed(tmp_path)
-    again.told = {"lives"}
-    assert again.look(0) == ["gone"]
-    assert again.look(GRACE_S) == ["back", "gone"]
+    again = Watched(tmp_path)
+    again.sandboxes = {"lives"}
+    assert again.poll(0) == ["gone"]
+    assert again.poll(GRACE_S) == ["back", "gone"]
 
 
 def test_a_failed_poll_releases_nothing(tmp_path: Path) -> None:
-    one = Followed(tmp_path)
+    one = Watched(tmp_path)
     one.calls.begin(call("gone"), None)
-    assert one.look(0) == []
-    one.told = None
-    assert one.look(10 * GRACE_S) == []
+    assert one.poll(0) == []
+    one.sandboxes = None
+    assert one.poll(10 * GRACE_S) == []
 
 
 def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.containers.runtimes.test_names import docker_at
-from weftnet.containers.runtimes.hostnames import ask_hostnames, hostnames
+from weftnet.containers.runtimes.hostnames import fetch_hostnames, hostnames
 
 IDENT = "0123456789ab" + "c" * 52
 
@@ -54,5 +54,5 @@ def test_the_runtime_that_knows_the_container_is_asked(tmp_path: Path) -> None:
         docker_at(sockets[2], {}),
         docker_at(sockets[3], known),
     ):
-        assert ask_hostnames(sockets, IDENT) == ("web",)
-        assert ask_hostnames(sockets[:3], IDENT) == ()
+        assert fetch_hostnames(sockets, IDENT) == ("web",)
+        assert fetch_hostnames(sockets[:3], IDENT) == ()

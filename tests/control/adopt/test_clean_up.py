@@ -5,10 +5,12 @@ from __future__ import annotations
 from functools import partial
 
 import anyio
+import pytest
 
 from tests import weave_host
 from tests.host.netns_host import in_netns, sh
 from tests.netns.support import until
+from weftnet.base.errors import NftError
 from weftnet.control.adopt.clean_up import clean_up
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import HostRules
@@ -20,7 +22,8 @@ async def test_ipsec_waits_for_the_router_and_masquerade_for_the_nodes_own() -> 
     weave_host.add_ipsec()
     router_ready = anyio.Event()
     refused = Firewall(HostRules(docker_bridge="far too long for an interface"))
-    await refused.look()
+    with pytest.raises(NftError):
+        await refused.reconcile()
     assert refused.problem
     async with anyio.create_task_group() as tasks:
         run = partial(clean_up, "weave", router_ready, [refused.applied.wait], filters=True)
@@ -32,5 +35,5 @@ async def test_ipsec_waits_for_the_router_and_masquerade_for_the_nodes_own() -> 
         await anyio.sleep(0.5)
         assert "0x20000" not in sh("iptables-save")
         assert "MASQUERADE" in sh("iptables-save")
-        await refused.change(docker_bridge="")
+        await refused.apply(HostRules())
     assert "WEAVE" not in sh("iptables-save")

@@ -13,7 +13,7 @@ from tests.containers.attached_node import Node, on_a_host, running, until
 from tests.containers.wires import addresses_in, ip_json, links_here, links_in, new_netns
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
-from weftnet.containers.recovery import Found, prepare
+from weftnet.containers.recovery import Recovered, prepare
 from weftnet.linux.netns import Netns
 
 CONTAINER = "0123abc" + "d" * 57
@@ -48,7 +48,7 @@ def stored(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """Address → for whom Weave's state file has it."""
     found: dict[str, str] = {}
 
-    def prepared(store: AttachmentStore, attacher: Attacher, bridge: str) -> Found:
+    def prepared(store: AttachmentStore, attacher: Attacher, bridge: str) -> Recovered:
         return prepare(store, attacher, bridge, lambda addr: found.get(str(IPv4Address(addr))))
 
     monkeypatch.setattr(attached_node, "prepare", prepared)
@@ -62,7 +62,7 @@ def lose(folder: Path) -> None:
 
 def names(node: Node) -> dict[str, str]:
     """Link → container."""
-    return {record.host_ifname: record.container for record in node.attachments.records}
+    return {record.host_ifname: record.container for record in node.attachments.registry.records}
 
 
 @on_a_host

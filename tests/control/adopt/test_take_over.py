@@ -17,7 +17,7 @@ from weftnet.control.adopt.take_over import Adoption, open_state
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Change, Holding, Identity
+from weftnet.ipam.store import Allocation, Change, Identity
 from weftnet.state.store import StateStore, remove_state, state_path
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
@@ -44,10 +44,10 @@ def assert_ours(store: StateStore) -> None:
     assert stored.identity == Identity(NAME, RANGE)
     assert stored.entries == state.ring.entries
     assert stored.seeds == (NAME,)
-    assert tuple(stored.holdings) == state.holdings
+    assert tuple(stored.allocations) == state.allocations
     assert store.name() == NAME
     assert store.peers() == ["192.0.2.1"]
-    assert IpamStore(store).holder(Cidr.parse("10.40.0.2/16").addr) == CONTAINER
+    assert IpamStore(store).ident_at(Cidr.parse("10.40.0.2/16").addr) == CONTAINER
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def test_a_failed_take_over_in_place_is_undone(
         ({"name": OTHER}, rf"--name: .* peer {NAME}, this node would be {OTHER}; give --name"),
         (
             {"universe": Cidr.parse("10.32.0.0/12").range},
-            r"--ipalloc-range: .* of Weave Net divides 10.40.0.0/16; give that, or",
+            r"--ipalloc-range: .* of Weave Net has the range 10.40.0.0/16; give that, or",
         ),
     ],
 )
@@ -223,7 +223,7 @@ def test_a_router_without_a_ring_leaves_its_name(root: Path, files: HostFiles, p
 def test_after_reset_nothing_comes_back(left: Path, files: HostFiles, prefix: str) -> None:
     open_state(prefix, wanted(files)).close()
     remove_state(prefix)
-    take_over.aside_of(state_path(prefix)).unlink(missing_ok=True)  # as weft reset does
+    take_over.adopted_path(state_path(prefix)).unlink(missing_ok=True)  # as weft reset does
     with open_state(prefix, wanted(files)) as store:
         assert store.name() is None
     assert left.with_name(left.name + ".adopted").exists() or left == state_path(prefix)
@@ -262,16 +262,16 @@ def test_weave_net_has_served_a_node_of_kubernetes_in_between(
     pods = wanted(files, has_pods=True)
     leave(place)
     with open_state(prefix, pods) as store:
-        outdated = Holding(Cidr.parse("10.40.0.9/16").addr, 16, "ended since", False)
-        IpamStore(store).commit(Change(holdings=(outdated,)))
+        outdated = Allocation(Cidr.parse("10.40.0.9/16").addr, 16, "ended since", False)
+        IpamStore(store).commit(Change(allocations=(outdated,)))
     with open_state(prefix, pods) as store:
-        assert IpamStore(store).holder(outdated.addr) == "ended since"
+        assert IpamStore(store).ident_at(outdated.addr) == "ended since"
     leave(place)
     open_state(prefix, wanted(files)).close()
     assert place.exists(), "elsewhere the user has to say so"
     with open_state(prefix, pods) as store:
         assert_ours(store)
-        assert IpamStore(store).holder(outdated.addr) is None
+        assert IpamStore(store).ident_at(outdated.addr) is None
     assert names(place.parent) == [f"{place.name}.adopted"]
     leave(place, {key: VALUES[key] for key in (b"version", b"peername")})
     with open_state(prefix, pods) as store:

@@ -9,13 +9,13 @@ from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.control.adopt.weave_state import WeaveState
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.store import Entry, Holding
+from weftnet.ipam.store import Allocation, Entry
 from weftnet.state.bolt import BoltError
 
 
-def held(cidr: str, ident: str, *, is_container: bool = False) -> Holding:
+def held(cidr: str, ident: str, *, is_container: bool = False) -> Allocation:
     addr, prefix_len = Cidr.parse(cidr)
-    return Holding(addr, prefix_len, ident, is_container)
+    return Allocation(addr, prefix_len, ident, is_container)
 
 
 def decoded(**changed: bytes | None) -> WeaveState:
@@ -38,7 +38,7 @@ def test_all_that_weave_net_stored() -> None:
         Entry(Cidr.parse("10.40.200.9/32").addr, first, 1, 0),
         Entry(Cidr.parse("10.40.200.10/32").addr, second, 0, 14326),
     )
-    assert set(state.holdings) == {
+    assert set(state.allocations) == {
         held("10.40.0.1/16", "weave:expose"),
         held("10.40.0.2/16", CONTAINER),
         held("10.40.0.3/16", "10.40.0.3"),
@@ -47,23 +47,23 @@ def test_all_that_weave_net_stored() -> None:
 
 
 def test_our_writer_writes_what_weave_net_does() -> None:
-    assert set(decoded(ownedAddresses=owned(list(decoded().holdings))).holdings) == set(
-        decoded().holdings
+    assert set(decoded(ownedAddresses=owned(list(decoded().allocations))).allocations) == set(
+        decoded().allocations
     )
 
 
 def test_several_addresses_and_containers_that_docker_knew() -> None:
-    holdings = [
+    allocations = [
         held("10.40.0.9/16", "a", is_container=True),
         held("192.168.7.1/24", "a", is_container=True),
         held("0.0.0.0/0", "b"),
     ]
-    assert list(decoded(ownedAddresses=owned(holdings)).holdings) == holdings
+    assert list(decoded(ownedAddresses=owned(allocations)).allocations) == allocations
 
 
 def test_an_address_has_one_owner() -> None:
     twice = owned([held("10.40.0.9/16", "a"), held("10.40.0.9/24", "b")])
-    assert list(decoded(ownedAddresses=twice).holdings) == [held("10.40.0.9/16", "a")]
+    assert list(decoded(ownedAddresses=twice).allocations) == [held("10.40.0.9/16", "a")]
 
 
 def test_without_a_ring_nothing_is_allocated() -> None:
@@ -73,7 +73,7 @@ def test_without_a_ring_nothing_is_allocated() -> None:
     empty = gob.define_struct(kind, "Ring", fields)
     empty += gob.message(kind, gob.encode_fields(numbers))
     for state in (decoded(ring=None), decoded(ring=empty)):
-        assert (state.ring, state.holdings) == (None, ())
+        assert (state.ring, state.allocations) == (None, ())
         assert state.name is not None
 
 

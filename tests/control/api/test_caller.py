@@ -105,7 +105,7 @@ def test_who_may_not_open_the_socket_is_told_that(served: Served) -> None:
         )
     assert done.returncode == 1
     hint = f"sudo weft ps --http-addr {where}"
-    said = f"weft: --http-addr: {served.unix}: permission denied; run as root ({hint})\n"
+    said = f"weft: permission denied for {served.unix}; run as root ({hint})\n"
     assert done.stderr == said
 
 

@@ -137,7 +137,7 @@ async def test_what_is_refused() -> None:
                 *("POST", "/expose/10.2.0.1/16?skipNAT=maybe", 400),
                 'option: strconv.ParseBool: parsing "maybe": invalid syntax\n',
             ),
-            ("POST", "/expose?addr=net:10.2.0.1/16", 400, "has bits of a host"),
+            ("POST", "/expose?addr=net:10.2.0.1/16", 400, "has host bits set"),
             ("POST", "/expose?color=red", 400, "unknown field 'color'"),
             ("POST", "/expose?addr=10.32.0.1/12", 400, "in use by somebody"),
             ("DELETE", "/expose?addr=%1b", 400, "has no prefix length"),
@@ -197,7 +197,7 @@ async def test_commands() -> None:
         done = await it.weft("expose", "10.2.0.1/16", "net:10.3.0.0/16", "-h", "a.weave.local")
         assert (done.returncode, done.stdout) == (0, "10.2.0.1 10.3.0.1\n")
         assert done.stderr == (
-            'weft: -h: "a.weave.local" has no effect: names are switched off on this node\n'
+            'weft: -h: "a.weave.local" has no effect: DNS is turned off on this node\n'
         )
         done = await it.weft("expose", "--without-masquerade")
         assert done.stdout == "10.32.0.1\n"

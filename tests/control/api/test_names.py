@@ -148,21 +148,21 @@ async def _name_containers(folder: Path) -> None:
     async with served(folder) as api:
         api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"lo"}))
         api.containers.named["c"] = ("web",)
-        api.names.look_soon()
+        api.names.reconcile_soon()
         await until(lambda: api.rows() == ["web 0.0.0.1 c", "web 0.0.0.2 c"], "names")
         body = "fqdn=shop&fqdn=web"
         assert (await api.client.put("/name/c", content=body)).status_code == 204
         assert len(api.rows()) == 4
         api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"gone"}))
-        api.names.look_soon()
+        api.names.reconcile_soon()
         await until(lambda: api.rows() == [], "names")
         api.containers.there["c"] = Attached(frozenset({1}), frozenset({"lo"}))  # it is back
-        api.names.look_soon()
+        api.names.reconcile_soon()
         await until(lambda: api.rows() == ["shop 0.0.0.1 c", "web 0.0.0.1 c"], "names")
         api.containers.there["quiet"] = Attached(frozenset({3}), frozenset({"lo"}))
         assert (await api.client.put("/name/quiet")).status_code == 204
         api.containers.named["quiet"] = ("quiet",)
-        api.names.look_soon()
+        api.names.reconcile_soon()
         await anyio.sleep(0.3)
         assert len(api.rows()) == 2
     async with served(folder) as again:  # the container has ended meanwhile

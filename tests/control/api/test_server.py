@@ -24,4 +24,7 @@ async def test_a_request_that_the_shutdown_cancels_gets_503() -> None:
         async with anyio.create_task_group() as tasks, httpx.AsyncClient(trust_env=False) as client:
             tasks.start_soon(server.serve, [listener])
             answer = await client.delete(url, timeout=30)
-    assert (answer.status_code, answer.text) == (503, "the node stops; try again when it runs\n")
+    assert (answer.status_code, answer.text) == (
+        503,
+        "the node is shutting down; try again when it runs\n",
+    )

@@ -46,7 +46,7 @@ from weftnet.control.router_link.link_core import (
     Action,
     Close,
     LinkCore,
-    OverlayNews,
+    OverlayEvent,
     RouterJoined,
     Send,
 )
@@ -95,8 +95,8 @@ class Router(LinkServer):
         self.snapshot = self._machine.snapshot
         return True
 
-    def tell(self, message: OverlayMessage) -> None:
-        self._do(self._machine.tell(message))
+    def send_overlay(self, message: OverlayMessage) -> None:
+        self._do(self._machine.send_overlay(message))
 
     def _do(self, actions: Sequence[Action]) -> None:
         for action in actions:
@@ -104,7 +104,7 @@ class Router(LinkServer):
                 case Send(session, data) if session == self._session:
                     for body in self._reader.feed(data):
                         self._take(decode_for_router(body))
-                case RouterJoined() | OverlayNews():
+                case RouterJoined() | OverlayEvent():
                     self._service.handle_router_message(action)
                 case Close(fault=fault):
                     assert not fault, action
@@ -150,7 +150,7 @@ class Member:
         self.targets: list[int] = []
         self.router = Router(self.service)
         signals.snapshot_changed.connect(self.router.publish)
-        signals.overlay_message.connect(self.router.tell)
+        signals.overlay_message.connect(self.router.send_overlay)
         signals.topology_changed.connect(self.topology_changed)
 
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:

@@ -29,7 +29,7 @@ async def test_a_busy_router_stays_connected(tmp_path: Path) -> None:
             await router.send(encode(RouterHello(SCHEMA_VERSION, 77, 1)))
             await joined.wait()
             for _ in range(2 * WRITE_QUEUE_LEN):  # no task of the link runs meanwhile
-                link.tell(OverlayMessage(b"twoof6", 1, 2, bytes(1000)))
+                link.send_overlay(OverlayMessage(b"twoof6", 1, 2, bytes(1000)))
             with pytest.raises(RouterUnavailableError, match="did not respond in time"):
                 await link.request_report(timeout_s=0.05)
             assert link.core.router_pid == 77

@@ -30,7 +30,7 @@ from weftnet.control.router_link.link_core import (
     BecameReady,
     Close,
     LinkCore,
-    OverlayNews,
+    OverlayEvent,
     ReportArrived,
     RouterEvent,
     RouterJoined,
@@ -205,9 +205,9 @@ def test_a_fresh_router_never_gets_keys_that_another_may_have_used() -> None:
 def test_overlay_messages_pass_in_both_directions() -> None:
     core, session = _connected()
     said = OverlayMessage(b"2ndof6", 3, 3, b"\x05\x9e")
-    assert _sent(core.tell(said)) == [said]
+    assert _sent(core.send_overlay(said)) == [said]
     for event in (said, OverlayEstablished(b"2ndof6", 3)):
-        assert core.receive(session, encode(event)) == [OverlayNews(event)]
+        assert core.receive(session, encode(event)) == [OverlayEvent(event)]
 
 
 def test_keys_are_not_shown() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.host.firewall.programs import owner, watched
 from tests.host.netns_host import in_netns, rule_comments, sh, until
-from weftnet.host.firewall import foreign
+from weftnet.host.firewall import third_party
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import HostRules
 
@@ -60,14 +60,14 @@ def test_a_chain_that_drops_everything_is_opened(rules: str, chain: str) -> None
         sh(f"{CONTAINERS}{rules}")
         before = sh("nft -s list ruleset")
         assert not passes()
-        (found,) = await foreign.find_obstacles("weave")
+        (found,) = await third_party.find_blockers("weave")
         assert found.chain == chain
         firewall = Firewall(HostRules())
         for _ in range(2):
             await firewall.reconcile()
             assert (firewall.problem, firewall.opened) == ("", [chain])
             assert passes()
-        assert await foreign.find_obstacles("weave") == []
+        assert await third_party.find_blockers("weave") == []
         assert "what the host's policy drops" not in rule_comments("ip", "weave")
         # somebody puts a rule before those of the node
         where = chain.removeprefix("bridge ")
@@ -81,7 +81,7 @@ def test_a_chain_that_drops_everything_is_opened(rules: str, chain: str) -> None
             if "theirs" in each
         )
         sh(f"nft delete rule bridge {where} handle {line.split()[-1]}")
-        await foreign.close_chains("weave")
+        await third_party.close_chains("weave")
         sh("nft delete table ip weave; nft delete table bridge weave")
         assert sh("nft -s list ruleset") == before
 
@@ -104,7 +104,7 @@ def test_a_deliberate_drop_rule_is_reported(rule: str, hook: str) -> None:
         await firewall.reconcile()
         assert not passes()
         assert firewall.problem.startswith("bridge x f: the rule '")
-        (found,) = await foreign.find_obstacles("weave")
+        (found,) = await third_party.find_blockers("weave")
         assert (found.is_partial, found.detail in firewall.problem) == (False, True)
         command = firewall.problem.rpartition("run: ")[2]
         sh(command)
@@ -143,12 +143,12 @@ async def test_what_does_not_concern_the_network_is_not_mentioned() -> None:
     firewall = Firewall(HostRules())
     await firewall.reconcile()
     assert firewall.problem == ""
-    assert await foreign.find_obstacles("weave") == []
+    assert await third_party.find_blockers("weave") == []
     # weft doctor names a rule that may be missed some day
     sh("nft add rule bridge x f ip protocol icmp drop")
     await firewall.reconcile()
     assert firewall.problem == ""
-    (found,) = await foreign.find_obstacles("weave")
+    (found,) = await third_party.find_blockers("weave")
     assert found.is_partial
 
 

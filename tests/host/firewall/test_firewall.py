@@ -13,8 +13,8 @@ from tests.host.firewall.programs import watched
 from tests.host.netns_host import in_netns, rule_comments, sh, until
 from tests.host.netns_host import ruleset as text
 from weftnet.base.errors import NftError
-from weftnet.host.firewall import foreign, ruleset
 from weftnet.host.firewall import reconciler as module
+from weftnet.host.firewall import ruleset, third_party
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
@@ -272,7 +272,7 @@ def test_iptables_drops(tool: str) -> None:
         sh(f"{tool} -F FORWARD")
         await firewall.reconcile()
         assert len(sh(f"{tool} -S FORWARD").splitlines()) == 3
-        await foreign.close_chains("weave")
+        await third_party.close_chains("weave")
         sh(f"{tool} -A FORWARD -s 192.0.2.1 -j ACCEPT")
         assert sh(f"{tool} -S") == before
         # the policy goes, and so does what it made necessary
@@ -302,7 +302,7 @@ async def test_chains_of_nft_that_drop() -> None:
         ours = ["weft weave answers", "weft weave out", "weft weave in"]
         assert rule_comments("inet", "strict") == [*ours, ""]
         assert rule_comments("inet", "firewalld") == [*ours, ""]
-    await foreign.close_chains("weave")
+    await third_party.close_chains("weave")
     sh("nft delete table ip weave; nft delete table bridge weave")
     assert text() == before
 
@@ -323,11 +323,11 @@ async def test_a_backend_opens_only_its_own_chains() -> None:
     sh("iptables-nft -P FORWARD DROP; iptables-legacy -P FORWARD DROP")
     before = sh("iptables-nft -S; iptables-legacy -S")
     for backend, tool in (("nft", "iptables-nft"), ("legacy", "iptables-legacy")):
-        firewall = Firewall(HostRules(), foreign.Backend(backend))
+        firewall = Firewall(HostRules(), third_party.Backend(backend))
         await firewall.reconcile()
         assert len(firewall.opened) == 1
         assert "weave" in sh(f"{tool} -S")
-        await foreign.close_chains("weave")
+        await third_party.close_chains("weave")
         assert sh("iptables-nft -S; iptables-legacy -S") == before
 
 
@@ -337,7 +337,7 @@ async def test_backend_none_removes_old_rules_and_installs_none() -> None:
     before = sh("nft list ruleset; iptables-legacy -S")
     await Firewall(FULL).reconcile()  # of a process before
     sh("ip link add weave type bridge")
-    host = HostService(HostSettings(no_masq_local=True, backend=foreign.Backend.NONE))
+    host = HostService(HostSettings(no_masq_local=True, backend=third_party.Backend.NONE))
     async with anyio.create_task_group() as tasks:
         await tasks.start(host.run)
         assert sh("nft list ruleset; iptables-legacy -S") == before

@@ -14,9 +14,9 @@ from weftnet.base.errors import ConfigError
 from weftnet.host.firewall import (
     bridge_table,
     direct_access,
-    foreign,
     multicast,
     ruleset,
+    third_party,
 )
 from weftnet.host.firewall.chain_analysis import Chain, judge, third_party_chains
 from weftnet.host.firewall.chain_rules import listed_rules
@@ -323,10 +323,10 @@ def test_bridges_that_docker_protects_are_found() -> None:
 
 
 def test_backend() -> None:
-    assert foreign.Backend.of({}) is foreign.Backend.AUTO
-    assert foreign.Backend.of({"IPTABLES_BACKEND": "legacy"}) is foreign.Backend.LEGACY
+    assert third_party.Backend.of({}) is third_party.Backend.AUTO
+    assert third_party.Backend.of({"IPTABLES_BACKEND": "legacy"}) is third_party.Backend.LEGACY
     with pytest.raises(ConfigError, match="IPTABLES_BACKEND: 'ebtables' is not one of"):
-        foreign.Backend.of({"IPTABLES_BACKEND": "ebtables"})
+        third_party.Backend.of({"IPTABLES_BACKEND": "ebtables"})
 
 
 # ---- notifications ----

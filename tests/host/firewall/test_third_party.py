@@ -12,7 +12,7 @@ from tests.host.firewall.programs import owner
 from tests.host.netns_host import in_netns, rule_comments, sh
 from weftnet.base.errors import NftError
 from weftnet.host import reset
-from weftnet.host.firewall import foreign
+from weftnet.host.firewall import third_party
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.firewalld import other_zone
 from weftnet.host.firewall.ruleset import HostRules
@@ -31,15 +31,15 @@ TRANSLATED = (
 async def test_a_chain_that_was_written_for_nft() -> None:
     sh(TRANSLATED)
     before = sh("nft list table ip filter")
-    (closed,) = await foreign.find_obstacles("weave")
+    (closed,) = await third_party.find_blockers("weave")
     assert closed.chain == "ip filter FORWARD"
     firewall = Firewall(HostRules())
     for _ in range(2):
         await firewall.reconcile()
         assert (firewall.problem, firewall.opened) == ("", ["ip filter FORWARD"])
         assert rule_comments("ip", "filter") == [*PAIR, ""]
-    assert await foreign.find_obstacles("weave") == []
-    await foreign.close_chains("weave")
+    assert await third_party.find_blockers("weave") == []
+    await third_party.close_chains("weave")
     assert sh("nft list table ip filter") == before
 
 
@@ -51,8 +51,8 @@ async def test_iptables_cannot_read_its_chain_any_more() -> None:
     sh("nft add rule ip filter FORWARD ct state new accept")
     await firewall.reconcile()
     assert firewall.problem == ""
-    assert await foreign.find_obstacles("weave") == []
-    await foreign.close_chains("weave")
+    assert await third_party.find_blockers("weave") == []
+    await third_party.close_chains("weave")
     assert rule_comments("ip", "filter") == [""]
 
 
@@ -83,7 +83,7 @@ def test_ipv6_between_containers(tool: str) -> None:
     async def run() -> None:
         sh(f"{tool} -P FORWARD DROP")
         before = sh(f"{tool} -S")
-        assert len(await foreign.find_obstacles("weave")) == 1
+        assert len(await third_party.find_blockers("weave")) == 1
         firewall = Firewall(HostRules())
         for _ in range(2):
             await firewall.reconcile()
@@ -92,8 +92,8 @@ def test_ipv6_between_containers(tool: str) -> None:
             assert answers.startswith("-A FORWARD -o weave -m conntrack --ctstate RELATED,ESTAB")
         assert firewall.problem == ""
         assert "what the host's policy drops" not in rule_comments("ip", "weave")
-        assert await foreign.find_obstacles("weave") == []
-        await foreign.close_chains("weave")
+        assert await third_party.find_blockers("weave") == []
+        await third_party.close_chains("weave")
         assert sh(f"{tool} -S") == before
 
     run()
@@ -115,11 +115,11 @@ def test_a_jump_target_that_drops_is_found(rules: str) -> None:
     @in_netns
     async def run() -> None:
         sh(rules)
-        assert len(await foreign.find_obstacles("weave")) == 1
+        assert len(await third_party.find_blockers("weave")) == 1
         firewall = Firewall(HostRules())
         await firewall.reconcile()
         assert len(firewall.opened) == 1
-        assert await foreign.find_obstacles("weave") == []
+        assert await third_party.find_blockers("weave") == []
 
     run()
 
@@ -139,7 +139,7 @@ def test_packets_that_do_not_get_as_far_as_the_forward_hook(hook: str, policy: s
         firewall = Firewall(HostRules())
         await firewall.reconcile()
         assert firewall.problem.startswith("inet x c: ")
-        (found,) = await foreign.find_obstacles("weave")
+        (found,) = await third_party.find_blockers("weave")
         assert found.detail in firewall.problem
         sh(firewall.problem.rpartition(": ")[2])
         await firewall.reconcile()
@@ -172,12 +172,12 @@ async def test_a_refusal_does_not_keep_other_chains_closed() -> None:
             " make that program accept packets from and to weave"
         )
         assert firewall.opened == ["ip x f"]
-        assert [each.chain for each in await foreign.find_obstacles("weave")] == ["inet a f"]
+        assert [each.chain for each in await third_party.find_blockers("weave")] == ["inet a f"]
         program.run("insert rule inet a f iifname weave accept")
         program.run("insert rule inet a f oifname weave counter accept")
         await firewall.reconcile()
         assert firewall.problem == ""
-        assert await foreign.find_obstacles("weave") == []
+        assert await third_party.find_blockers("weave") == []
 
 
 COMMAND = (
@@ -203,7 +203,7 @@ def test_firewalld_is_configured_by_firewall_cmd(
             firewall = Firewall(HostRules())
             await firewall.reconcile()
             assert f"(not running); run '{COMMAND}'" in firewall.problem
-            (found,) = await foreign.find_obstacles("weave")
+            (found,) = await third_party.find_blockers("weave")
             assert COMMAND in found.remedy
             tool.write_text(tool.read_text().replace("exit 252", "exit 0"))
             asked.unlink()
@@ -215,7 +215,7 @@ def test_firewalld_is_configured_by_firewall_cmd(
             await firewall.reconcile()
             assert (firewall.problem, firewall.opened) == ("", [])
             assert not asked.exists()
-            assert await foreign.find_obstacles("weave") == []
+            assert await third_party.find_blockers("weave") == []
             assert await other_zone("weave") == "internal"
             asked.unlink()
             await reset.remove("weave")

@@ -48,13 +48,13 @@ def test_ports_are_classified_and_tracked() -> None:
         join_bridges("weave", "lan")
         sh("ip link add mv1 link weave type macvlan; ip link del vm0")
         assert follow()
-        assert roles(ports) == {"eth1": Role.UPLINK, "vethwebllan": Role.CABLE}
+        assert roles(ports) == {"eth1": Role.UPLINK, "vethwebllan": Role.JOIN}
         assert sorted(ports.stacked.values()) == ["mv0", "mv1"]
-        (cable,) = (port for port in ports.ports.values() if port.role is Role.CABLE)
+        (cable,) = (port for port in ports.ports.values() if port.role is Role.JOIN)
         assert (cable.other, cable.through) == ("lan", True)
         sh("ip link set eth1 nomaster; bridge link set dev vethwebglan state 1")
         follow()
-        assert roles(ports) == {"vethwebllan": Role.CABLE}
+        assert roles(ports) == {"vethwebllan": Role.JOIN}
         assert not ports.ports[cable.index].through
         sh("ip link del weave; ip link add weave type bridge")
         assert follow() is None
@@ -68,7 +68,7 @@ def test_a_listening_port_stays_listening() -> None:
     join_bridges("weave", "lan")
     ports = BridgePorts("weave")
     ports.refresh(None)
-    (cable,) = (port for port in ports.ports.values() if port.role is Role.CABLE)
+    (cable,) = (port for port in ports.ports.values() if port.role is Role.JOIN)
     ports.set_forwarding(cable, False)
     sh("ip link set eth1 up; ip link set e1 up; ip link set vethwebllan mtu 1400")
     ports.refresh(None)

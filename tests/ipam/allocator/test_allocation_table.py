@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from weftnet.ipam.allocator import allocation_table
 from weftnet.ipam.allocator.allocation_table import AllocationTable
 from weftnet.ipam.allocator.journal import Journal
-from weftnet.ipam.store import Holding
+from weftnet.ipam.store import Allocation
 
 IDENTS = ["a", "_", "", "weave:expose", "c0ffee0123456789", "C0FFEE0123456789", "é" * 9, "\udc80"]
 
@@ -29,12 +29,12 @@ steps = st.lists(
 def test_behaves_like_a_dict_with_rollback(script: list[tuple[str, int, str, bool]]) -> None:
     journal = Journal()
     table = AllocationTable(journal)
-    model: dict[int, Holding] = {}
-    committed: dict[int, Holding] = {}
-    sealed: dict[int, Holding] = {}
+    model: dict[int, Allocation] = {}
+    committed: dict[int, Allocation] = {}
+    sealed: dict[int, Allocation] = {}
     for op, addr, ident, flag in script:
         if op == "add" and addr not in model:
-            model[addr] = Holding(addr, addr % 33, ident, flag)
+            model[addr] = Allocation(addr, addr % 33, ident, flag)
             table.add(model[addr])
         elif op == "remove":
             assert table.remove(addr) == model.pop(addr, None)
@@ -58,11 +58,11 @@ def test_behaves_like_a_dict_with_rollback(script: list[tuple[str, int, str, boo
 def test_order_survives_growth_and_compaction() -> None:
     table = AllocationTable(Journal())
     for number in range(1000):
-        table.add(Holding(number, 12, f"{number % 7}", False))
+        table.add(Allocation(number, 12, f"{number % 7}", False))
     for number in range(0, 1000, 2):
         table.remove(number)
     for number in range(1000, 1800):
-        table.add(Holding(number, 12, "late", False))
+        table.add(Allocation(number, 12, "late", False))
     assert [one.addr for one in table.of("late")] == list(range(1000, 1800))
     assert [one.addr for one in table.of("1")] == [n for n in range(1, 1000, 2) if n % 7 == 1]
     assert [ident for ident, _ in table.by_ident()] == ["1", "3", "5", "0", "2", "4", "6", "late"]
@@ -71,7 +71,7 @@ def test_order_survives_growth_and_compaction() -> None:
 def test_offsets_widen_when_the_texts_outgrow_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(allocation_table, "_OFFSET32_MAX", 100)
     table = AllocationTable(Journal())
-    added = [Holding(addr, 24, f"container-{addr}", True) for addr in range(200)]
+    added = [Allocation(addr, 24, f"container-{addr}", True) for addr in range(200)]
     for each in added:
         table.add(each)
     assert table._offsets.itemsize == 8

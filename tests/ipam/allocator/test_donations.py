@@ -19,7 +19,7 @@ from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import KnownPeer, Mode
 from weftnet.ipam.ring.paxos import Claims, NodeId
-from weftnet.ipam.store import Entry, Holding, Identity, Stored
+from weftnet.ipam.store import Allocation, Entry, Identity, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
 
@@ -227,7 +227,7 @@ def _last_octets(chunk: Range | None) -> tuple[int, int]:
 def test_grants_to_new_peers_match_weave_net() -> None:
     """docs/protocol/addresses.md#donation."""
     state = _owner_of("10.0.0.0/24", (0, 1))
-    state.hold(Holding(state.universe.start + 1, 24, "a", False))
+    state.hold(Allocation(state.universe.start + 1, 24, "a", False))
     for peer, where in ((2, (192, 0)), (3, (64, 128)), (4, (160, 192))):
         chunk = state.chunk_for(peer, state.universe)
         assert _last_octets(chunk) == where
@@ -240,7 +240,7 @@ def test_grant_is_adjacent_to_the_requesters_range_if_possible(
     peer: int, where: tuple[int, int]
 ) -> None:
     state = _owner_of("10.0.0.0/24", (0, 2), (64, 1), (128, 3), (160, 1), (224, 3))
-    state.hold(Holding(state.universe.start + 127, 24, "a", False))
+    state.hold(Allocation(state.universe.start + 127, 24, "a", False))
     assert _last_octets(state.chunk_for(peer, state.universe)) == where
 
 
@@ -263,7 +263,7 @@ def test_any_bytes(seed: int) -> None:
         if rng.random() < 0.2:
             del data[rng.randrange(len(data)) :]
         state = host.core._context.state
-        before = list(state.ring.entries), state.ring.seeds, list(state.holdings)
+        before = list(state.ring.entries), state.ring.seeds, list(state.allocations)
         try:
             kind = rng.randrange(3)
             if kind == 0:
@@ -273,7 +273,7 @@ def test_any_bytes(seed: int) -> None:
             else:
                 host.core.on_gossip(bytes(data[1:]), 1.0)
         except RemoteProtocolError:
-            assert (list(state.ring.entries), state.ring.seeds, list(state.holdings)) == before
+            assert (list(state.ring.entries), state.ring.seeds, list(state.allocations)) == before
         host.cluster.settle()
         state.ring.check()
         assert state.ring.owned_joined(state.peer) == state.space.owned_ranges()

@@ -7,8 +7,8 @@ import pytest
 from tests.ipam.cluster import Cluster, alone, name_of, text_of
 from weftnet.base.errors import LocalProtocolError, NotStoredError
 from weftnet.ipam.address import Cidr, Range, parse_address
-from weftnet.ipam.events import Answered
-from weftnet.ipam.store import Change, Holding, Identity
+from weftnet.ipam.events import RequestResult
+from weftnet.ipam.store import Allocation, Change, Identity
 
 
 def test_results_wait_for_the_commit() -> None:
@@ -17,7 +17,7 @@ def test_results_wait_for_the_commit() -> None:
     host.core.allocate(1000, "a", None, 1.0)
     change = host.core.take_change()
     assert change is not None
-    assert [one.ident for one in change.holdings] == ["a"]
+    assert [one.ident for one in change.allocations] == ["a"]
     before = host.core.encode_state()
     assert host.core.take_events() == []
     host.core.allocate(1001, "b", None, 1.0)
@@ -34,7 +34,7 @@ def test_full_disk_rolls_back_and_the_allocator_continues() -> None:
     host = alone()
     host.allocate("z")
     state = host.core._context.state
-    before = (list(state.ring.entries), state.space.free_boundaries, list(state.holdings))
+    before = (list(state.ring.entries), state.space.free_boundaries, list(state.allocations))
     host.core.allocate(1000, "a", None, 1.0)
     host.core.lookup(1001, "z", None, 1.0)
     host.core.allocate(1002, "z", None, 1.0)
@@ -42,14 +42,20 @@ def test_full_disk_rolls_back_and_the_allocator_continues() -> None:
     assert host.core.take_change() is not None
     host.core.delete(1004, "z", 1.0)
     host.core.rollback("disk full")
-    results = {one.request: one for one in host.core.take_events() if isinstance(one, Answered)}
+    results = {
+        one.request: one for one in host.core.take_events() if isinstance(one, RequestResult)
+    }
     assert isinstance(results[1000].error, NotStoredError)
     assert str(results[1000].error) == "allocations cannot be stored: disk full"
     assert results[1001].value == (Cidr.parse("10.32.0.1/26"),)
     assert results[1002].value == Cidr.parse("10.32.0.1/26")
     assert "out of bounds" in text_of(results[1003])
     assert isinstance(results[1004].error, NotStoredError)
-    assert (list(state.ring.entries), state.space.free_boundaries, list(state.holdings)) == before
+    assert (
+        list(state.ring.entries),
+        state.space.free_boundaries,
+        list(state.allocations),
+    ) == before
     assert host.core.take_change() is None
     assert host.allocate("a") == "10.32.0.2/26"
 
@@ -60,7 +66,7 @@ def test_a_ring_that_cannot_be_stored_is_tried_again() -> None:
     host.core.allocate(1000, "a", None, cluster.now)
     assert host.core.take_change() is not None
     host.core.rollback("disk full")
-    (answer,) = [one for one in host.core.take_events() if isinstance(one, Answered)]
+    (answer,) = [one for one in host.core.take_events() if isinstance(one, RequestResult)]
     assert isinstance(answer.error, NotStoredError)
     assert host.core.status().entries == ()
     assert host.allocate("b") == "10.32.0.1/26"
@@ -92,14 +98,14 @@ def test_another_range_or_name_starts_afresh() -> None:
         host.restart()
         assert "starting afresh" in host.notices[-1]
         assert list(host.core.owned()) == []
-        assert host.store.load().holdings == ()
+        assert host.store.load().allocations == ()
 
 
 def test_address_in_use_by_another_ident_is_logged() -> None:
     host = Cluster(1).hosts[0]
     host.allocate("a")
-    (held,) = host.store.load().holdings
-    host.restart(Holding(held.addr, held.prefix_len, "b", True))
+    (held,) = host.store.load().allocations
+    host.restart(Allocation(held.addr, held.prefix_len, "b", True))
     assert host.notices[-1] == "10.32.0.1, recorded for a, is in use by b"
 
 
@@ -110,7 +116,7 @@ def test_addresses_in_use_survive_a_lost_database() -> None:
     two.allocate("b")
     two.store = type(two.store)()
     cluster.lose(2)
-    two.restart(Holding(parse_address("10.32.0.32"), 26, "b", True))
+    two.restart(Allocation(parse_address("10.32.0.32"), 26, "b", True))
     assert two.allocate("c") == ""
     waiting = two.last()
     cluster.lose()

@@ -18,14 +18,14 @@ from weftnet.ipam.allocator.outside import (
     decode,
     encode,
 )
-from weftnet.ipam.events import TellOutside
+from weftnet.ipam.events import AnnounceOutside
 
 X = parse_address("10.9.0.1")
 
 
 def announced(host: Host, since: int = 0) -> int:
     """Return how often the host announced its list."""
-    return sum(isinstance(event, TellOutside) for event in host.sent[since:])
+    return sum(isinstance(event, AnnounceOutside) for event in host.sent[since:])
 
 
 def announce(cluster: Cluster, host: Host) -> None:
@@ -123,7 +123,7 @@ def test_rolled_back_address_is_not_announced() -> None:
     host.core.claim(500, "a", host.cluster.universe._replace(addr=X), 1.0)
     assert host.core.take_change() is not None
     host.core.rollback("disk full")
-    assert not any(isinstance(event, TellOutside) for event in host.core.take_events())
+    assert not any(isinstance(event, AnnounceOutside) for event in host.core.take_events())
     assert not host.core._context.state.outside
     assert host.claim("a", "10.9.0.1/24") == "ok"
     assert announced(host)

@@ -7,7 +7,7 @@ import pytest
 from tests.ipam.cluster import alone
 from weftnet.ipam.address import Range, parse_address
 from weftnet.ipam.allocator import previous_addresses
-from weftnet.ipam.store import Holding
+from weftnet.ipam.store import Allocation
 
 
 def test_ident_gets_its_last_address_again_if_free() -> None:
@@ -48,5 +48,5 @@ def test_oldest_ident_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(previous_addresses, "IDENTS_MAX", 2)
     known = previous_addresses.PreviousAddresses()
     for addr, ident in enumerate(("a", "b", "a", "c")):
-        known.record(Holding(addr, 24, ident, is_container=False), 9.0 * addr)
+        known.record(Allocation(addr, 24, ident, is_container=False), 9.0 * addr)
     assert [known.inside(ident, Range(0, 9)) for ident in "abc"] == [[2, 0], [], [3]]

@@ -14,12 +14,12 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.options import AllocatorOptions
-from weftnet.ipam.store import Holding, Stored
+from weftnet.ipam.store import Allocation, Stored
 
-FOUND = Holding(0x0A200005, 24, "c", True)
+FOUND = Allocation(0x0A200005, 24, "c", True)
 
 
-def _alone(in_use: tuple[Holding, ...] = ()) -> Allocator:
+def _alone(in_use: tuple[Allocation, ...] = ()) -> Allocator:
     made = AllocatorOptions(name_of(1), "host1", 7, Cidr.parse("10.32.0.0/24"))
     allocator = Allocator(made, 1000.0, random.Random(1))
     allocator.restore(Stored(), in_use, 1000.0)
@@ -39,7 +39,7 @@ def _has_ring(allocator: Allocator) -> bool:
 
 
 @pytest.mark.parametrize("in_use", [(), (FOUND,)], ids=["new", "lived"])
-def test_no_seeding_before_the_targets_are_known(in_use: tuple[Holding, ...]) -> None:
+def test_no_seeding_before_the_targets_are_known(in_use: tuple[Allocation, ...]) -> None:
     allocator = _alone(in_use)
     allocator.allocate(1, "d", None, 1001.0)
     _settle(allocator, 1020.0)
@@ -95,7 +95,7 @@ def test_addresses_of_the_bridge_yield_to_the_store() -> None:
     assert change is not None
     store.commit(change)
     again = Allocator(allocator.options, 1000.0, random.Random(1))
-    ours = [Holding(0x0A200000 + last, 24, "weave:expose", False) for last in (5, 6)]
+    ours = [Allocation(0x0A200000 + last, 24, "weave:expose", False) for last in (5, 6)]
     again.restore(store.load(), (), 1000.0, ours)
     assert [(ident, *map(str, held)) for ident, held in again.owned()] == [
         ("c", "10.32.0.5/24"),

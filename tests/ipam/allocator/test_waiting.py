@@ -6,7 +6,7 @@ import pytest
 
 from tests.ipam.cluster import Cluster, name_of
 from weftnet.cni.codes import Code
-from weftnet.cni.server import translate
+from weftnet.cni.dispatch import translate
 from weftnet.ipam.options import Mode
 
 

@@ -31,7 +31,7 @@ def test_gateways_stay_reserved_and_dead_containers_are_released(tmp_path: Path)
                     if container == "c1":
                         one.run(partial(subprocess.run, [*ROUTE, gateway], check=True))
                         assert node.says("hide").strip() == gateway
-                        assert f"{gateway} is kept for the bridge" in node.says("audit")
+                        assert f"{gateway} is reserved for the bridge" in node.says("audit")
                 finally:
                     sleeper.kill()
                     sleeper.wait()

@@ -9,11 +9,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.ipam.memory_store import MemoryStore
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Change, Entry, Holding, Identity, MemoryStore, Stored
+from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
 from weftnet.state.store import StateStore
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
@@ -22,7 +23,7 @@ IDENTITY = Identity(NAME, Cidr.parse("10.32.0.0/12").range)
 _addr = st.integers(0, 0xFFFFFFFF)
 _entry = st.builds(Entry, st.integers(0, 20), st.integers(0, (1 << 48) - 1), _addr, _addr)
 _holding = st.builds(
-    Holding,
+    Allocation,
     st.integers(0, 20) | _addr,
     st.integers(0, 32),
     st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=20),
@@ -30,7 +31,7 @@ _holding = st.builds(
 )
 
 
-def _unique(items: list[Entry] | list[Holding]) -> tuple[object, ...]:
+def _unique(items: list[Entry] | list[Allocation]) -> tuple[object, ...]:
     return tuple({item[0]: item for item in items}.values())
 
 
@@ -42,7 +43,7 @@ _change = st.builds(
     tokens_gone=st.lists(st.integers(0, 20)).map(tuple),
     entries=st.lists(_entry).map(_unique),
     addrs_gone=st.lists(st.integers(0, 20)).map(tuple),
-    holdings=st.lists(_holding).map(_unique),
+    allocations=st.lists(_holding).map(_unique),
 )
 
 
@@ -53,7 +54,7 @@ def state(tmp_path: Path) -> Iterator[StateStore]:
 
 
 def everything(stored: Stored) -> tuple[object, ...]:
-    return stored.identity, stored.seeds, stored.entries, tuple(stored.holdings)
+    return stored.identity, stored.seeds, stored.entries, tuple(stored.allocations)
 
 
 @settings(
@@ -80,9 +81,9 @@ def test_order_goes_on_after_a_restart(tmp_path: Path) -> None:
     for number in (30, 10, 20):
         with StateStore.open(f"{tmp_path}/weft-") as state:
             store = IpamStore(state)
-            store.commit(Change(holdings=(Holding(number, 24, f"c{number}", True),)))
-            store.commit(Change(holdings=(Holding(30, 24, "moved", False),)))
-            found = [(held.addr, held.ident) for held in store.load().holdings]
+            store.commit(Change(allocations=(Allocation(number, 24, f"c{number}", True),)))
+            store.commit(Change(allocations=(Allocation(30, 24, "moved", False),)))
+            found = [(held.addr, held.ident) for held in store.load().allocations]
     assert found == [(30, "moved"), (10, "c10"), (20, "c20")]
 
 
@@ -92,9 +93,9 @@ def test_a_change_that_fails_changes_nothing(state: StateStore) -> None:
     before = everything(store.load())
     with state.change() as connection:
         connection.execute("PRAGMA max_page_count = 1")
-    many = tuple(Holding(addr, 12, "x" * 200, True) for addr in range(5000))
+    many = tuple(Allocation(addr, 12, "x" * 200, True) for addr in range(5000))
     with pytest.raises(ConfigError, match=r"--db-prefix: cannot write .*full"):
-        store.commit(Change(entries=(Entry(5, 6, 7, 8),), holdings=many))
+        store.commit(Change(entries=(Entry(5, 6, 7, 8),), allocations=many))
     assert everything(store.load()) == before
 
 
@@ -123,8 +124,8 @@ def test_inconsistent_stored_state_is_refused(state: StateStore, key: str, value
 )
 def test_numbers_out_of_range_are_refused(state: StateStore, statement: str) -> None:
     store = IpamStore(state)
-    entry, holding = Entry(1, 2, 3, 4), Holding(5, 12, "c1", True)
-    store.commit(Change(identity=IDENTITY, seeds=(NAME,), entries=(entry,), holdings=(holding,)))
+    entry, holding = Entry(1, 2, 3, 4), Allocation(5, 12, "c1", True)
+    store.commit(Change(identity=IDENTITY, seeds=(NAME,), entries=(entry,), allocations=(holding,)))
     store.load()
     with state.change() as connection:
         connection.execute(statement)

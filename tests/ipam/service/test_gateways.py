@@ -38,7 +38,7 @@ async def test_a_gateway_is_kept_for_the_bridge_while_containers_need_it(tmp_pat
     async with running(tmp_path) as node, anyio.create_task_group() as tasks:
         assert node.ipam is not None
         gateways, addresses = node.ipam.gateways, IpamAddresses(node.ipam)
-        node.attachments.watch(lambda _: gateways.look_soon())
+        node.attachments.registry.watch(lambda _: gateways.request_check())
         tasks.start_soon(gateways.run)
         assert await addresses.allocate(EXPOSE_IDENT) == GATEWAY
         with new_netns() as one, new_netns() as two, new_netns() as three:
@@ -51,7 +51,7 @@ async def test_a_gateway_is_kept_for_the_bridge_while_containers_need_it(tmp_pat
             for container in ("c2", "c1"):  # known by its record, and by its routes
                 assert await addresses.allocate(EXPOSE_IDENT) == GATEWAY
                 await addresses.delete(EXPOSE_IDENT)
-                await gateways.look()
+                await gateways.release_unused()
                 assert node.owned()[GATEWAY_IDENT] == [str(GATEWAY)]
                 with pytest.raises(ClaimConflictError):
                     await node.attach("c3", three, str(GATEWAY))

@@ -117,7 +117,7 @@ def test_a_host_is_reset(tmp_path: Path) -> None:
         two.wait()
         gone = weft("reset", *options)
         assert gone.returncode == 1
-        assert "reset --force, which hands no addresses over" in gone.stderr
+        assert "use --force, which does not hand over addresses" in gone.stderr
         assert (tmp_path / "2-data.db").exists()
         forced = weft("reset", "--force", *options, apart=True)
         assert (forced.returncode, forced.stdout, forced.stderr) == (0, "", "")
@@ -218,7 +218,7 @@ def test_commands_without_allocation(tmp_path: Path) -> None:
             done = weft(*command, "--http-addr", str(member.api))
             assert done.returncode == 1
             assert done.stderr.startswith(
-                f"weft: {command[0]}: this node gives out no addresses (--static, or "
+                f"weft: {command[0]}: this node does not allocate addresses (--static, or "
             )
         done = weft("status", "ipam", "--http-addr", str(member.api))
         assert done.returncode == 1

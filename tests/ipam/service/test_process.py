@@ -149,7 +149,10 @@ def test_waiting_requests_fail_at_a_stop(tmp_path: Path) -> None:
                 while data := client.recv(4096):
                     answer += data
                 assert answer.startswith(b"HTTP/1.1 503 "), (line, answer)
-                assert answer.endswith(b"the node stops; try again when it runs\n"), (line, answer)
+                assert answer.endswith(b"the node is shutting down; try again when it runs\n"), (
+                    line,
+                    answer,
+                )
         member.process.wait(20)
         assert "Traceback" not in member.stderr
 

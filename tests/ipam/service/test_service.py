@@ -31,7 +31,7 @@ from weftnet.ipam.database import IpamStore
 from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.service import IDENT_LEN_MAX, IpamService
 from weftnet.ipam.settings import parse_ipam
-from weftnet.ipam.store import Change, Holding
+from weftnet.ipam.store import Allocation, Change
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -45,7 +45,7 @@ async def serving(
     universe: str = "10.32.0.0/16",
     init: str = f"seed={NAME}",
     name: PeerName = NAME,
-    in_use: tuple[Holding, ...] = (),
+    in_use: tuple[Allocation, ...] = (),
     disk_error: Callable[[], str | None] = lambda: None,
 ) -> AsyncIterator[tuple[IpamService, StateStore]]:
     settings = parse_ipam(universe, "", init)
@@ -165,7 +165,7 @@ async def test_a_full_disk_is_reported_and_the_service_continues(tmp_path: Path)
         failed = len(reasons)
         assert failed
         assert all("disk is full" in reason for reason in reasons)
-        assert "disk is full" in (service.view().trouble or "")
+        assert "disk is full" in (service.view().store_error or "")
         assert service.failures == failed
         assert await service.lookup("c1") == (first,)
         assert await service.allocate("c1") == first
@@ -175,7 +175,7 @@ async def test_a_full_disk_is_reported_and_the_service_continues(tmp_path: Path)
         with state.change() as connection:
             connection.execute("PRAGMA max_page_count = 100000")
         await service.allocate(f"{long}z")
-        assert service.view().trouble is None
+        assert service.view().store_error is None
         promised = held(service)
     async with serving(tmp_path) as (service, _):
         assert held(service) == promised
@@ -229,7 +229,7 @@ async def test_another_range_or_name_begins_afresh(
 
 
 async def test_what_is_in_use_is_claimed_at_the_start(tmp_path: Path) -> None:
-    found = (Holding(Cidr.parse("10.32.0.1/16").addr, 16, "weave:expose", False),)
+    found = (Allocation(Cidr.parse("10.32.0.1/16").addr, 16, "weave:expose", False),)
     async with serving(tmp_path, in_use=found) as (service, _):
         assert str(await service.allocate("c1")) == "10.32.0.2/16"
         assert held(service)["weave:expose"] == ["10.32.0.1/16"]

@@ -130,12 +130,12 @@ _SETTLE = """
 import sys
 from weftnet.base import log
 from weftnet.base.errors import ConfigError
-from weftnet.cli.commands.ranges import settle_range
+from weftnet.cli.commands.ranges import resolve_range
 log.setup()
 options = dict(zip(sys.argv[1::2], sys.argv[2::2]))
 allowed = [options["--allow-overlap"]] if "--allow-overlap" in options else []
 try:
-    settle_range(options.get("--ipalloc-range"), "weave", allowed)
+    resolve_range(options.get("--ipalloc-range"), "weave", allowed)
 except ConfigError as err:
     sys.exit(str(err))
 """

@@ -1,7 +1,7 @@
 """Tests of sending: the channel, the size and the ICMP error for each kind of frame.
 
 Ref: docs/protocol/sleeve.md#frames-that-are-too-long,
-docs/protocol/sleeve.md#icmp-answers, docs/protocol/sleeve.md#ip-fragments.
+docs/protocol/sleeve.md#icmp-errors, docs/protocol/sleeve.md#ip-fragments.
 """
 
 from __future__ import annotations

@@ -174,7 +174,7 @@ async def test_attach_takes_several_addresses_and_allocates_the_lowest_free_one(
             "10.32.1.1/24",
         ]
 
-        assert "has bits of a host" in await refused(host, "expose", "net:10.32.2.1/24")
+        assert "has host bits set" in await refused(host, "expose", "net:10.32.2.1/24")
         for size in ("31", "32"):
             net = f"net:10.32.2.0/{size}"
             assert "no usable addresses" in await refused(host, "expose", net)

@@ -1,6 +1,7 @@
 """Containers find each other by name: real clients on three hosts, deaths, a replaced Weave Net.
 
-Source of truth: docs/dns.md, docs/protocol/dns.md, docs/protocol/node.md#checked-behaviour (rows
+Source of truth: docs/guides/dns.md, docs/protocol/dns.md, docs/protocol/node.md#checked-behaviour
+(rows
 200 to 295).
 """
 

@@ -119,7 +119,7 @@ async def test_what_is_encrypted_never_takes_it_in_clear(cipher: str, stream_too
         assert vxlan_frames(packets) == []
         (connection,) = await lab.hosts[0].connections()
         if cipher == "aes-256-gcm":
-            assert "takes the router less time" in connection["NotFast"]
+            assert "is faster in the router" in connection["NotFast"]
         elif connection["Overlay"] == "sleeve":
             assert "this kernel has no ESP" in connection["NotFast"]
             assert not any(has_interface(lab.hosts[0], name) for name in DEVICES)
@@ -148,7 +148,7 @@ async def test_a_closed_port_leads_back_to_the_sleeve(lab: Lab) -> None:
     await carried_by(lab, "sleeve", 60.0)
     assert (await one.ping(other, count=3)).ok
     (peer,) = await host.connections()
-    assert peer["NotFast"] == "no VXLAN heartbeat any more"
+    assert peer["NotFast"] == "VXLAN heartbeats have stopped"
     await host.run("nft", "delete table ip closed")
     await carried_by(lab, "fastdp", 30.0)
 

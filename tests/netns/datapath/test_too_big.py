@@ -1,6 +1,6 @@
 """Tests of packets that are longer than the path: ICMP answers, their MTU, and fragments.
 
-Ref: docs/protocol/sleeve.md#frames-that-are-too-long, docs/protocol/sleeve.md#icmp-answers,
+Ref: docs/protocol/sleeve.md#frames-that-are-too-long, docs/protocol/sleeve.md#icmp-errors,
 docs/protocol/sleeve.md#ip-fragments; RFC 792, RFC 1191, RFC 4443 3.2.
 """
 

@@ -13,8 +13,8 @@ import pytest
 from tests.netns.host.hosted import OUTSIDE, PATIENCE_S, SILENCE_S, Served, World, until
 from tests.netns.support import until as eventually
 from weftnet.base.errors import NftError
-from weftnet.cni.gateway import HostExposure, withdraw
-from weftnet.host.gateways import give_gateway
+from weftnet.host.exposure import HostExposure, withdraw
+from weftnet.host.gateways import add_gateway
 from weftnet.host.service import HostSettings
 from weftnet.lab.lab import Lab
 from weftnet.lab.namespaces import Namespace
@@ -124,7 +124,7 @@ async def test_a_node_takes_over_what_an_earlier_run_gave() -> None:
 
     def give() -> None:
         with RouteSocket() as kernel:
-            give_gateway(kernel, "storage", IPv4Interface(BRIDGES["storage"]))
+            add_gateway(kernel, "storage", IPv4Interface(BRIDGES["storage"]))
 
     async def has_rules() -> bool:
         done = await host.run("nft", "list", "table", "ip", "weave-storage", check=False)

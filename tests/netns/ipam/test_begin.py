@@ -1,7 +1,7 @@
 """Tests of the first division of the address range among running nodes.
 
 Ref: docs/protocol/node.md#checked-behaviour, rows 340, 350, 380;
-docs/protocol/addresses.md#first-division.
+docs/protocol/addresses.md#initialising-the-ring.
 """
 
 from __future__ import annotations

@@ -134,9 +134,9 @@ async def test_a_read_only_plugin_directory(tmp_path: Path) -> None:
             (event,) = cluster.api.events
             assert done.stderr == f"weft: {event['message']}\n"
             assert "opt/cni/bin" in done.stderr
-            assert "Read-only file system; let the runtime use a folder that" in done.stderr
+            assert "Read-only file system; let the runtime use a directory that" in done.stderr
             (found,) = (
                 each for each in await doctor(cluster, host) if each["Name"] == "CNI plugins"
             )
             assert "opt/cni/bin is read-only" in found["Detail"]
-            assert "let the runtime use a folder that" in found["Remedy"]
+            assert "let the runtime use a directory that" in found["Remedy"]

@@ -70,7 +70,7 @@ async def test_the_api_is_unreachable(tmp_path: Path, pods: list[Pod]) -> None:
                 await cluster.serving(host)
             addresses = [add(cluster, *pair) for pair in zip(lab.hosts, pods, strict=False)]
             cluster.api.is_silent = True
-            cluster.api.cut()
+            cluster.api.abort_watches()
             for host in lab.hosts:
                 cluster.call(host, "STATUS", pods[0]).nothing()
                 await host.stop_weft()

@@ -25,7 +25,7 @@ from tests.netns.support import http_get, netns, until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.policy.knowledge.channel import CONFIRM_S
-from weftnet.policy.knowledge.memory import FILE
+from weftnet.policy.knowledge.snapshot import FILE
 
 pytestmark = [*netns(300), pytest.mark.alone]
 
@@ -243,7 +243,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     told = shop.addresses["web-0"].encode()
     await until(lambda: told in (second.run_path / FILE).read_bytes(), "it is remembered", 60)
     cluster.api.is_silent = True
-    cluster.api.cut()
+    cluster.api.abort_watches()
     for pid in second.pids("control"):
         os.kill(pid, signal.SIGKILL)
     assert not reaches(strangers[1], address)

@@ -16,7 +16,7 @@ from tests.netns.kube import Cluster, add
 from tests.netns.kubernetes import weave_net
 from tests.netns.support import PASSWORD, has_interface, netns, until
 from weftnet.cni.install import CONFLIST, MARKER
-from weftnet.cni.releases import FOLDER
+from weftnet.cni.orphans import PODS_DIRECTORY
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -96,7 +96,7 @@ async def test_a_cluster_is_taken_over_node_by_node(tmp_path: Path, pods: list[P
                 owned = await held(host)
                 assert owned[own.container] == [f"{address}/12"]
                 assert owned["weave:expose"] == exposed
-                assert {path.name[:64] for path in (host.run_path / FOLDER).iterdir()} == {
+                assert {path.name[:64] for path in (host.run_path / PODS_DIRECTORY).iterdir()} == {
                     own.container,
                     LOST,
                 }

@@ -18,9 +18,9 @@ from weftnet.base.errors import NotStoredError, RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocator import Allocator
-from weftnet.ipam.events import Answered, Broadcast, SendUnicast, TellOutside
+from weftnet.ipam.events import AnnounceOutside, Broadcast, RequestResult, SendUnicast
 from weftnet.ipam.options import AllocatorOptions
-from weftnet.ipam.store import Change, Entry, Holding, Stored
+from weftnet.ipam.store import Allocation, Change, Entry, Stored
 
 if TYPE_CHECKING:
     from tests.sim.ipam.net import Net
@@ -72,7 +72,7 @@ class Node:
         self.promised: dict[str, int] = {}
         self.asked: dict[int, tuple[str, str]] = {}
         self.claimed: dict[int, Cidr] = {}
-        self.results: dict[int, Answered] = {}
+        self.results: dict[int, RequestResult] = {}
         self.refused = 0
         self.log: list[str] = []
         #: The highest version of each token that others have received from us.
@@ -112,7 +112,7 @@ class Node:
 
     def held(self) -> dict[int, str]:
         """Return the ident of each address in use."""
-        return {one.addr: one.ident for one in self.core._context.state.holdings}
+        return {one.addr: one.ident for one in self.core._context.state.allocations}
 
     def unconfirmed(self) -> list[int]:
         """Return the addresses in use on this host that other nodes own."""
@@ -120,7 +120,7 @@ class Node:
 
     def stored(self) -> dict[int, str]:
         """Return the ident of each address in use, as stored on the disk."""
-        return {one.addr: one.ident for one in self.store.load().holdings}
+        return {one.addr: one.ident for one in self.store.load().allocations}
 
     def state(self) -> bytes:
         """Return the state that the node sends, and note its versions, which must never fall."""
@@ -147,7 +147,7 @@ class Node:
                 if not state._touched and not state._touched_all:
                     pieces = state.ring.pieces(index)
                     assert entry.free == sum(map(state.space.free_in, pieces))
-        held = {one.addr for one in state.holdings if whole.contains(one.addr)}
+        held = {one.addr for one in state.allocations if whole.contains(one.addr)}
         assert held - set(state.unconfirmed) == set(state.space.used_in(whole))
 
     def _in_use(self) -> dict[int, Entry]:
@@ -176,7 +176,7 @@ class Node:
         self.allocator = Allocator(options, self.now, random.Random(rng.getrandbits(63)))
         stored: Stored = self.store.load()
         size = self.net.universe.prefix_len
-        in_use = [Holding(addr, size, ident, True) for ident, addr in self.promised.items()]
+        in_use = [Allocation(addr, size, ident, True) for ident, addr in self.promised.items()]
         self.core.restore(stored, in_use, self.now)
         self.core.set_targets(0 if self.is_first else len(self.net.nodes) - 1, self.now)
         self.net.topology_changed()
@@ -211,7 +211,7 @@ class Node:
     def copy_disk(self) -> MemoryStore:
         """Return a copy of the disk."""
         stored, copy = self.store.load(), MemoryStore()
-        held = tuple(stored.holdings)
+        held = tuple(stored.allocations)
         change = Change(True, stored.identity, stored.seeds, (), stored.entries, (), held)
         copy.commit(change)
         return copy
@@ -265,10 +265,10 @@ class Node:
             if event.source is None:  # in a full mesh nobody passes others' broadcasts on
                 for other in self.net.reachable(self):
                     self.net.send(self, other, "broadcast", self.state())
-        elif isinstance(event, TellOutside):
+        elif isinstance(event, AnnounceOutside):
             for other in self.net.reachable(self):
                 self.net.send(self, other, "outside", self.core.outside.encode())
-        elif isinstance(event, Answered):
+        elif isinstance(event, RequestResult):
             kind, ident = self.asked.pop(event.request, ("", ""))
             self.results[event.request] = event
             if kind == "allocate" and isinstance(event.value, Cidr):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from typing import cast
 
 import pytest
 
@@ -16,10 +15,9 @@ from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.outside import KEEP_S, OUTSIDE_CHANNEL
 from weftnet.ipam.channel import MeshChannel
-from weftnet.ipam.events import Answered, Broadcast, SendUnicast, TellOutside
+from weftnet.ipam.events import AnnounceOutside, Broadcast, RequestResult, SendUnicast
 from weftnet.ipam.options import CHANNEL, AllocatorOptions, Mode
 from weftnet.mesh.gossip.gossip import GossipData, Gossiper
-from weftnet.mesh.node import MeshNode
 
 pytestmark = pytest.mark.sim
 
@@ -43,17 +41,14 @@ class _Shell:
         )
         self.allocator = Allocator(made, self.now(), random.Random(host.number))
         self.allocator.restore(self.store.load(), (), self.now())
-        self.results: list[Answered] = []
+        self.results: list[RequestResult] = []
         #: While set, the disk is busy, so nothing goes out.
         self.held = False
         self._due: float | None = None
-        self.channel = MeshChannel(cast("MeshNode", self), self.allocator, self.wake)
+        self.channel = MeshChannel(host.mesh, self.allocator, self.wake)
 
     def now(self) -> float:
         return self.host.net.now
-
-    def process_events(self) -> None:
-        self.host.sync()
 
     def wake(self) -> None:
         """Commit and release what the input caused, after the input has returned."""
@@ -71,11 +66,10 @@ class _Shell:
                     self.channel.send(peer, data)
                 case Broadcast(source):
                     self.channel.broadcast(source)
-                case TellOutside():
-                    self.channel.tell_outside()
-                case Answered():
+                case AnnounceOutside():
+                    self.channel.announce_outside()
+                case RequestResult():
                     self.results.append(event)
-        self.channel.flush()
         deadline = self.allocator.next_deadline()
         if deadline is not None and deadline != self._due:
             self._due = deadline

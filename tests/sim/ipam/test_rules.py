@@ -17,7 +17,7 @@ from tests.sim.ipam.test_lives import KINDS
 from tests.sim.ipam.weave_peer import WeaveNode
 from weftnet.base.errors import WeftError
 from weftnet.ipam.allocator.hold_down import HoldDown
-from weftnet.ipam.allocator.outside import Outside
+from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.requests import Requests
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.ring import merge
@@ -43,7 +43,7 @@ def _without_hold_down(patch: pytest.MonkeyPatch) -> None:
 
 def _without_announcements(patch: pytest.MonkeyPatch) -> None:
     """Keep nodes from announcing which addresses of others are in use on their hosts."""
-    patch.setattr(Outside, "on_broadcast", lambda *_: None)
+    patch.setattr(OutsideLists, "on_broadcast", lambda *_: None)
 
 
 def _without_r2(patch: pytest.MonkeyPatch) -> None:

@@ -24,10 +24,10 @@ from weftnet.ipam.address import Cidr, Range, subtract
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.allocator.space import Space
-from weftnet.ipam.events import Answered, Broadcast, Event, SendUnicast
+from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
 from weftnet.ipam.options import KnownPeer
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Change, Entry, Holding, Identity, Stored
+from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
 TICK_S = 5.0
@@ -56,7 +56,7 @@ class WeavePeer:
         if not self.ring:
             self.ring.claim_for_peers(seeds)
             self._send_ring()
-        self.held = {one.addr: one for one in stored.holdings}
+        self.held = {one.addr: one for one in stored.allocations}
         self._journal = Journal()
         self.space = Space(self._journal)
         self._own()
@@ -114,8 +114,8 @@ class WeavePeer:
     def _try(self, request: int, ident: str, subnet: Cidr) -> bool:
         addr = self.space.allocate(subnet.host_range, 0.0)
         if addr is not None:
-            self.held[addr] = Holding(addr, subnet.prefix_len, ident, True)
-            self.events.append(Answered(request, Cidr(addr, subnet.prefix_len)))
+            self.held[addr] = Allocation(addr, subnet.prefix_len, ident, True)
+            self.events.append(RequestResult(request, Cidr(addr, subnet.prefix_len)))
             return True
         for donor in self.ring.donors(subnet.range, self.rng.random):
             if donor in self.reachable:
@@ -139,14 +139,14 @@ class WeavePeer:
 
     def cancel(self, request: int, _now: float) -> None:
         if self.waiting.pop(request, None) is not None:
-            self.events.append(Answered(request, None, RequestCancelledError("cancelled")))
+            self.events.append(RequestResult(request, None, RequestCancelledError("cancelled")))
 
     def delete(self, request: int, ident: str, now: float) -> None:
         for addr in [addr for addr, one in self.held.items() if one.ident == ident]:
             del self.held[addr]
             if self.space.is_ours(addr):
                 self.space.free(addr, now, now)
-        self.events.append(Answered(request))
+        self.events.append(RequestResult(request))
         self._retry()
 
     def prune(self, running: set[str], now: float) -> None:
@@ -157,7 +157,7 @@ class WeavePeer:
         self.ring.transfer(int(PeerName.parse(peer)), self.peer)
         self._own()
         self._send_ring()
-        self.events.append(Answered(request, 0))
+        self.events.append(RequestResult(request, 0))
         self._retry()
 
     # --- the mesh --------------------------------------------------------------------------------

@@ -59,7 +59,7 @@ class Names:
 
     def _tell(self) -> None:
         self._told = True
-        changed, heard = self.channel.take_news()
+        changed, heard = self.channel.take_updates()
         if self.host.alive and changed is not None:
             self.host.core.broadcast(CHANNEL, changed)
         if self.host.alive and heard is not None:

@@ -124,7 +124,7 @@ def setup_cni(
         _print_result(into.done, into.warnings)
         return
     extra = install.parse_plugins(extra_plugins, "--extra-plugins")
-    settings = install.Wishes(
+    settings = install.ConflistOptions(
         hairpin=hairpin,
         extra=extra,
         router_socket=control_socket.with_name("cni.sock"),
@@ -156,7 +156,7 @@ def writable_plugin_dir(command: str, given: Path | None) -> Path:
     """Return the directory of CNI plugins. Raises AccessDeniedError if the default needs root."""
     from weftnet.cni import install
 
-    directory = install.plugin_folder(given)
+    directory = install.plugin_directory(given)
     if given is None and os.geteuid() != 0:
         raise AccessDeniedError(f"{command}: only root may write to {directory}; run as root")
     return directory

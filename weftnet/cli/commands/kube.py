@@ -89,7 +89,7 @@ _PEERS: Final = "KUBE_PEERS"
 def kube_node(context: typer.Context) -> None:
     """Run the node in a Kubernetes pod."""
     spare.give_head_start()
-    from weftnet.control.adopt.in_the_way import has_weave_net
+    from weftnet.control.adopt.conflicts import has_weave_net
     from weftnet.host.files import PROC, HostFiles
 
     adopt = has_weave_net(HostFiles.of(os.environ.get("HOST_ROOT", ""), PROC))
@@ -156,13 +156,13 @@ def kube_init(
     """Prepare a host for the node's pod."""
     from weftnet.base.version import VERSION
     from weftnet.cni import install
-    from weftnet.control.kube.failures import failures_told
+    from weftnet.control.kube.failures import reporting_failures
     from weftnet.host.files import PROC, HostFiles
     from weftnet.host.prepare import prepare
 
     directory = writable_plugin_dir("kube-init", plugin_dir)
     into = install.Installed()
-    with failures_told():
+    with reporting_failures():
         install.install_plugins(directory, VERSION, into)
         install.install_others(directory, plugins_from, into)
         prepare(HostFiles.of(host_root, PROC), into)

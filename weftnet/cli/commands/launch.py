@@ -18,7 +18,7 @@ import typer
 from weftnet.base import log
 from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
-from weftnet.base.standby import wait_for_turn
+from weftnet.base.standby import wait_for_activation
 from weftnet.cli.commands.about import print_version
 from weftnet.cli.dataclass_options import takes
 from weftnet.cli.legacy import LegacyCommand
@@ -84,8 +84,8 @@ Examples:
 def launch(options: LaunchOptions) -> None:
     """Start and supervise control and router."""
     from weftnet.cli.launch.supervisor import Supervisor
-    from weftnet.control.adopt.in_the_way import check_place
-    from weftnet.control.place import Place
+    from weftnet.control.adopt.conflicts import check_devices
+    from weftnet.control.node_lock import NodeLock
 
     log.setup(options.log_level, options.log_format)
     if _print_only(options):
@@ -98,9 +98,9 @@ def launch(options: LaunchOptions) -> None:
         return
     _check_static(options)
     if not options.adopt:
-        check_place(options.capture, options.bridge)
+        check_devices(options.capture, options.bridge)
     replaces = (options.host, options.port) if options.adopt else None
-    with Place(options.control_socket, standby=options.standby, replaces=replaces) as place:
+    with NodeLock(options.control_socket, standby=options.standby, replaces=replaces) as place:
         supervisor = Supervisor(
             control_argv(options),
             router_argv(options),
@@ -115,29 +115,29 @@ def launch(options: LaunchOptions) -> None:
 def control(options: ControlOptions) -> None:
     """Run the control process."""
     with importing():
-        from weftnet.cli.commands.ranges import settle_range
+        from weftnet.cli.commands.ranges import resolve_range
         from weftnet.control.daemon import run
 
         blocker: Callable[[], str] = str
         if options.kubernetes:  # import early, while the process is on standby
-            import_module("weftnet.control.kube.policy")
-            from weftnet.control.kube.updates import update_obstacle
+            import_module("weftnet.control.kube.control")
+            from weftnet.control.kube.updates import update_wait_reason
 
-            blocker = update_obstacle
+            blocker = update_wait_reason
 
     log.setup(options.log_level, options.log_format)
     if _print_only(options):
         return
     _check_static(options)
-    wait_for_turn(blocker)
+    wait_for_activation(blocker)
     with contextlib.ExitStack() as held:
         if options.kubernetes:
-            from weftnet.control.kube.failures import failures_told
+            from weftnet.control.kube.failures import reporting_failures
 
-            held.enter_context(failures_told())
+            held.enter_context(reporting_failures())
         if options.static is None:
             given, allowed = options.ipalloc_range, options.allow_overlap or ()
-            resolved = settle_range(given, options.bridge, allowed, options.db_prefix)
+            resolved = resolve_range(given, options.bridge, allowed, options.db_prefix)
             options = replace(options, ipalloc_range=resolved)
         anyio.run(run, options, backend_options={"use_uvloop": True})
 

@@ -148,8 +148,8 @@ def reset(
 ) -> None:
     """Remove this host from the network permanently."""
     from weftnet.cli.removal import Removal
-    from weftnet.cni.install import plugin_folder
-    from weftnet.control.adopt.take_over import aside_of
+    from weftnet.cni.install import plugin_directory
+    from weftnet.control.adopt.take_over import adopted_path
     from weftnet.host.files import HostFiles
     from weftnet.host.prepare import remove_drop_ins
     from weftnet.host.reset import Keep
@@ -167,7 +167,7 @@ def reset(
                 f"{count} pods of this host are still on the network and cannot be deleted without "
                 "it; run kubectl drain first, or delete their sandboxes"
             )
-        node.remove_plugins(plugin_folder(plugin_dir), config_dir)
+        node.remove_plugins(plugin_directory(plugin_dir), config_dir)
     if handed_over:
         time.sleep(GOSSIP_S)
     node.stop()
@@ -183,7 +183,7 @@ def reset(
         ) from err
     if kubernetes:
         left = node.directory / _WEAVE_NET_STATE
-        for path in (left, aside_of(left)):
+        for path in (left, adopted_path(left)):
             path.unlink(missing_ok=True)
         remove_drop_ins(HostFiles())
     node.clean_host(bridge, Keep.NOTHING)
@@ -219,9 +219,9 @@ def hand_back(
 ) -> None:
     """Roll this host back to Weave Net."""
     from weftnet.cli.removal import Removal
-    from weftnet.cni.install import PLUGIN_FOLDERS
+    from weftnet.cni.install import PLUGIN_DIRECTORIES
     from weftnet.containers.hand_back import fit_containers, make_datapath
-    from weftnet.control.adopt.take_over import aside_of
+    from weftnet.control.adopt.take_over import adopted_path
     from weftnet.control.run_lock import RunLock
     from weftnet.host.files import PROC, HostFiles
     from weftnet.host.prepare import remove_drop_ins
@@ -244,11 +244,11 @@ def hand_back(
         node.remove_state(bridge)
     except StateInUseError as err:
         raise ConfigError("hand-back: stop the node, which weft launch did not start") from err
-    for directory in PLUGIN_FOLDERS if plugin_dir is None else (plugin_dir,):
+    for directory in PLUGIN_DIRECTORIES if plugin_dir is None else (plugin_dir,):
         node.remove_plugins(Path(files.path(str(directory))), Path(files.path(str(config_dir))))
     keep = Keep.WEAVE_NET if kubernetes else Keep.WEAVE_NET | Keep.CONTAINERS
     if kubernetes:
-        aside_of(node.directory / _WEAVE_NET_STATE).unlink(missing_ok=True)
+        adopted_path(node.directory / _WEAVE_NET_STATE).unlink(missing_ok=True)
         remove_drop_ins(files)
     if is_port_taken(("", _WEAVE_NET_PORT)):
         node.warn(f"TCP port {_WEAVE_NET_PORT} is already in use, so no interface is changed")
@@ -304,7 +304,7 @@ def _hand_over(http_addr: str, force: bool) -> bool:
             raise
         if not force:
             raise ConfigError(
-                f"reset: {err}; or reset --force, which hands no addresses over"
+                f"reset: {err}; or use --force, which does not hand over addresses"
             ) from err
         return False
     except client.ApiError as err:

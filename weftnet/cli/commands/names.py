@@ -192,7 +192,7 @@ def check_domain(http_addr: str, name: str) -> None:
 
     response = client.get(http_addr, "/domain")
     if response.status == HTTPStatus.NOT_FOUND:
-        raise DnsDisabledError(f'-h: "{name}" has no effect: names are switched off on this node')
+        raise DnsDisabledError(f'-h: "{name}" has no effect: DNS is turned off on this node')
     client.check(response)
     domain, bare = response.text.rstrip("."), name.rstrip(".")
     if HOSTNAME.fullmatch(f"{bare}.") is None:

@@ -10,14 +10,14 @@ from pathlib import Path
 
 from weftnet.base.names import PeerName
 from weftnet.cli import client
-from weftnet.control.adopt.left_behind import LeftBehind, find, is_left
 from weftnet.control.adopt.take_over import may_take_over
+from weftnet.control.adopt.weave_file import WeaveStateFile, find, is_weave_state
 from weftnet.control.identity import (
+    assign_name,
     bridge_mac,
     choose_name,
     parse_name,
     random_name,
-    settle_name,
     weave_name,
 )
 from weftnet.control.options.node import ControlOptions
@@ -46,7 +46,7 @@ def peer_name(options: ControlOptions) -> str:
 
 def _weave_net_state(options: ControlOptions, files: HostFiles) -> Path | None:
     path = state_path(options.db_prefix)
-    if options.adopt_db is None and is_left(path):
+    if options.adopt_db is None and is_weave_state(path):
         return path
     try:
         with StateStore.open(options.db_prefix) as store:
@@ -58,7 +58,7 @@ def _weave_net_state(options: ControlOptions, files: HostFiles) -> Path | None:
 
 
 def _name_in(left: Path) -> PeerName | None:
-    with LeftBehind.open(left, stopped=False) as opened:
+    with WeaveStateFile.open(left, stopped=False) as opened:
         return opened.state.name
 
 
@@ -68,6 +68,6 @@ def _stored_name(
     fresh = random_name if adopted is None else partial(weave_name, adopted)
     try:
         with StateStore.open(options.db_prefix) as store:
-            return str(settle_name(store, given, options.bridge, fresh))
+            return str(assign_name(store, given, options.bridge, fresh))
     except StateInUseError:  # the running node knows its name
         return str(client.report(options.http_addr)[1]["Router"]["Name"])

@@ -1,6 +1,6 @@
 """Commands about network policy: explain, list, watch.
 
-Policies are evaluated by the node, or read from files (:mod:`weftnet.policy.questions`).
+Policies are evaluated by the node, or read from files (:mod:`weftnet.policy.explain`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from weftnet.cli import client
 from weftnet.control.options import common as opt
 
 if TYPE_CHECKING:
-    from weftnet.policy.questions import Answer
+    from weftnet.policy.explain import Explanation
 
 EXIT_DENIED: Final = 1
 #: Words between the ends of a connection, as people write them.
@@ -112,14 +112,14 @@ def explain(
         raise typer.Exit(EXIT_DENIED)
 
 
-def _from_files(files: Sequence[Path], query: Sequence[str]) -> Answer:
+def _from_files(files: Sequence[Path], query: Sequence[str]) -> Explanation:
+    from weftnet.policy.explain import Explainer
     from weftnet.policy.files.manifests import read_manifests
-    from weftnet.policy.questions import Cluster
     from weftnet.policy.rules.evaluator import Rules
 
     found = read_manifests({str(path): _content(path) for path in files})
     rules = Rules.of(found.policies, found.namespaces, nodes=found.nodes)
-    return Cluster(rules, found.pods, ", ".join(map(str, files))).ask(*query)
+    return Explainer(rules, found.pods, ", ".join(map(str, files))).explain(*query)
 
 
 def _content(path: Path) -> bytes:
@@ -131,10 +131,10 @@ def _content(path: Path) -> bytes:
         raise ConfigError(f"--file: {path}: {(err.strerror or str(err)).lower()}") from err
 
 
-def _from_node(http_addr: str, query: Sequence[str]) -> Answer:
+def _from_node(http_addr: str, query: Sequence[str]) -> Explanation:
     import msgspec
 
-    from weftnet.policy.questions import Answer
+    from weftnet.policy.explain import Explanation
 
     names = ("source", "destination", "port")
     response = client.get(
@@ -144,7 +144,7 @@ def _from_node(http_addr: str, query: Sequence[str]) -> Answer:
         [(name, word) for name, word in zip(names, query, strict=True) if word],
     )
     client.check(response)
-    return msgspec.json.decode(response.text, type=Answer)
+    return msgspec.json.decode(response.text, type=Explanation)
 
 
 @policy.command("list", help=_LIST)

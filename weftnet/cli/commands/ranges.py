@@ -12,8 +12,8 @@ from ipaddress import IPv4Network
 
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.log import kv
-from weftnet.host.foreign_routes import foreign_routes
 from weftnet.host.overlap import HostRoute, OverlapError, check_range
+from weftnet.host.third_party_routes import third_party_routes
 from weftnet.ipam.settings import DEFAULT_RANGE
 from weftnet.state.own_bridge import last_bridge
 from weftnet.state.store import DEFAULT_PREFIX
@@ -21,14 +21,14 @@ from weftnet.state.store import DEFAULT_PREFIX
 log = logging.getLogger(__name__)
 
 
-def settle_range(
+def resolve_range(
     given: str | None, bridge: str, allowed: Sequence[str], db_prefix: str = DEFAULT_PREFIX
 ) -> str:
     """Return the address range after checking it; the default if ``given`` is None.
 
-    Routes of the node itself do not count (:mod:`weftnet.host.foreign_routes`), and routes inside
-    of ``allowed`` are accepted. ``bridge`` is the node's own bridge, ``db_prefix`` the prefix of
-    its state file. The call blocks and must not run on an event loop.
+    Routes of the node itself do not count (:mod:`weftnet.host.third_party_routes`), and routes
+    inside of ``allowed`` are accepted. ``bridge`` is the node's own bridge, ``db_prefix`` the
+    prefix of its state file. The call blocks and must not run on an event loop.
 
     Raises:
         ConfigError: the default overlaps a route, or one of ``allowed`` is not a network.
@@ -39,7 +39,7 @@ def settle_range(
     except ValueError:
         return text  # "" or an invalid range, which control refuses when it parses the option
     try:
-        routes = foreign_routes(bridge, db_prefix)
+        routes = third_party_routes(bridge, db_prefix)
         check_range(network, routes, [_network(each) for each in allowed])
     except OverlapError as err:
         if given is None:

@@ -23,7 +23,7 @@ def stop(
     control_socket: Path,
     notify: Callable[[str], None],
     quiet_s: float = QUIET_S,
-    patience_s: float = TIMEOUT_S,
+    timeout_s: float = TIMEOUT_S,
 ) -> bool:
     """Send SIGTERM to the holder of the lock next to ``control_socket`` and wait for its exit.
 
@@ -31,7 +31,7 @@ def stop(
     the lock.
 
     Raises:
-        ConfigError: the user may not stop the process, or it does not exit within ``patience_s``.
+        ConfigError: the user may not stop the process, or it does not exit within ``timeout_s``.
     """
     lock = RunLock(control_socket)
     while (pid := lock.holder()) is not None:
@@ -44,7 +44,7 @@ def stop(
         try:
             if lock.holder() != pid:
                 continue  # the PID may have been reused
-            _terminate(pid, pidfd, notify, quiet_s, patience_s)
+            _terminate(pid, pidfd, notify, quiet_s, timeout_s)
             return True
         finally:
             os.close(pidfd)
@@ -71,7 +71,7 @@ def refuse_if_unsupervised(control_socket: Path) -> None:
 
 
 def _terminate(
-    pid: int, pidfd: int, notify: Callable[[str], None], quiet_s: float, patience_s: float
+    pid: int, pidfd: int, notify: Callable[[str], None], quiet_s: float, timeout_s: float
 ) -> None:
     try:
         signal.pidfd_send_signal(pidfd, signal.SIGTERM)
@@ -82,9 +82,9 @@ def _terminate(
     if _exited(pidfd, quiet_s):
         return
     notify(f"weft: waiting for process {pid} to end")
-    if not _exited(pidfd, patience_s - quiet_s):
+    if not _exited(pidfd, timeout_s - quiet_s):
         raise ConfigError(
-            f"stop: process {pid} has not ended in {patience_s:g} s; see its log, "
+            f"stop: process {pid} has not ended in {timeout_s:g} s; see its log, "
             f"or run kill -9 {pid}"
         )
 

@@ -39,7 +39,7 @@ import msgspec
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.clock import Clock, MonotonicClock
-from weftnet.base.importing import code_folder
+from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
 from weftnet.base.standby import PREPARED
@@ -89,7 +89,7 @@ class _Slot(msgspec.Struct):
 
 
 class Place(Protocol):
-    """The right to run a node on this host; see :class:`weftnet.control.place.Place`."""
+    """The right to run a node on this host; see :class:`weftnet.control.node_lock.NodeLock`."""
 
     async def wait(self) -> None:
         """Wait until this node may run."""
@@ -327,5 +327,5 @@ def _describe(status: int) -> str:
 def _with_our_code(python_path: str) -> str:
     """Return a PYTHONPATH by which children find this program's code from any directory."""
     return os.pathsep.join(
-        [code_folder(), *(part for part in python_path.split(os.pathsep) if part)]
+        [code_directory(), *(part for part in python_path.split(os.pathsep) if part)]
     )

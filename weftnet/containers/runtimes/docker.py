@@ -63,7 +63,7 @@ class User(msgspec.Struct, frozen=True):
             return None
         return cls(entry.pw_name, entry.pw_uid, entry.pw_gid, Path(entry.pw_dir))
 
-    def runtime_folder(self, users: Path) -> Path:
+    def runtime_directory(self, users: Path) -> Path:
         """Return the directory of this user's sockets; ``users`` is the directory /run/user."""
         return users / str(self.uid)
 
@@ -76,12 +76,12 @@ def inspect_by_socket(socket: Path, name: str) -> dict[str, Any] | None:
         InspectError: the response is neither a container nor "there is no such container".
     """
     # imported late: hosts without a runtime save its memory
-    from weftnet.base.http_request import NO_ANSWER, is_denied, request
+    from weftnet.base.http_request import RequestError, request
 
     try:
         response = request(socket, "GET", f"/containers/{quote(name)}/json", timeout_s=_TIMEOUT_S)
-    except NO_ANSWER as err:
-        if is_denied(err):
+    except RequestError as err:
+        if err.denied:
             raise SocketDeniedError("permission denied") from err
         raise NoResponseError("not responding") from err
     if response.status == HTTPStatus.NOT_FOUND:

@@ -33,7 +33,7 @@ def hostnames(found: Mapping[str, Any]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for each in names if (name := each.strip()) and name != made))
 
 
-def ask_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:
+def fetch_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:
     """Return the names of a container of the runtimes at ``sockets``; empty if it is unknown."""
     for socket in filter(Path.exists, sockets):
         try:

@@ -185,7 +185,7 @@ def _docker_sockets(user: User | None) -> Iterator[Path]:
     yield DOCKER_SOCKET
     if user is not None:
         for name in _USER_SOCKETS:
-            yield user.runtime_folder(USERS) / name
+            yield user.runtime_directory(USERS) / name
 
 
 def _search_pods(search: _Search) -> Container | None:

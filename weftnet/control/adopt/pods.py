@@ -16,9 +16,10 @@ from typing import Final
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
-from weftnet.cni.releases import FOLDER, write_down
+from weftnet.cni.orphans import PODS_DIRECTORY
+from weftnet.cni.releases import store_as_del
 from weftnet.cni.request import Request
-from weftnet.ipam.store import Holding
+from weftnet.ipam.store import Allocation
 
 log = logging.getLogger(__name__)
 
@@ -29,17 +30,19 @@ _CONFIG: Final = b'{"cniVersion":"0.3.1","name":"weave","type":"weave-net"}'
 _INTERFACE: Final = "eth0"
 
 
-def record_pods(state: Path, holdings: Iterable[Holding]) -> None:
+def record_pods(state: Path, allocations: Iterable[Allocation]) -> None:
     """Record the pods that hold these addresses; ``state`` is the directory of this node's state.
 
     Raises:
         ConfigError: the records cannot be written.
     """
-    pods = {one.ident for one in holdings if _SANDBOX.fullmatch(one.ident) and not one.is_container}
+    pods = {
+        one.ident for one in allocations if _SANDBOX.fullmatch(one.ident) and not one.is_container
+    }
     try:
         for ident in sorted(pods):
             variables = {"CNI_CONTAINERID": ident, "CNI_IFNAME": _INTERFACE}
-            write_down(state / FOLDER, Request("weave-net", variables, _CONFIG))
+            store_as_del(state / PODS_DIRECTORY, Request("weave-net", variables, _CONFIG))
     except OSError as err:
         raise ConfigError(f"--db-prefix: cannot write to {state}: {err.strerror}") from err
     log.info("pods with addresses from Weave Net recorded", extra=kv(count=len(pods)))

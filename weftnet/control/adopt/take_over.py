@@ -31,11 +31,17 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, OptionError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.control.adopt.left_behind import OPTION, LeftBehind, at_default_paths, find, is_left
 from weftnet.control.adopt.pods import record_pods
+from weftnet.control.adopt.weave_file import (
+    OPTION,
+    WeaveStateFile,
+    at_default_paths,
+    find,
+    is_weave_state,
+)
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Range
 from weftnet.ipam.database import IpamStore
@@ -50,7 +56,7 @@ _TAKEN: Final = "adopted"
 _TO_RENAME: Final = "adopting"
 
 
-def aside_of(path: Path) -> Path:
+def adopted_path(path: Path) -> Path:
     """Return the path that a state file is given once it is taken over."""
     return path.with_name(path.name + _ADOPTED)
 
@@ -69,7 +75,7 @@ class Adoption(msgspec.Struct, frozen=True):
     universe: Range | None
     has_pods: bool = False
 
-    def check(self, left: LeftBehind) -> None:
+    def check(self, left: WeaveStateFile) -> None:
         """Check that the state belongs to this node; otherwise nothing of it would be used.
 
         Raises:
@@ -79,14 +85,16 @@ class Adoption(msgspec.Struct, frozen=True):
         skip = f"or skip the file with {OPTION} ''"
         name = state.name
         if name is not None and (ours := self.name_for(name)) != name:
-            raise ConfigError(
-                f"--name: {left.path} belongs to Weave Net's peer {name}, this node would be "
-                f"{ours}; give --name {name}, {skip}"
+            raise OptionError(
+                "--name",
+                f"{left.path} belongs to Weave Net's peer {name}, this node would be "
+                f"{ours}; give --name {name}, {skip}",
             )
         if state.ring is not None and self.universe not in (None, state.ring.universe):
             theirs = state.ring.universe.as_cidr_text()
-            raise ConfigError(
-                f"--ipalloc-range: {left.path} of Weave Net divides {theirs}; give that, {skip}"
+            raise OptionError(
+                "--ipalloc-range",
+                f"{left.path} of Weave Net has the range {theirs}; give that, {skip}",
             )
 
 
@@ -99,7 +107,7 @@ def open_state(prefix: str, adoption: Adoption | None) -> StateStore:
             where it was.
     """
     path = state_path(prefix)
-    if adoption is not None and adoption.given is None and is_left(path):
+    if adoption is not None and adoption.given is None and is_weave_state(path):
         return _open_in_place(prefix, adoption)
     with ExitStack() as undo:
         store = undo.enter_context(StateStore.open(prefix))
@@ -125,10 +133,10 @@ def may_take_over(store: StateStore) -> bool:
 
 
 def _take_over(store: StateStore, adoption: Adoption) -> None:
-    aside = aside_of(store.path)
-    if adoption.given is None and is_left(aside):
+    aside = adopted_path(store.path)
+    if adoption.given is None and is_weave_state(aside):
         # an earlier take-over ended after the renaming
-        with LeftBehind.open(aside) as left:
+        with WeaveStateFile.open(aside) as left:
             adoption.check(left)
             _import(store, left, adoption, renamed=aside)
     elif (found := find(adoption.files, adoption.given)) is not None:
@@ -136,7 +144,7 @@ def _take_over(store: StateStore, adoption: Adoption) -> None:
 
 
 def _take_file_over(store: StateStore, adoption: Adoption, path: Path) -> None:
-    with LeftBehind.open(path) as left:
+    with WeaveStateFile.open(path) as left:
         adoption.check(left)
         _check_renaming(path)
         _import(store, left, adoption)
@@ -145,8 +153,8 @@ def _take_file_over(store: StateStore, adoption: Adoption, path: Path) -> None:
 
 def _open_in_place(prefix: str, adoption: Adoption) -> StateStore:
     path = state_path(prefix)
-    aside = aside_of(path)
-    with LeftBehind.open(path) as left, ExitStack() as undo:
+    aside = adopted_path(path)
+    with WeaveStateFile.open(path) as left, ExitStack() as undo:
         adoption.check(left)
         rename(path, aside)
         undo.callback(rename, aside, path)  # replaces our file, which is closed by then
@@ -157,7 +165,7 @@ def _open_in_place(prefix: str, adoption: Adoption) -> StateStore:
 
 
 def _import(
-    store: StateStore, left: LeftBehind, adoption: Adoption, renamed: Path | None = None
+    store: StateStore, left: WeaveStateFile, adoption: Adoption, renamed: Path | None = None
 ) -> None:
     """Store the router's state as this node's, all or nothing.
 
@@ -182,19 +190,19 @@ def _import(
             identity=Identity(state.name, state.ring.universe),
             seeds=tuple(map(PeerName.from_int, state.ring.seeds)),
             entries=state.ring.entries,
-            holdings=state.holdings,
+            allocations=state.allocations,
         )
         if adoption.has_pods:
             # before the transaction: after a crash here, the next start does this again
-            record_pods(store.path.parent, state.holdings)
+            record_pods(store.path.parent, state.allocations)
     IpamStore(store).commit(change, also_write)
     log.warning(
         "state of Weave Net taken over",
         extra=kv(
             peer=state.name,
             entries=len(change.entries),
-            addrs=len(change.holdings),
-            renamed=renamed or aside_of(left.path),
+            addrs=len(change.allocations),
+            renamed=renamed or adopted_path(left.path),
         ),
     )
 
@@ -204,8 +212,8 @@ def _finish_rename(store: StateStore) -> None:
     if (noted := store.setting(_TO_RENAME)) is None:
         return
     path = Path(noted)
-    if is_left(path):
-        rename(path, aside_of(path))
+    if is_weave_state(path):
+        rename(path, adopted_path(path))
     store.forget_setting(_TO_RENAME)
 
 
@@ -232,7 +240,8 @@ def rename(path: Path, to: Path) -> None:
 
 
 def _not_renamed(path: Path, reason: str) -> ConfigError:
-    return ConfigError(
-        f"{OPTION}: cannot rename {path} ({reason}), and Weave Net must not start with it again; "
-        "remove the cause, or move the file away"
+    return OptionError(
+        OPTION,
+        f"cannot rename {path} ({reason}), and Weave Net must not start with it again; "
+        "remove the cause, or move the file away",
     )

@@ -19,7 +19,7 @@ import msgspec
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import ADDRESS_MAX
-from weftnet.ipam.store import Holding
+from weftnet.ipam.store import Allocation
 from weftnet.ipam.wire import RingState, decode_ring
 from weftnet.state.bolt import BoltError, read_bucket
 
@@ -39,7 +39,7 @@ class WeaveState(msgspec.Struct, frozen=True):
     name: PeerName | None = None
     peers: tuple[str, ...] = ()
     ring: RingState | None = None
-    holdings: tuple[Holding, ...] = ()
+    allocations: tuple[Allocation, ...] = ()
 
     @classmethod
     def decode(cls, file: bytes) -> Self:
@@ -89,7 +89,7 @@ def _texts(value: bytes | None) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _holdings(value: bytes | None) -> Iterator[Holding]:
+def _holdings(value: bytes | None) -> Iterator[Allocation]:
     found = {} if value is None else gob.Decoder(value).next()
     if not isinstance(found, dict):
         raise gob.GobError("gob: expected a map of addresses")
@@ -107,7 +107,7 @@ def _holdings(value: bytes | None) -> Iterator[Holding]:
                 yield holding
 
 
-def _holding(ident: str, cidr: Any, *, is_container: bool) -> Holding:
+def _holding(ident: str, cidr: Any, *, is_container: bool) -> Allocation:
     addr, prefix_len = (
         (cidr.get("Addr", 0), cidr.get("PrefixLen", 0)) if isinstance(cidr, dict) else (None, None)
     )
@@ -115,4 +115,4 @@ def _holding(ident: str, cidr: Any, *, is_container: bool) -> Holding:
         raise gob.GobError("gob: bad address")
     if type(prefix_len) is not int or not 0 <= prefix_len <= 32:
         raise gob.GobError("gob: bad prefix length")
-    return Holding(addr, prefix_len, ident, is_container)
+    return Allocation(addr, prefix_len, ident, is_container)

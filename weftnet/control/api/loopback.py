@@ -17,7 +17,7 @@ import struct
 from pathlib import Path
 from typing import Any, Final
 
-from weftnet.linux.netlink_socket import HEADER, NetlinkSocket
+from weftnet.linux.netlink import HEADER, NetlinkSocket
 
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20

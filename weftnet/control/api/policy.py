@@ -4,10 +4,10 @@
     GET /policy/explain    source=END destination=END port=PORT   who reaches whom, and why
     GET /policy/denied     after=NUMBER   JSON list of denied connections; waits for one if needed
 
-For END and PORT see :mod:`policy.questions`. The response of ``/policy/explain`` is text, or JSON
+For END and PORT see :mod:`policy.explain`. The response of ``/policy/explain`` is text, or JSON
 for clients that accept it. 400: the query is invalid, or this node does not enforce policies.
 
-Source of truth: docs/policy.md.
+Source of truth: docs/reference/policy.md.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class _Handlers:
         if not query.get("source"):
             raise FormError("source: it is missing; name a pod, as in source=shop/web")
         names = ("source", "destination", "port")
-        result = self._service.cluster().ask(*(query.get(name, "") for name in names))
+        result = self._service.explainer().explain(*(query.get(name, "") for name in names))
         if _JSON in request.headers.get("accept", ""):
             return _json(result)
         return PlainTextResponse(f"{result.text()}\n")

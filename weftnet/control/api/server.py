@@ -48,7 +48,7 @@ def _reject_on_shutdown(app: ASGIApp) -> ASGIApp:
         except anyio.get_cancelled_exc_class():  # the request's task ends here in any case
             if responded:
                 raise
-            refusal = PlainTextResponse("the node stops; try again when it runs\n", 503)
+            refusal = PlainTextResponse("the node is shutting down; try again when it runs\n", 503)
             await refusal(scope, receive, send)
 
     return serve

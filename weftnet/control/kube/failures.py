@@ -9,7 +9,7 @@ from typing import Final
 
 import anyio
 
-from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.errors import ConfigError, OptionError, WeftError
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.events import NodeEvents
 from weftnet.control.kube.settings import node_name
@@ -21,7 +21,7 @@ _TIMEOUT_S: Final = 5.0
 
 
 @contextmanager
-def failures_told() -> Iterator[None]:
+def reporting_failures() -> Iterator[None]:
     """Report an error that ends the enclosed code to the cluster, and pass the error on.
 
     The message names an option that came from the pod's environment by its variable. Do not use
@@ -38,10 +38,12 @@ def failures_told() -> Iterator[None]:
 
 
 def _in_pod(err: WeftError) -> WeftError:
-    option, _, rest = str(err).partition(": ")
-    for variable, known in OPTIONS.items():
-        if known == option and variable != "NODE_NAME":  # that is in the manifest
-            return ConfigError(f"{variable}: {rest}; it is set in the ConfigMap {SETTINGS}")
+    if isinstance(err, OptionError):
+        for variable, option in OPTIONS.items():
+            if option == err.option and variable != "NODE_NAME":  # that is in the manifest
+                return OptionError(
+                    variable, f"{err.problem}; it is set in the ConfigMap {SETTINGS}"
+                )
     return err
 
 
@@ -57,4 +59,4 @@ async def _post_event(server: Server, text: str) -> None:
     node = node_name(os.environ)
     with anyio.move_on_after(_TIMEOUT_S):
         # like a kubelet, give the Node's name in place of its UID
-        await NodeEvents(Api(server), node).tell("PodNetworkFailed", text, node, warning=True)
+        await NodeEvents(Api(server), node).record("PodNetworkFailed", text, node, warning=True)

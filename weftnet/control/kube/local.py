@@ -45,14 +45,14 @@ class ClusterMember:
         """Return the warnings that are worth an Event."""
         return await self._warnings()
 
-    def knows_division(self) -> bool:
+    def has_ring(self) -> bool:
         """Return whether the node has a ring, or needs none."""
-        return self._ipam is None or self._ipam.allocator.is_divided
+        return self._ipam is None or self._ipam.allocator.has_ring
 
-    def divide(self) -> None:
+    def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
         if self._ipam is not None:
-            self._ipam.divide()
+            self._ipam.seed_ring()
 
     async def connect(self, peers: list[str]) -> None:
         """Connect to these peers instead of others, and wait briefly for each first attempt.
@@ -66,7 +66,7 @@ class ClusterMember:
         with anyio.move_on_after(_RING_WAIT_S):
             while True:
                 await anyio.sleep(_POLL_S)
-                if not self._mesh.node.connection_count or self.knows_division():
+                if not self._mesh.node.connection_count or self.has_ring():
                     return
 
     async def take_over(self, peer: str) -> int:

@@ -95,7 +95,7 @@ class PodNetworkSetup:
         return ""
 
     def _install(self, into: install.Installed) -> None:
-        directory = install.plugin_folder(self._settings.plugins)
+        directory = install.plugin_directory(self._settings.plugins)
         versions = install.portmap_versions(directory, os.environ.get("CNI_PATH", ""))
         if not versions:
             into.warnings.append(f"there is no portmap plugin in {directory}: no host ports")

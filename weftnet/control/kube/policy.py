@@ -12,8 +12,8 @@ from anyio.abc import TaskStatus
 
 from weftnet.base.errors import CniError, NftError
 from weftnet.cni.codes import Code
+from weftnet.cni.memo import Memo
 from weftnet.cni.request import Request
-from weftnet.cni.weave_net import Memo
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
 from weftnet.control.kube.service import KubeService
@@ -21,10 +21,10 @@ from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.options.node import ControlOptions
 from weftnet.doctor.kubernetes import policy_controller
 from weftnet.host.service import HostService
-from weftnet.linux.packet_filter.conntrack import forget_addresses
+from weftnet.linux.packet_filter.conntrack import delete_address_flows
 from weftnet.policy.knowledge.channel import PodChannel
-from weftnet.policy.knowledge.roster import Attached
-from weftnet.policy.service import NotInForceError, PolicyService, PolicySettings
+from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.service import NotEnforcedError, PolicyService, PolicySettings
 
 _RETRY_S: Final = 60.0
 #: The part of CNI_ARGS that only runtimes of Kubernetes send.
@@ -55,7 +55,7 @@ class PolicyPart:
         """Enforce the policies until cancelled."""
         async with anyio.create_task_group() as tasks:
             await tasks.start(self.service.run)
-            self._attachments.watch(lambda _: self._update_pods())
+            self._attachments.registry.watch(lambda _: self._update_pods())
             task_status.started()
 
     async def admit(self, request: Request) -> None:
@@ -67,19 +67,23 @@ class PolicyPart:
         if _MARK not in request.variables.get("CNI_ARGS", ""):
             return
         container = request.variables.get("CNI_CONTAINERID", "")
-        new = [_attached(each) for each in self._attachments.records if each.container == container]
+        new = [
+            _attached(each)
+            for each in self._attachments.registry.records
+            if each.container == container
+        ]
         try:
-            await self.service.in_force()
-            await self.service.known_everywhere(new)
+            await self.service.wait_enforced()
+            await self.service.wait_confirmed(new)
             addresses = [address for each in new for address in each.addresses]
-            await anyio.to_thread.run_sync(forget_addresses, addresses)
+            await anyio.to_thread.run_sync(delete_address_flows, addresses)
             # last, because the host has begun with it by itself at the attachment
-            await self._host.apply_ports(self._attachments.ports())
-        except (NftError, NotInForceError) as err:
+            await self._host.apply_ports(self._attachments.registry.ports())
+        except (NftError, NotEnforcedError) as err:
             raise CniError(Code.TRY_AGAIN, str(err)) from err
 
     def _update_pods(self) -> None:
-        self.service.set_attached(map(_attached, self._attachments.records))
+        self.service.set_attached(map(_attached, self._attachments.registry.records))
 
     def _own_addresses(self) -> tuple[str, list[str]]:
         return self._kube.node_address, [str(each.address.ip) for each in self._host.exposed]

@@ -12,7 +12,7 @@ import anyio
 from weftnet.base.warnings import NodeWarning, Severity, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.cluster.service import ClusterService
-from weftnet.cni.request import Readiness
+from weftnet.cni.readiness import Readiness
 from weftnet.control.api.views.warnings import warnings
 from weftnet.control.kube.local import ClusterMember
 from weftnet.control.kube.pod_network import PodNetworkSetup
@@ -73,8 +73,8 @@ class KubeService:
             settings.namespace,
             settings.node,
             ClusterMember(mesh, ipam, self._events, mtu),
-            follows=not options.peers,
-            divides=not options.ipalloc_init,
+            sync_targets=not options.peers,
+            may_seed=not options.ipalloc_init,
         )
 
     async def run(self) -> None:
@@ -91,11 +91,11 @@ class KubeService:
     @property
     def knows_mtus(self) -> bool:
         """Whether the MTUs of the cluster's nodes have been read."""
-        return self._cluster.narrowest is not None
+        return self._cluster.lowest_mtu_peer is not None
 
     def pod_mtu(self) -> int:
         """Return the MTU for new pods, the smallest of the cluster; 0 stands for the bridge's."""
-        narrowest, ours = self._cluster.narrowest, self._mtu()
+        narrowest, ours = self._cluster.lowest_mtu_peer, self._mtu()
         return 0 if narrowest is None or narrowest.mtu >= ours else narrowest.mtu
 
     def warnings(self) -> Iterator[NodeWarning]:
@@ -110,7 +110,7 @@ class KubeService:
         if problem := self._cluster.problem():
             text = f"the API server cannot be watched: {problem}"
             yield NodeWarning(WarningCode.API_UNREACHABLE, text)
-        if (mtu := self.pod_mtu()) and (narrowest := self._cluster.narrowest) is not None:
+        if (mtu := self.pod_mtu()) and (narrowest := self._cluster.lowest_mtu_peer) is not None:
             yield NodeWarning(
                 WarningCode.POD_MTU_REDUCED,
                 f"new pods get the MTU {mtu} of the node {narrowest.node}, not {self._mtu()}",

@@ -16,7 +16,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
 from weftnet.cluster.api import Server
-from weftnet.cni.install import Wishes, parse_plugins
+from weftnet.cni.install import ConflistOptions, parse_plugins
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.control.options.node import ControlOptions
 from weftnet.host.address_spec import AddressSpec, parse_specs
@@ -44,7 +44,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
     expose: tuple[AddressSpec, ...]
     plugins: Path | None
     networks: Path
-    wishes: Wishes
+    wishes: ConflistOptions
 
     @classmethod
     def of(cls, environ: Mapping[str, str], options: ControlOptions) -> Self:
@@ -70,7 +70,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
             expose=specs,
             plugins=Path(plugins) if plugins else None,
             networks=Path(environ.get("WEAVE_CNI_CONFIG_DIR") or _NETWORKS),
-            wishes=Wishes(
+            wishes=ConflistOptions(
                 router_socket=options.control_socket.with_name(CNI_SOCKET),
                 pending=Path(options.db_prefix).parent / "pending-del",
                 bridge=options.bridge,

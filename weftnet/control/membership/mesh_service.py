@@ -41,7 +41,7 @@ from weftnet.control.membership.recent_warnings import SAME_PASSWORD, RecentWarn
 from weftnet.control.node import Membership
 from weftnet.control.password import Password
 from weftnet.control.router_link.fast_path import FastPathCheck
-from weftnet.control.router_link.link_core import OverlayNews, RouterJoined
+from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.crypto.ciphers import FEATURE
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.mesh import events
@@ -180,7 +180,7 @@ class MeshService:
     def _warnings(self) -> list[NodeWarning]:
         now = self.node.now()
         found = [*self._fixed_warnings, *self._recent.current(now)]
-        if (trouble := self._store.trouble()) is not None:
+        if (trouble := self._store.stall_reason()) is not None:
             found.append(NodeWarning(WarningCode.STATE_NOT_WRITABLE, trouble, "check the disk"))
         return [
             *found,
@@ -394,7 +394,7 @@ class MeshService:
     def _warn(self, code: WarningCode, text: str, remedy: str) -> None:
         self._recent.add(NodeWarning(code, text, remedy), self.node.now())
 
-    def handle_router_message(self, message: RouterJoined | OverlayNews) -> None:
+    def handle_router_message(self, message: RouterJoined | OverlayEvent) -> None:
         """Handle a message that came over the link to the router."""
         if isinstance(message, RouterJoined):
             if message.fresh and self._router_seen:

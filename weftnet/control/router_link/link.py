@@ -24,7 +24,7 @@ from weftnet.control.router_link.link_core import (
     BecameReady,
     Close,
     LinkCore,
-    OverlayNews,
+    OverlayEvent,
     ReportArrived,
     RouterEvent,
     RouterJoined,
@@ -61,11 +61,11 @@ class LinkServer:
         self,
         snapshot: Snapshot,
         on_readiness: Callable[[bool], None],
-        on_news: Callable[[RouterJoined | OverlayNews], None] | None = None,
+        on_event: Callable[[RouterJoined | OverlayEvent], None] | None = None,
     ) -> None:
         self._core = LinkCore(snapshot)
         self._on_readiness = on_readiness
-        self._on_event = on_news
+        self._on_event = on_event
         self._connections: dict[int, _Connection] = {}
         self._waiters: dict[int, _Waiter] = {}
 
@@ -95,9 +95,9 @@ class LinkServer:
         self._run_actions(self._core.replace(state))
         return self._core.snapshot is not before
 
-    def tell(self, message: OverlayMessage) -> None:
+    def send_overlay(self, message: OverlayMessage) -> None:
         """Pass a message on to the router that a neighbour sent over TCP."""
-        self._run_actions(self._core.tell(message))
+        self._run_actions(self._core.send_overlay(message))
 
     async def request_report(self, macs_max: int = 10_000, timeout_s: float = 2.0) -> RouterReport:
         """Request the router's report, with at most ``macs_max`` MAC addresses.
@@ -175,7 +175,7 @@ class LinkServer:
                         ),
                     )
                     self._on_readiness(True)
-                case RouterJoined() | OverlayNews():
+                case RouterJoined() | OverlayEvent():
                     if self._on_event is not None:
                         self._on_event(action)
                 case RouterLost(pid, was_ready):

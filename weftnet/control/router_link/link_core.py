@@ -83,7 +83,7 @@ class RouterEvent(msgspec.Struct, frozen=True):
     event: BridgeRepaired | PathMtuChanged
 
 
-class OverlayNews(msgspec.Struct, frozen=True):
+class OverlayEvent(msgspec.Struct, frozen=True):
     """A message of the router about the sleeve side of a mesh connection."""
 
     event: OverlayMessage | OverlayEstablished | OverlayFailed | RemoteAddress
@@ -102,7 +102,7 @@ Action = (
     | BecameReady
     | RouterLost
     | RouterEvent
-    | OverlayNews
+    | OverlayEvent
     | ReportArrived
 )
 
@@ -204,7 +204,7 @@ class LinkCore:
             state.path_mtus[message.peer] = message
         if isinstance(message, BridgeRepaired | PathMtuChanged):
             return [RouterEvent(message)]
-        return [OverlayNews(message)]
+        return [OverlayEvent(message)]
 
     def _handle_hello(self, session: int, state: _Session, hello: RouterHello) -> list[Action]:
         if state.hello is not None:
@@ -280,7 +280,7 @@ class LinkCore:
         self._next_report += 1
         return ident, self._to_router(encode(ReportRequest(ident, macs_max)))
 
-    def tell(self, message: OverlayMessage) -> list[Action]:
+    def send_overlay(self, message: OverlayMessage) -> list[Action]:
         """Pass a neighbour's message on; it is lost when no router is connected, or a slow one."""
         return self._to_router(encode(message))
 

@@ -17,7 +17,7 @@ import anyio.to_thread
 
 from weftnet.base.errors import NftError
 from weftnet.host.bridge import subnets_of
-from weftnet.host.firewall.foreign import Backend
+from weftnet.host.firewall.third_party import Backend
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import (
     find_iptables,

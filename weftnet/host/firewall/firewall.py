@@ -14,7 +14,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Final
 
@@ -23,8 +23,7 @@ import msgspec
 
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
-from weftnet.host.firewall import bridge_table, direct_access, foreign, ruleset, tracking
-from weftnet.host.firewall.ports import Ports
+from weftnet.host.firewall import bridge_table, direct_access, ruleset, third_party, tracking
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
@@ -67,7 +66,9 @@ class FirewallStatistics(msgspec.Struct):
 class Firewall:
     """The node's tables for one bridge, and its accept rules in third-party chains."""
 
-    def __init__(self, rules: HostRules, backend: foreign.Backend = foreign.Backend.AUTO) -> None:
+    def __init__(
+        self, rules: HostRules, backend: third_party.Backend = third_party.Backend.AUTO
+    ) -> None:
         #: The desired rules. ``strict`` and ``untracked`` are set here, from what a check finds.
         self.rules = rules
         self._backend = backend
@@ -189,7 +190,7 @@ class Firewall:
     async def _open_third_party(self) -> list[str]:
         """Open third-party chains for the bridge; return the reasons why some stay closed."""
         bridge = self.rules.bridge
-        found = await foreign.open_chains(bridge, self._backend)
+        found = await third_party.open_chains(bridge, self._backend)
         if found.chains != self.opened:
             chains = ", ".join(found.chains) or "none"
             log.info("third-party chains opened", extra=kv(chains=chains))
@@ -253,19 +254,6 @@ class Firewall:
     async def _list(self, family: str) -> nft.Listing | None:
         return await nft.list_table(family, self.rules.table)
 
-    async def look(self) -> None:
-        """Reconcile; leave a failure in ``problem``."""
-        with suppress(NftError):
-            await self.reconcile()
-
-    async def change(self, *, docker_bridge: str) -> None:
-        """Apply the rules with another bridge of Docker."""
-        await self.apply(replace(self.rules, docker_bridge=docker_bridge))
-
-    async def change_ports(self, ports: Ports) -> None:
-        """Apply the rules with other containers."""
-        await self.apply(replace(self.rules, ports=ports))
-
 
 async def _try(commands: list[Command]) -> bool:
     try:
@@ -283,7 +271,7 @@ async def uninstall(bridge: str) -> None:
         for family in _OUR_FAMILIES:
             if nft.have_nft() and await nft.list_table(family, table) is not None:
                 await nft.transact(ruleset.delete_table(family, table))
-        await foreign.close_chains(bridge)
+        await third_party.close_chains(bridge)
         await direct_access.close(bridge)
     except NftError as err:
         log.warning("packet filter not removed", extra=kv(err=str(err)))

@@ -21,8 +21,8 @@ from weftnet.base.errors import NftError
 from weftnet.base.log import kv
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
-from weftnet.host.firewall.foreign import Backend
 from weftnet.host.firewall.ruleset import HostRules
+from weftnet.host.firewall.third_party import Backend
 from weftnet.linux.packet_filter.nft_events import NftEvents
 
 log = logging.getLogger(__name__)

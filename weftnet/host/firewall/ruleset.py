@@ -4,7 +4,7 @@ The node has a table of its own in the family ``ip``, and one in ``ip6`` while b
 It always replaces a table as a whole. The transaction adds, deletes and adds the table again, so
 the kernel changes from the old rules to the new ones at once, whatever the table held. An *accept*
 ends only its own base chain, while a *drop* is final. So a third-party chain that drops forwarded
-packets has to be opened separately (:mod:`weftnet.host.firewall.foreign`).
+packets has to be opened separately (:mod:`weftnet.host.firewall.third_party`).
 
 Every rule has a different comment, by which :mod:`weftnet.linux.packet_filter.nft` checks that all
 rules exist.

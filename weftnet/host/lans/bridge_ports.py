@@ -44,11 +44,11 @@ _FORWARDING: Final = 3
 class Role(Enum):
     """The purpose of a port.
 
-    CABLE is the veth pair of ``weft attach-bridge``, which leads to another bridge of this host. A
+    JOIN is the veth pair of ``weft attach-bridge``, which leads to another bridge of this host. A
     GUEST port leads to a container or virtual machine, an UPLINK to anything else.
     """
 
-    CABLE = "cable"
+    JOIN = "join"
     GUEST = "guest"
     UPLINK = "uplink"
 
@@ -202,7 +202,7 @@ def _port(host: RouteSocket, link: Link) -> BridgePort:
         through = far is not None and far.forwards
         vlans = None if far is None or other is None else _vlans(host, far.index, other.index)
         return BridgePort(
-            link.index, link.name, Role.CABLE, link.forwards, link.peer_index, name, through, vlans
+            link.index, link.name, Role.JOIN, link.forwards, link.peer_index, name, through, vlans
         )
     # container software gives its veth pairs such names
     is_guest = link.peer_nsid is not None and link.name.startswith(_PAIRED)

@@ -41,11 +41,6 @@ _VLANS_MAX: Final = 32
 _REPORT_S: Final = 10.0
 
 
-def is_about(warning: str, port: str) -> bool:
-    """Return whether a warning of :class:`JoinedLans` is about this port, not just names it."""
-    return f"'ip link delete {port}'" in warning or f"'ip link set {port} nomaster'" in warning
-
-
 class JoinedLans:
     """The task that watches joined LANs.
 
@@ -179,7 +174,7 @@ class JoinedLans:
                 self._guard.add(
                     index,
                     secrets.token_bytes(IDENT_LEN),
-                    int(time.time() * 1000) if port.role is Role.CABLE else 0,
+                    int(time.time() * 1000) if port.role is Role.JOIN else 0,
                     now_s,
                     forwards=port.forwards and not self._started,
                 )
@@ -211,7 +206,7 @@ class JoinedLans:
         """Make the veth pair of each joined bridge forward or not, as the guard has decided."""
         for port in list(self._ports.ports.values()):
             connection = self._guard.get(port.index)
-            if connection is None or port.role is not Role.CABLE:
+            if connection is None or port.role is not Role.JOIN:
                 continue
             self._log_phase(port, connection)
             forwards = connection.phase is Phase.JOINED

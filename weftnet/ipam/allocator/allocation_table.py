@@ -19,7 +19,7 @@ from typing import Final
 
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.journal import Journal
-from weftnet.ipam.store import Holding
+from weftnet.ipam.store import Allocation
 
 #: The longest ident, in bytes.
 IDENT_LEN_MAX: Final = 0xFFFF
@@ -76,22 +76,22 @@ class AllocationTable:
     def __len__(self) -> int:
         return self._count
 
-    def __iter__(self) -> Iterator[Holding]:
+    def __iter__(self) -> Iterator[Allocation]:
         return (self._row(row) for row in range(len(self._addrs)) if self._flags[row] != _DEAD)
 
     # --- lookup ----------------------------------------------------------------------------------
 
-    def at(self, addr: int) -> Holding | None:
+    def at(self, addr: int) -> Allocation | None:
         """Return the allocation of ``addr``; None if there is none."""
         slot = self._slot_of_addr(addr)
         return None if slot is None else self._row(self._by_addr[slot])
 
-    def of(self, ident: str) -> list[Holding]:
+    def of(self, ident: str) -> list[Allocation]:
         """List the addresses that ``ident`` holds, oldest first."""
         rows = self._rows_of(ident)
         return [self._row(row) for row in sorted(rows)] if rows else []
 
-    def by_ident(self) -> Iterator[tuple[str, list[Holding]]]:
+    def by_ident(self) -> Iterator[tuple[str, list[Allocation]]]:
         """Yield all allocations grouped by ident, oldest first."""
         several: set[str] = set()
         for allocation in self:
@@ -131,20 +131,20 @@ class AllocationTable:
         size = self._texts[start] | self._texts[start + 1] << 8
         return bytes(self._texts[start + 2 : start + 2 + size])
 
-    def _row(self, row: int) -> Holding:
+    def _row(self, row: int) -> Allocation:
         flags, text = self._flags[row], self._text(row)
         ident = text.hex() if flags & _HEX else text.decode("utf-8", "surrogatepass")
-        return Holding(self._addrs[row], flags & _PREFIX, ident, bool(flags & _CONTAINER))
+        return Allocation(self._addrs[row], flags & _PREFIX, ident, bool(flags & _CONTAINER))
 
     # --- modification ----------------------------------------------------------------------------
 
-    def add(self, allocation: Holding) -> None:
+    def add(self, allocation: Allocation) -> None:
         """Add an allocation for an address that has none. The ident must not be too long."""
         self._journal.record(self._raw_remove, allocation.addr)
         self.touched.add(allocation.addr)
         self._raw_add(allocation)
 
-    def remove(self, addr: int) -> Holding | None:
+    def remove(self, addr: int) -> Allocation | None:
         """Remove the allocation of an address and return it; None if there was none."""
         found = self.at(addr)
         if found is not None:
@@ -153,7 +153,7 @@ class AllocationTable:
             self._raw_remove(addr)
         return found
 
-    def _raw_add(self, allocation: Holding) -> None:
+    def _raw_add(self, allocation: Allocation) -> None:
         if 3 * self._used >= 2 * self._mask:
             self._rebuild()
         data, packed = _pack(allocation.ident)
@@ -225,6 +225,6 @@ class AllocationTable:
         self._texts, self._offsets = texts, offsets
 
 
-def cidr_of(allocation: Holding) -> Cidr:
+def cidr_of(allocation: Allocation) -> Cidr:
     """Return an allocation's address with its prefix length."""
     return Cidr(allocation.addr, allocation.prefix_len)

@@ -29,7 +29,7 @@ from weftnet.ipam.allocator.election import Election
 from weftnet.ipam.allocator.event_buffer import EventBuffer
 from weftnet.ipam.allocator.hold_down import HoldDown
 from weftnet.ipam.allocator.lifecycle import Lifecycle
-from weftnet.ipam.allocator.outside import Outside
+from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.peer_states import PeerStates
 from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.requests import AddressRequest, Requests
@@ -39,7 +39,7 @@ from weftnet.ipam.events import Event
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.report import make_status
 from weftnet.ipam.status import IpamStatus, Waiting, WaitReason
-from weftnet.ipam.store import Change, Holding, Stored
+from weftnet.ipam.store import Allocation, Change, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
 #: The interval at which waiting requests are retried unconditionally.
@@ -62,7 +62,7 @@ class Allocator:
         self._out = EventBuffer(lambda: wire.encode_ring_update(self.encode_state()))
         state = LocalState(options.name, universe, options.reuse_delay_s)
         #: Addresses in use, here and on other hosts, that their host does not own in the ring.
-        self.outside = Outside(
+        self.outside = OutsideLists(
             state, peers, self._out, rng, self.counters, options.uid, self._lists_changed
         )
         self._context = Context(
@@ -88,9 +88,9 @@ class Allocator:
     def restore(
         self,
         stored: Stored,
-        in_use: Iterable[Holding],
+        in_use: Iterable[Allocation],
         now: float,
-        on_bridge: Iterable[Holding] = (),
+        on_bridge: Iterable[Allocation] = (),
     ) -> None:
         """Load the state from the store. Called once, before anything else.
 
@@ -103,7 +103,7 @@ class Allocator:
         state = self._context.state
         notices = [state.load(stored), *map(state.adopt, in_use)]
         self._context.stopped = stored.drained and notices[0] is None
-        notices += [state.adopt(one) for one in on_bridge if state.holdings.at(one.addr) is None]
+        notices += [state.adopt(one) for one in on_bridge if state.allocations.at(one.addr) is None]
         for notice in notices:
             if notice is not None:
                 self._out.notice(notice, warning=True)
@@ -173,7 +173,7 @@ class Allocator:
         """Respond with None once there is a ring; start the election if necessary."""
         self._requests.prime(AddressRequest(request, "", None, False, deadline, "the ring"), now)
 
-    def divide(self, now: float) -> None:
+    def seed_ring(self, now: float) -> None:
         """Initialise the ring with this node as the owner of the whole range, if there is none.
 
         This is for clusters in which something other than the election decides which node seeds the
@@ -184,7 +184,7 @@ class Allocator:
             self._retry(now)
 
     @property
-    def is_divided(self) -> bool:
+    def has_ring(self) -> bool:
         """True once the ring is initialised."""
         return bool(self._context.state.ring)
 
@@ -198,10 +198,10 @@ class Allocator:
         self._now = now
         self._requests.free(request, ident, addr, now)
 
-    def change_holder(self, request: int, ident: str, addr: int, to: str, now: float) -> None:
+    def reassign(self, request: int, ident: str, addr: int, to: str, now: float) -> None:
         """Reassign an address from ``ident`` to ``to``; respond with None or NotHeldError."""
         self._now = now
-        self._requests.change_holder(request, ident, addr, to)
+        self._requests.reassign(request, ident, addr, to)
 
     def delete(self, request: int, ident: str, now: float) -> None:
         """Release all addresses of an ident; respond with None or NotHeldError."""
@@ -434,7 +434,7 @@ class Allocator:
 
     def held(self, ident: str) -> tuple[Cidr, ...]:
         """List all addresses that an ident holds, inside the range or not, oldest first."""
-        return tuple(map(cidr_of, self._context.state.holdings.of(ident)))
+        return tuple(map(cidr_of, self._context.state.allocations.of(ident)))
 
     def refused(self, ident: str) -> list[Cidr]:
         """List the addresses that an ident holds although their owner has denied the claim."""
@@ -457,7 +457,7 @@ class Allocator:
 
     def owned(self) -> Iterator[tuple[str, tuple[Cidr, ...]]]:
         """Iterate over all allocations by ident (``GET /ip``), the oldest first."""
-        for ident, held in self._context.state.holdings.by_ident():
+        for ident, held in self._context.state.allocations.by_ident():
             yield ident, tuple(map(cidr_of, held))
 
     # --- internals -------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import msgspec
 from weftnet.ipam.allocator.election import Election
 from weftnet.ipam.allocator.event_buffer import EventBuffer
 from weftnet.ipam.allocator.hold_down import NEW_RING_S, HoldDown
-from weftnet.ipam.allocator.outside import Outside
+from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.options import AllocatorOptions, Mode
@@ -29,7 +29,7 @@ class Context(msgspec.Struct):
     peers: PeerRegistry
     election: Election
     out: EventBuffer
-    outside: Outside
+    outside: OutsideLists
     hold_down: HoldDown
     gossip_changed: Callable[[], None]
     stopped: bool = False

@@ -18,7 +18,7 @@ targets: the node was part of a network before, its peers will connect, and the 
 probably has a ring. A node on a machine that has just booted waits as well, for a shorter time: it
 may have been reinstalled.
 
-Source of truth: docs/protocol/addresses.md#first-division.
+Source of truth: docs/protocol/addresses.md#initialising-the-ring.
 """
 
 from __future__ import annotations

@@ -10,11 +10,19 @@ from collections.abc import Callable
 
 from weftnet.base.errors import AllocationError, NotStoredError
 from weftnet.base.names import PeerName
-from weftnet.ipam.events import Answered, Broadcast, Event, Notice, SendUnicast, TellOutside, Value
+from weftnet.ipam.events import (
+    AnnounceOutside,
+    Broadcast,
+    Event,
+    Notice,
+    RequestResult,
+    SendUnicast,
+    Value,
+)
 
 #: Recomputes a request's result from the committed state; returns None if the request has to wait
 #: again.
-Redo = Callable[[], Answered | None]
+Redo = Callable[[], RequestResult | None]
 
 
 class _StateFor:
@@ -69,7 +77,7 @@ class EventBuffer:
         ``recorded`` is an address newly allocated for the request; a cancellation releases it.
         ``redo`` is for results that depend on no new state: it recomputes them after a rollback.
         """
-        self._open.events.append(Answered(request, value))
+        self._open.events.append(RequestResult(request, value))
         if recorded is not None:
             self._open.recorded[request] = recorded
         if redo is not None:
@@ -77,7 +85,7 @@ class EventBuffer:
 
     def fail(self, request: int, error: AllocationError) -> None:
         """Complete a request with an error."""
-        self._open.events.append(Answered(request, None, error))
+        self._open.events.append(RequestResult(request, None, error))
 
     def send(self, peer: PeerName, data: bytes) -> None:
         """Send a unicast that does not contain our state."""
@@ -95,9 +103,9 @@ class EventBuffer:
             self._open.sources.add(source)
             self._open.events.append(Broadcast(source))
 
-    def tell_outside(self) -> None:
+    def announce_outside(self) -> None:
         """Broadcast our addresses outside the range."""
-        self._open.events.append(TellOutside())
+        self._open.events.append(AnnounceOutside())
 
     def notice(self, text: str, *, warning: bool = False) -> None:
         """Log a line for the operator."""
@@ -111,8 +119,8 @@ class EventBuffer:
             addr = batch.recorded.pop(request, None)
             if addr is not None:
                 batch.events = [
-                    Answered(request, None, error)
-                    if isinstance(event, Answered) and event.request == request
+                    RequestResult(request, None, error)
+                    if isinstance(event, RequestResult) and event.request == request
                     else event
                     for event in batch.events
                 ]
@@ -144,20 +152,20 @@ class EventBuffer:
             for event in batch.events:
                 if isinstance(event, Notice):
                     self._released.append(event)
-                elif isinstance(event, Answered):
+                elif isinstance(event, RequestResult):
                     again = self._again(event, batch.redos.get(event.request), reason)
                     if again is not None:
                         self._released.append(again)
         self._sealed, self._open = None, _Batch()
 
     @staticmethod
-    def _again(event: Answered, redo: Redo | None, reason: str) -> Answered | None:
+    def _again(event: RequestResult, redo: Redo | None, reason: str) -> RequestResult | None:
         if redo is not None:
             return redo()
         if event.error is not None:
             return event
         error = NotStoredError(f"allocations cannot be stored: {reason}")
-        return Answered(event.request, None, error)
+        return RequestResult(event.request, None, error)
 
     def take(self) -> list[Event]:
         """Return and remove the released events."""

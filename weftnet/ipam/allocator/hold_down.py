@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from weftnet.ipam.address import Range
-from weftnet.ipam.allocator.outside import Outside
+from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.rangeset import RangeSet
 
@@ -42,7 +42,7 @@ class _HeldRange(NamedTuple):
 class HoldDown:
     """This node's ranges in hold-down, and the peers' requests that wait for them."""
 
-    def __init__(self, state: LocalState, outside: Outside) -> None:
+    def __init__(self, state: LocalState, outside: OutsideLists) -> None:
         self._state = state
         self._outside = outside
         self._ranges: list[_HeldRange] = []

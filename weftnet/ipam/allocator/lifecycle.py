@@ -79,7 +79,7 @@ class Lifecycle:
         # in order of age, not of hashes: addresses are used again in this order
         gone = dict.fromkeys(
             one.ident
-            for one in self._context.state.holdings
+            for one in self._context.state.allocations
             if one.is_container and one.ident not in alive
         )
         for ident in gone:
@@ -102,7 +102,7 @@ class Lifecycle:
         return None if first is None else first + self._context.options.dead_retention_s
 
     def _is_container(self, ident: str) -> bool:
-        return any(one.is_container for one in self._context.state.holdings.of(ident))
+        return any(one.is_container for one in self._context.state.allocations.of(ident))
 
     # --- peers -----------------------------------------------------------------------------------
 

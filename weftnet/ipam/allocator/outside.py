@@ -111,11 +111,11 @@ def decode(data: bytes) -> Listed | None:
     return Listed(run, number, frozenset(addrs))
 
 
-class Outside:
+class OutsideLists:
     """The exchange of these lists with other peers.
 
     The allocator's service passes messages in. It sends the result of :meth:`encode` when it gets a
-    :class:`weftnet.ipam.events.TellOutside`.
+    :class:`weftnet.ipam.events.AnnounceOutside`.
     """
 
     def __init__(
@@ -165,7 +165,7 @@ class Outside:
     def announce_leaving(self) -> None:
         """Announce that this node leaves, so that no peer hands its space to it."""
         self.leaving = True
-        self._out.tell_outside()
+        self._out.announce_outside()
 
     def _ours(self) -> frozenset[int]:
         return frozenset(self._state.outside.keys() | self._state.unconfirmed.keys())
@@ -177,7 +177,7 @@ class Outside:
 
     def _announce(self, now: float) -> None:
         self._number += 1
-        self._out.tell_outside()
+        self._out.announce_outside()
         self._announce_at = (
             now + ANNOUNCE_S * self._rng.uniform(0.9, 1.1) if self._announced else None
         )
@@ -247,7 +247,7 @@ class Outside:
 
     def _duplicates(self) -> set[tuple[int, int]]:
         """Return the addresses in use both here and at a reachable peer, each with the peer."""
-        outside, held = self._state.outside.keys(), self._state.holdings.at
+        outside, held = self._state.outside.keys(), self._state.allocations.at
         return {
             (addr, peer)
             for peer, received in self._lists.items()
@@ -265,7 +265,7 @@ class Outside:
         self._known_duplicates = duplicates
 
     def _describe(self, addr: int, peer: int) -> str:
-        held = self._state.holdings.at(addr)
+        held = self._state.allocations.at(addr)
         who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
         return (
             f"{format_address(addr)} of {held.ident if held else '?'} is in use at {who}, too; "

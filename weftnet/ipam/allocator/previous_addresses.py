@@ -10,7 +10,7 @@ from collections import OrderedDict
 from typing import Final
 
 from weftnet.ipam.address import Range
-from weftnet.ipam.store import Holding
+from weftnet.ipam.store import Allocation
 
 #: The number of idents tracked; the one that released an address longest ago is evicted first.
 IDENTS_MAX: Final = 16_384
@@ -26,7 +26,7 @@ class PreviousAddresses:
         # with the time of the last release; the preferred address comes first
         self._known: OrderedDict[str, tuple[float, tuple[int, ...]]] = OrderedDict()
 
-    def record(self, released: Holding, now: float) -> None:
+    def record(self, released: Allocation, now: float) -> None:
         """Record a released address.
 
         If several addresses are released together, the first one is preferred later, else the last

@@ -32,8 +32,8 @@ from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import REQUEST_TIMEOUT_S, Donations
 from weftnet.ipam.allocator.event_buffer import Redo
 from weftnet.ipam.allocator.previous_addresses import PreviousAddresses
-from weftnet.ipam.events import Answered
-from weftnet.ipam.store import Holding
+from weftnet.ipam.events import RequestResult
+from weftnet.ipam.store import Allocation
 
 #: The ident of anonymous requests; these are recorded with the address as their ident.
 ANONYMOUS: Final = "_"
@@ -108,11 +108,11 @@ class Requests:
 
     def _already(self, one: AddressRequest, subnet: Cidr) -> bool:
         """Respond with the ident's address in the subnet, edges included, if it has one."""
-        for held in self._context.state.holdings.of(one.ident):
+        for held in self._context.state.allocations.of(one.ident):
             if subnet.range.contains(held.addr):
                 self.dead.pop(one.ident, None)
                 result = Cidr(held.addr, subnet.prefix_len)
-                redo = self._redo(one, self.allocates, Answered(one.request, result), held)
+                redo = self._redo(one, self.allocates, RequestResult(one.request, result), held)
                 self._context.out.respond(one.request, result, redo=redo)
                 return True
         return False
@@ -134,7 +134,7 @@ class Requests:
                 self._donations.request_space(subnet.range, now)
             return False
         ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
-        state.hold_allocated(Holding(addr, subnet.prefix_len, ident, one.is_container))
+        state.hold_allocated(Allocation(addr, subnet.prefix_len, ident, one.is_container))
         self._context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
 
@@ -162,7 +162,7 @@ class Requests:
         cidr = one.cidr
         assert cidr is not None
         state = self._context.state
-        held = state.holdings.at(cidr.addr)
+        held = state.allocations.at(cidr.addr)
         inside = self._universe.contains(cidr.addr)
         if held is not None:
             self._claim_held(one, cidr, held, inside)
@@ -193,14 +193,16 @@ class Requests:
         who = f"{PeerName.from_int(owner)}{f' ({nick})' if nick else ''}"  # as clients know it
         return f"address {cidr} is owned by other peer {who}"
 
-    def _claim_held(self, one: AddressRequest, cidr: Cidr, held: Holding, inside: bool) -> None:
+    def _claim_held(self, one: AddressRequest, cidr: Cidr, held: Allocation, inside: bool) -> None:
         out = self._context.out
         if one.ident in (held.ident, ANONYMOUS):
             self.dead.pop(one.ident, None)
-            out.respond(one.request, redo=self._redo(one, self.claims, Answered(one.request), held))
+            out.respond(
+                one.request, redo=self._redo(one, self.claims, RequestResult(one.request), held)
+            )
         elif not inside and held.ident in self.dead:
             self._context.state.rename(
-                Holding(cidr.addr, cidr.prefix_len, one.ident, one.is_container)
+                Allocation(cidr.addr, cidr.prefix_len, one.ident, one.is_container)
             )
             out.respond(one.request)
         elif not inside:
@@ -212,7 +214,7 @@ class Requests:
 
     def _record(self, one: AddressRequest, cidr: Cidr) -> None:
         ident = format_address(cidr.addr) if one.ident == ANONYMOUS else one.ident
-        self._context.state.hold(Holding(*cidr, ident, one.is_container))
+        self._context.state.hold(Allocation(*cidr, ident, one.is_container))
         self.dead.pop(one.ident, None)
         self._context.out.respond(one.request, recorded=cidr.addr)
 
@@ -240,7 +242,7 @@ class Requests:
         one.waits_for = "the ring to be initialised"
         if not self._context.state.ring:
             return False
-        redo = self._redo(one, self.primes, Answered(one.request))
+        redo = self._redo(one, self.primes, RequestResult(one.request))
         self._context.out.respond(one.request, redo=redo)
         return True
 
@@ -248,9 +250,9 @@ class Requests:
         """Respond with an ident's addresses, without the subnet's edges, as Weave Net does."""
         where = (subnet or self.default_subnet).host_range
 
-        def found() -> Answered:
-            held = self._context.state.holdings.of(ident)
-            return Answered(
+        def found() -> RequestResult:
+            held = self._context.state.allocations.of(ident)
+            return RequestResult(
                 request, tuple(cidr_of(one) for one in held if where.contains(one.addr))
             )
 
@@ -259,7 +261,7 @@ class Requests:
     def free(self, request: int, ident: str, addr: int, now: float) -> None:
         """Release one address."""
         state = self._context.state
-        held = state.holdings.at(addr)
+        held = state.allocations.at(addr)
         if held is None or held.ident != ident:
             text = f"Free: address {format_address(addr)} not found for {ident}"
             self._context.out.fail(request, NotHeldError(text))
@@ -269,14 +271,14 @@ class Requests:
         self._context.out.respond(request)
         self.retry_waiting(now)
 
-    def change_holder(self, request: int, ident: str, addr: int, to: str) -> None:
+    def reassign(self, request: int, ident: str, addr: int, to: str) -> None:
         """Reassign one address to another ident, atomically."""
-        held = self._context.state.holdings.at(addr)
+        held = self._context.state.allocations.at(addr)
         if held is None or held.ident != ident:
             text = f"address {format_address(addr)} not found for {ident}"
             self._context.out.fail(request, NotHeldError(text))
             return
-        self._context.state.rename(Holding(addr, held.prefix_len, to, held.is_container))
+        self._context.state.rename(Allocation(addr, held.prefix_len, to, held.is_container))
         self._context.out.respond(request)
 
     def delete(self, request: int, ident: str, now: float) -> None:
@@ -290,7 +292,7 @@ class Requests:
 
     def release_all(self, ident: str, now: float) -> int:
         """Free all addresses of an ident; return their number."""
-        held = self._context.state.holdings.of(ident)
+        held = self._context.state.allocations.of(ident)
         for one in held:
             self._context.state.release(one.addr, now)
             self._previous.record(one, now)
@@ -308,17 +310,17 @@ class Requests:
         self,
         one: AddressRequest,
         queue: dict[int, AddressRequest],
-        result: Answered,
-        held: Holding | None = None,
+        result: RequestResult,
+        held: Allocation | None = None,
     ) -> Redo:
         """Return a function that recomputes a result after a rollback.
 
         It returns the same result if that is still valid; otherwise the request waits again.
         """
 
-        def redo() -> Answered | None:
+        def redo() -> RequestResult | None:
             state = self._context.state
-            if state.ring if held is None else state.holdings.at(held.addr) == held:
+            if state.ring if held is None else state.allocations.at(held.addr) == held:
                 return result
             self._queue(queue, one)
             return None

@@ -26,7 +26,7 @@ from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.ring.merge import Outcome
 from weftnet.ipam.ring.ring import Ring
-from weftnet.ipam.store import Change, Entry, Holding, Identity, Stored
+from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
 
 _NO_CHANGE: Final = Change()
 _NOWHERE: Final = Range(0, 0)
@@ -53,7 +53,7 @@ class LocalState:
         self._journal = Journal()
         self.ring = Ring(universe, self.peer)
         self.space = Space(self._journal)
-        self.holdings = AllocationTable(self._journal)
+        self.allocations = AllocationTable(self._journal)
         #: Addresses of the range that are in use here but not ours; the order is irrelevant.
         self.unconfirmed: dict[int, None] = {}
         #: Addresses in use outside the range.
@@ -98,17 +98,17 @@ class LocalState:
         self.shown = Shown(tuple(ring.entries), seeds)
         for piece in ring.owned_joined(self.peer):
             self.space.add(piece)
-        for allocation in stored.holdings:
+        for allocation in stored.allocations:
             self._hold(allocation)
         self._checkpoint()
         return None
 
-    def adopt(self, in_use: Holding) -> str | None:
+    def adopt(self, in_use: Allocation) -> str | None:
         """Record an address found in use at the start.
 
         Return a notice if the address contradicts the store.
         """
-        held = self.holdings.at(in_use.addr)
+        held = self.allocations.at(in_use.addr)
         if held == in_use:
             return None
         notice = None
@@ -116,8 +116,8 @@ class LocalState:
             if held.ident != in_use.ident:
                 address = format_address(in_use.addr)
                 notice = f"{address}, recorded for {held.ident}, is in use by {in_use.ident}"
-            self.holdings.remove(in_use.addr)
-            self.holdings.add(in_use)
+            self.allocations.remove(in_use.addr)
+            self.allocations.add(in_use)
         else:
             self._hold(in_use)
         self._owed_addrs |= {in_use.addr}
@@ -128,7 +128,7 @@ class LocalState:
         """Make the current state the one that a rollback returns to."""
         self._journal.seal()
         self._journal.commit()
-        self.holdings.touched.clear()
+        self.allocations.touched.clear()
         self._touched_all = True
 
     # --- allocations -----------------------------------------------------------------------------
@@ -148,19 +148,19 @@ class LocalState:
                 return addr
         return self.space.allocate(where, now)
 
-    def hold_allocated(self, allocation: Holding) -> None:
+    def hold_allocated(self, allocation: Allocation) -> None:
         """Record the allocation of an address that :meth:`allocate` returned."""
-        self.holdings.add(allocation)
+        self.allocations.add(allocation)
         self._touch(allocation.addr, -1)
 
-    def hold(self, allocation: Holding) -> None:
+    def hold(self, allocation: Allocation) -> None:
         """Record the allocation of an address that has none on this host, ours or not."""
         if self.space.is_free(allocation.addr):
             self._touch(allocation.addr, -1)
         self._hold(allocation)
 
-    def _hold(self, allocation: Holding) -> None:
-        self.holdings.add(allocation)
+    def _hold(self, allocation: Allocation) -> None:
+        self.allocations.add(allocation)
         addr = allocation.addr
         if self.space.is_free(addr):
             self.space.claim(addr)
@@ -170,9 +170,9 @@ class LocalState:
             self._journal.record(self.outside.pop, addr, None)
             self.outside[addr] = None
 
-    def release(self, addr: int, now: float) -> Holding | None:
+    def release(self, addr: int, now: float) -> Allocation | None:
         """Remove the allocation of ``addr`` and return it, if there was one."""
-        held = self.holdings.remove(addr)
+        held = self.allocations.remove(addr)
         if held is None:
             return None
         if self.space.is_ours(addr):
@@ -185,10 +185,10 @@ class LocalState:
             del self.outside[addr]
         return held
 
-    def rename(self, allocation: Holding) -> None:
+    def rename(self, allocation: Allocation) -> None:
         """Change the ident of an allocated address."""
-        self.holdings.remove(allocation.addr)
-        self.holdings.add(allocation)
+        self.allocations.remove(allocation.addr)
+        self.allocations.add(allocation)
 
     def _mark_unconfirmed(self, addr: int) -> None:
         self._journal.record(self.unconfirmed.pop, addr, None)
@@ -327,14 +327,14 @@ class LocalState:
             ring.dirty = set()
         tokens_gone, ring.gone = tuple(ring.gone), set()
         gone: list[int] = []
-        held: list[Holding] = []
-        for addr in self.holdings.touched | self._owed_addrs:
-            allocation = self.holdings.at(addr)
+        held: list[Allocation] = []
+        for addr in self.allocations.touched | self._owed_addrs:
+            allocation = self.allocations.at(addr)
             if allocation is None:
                 gone.append(addr)
             else:
                 held.append(allocation)
-        self.holdings.touched.clear()
+        self.allocations.touched.clear()
         seeds = ring.seeds != self.shown.seeds
         change = Change(
             self._owed_reset,
@@ -369,6 +369,6 @@ class LocalState:
         self._journal.rollback()
         self.ring = Ring(self.universe, self.peer, self.shown.entries, self.shown.seeds)
         self._sealed = None
-        self.holdings.touched.clear()
+        self.allocations.touched.clear()
         self._touched.clear()
         self._ring_changed()

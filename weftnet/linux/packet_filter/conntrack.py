@@ -21,7 +21,7 @@ from typing import Final
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
-from weftnet.linux.netlink_socket import NETFILTER, attribute, read_attributes
+from weftnet.linux.netlink import NETFILTER, attribute, read_attributes
 from weftnet.linux.rtnetlink import DUMP, GETFLOW, Request, RouteSocket
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ _PROTOCOL, _TO_PORT = 1, 3
 _Attributes = dict[int, bytes]
 
 
-def forget_flows(port: int) -> int:
+def delete_flows(port: int) -> int:
     """Delete the entries of UDP flows to ``port`` in this network namespace; return their number.
 
     Blocks; errors are only logged.
@@ -53,7 +53,7 @@ def forget_flows(port: int) -> int:
     return _delete((packed,), is_wanted)
 
 
-def forget_addresses(addresses: Iterable[str]) -> int:
+def delete_address_flows(addresses: Iterable[str]) -> int:
     """Delete the entries of all flows from and to these addresses; return their number.
 
     The next owner of an address must not inherit the connections of the previous one, since

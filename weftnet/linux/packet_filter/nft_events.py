@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.netlink_socket import (
+from weftnet.linux.netlink import (
     HEADER,
     NETFILTER,
     NetlinkSocket,

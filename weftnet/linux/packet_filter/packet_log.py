@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.netlink_socket import (
+from weftnet.linux.netlink import (
     ACK,
     HEADER,
     NETFILTER,
@@ -72,7 +72,7 @@ def _packet(prefix: str, data: bytes) -> LoggedPacket | None:
     return LoggedPacket(prefix, source, destination, protocol, *ports)
 
 
-class PacketLog(EventSocket):
+class NflogSocket(EventSocket):
     """A socket for the packets that rules log into ``group``. Use it as a context manager.
 
     Raises:

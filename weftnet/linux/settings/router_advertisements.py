@@ -34,9 +34,9 @@ def refuse_advertisements(ip: Any, link: Any) -> list[str]:
     """
     name = link.get_attr("IFLA_IFNAME")
     # for IPv4 the interface's own setting decides only on a host that forwards, as this one must
-    sysctl.settle(sysctl.NET / "ipv4/conf" / name / "accept_redirects", "0")
+    sysctl.ensure(sysctl.NET / "ipv4/conf" / name / "accept_redirects", "0")
     ipv6 = sysctl.NET / "ipv6/conf" / name
-    changed = [key for key in _SETTINGS if sysctl.settle(ipv6 / key, "0")]
+    changed = [key for key in _SETTINGS if sysctl.ensure(ipv6 / key, "0")]
     if not changed or not link["flags"] & _IFF_UP:
         return []
     if "accept_ra" in changed:
@@ -64,5 +64,5 @@ def _undo_advertisements(ip: Any, index: int, name: str) -> None:
                 ip.route("del", dst=str(network), oif=index, proto=route["proto"], **gateway)
     ipv6 = sysctl.NET / "ipv6/conf"
     mtu = ip.link("get", index=index)[0].get_attr("IFLA_MTU")
-    sysctl.settle(ipv6 / name / "mtu", str(mtu))
-    sysctl.settle(ipv6 / name / "hop_limit", sysctl.read(ipv6 / "default/hop_limit") or "64")
+    sysctl.ensure(ipv6 / name / "mtu", str(mtu))
+    sysctl.ensure(ipv6 / name / "hop_limit", sysctl.read(ipv6 / "default/hop_limit") or "64")

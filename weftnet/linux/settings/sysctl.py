@@ -21,7 +21,7 @@ def read(path: Path) -> str | None:
         return None
 
 
-def settle(path: Path, value: str) -> bool:
+def ensure(path: Path, value: str) -> bool:
     """Write a setting, unless it already has this value or the kernel lacks it.
 
     Returns True if the setting was written. A failure is logged.

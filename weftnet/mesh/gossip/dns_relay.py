@@ -28,7 +28,7 @@ from weftnet.mesh.gossip.dns_wire import (
     decode,
     encode,
     is_expired,
-    is_sound,
+    is_valid,
 )
 from weftnet.mesh.gossip.gossip import Blobs, GossipData, Surrogate
 from weftnet.mesh.topology.peers import Peers
@@ -95,7 +95,7 @@ class DnsRelay:
     def _store(self, name: Name, state: State, now: int) -> bool:
         if name.origin == int(self._peers.ourself.name) or is_expired(state, now):
             return False
-        if not is_sound(name, state, now) or not self._is_known(name):
+        if not is_valid(name, state, now) or not self._is_known(name):
             return True
         known = self._entries.get(name)
         if known is not None and known >= state:

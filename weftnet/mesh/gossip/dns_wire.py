@@ -137,7 +137,7 @@ def is_expired(state: State, now: int) -> bool:
     return 0 < state.tombstone < now - TOMBSTONE_LIFE_S
 
 
-def is_sound(name: Name, state: State, now: int) -> bool:
+def is_valid(name: Name, state: State, now: int) -> bool:
     """Return True if an entry can do no harm to other routers."""
     return (
         HOSTNAME.fullmatch(name.hostname) is not None

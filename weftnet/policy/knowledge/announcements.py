@@ -24,7 +24,7 @@ from typing import Annotated, Final
 import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.policy.knowledge.roster import Attached, PodRef
+from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 
 CHANNEL: Final = "WeftPods"
 FORM: Final = 1
@@ -122,7 +122,7 @@ class Announcements:
         self._pods: dict[str, tuple[PodRef, float]] = {}
         self._hosts: dict[str, tuple[str, float]] = {}
 
-    def hear(self, found: Announcement, now: float) -> bool:
+    def receive(self, found: Announcement, now: float) -> bool:
         """Process an announcement; return whether anything has changed."""
         changed = False
         for pod in found.pods:
@@ -138,11 +138,11 @@ class Announcements:
                 self._hosts[address] = found.node, now + 3 * REPEAT_S
         return changed
 
-    def keep_pods(self, now: float) -> None:
+    def refresh_pods(self, now: float) -> None:
         """Extend the lifetime of all pod announcements, while the API cannot replace them."""
         self._pods = {key: (owner, now + KEEP_S) for key, (owner, _) in self._pods.items()}
 
-    def forget_old(self, now: float) -> bool:
+    def expire(self, now: float) -> bool:
         """Drop expired announcements; return whether there were any."""
         before = len(self._pods) + len(self._hosts)
         self._pods = {key: each for key, each in self._pods.items() if each[1] > now}

@@ -12,7 +12,7 @@ from weftnet.cluster import nodes
 from weftnet.cluster.api import Api
 from weftnet.cluster.reflector import Reflector
 from weftnet.cluster.watching import reflect
-from weftnet.policy.knowledge.memory import ClusterSnapshot
+from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.rules import cluster_policy, network_policy, objects
 from weftnet.policy.rules.labels import Labels
 from weftnet.policy.rules.model import Node, Policy

@@ -17,8 +17,12 @@ from weftnet.mesh.gossip.gossip import Blobs, GossipData
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.knowledge import announcements
 from weftnet.policy.knowledge.announcements import CHANNEL, Announcements, decode, encode
-from weftnet.policy.knowledge.confirmations import Awaited, Owed, Request
-from weftnet.policy.knowledge.roster import Attached
+from weftnet.policy.knowledge.confirmations import (
+    AwaitedConfirmations,
+    ConfirmationRequest,
+    OwedConfirmations,
+)
+from weftnet.policy.knowledge.pod_addresses import Attached
 
 log = logging.getLogger(__name__)
 
@@ -38,11 +42,11 @@ class PodChannel:
     def __init__(self, mesh: Mesh, on_update: Callable[[], None]) -> None:
         self._mesh = mesh
         self._on_update = on_update
-        self.heard = Announcements()
+        self.received = Announcements()
         self._own: tuple[Attached, ...] = ()
-        self._awaited = Awaited()
+        self._awaited = AwaitedConfirmations()
         self._complete: dict[int, anyio.Event] = {}
-        self._owed = Owed()
+        self._owed = OwedConfirmations()
         self._may_be_due = Notification()
         self._gossip = mesh.channel(CHANNEL, self)
 
@@ -52,7 +56,7 @@ class PodChannel:
         if new := [each for each in self._own if each not in known]:
             self._broadcast(encode(new))
 
-    def tell_host(self, address: str, hosts: Iterable[str]) -> None:
+    def announce_host(self, address: str, hosts: Iterable[str]) -> None:
         """Announce the address of this host's Node, and its addresses in the pod network."""
         self._broadcast(encode((), address, hosts))
 
@@ -76,32 +80,32 @@ class PodChannel:
             log.warning("new pod not confirmed by peers", extra=kv(count=len(missing), peers=named))
 
     @property
-    def news(self) -> int:
+    def updates(self) -> int:
         """The number of announcements so far that have changed something."""
-        return self._owed.news
+        return self._owed.updates
 
-    def set_in_force(self, news: int) -> None:
-        """Record that the kernel has the rules for the first ``news`` announcements."""
-        self._owed.in_force = news
+    def set_enforced(self, updates: int) -> None:
+        """Record that the kernel has the rules for the first ``updates`` announcements."""
+        self._owed.enforced = updates
         self._may_be_due.notify_all()
 
-    async def due(self) -> list[Request]:
+    async def due(self) -> list[ConfirmationRequest]:
         """Wait for requests of other nodes whose pods are in this node's rules."""
         while not (found := self._owed.take_due()):
             await self._may_be_due.wait()
         return found
 
-    def confirm(self, requests: Iterable[Request]) -> None:
+    def confirm(self, requests: Iterable[ConfirmationRequest]) -> None:
         """Send the confirmations."""
         for each in requests:
             data = announcements.encode_confirmation(each.number)
             self._gossip.send(each.peer, data)
 
-    def forget_old(self, *, api_is_away: bool) -> bool:
+    def expire(self, *, api_is_down: bool) -> bool:
         """Expire stale announcements; return whether there were any."""
-        if api_is_away:
-            self.heard.keep_pods(self._mesh.now())
-        return self.heard.forget_old(self._mesh.now())
+        if api_is_down:
+            self.received.refresh_pods(self._mesh.now())
+        return self.received.expire(self._mesh.now())
 
     def _broadcast(self, messages: list[bytes]) -> None:
         self._gossip.broadcast(Blobs(tuple(messages)))
@@ -114,12 +118,12 @@ class PodChannel:
             return
         if found is None:
             return
-        if self.heard.hear(found, now):
-            self._owed.news += 1
+        if self.received.receive(found, now):
+            self._owed.updates += 1
             self._on_update()
         if found.request and source is not None:
             addresses = tuple(address for pod in found.pods for address in pod.addresses)
-            self._owed.add(Request(source, found.request, addresses[:_ADDRESSES_MAX]))
+            self._owed.add(ConfirmationRequest(source, found.request, addresses[:_ADDRESSES_MAX]))
             self._may_be_due.notify_all()
 
     # --- from the mesh (Gossiper and PartGossiper) -----------------------------------------------

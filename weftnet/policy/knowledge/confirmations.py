@@ -7,7 +7,7 @@ confirmations.
 A peer that fails to confirm is not waited for again until it has confirmed something. Weave Net,
 hosts outside of the cluster and a node that hangs therefore delay one pod, not all.
 
-Source of truth: docs/policy.md#from-the-first-packet.
+Source of truth: docs/reference/policy.md#from-the-first-packet.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from weftnet.base.names import PeerName
 _OWED_MAX: Final = 4096
 
 
-class Awaited:
+class AwaitedConfirmations:
     """The confirmations that this node waits for, by the number of its request."""
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Awaited:
         del self._missing[number]
 
 
-class Request(msgspec.Struct, frozen=True):
+class ConfirmationRequest(msgspec.Struct, frozen=True):
     """A peer's request to confirm that the pod with these addresses is known."""
 
     peer: PeerName
@@ -71,25 +71,25 @@ class Request(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
 
 
-class Owed:
+class OwedConfirmations:
     """The confirmations that other nodes wait for.
 
-    ``news`` counts the announcements that have changed something. A request is due when all
+    ``updates`` counts the announcements that have changed something. A request is due when all
     updates up to its arrival are enforced.
     """
 
     def __init__(self) -> None:
-        self.news = 0
-        self.in_force = -1
-        self._requests: deque[tuple[int, Request]] = deque(maxlen=_OWED_MAX)
+        self.updates = 0
+        self.enforced = -1
+        self._requests: deque[tuple[int, ConfirmationRequest]] = deque(maxlen=_OWED_MAX)
 
-    def add(self, request: Request) -> None:
+    def add(self, request: ConfirmationRequest) -> None:
         """Queue a request; the oldest one is dropped if the queue is full."""
-        self._requests.append((self.news, request))
+        self._requests.append((self.updates, request))
 
-    def take_due(self) -> list[Request]:
+    def take_due(self) -> list[ConfirmationRequest]:
         """Remove and return the requests that can be confirmed."""
-        due: list[Request] = []
-        while self._requests and self._requests[0][0] <= self.in_force:
+        due: list[ConfirmationRequest] = []
+        while self._requests and self._requests[0][0] <= self.enforced:
             due.append(self._requests.popleft()[1])
         return due

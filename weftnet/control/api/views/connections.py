@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from weftnet.base.ipc import Connection, ForwarderReport, RouterReport
 from weftnet.base.names import format_peer
-from weftnet.base.offloads import worse
+from weftnet.base.offloads import degradation
 from weftnet.control.api.views.template import OpenMap
 from weftnet.control.node import ConnectionView, NodeView
 
@@ -88,7 +88,7 @@ def _live(
             pmtu_bytes=forwarder.pmtu_bytes,
             cipher=forwarder.cipher,
             rtt_us=forwarder.rtt_us,
-            degraded=worse(forwarder),
+            degraded=degradation(forwarder),
             not_fast=forwarder.not_fast,
         )
     requested = wanted.get(peer)

@@ -17,7 +17,7 @@ from collections import Counter
 from typing import Any, Final
 
 from weftnet.base.counters import COUNTER_NAMES
-from weftnet.base.offloads import worse
+from weftnet.base.offloads import degradation
 from weftnet.control.api import names
 from weftnet.control.api.views.connections import own_connections, peer_states, record, rfc3339
 from weftnet.control.api.views.printable import ABSENT, NIL
@@ -289,7 +289,7 @@ def _forwarders(view: NodeView) -> list[dict[str, Any]]:
             "RTTMilliseconds": each.rtt_us / 1000 if each.rtt_us else None,
             "HeardSecondsAgo": each.heard_ago_s if each.heard_ago_s >= 0 else None,
             "StackFragmentation": each.stack_frag,
-            "Degraded": worse(each) or None,
+            "Degraded": degradation(each) or None,
             "SegmentsRefused": each.segments_refused or None,
             "Overlay": each.overlay,
             "NotFast": each.not_fast or None,

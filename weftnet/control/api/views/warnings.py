@@ -75,8 +75,8 @@ def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
 
 
 def _ipam(view: IpamView) -> Iterator[NodeWarning]:
-    if view.trouble is not None:
-        text = f"addresses cannot be recorded: {view.trouble}"
+    if view.store_error is not None:
+        text = f"addresses cannot be recorded: {view.store_error}"
         yield NodeWarning(WarningCode.STATE_NOT_WRITABLE, text)
     yield from (NodeWarning(WarningCode.ADDRESS_CONFLICT, text) for text in view.status.conflicts)
     yield from (NodeWarning(WarningCode.ALLOCATION_BLOCKED, text) for text in view.status.stuck)

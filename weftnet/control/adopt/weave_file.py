@@ -40,7 +40,7 @@ _ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 _SIZE_MAX: Final = 256 << 20
 
 
-class LeftBehind:
+class WeaveStateFile:
     """An open state file of Weave Net, as a context manager that closes the file and unlocks it."""
 
     def __init__(self, path: Path, file: BinaryIO, state: WeaveState) -> None:
@@ -102,7 +102,7 @@ def find(files: HostFiles, given: str | None) -> Path | None:
         return None
     if given is not None:
         path = Path(files.path(given))
-        if not is_left(path):
+        if not is_weave_state(path):
             raise ConfigError(
                 f"{OPTION}: {given} is not a state file of Weave Net; name another, or '' for none"
             )
@@ -123,12 +123,12 @@ def at_default_paths(files: HostFiles) -> list[Path]:
     found: list[Path] = []
     for path in (Path(files.path(place)) for place in DEFAULT_PATHS):
         # one file may be seen at several paths
-        if is_left(path) and not any(path.samefile(other) for other in found):
+        if is_weave_state(path) and not any(path.samefile(other) for other in found):
             found.append(path)
     return found
 
 
-def is_left(path: Path) -> bool:
+def is_weave_state(path: Path) -> bool:
     """Return whether there is a file of this path in the format of Weave Net's state."""
     try:
         with _open(path) as file:
@@ -139,7 +139,7 @@ def is_left(path: Path) -> bool:
 
 def _in_volumes(files: HostFiles) -> list[Path]:
     paths = sorted(Path(files.path(_VOLUMES)).glob(_IN_VOLUME))
-    return [path for path in paths if _ANONYMOUS.fullmatch(path.parts[-3]) and is_left(path)]
+    return [path for path in paths if _ANONYMOUS.fullmatch(path.parts[-3]) and is_weave_state(path)]
 
 
 def _open(path: Path) -> BinaryIO:

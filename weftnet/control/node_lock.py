@@ -19,7 +19,7 @@ from weftnet.linux.listeners import is_port_taken
 _POLL_S: Final = 0.05
 
 
-class Place:
+class NodeLock:
     """The exclusive right to run a node on this host, as a context manager.
 
     With ``standby`` the node waits for that right in :meth:`wait`; without it, to enter the context
@@ -35,7 +35,7 @@ class Place:
         self._replaces = replaces
         self._standby = standby
 
-    def __enter__(self) -> Place:
+    def __enter__(self) -> NodeLock:
         if not self._standby:
             self._lock.acquire()
         return self

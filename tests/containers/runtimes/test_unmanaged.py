@@ -8,7 +8,7 @@ from typing import Any
 import anyio
 
 from tests.containers.runtimes.test_names import docker_at
-from weftnet.containers.runtimes.foreign import RuntimeContainers
+from weftnet.containers.runtimes.unmanaged import UnmanagedContainers
 
 RUNS, STOPPED, GONE, OURS = (digit * 64 for digit in "1234")
 
@@ -34,7 +34,7 @@ def test_only_a_runtimes_response_ends_a_container(tmp_path: Path) -> None:
     podman, docker = tmp_path / "podman", tmp_path / "docker"
     allocator = FakeAllocator()
     idents = [RUNS, STOPPED, GONE, OURS, "web1"]
-    watch = RuntimeContainers(
+    watch = UnmanagedContainers(
         allocator, lambda: idents, lambda ident: ident == OURS, [podman, docker]
     )
     anyio.run(watch.poll)

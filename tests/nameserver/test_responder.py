@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tests.golden import load
 from tests.nameserver.world import NOW, ONE, US
 from weftnet.mesh.gossip.dns_wire import Name, State
-from weftnet.nameserver.answers import DATAGRAM_LEN_MAX, Answers, error_response
+from weftnet.nameserver.responder import DATAGRAM_LEN_MAX, Responder, error_response
 from weftnet.nameserver.table import NameTable
 
 DOMAIN = dns.name.from_text("weave.local.")
@@ -47,15 +47,15 @@ def table(names: dict[str, list[str]], origin: int = int(ONE)) -> NameTable:
     return found
 
 
-def answers(names: dict[str, list[str]] = ADDRESSES, *, prefer_local: bool = False) -> Answers:
-    return Answers(table(names), DOMAIN, 1, random.Random(1), prefer_local=prefer_local)
+def responder(names: dict[str, list[str]] = ADDRESSES, *, prefer_local: bool = False) -> Responder:
+    return Responder(table(names), DOMAIN, 1, random.Random(1), prefer_local=prefer_local)
 
 
 def ask(
-    ours: Answers, name: str, kind: str = "A", *, tcp: bool = False, **options: Any
+    ours: Responder, name: str, kind: str = "A", *, tcp: bool = False, **options: Any
 ) -> dns.message.Message:
     query = dns.message.make_query(name, kind, **options)
-    response = ours.answer(query.to_wire(), tcp=tcp)
+    response = ours.respond(query.to_wire(), tcp=tcp)
     assert response, f"{name} is left to others"
     found = dns.message.from_wire(response)
     assert query.is_response(found)
@@ -68,9 +68,9 @@ def addresses(response: dns.message.Message) -> list[str]:
 
 @pytest.mark.parametrize("vector", VECTORS["queries"], ids=lambda vector: vector["name"])
 def test_queries_of_the_vectors(vector: dict[str, Any]) -> None:
-    ours = answers()
+    ours = responder()
     query, theirs = bytes.fromhex(vector["query"]), bytes.fromhex(vector["response"])
-    response = ours.answer(query, tcp=vector["tcp"])
+    response = ours.respond(query, tcp=vector["tcp"])
     wanted = dns.message.from_wire(theirs)
     if wanted.rcode() == dns.rcode.SERVFAIL:
         assert response is None  # the upstream resolver did not answer Weave Net
@@ -91,7 +91,7 @@ def test_queries_of_the_vectors(vector: dict[str, Any]) -> None:
 
 
 def test_many_addresses_by_size() -> None:
-    ours = answers({"many": [f"10.32.1.{number}" for number in range(100)]})
+    ours = responder({"many": [f"10.32.1.{number}" for number in range(100)]})
     for payload, least in ((0, 29), (512, 28), (700, 40), (1232, 73), (65535, 100)):
         options: dict[str, Any] = {"use_edns": 0, "payload": payload} if payload else {}
         response = ask(ours, "many.weave.local.", **options)
@@ -103,10 +103,10 @@ def test_many_addresses_by_size() -> None:
 
 @given(st.integers(1, 400), st.integers(0, 5000))
 def test_no_response_exceeds_the_clients_payload_size(count: int, payload: int) -> None:
-    ours = answers({"many": [f"10.32.{at >> 8}.{at & 255}" for at in range(count)]})
+    ours = responder({"many": [f"10.32.{at >> 8}.{at & 255}" for at in range(count)]})
     query = dns.message.make_query("many.weave.local.", "A", use_edns=0, payload=payload).to_wire()
     limit = min(max(payload, 512), DATAGRAM_LEN_MAX)
-    for response in (ours.answer(query), ours.kept(query)):
+    for response in (ours.respond(query), ours.cached(query)):
         assert response is not None
         assert len(response) <= limit
         whole = len(addresses(dns.message.from_wire(response))) == count
@@ -114,14 +114,14 @@ def test_no_response_exceeds_the_clients_payload_size(count: int, payload: int) 
 
 
 def test_every_address_comes_first_equally_often() -> None:
-    ours = answers()
+    ours = responder()
     query = dns.message.make_query("multi.weave.local.", "A").to_wire()
-    assert ours.kept(query) is None
-    first = ours.answer(query)
+    assert ours.cached(query) is None
+    first = ours.respond(query)
     assert first is not None
     seen = Counter[str]()
     for number in range(30):
-        response = ours.kept(number.to_bytes(2, "big") + query[2:])
+        response = ours.cached(number.to_bytes(2, "big") + query[2:])
         assert response is not None
         found = dns.message.from_wire(response)
         assert found.id == number
@@ -135,11 +135,11 @@ def test_addresses_of_this_host_come_first_if_asked_for() -> None:
     known = table({"web": theirs})
     for address in ours:
         known.add("web.weave.local.", "c", int(IPv4Address(address)), NOW)
-    served = Answers(known, DOMAIN, 1, random.Random(1), prefer_local=True)
+    served = Responder(known, DOMAIN, 1, random.Random(1), prefer_local=True)
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
     orders = set()
     for _ in range(6):
-        response = served.kept(query) or served.answer(query)
+        response = served.cached(query) or served.respond(query)
         assert response is not None
         found = addresses(dns.message.from_wire(response))
         assert set(found[:3]) == set(ours)
@@ -150,20 +150,20 @@ def test_addresses_of_this_host_come_first_if_asked_for() -> None:
 
 def test_a_table_change_flushes_the_cache() -> None:
     known = table({"web": ["10.32.0.1"]})
-    served = Answers(known, DOMAIN, 1, random.Random(1))
+    served = Responder(known, DOMAIN, 1, random.Random(1))
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
-    served.answer(query)
-    assert served.kept(query) is not None
+    served.respond(query)
+    assert served.cached(query) is not None
     known.add("web.weave.local.", "c", 7, NOW)
-    assert served.kept(query) is None
+    assert served.cached(query) is None
     assert len(addresses(ask(served, "web.weave.local."))) == 2
 
 
 def test_an_unqualified_name_is_resolved_in_the_domain() -> None:
-    response = ask(answers(), "WEB.")
+    response = ask(responder(), "WEB.")
     assert addresses(response) == ["10.32.0.1"]
     assert response.answer[0].name.to_text() == "WEB."
-    assert ask(answers(), "intranet.").rcode() == dns.rcode.NXDOMAIN
+    assert ask(responder(), "intranet.").rcode() == dns.rcode.NXDOMAIN
 
 
 @pytest.mark.parametrize(
@@ -183,11 +183,11 @@ def test_an_unqualified_name_is_resolved_in_the_domain() -> None:
     ],
 )
 def test_queries_that_are_forwarded(name: str, kind: str) -> None:
-    assert answers().answer(dns.message.make_query(name, kind).to_wire()) is None
+    assert responder().respond(dns.message.make_query(name, kind).to_wire()) is None
 
 
 def test_reverse_names() -> None:
-    ours = answers({"web": ["10.32.0.1"], "also": ["10.32.0.1"]})
+    ours = responder({"web": ["10.32.0.1"], "also": ["10.32.0.1"]})
     response = ask(ours, "1.0.32.10.IN-ADDR.ARPA.", "PTR")
     assert [str(each) for rrset in response.answer for each in rrset] == ["also.weave.local."]
     other = ask(ours, "1.0.32.10.in-addr.arpa.", "SOA")
@@ -195,23 +195,23 @@ def test_reverse_names() -> None:
 
 
 def test_malformed_queries() -> None:
-    ours = answers()
+    ours = responder()
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
-    assert ours.answer(query[:11]) == b""
-    assert ours.answer(query[:2] + b"\x80" + query[3:]) == b""  # a response
-    assert ours.answer(query[:-3]) == error_response(query, dns.rcode.FORMERR)
-    assert ours.answer(query[:5] + b"\0" + query[6:]) == error_response(query, dns.rcode.FORMERR)
+    assert ours.respond(query[:11]) == b""
+    assert ours.respond(query[:2] + b"\x80" + query[3:]) == b""  # a response
+    assert ours.respond(query[:-3]) == error_response(query, dns.rcode.FORMERR)
+    assert ours.respond(query[:5] + b"\0" + query[6:]) == error_response(query, dns.rcode.FORMERR)
     update = query[:2] + b"\x28" + query[3:]
-    assert ours.answer(update) == error_response(update, dns.rcode.NOTIMP)
+    assert ours.respond(update) == error_response(update, dns.rcode.NOTIMP)
     chaos = ask(ours, "web.weave.local.", "A", rdclass="CH")
     assert (chaos.rcode(), chaos.answer) == (dns.rcode.NOERROR, [])
 
 
 @given(st.binary(max_size=100))
 def test_any_bytes_get_a_response_an_error_or_nothing(data: bytes) -> None:
-    ours = answers()
-    ours.kept(data)
-    response = ours.answer(data)
+    ours = responder()
+    ours.cached(data)
+    response = ours.respond(data)
     if response:
         assert response[:2] == data[:2]
         assert response[2] & 0x80

@@ -9,8 +9,8 @@ import pytest
 
 from tests.control.processes import weft
 from weftnet.base.errors import ConfigError
+from weftnet.policy.explain import Explainer
 from weftnet.policy.files.manifests import read_manifests
-from weftnet.policy.questions import Cluster
 from weftnet.policy.rules.evaluator import Rules
 
 SHOP = """
@@ -50,13 +50,13 @@ status: {podIP: 10.32.0.7}
 
 
 @pytest.fixture
-def shop() -> Cluster:
+def shop() -> Explainer:
     found = read_manifests({"shop.yaml": SHOP.encode()})
-    return Cluster(Rules.of(found.policies, found.namespaces), found.pods, "shop.yaml")
+    return Explainer(Rules.of(found.policies, found.namespaces), found.pods, "shop.yaml")
 
 
-def test_denial_shows_what_would_have_been_allowed(shop: Cluster) -> None:
-    answer = shop.ask("shop/web", "shop/db", "5432")
+def test_denial_shows_what_would_have_been_allowed(shop: Explainer) -> None:
+    answer = shop.explain("shop/web", "shop/db", "5432")
     assert (
         answer.text()
         == """\
@@ -86,12 +86,12 @@ shop/web → shop/db, TCP 5432: denied
         (("shop/db",), "shop/db: 2 policies select it"),
     ],
 )
-def test_results(shop: Cluster, asked: tuple[str, ...], result: str) -> None:
-    assert shop.ask(*asked).text().splitlines()[0] == result
+def test_results(shop: Explainer, asked: tuple[str, ...], result: str) -> None:
+    assert shop.explain(*asked).text().splitlines()[0] == result
 
 
-def test_the_rule_that_decides_is_named(shop: Cluster) -> None:
-    reason = shop.ask("shop/web", "169.254.169.254", "80").sides[0].reason
+def test_the_rule_that_decides_is_named(shop: Explainer) -> None:
+    reason = shop.explain("shop/web", "169.254.169.254", "80").sides[0].reason
     assert reason == ('rule 1 "cloud" of ClusterNetworkPolicy metadata: deny to 169.254.169.254/32')
 
 
@@ -105,9 +105,9 @@ def test_the_rule_that_decides_is_named(shop: Cluster) -> None:
         (("192.0.2.1",), "192.0.2.1: no pod has this address, so no policy selects it"),
     ],
 )
-def test_invalid_queries(shop: Cluster, asked: tuple[str, ...], reason: str) -> None:
+def test_invalid_queries(shop: Explainer, asked: tuple[str, ...], reason: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        shop.ask(*asked)
+        shop.explain(*asked)
     assert str(caught.value).startswith(reason)
 
 

@@ -45,7 +45,7 @@ class _Allocation(Protocol):
         """Let a container keep its addresses."""
 
 
-class RuntimeContainers:
+class UnmanagedContainers:
     """The task that polls runtimes for ended containers.
 
     ``list_idents`` lists the idents to check; it may block. ``is_attached`` is true for containers

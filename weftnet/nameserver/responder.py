@@ -96,7 +96,7 @@ class _Lookup(msgspec.Struct, frozen=True):
     groups: Sequence[list[bytes]] = ()
 
 
-class Answers:
+class Responder:
     """Builds the responses for the names of ``domain`` in ``table``.
 
     ``ttl`` is in seconds. With ``prefer_local`` the addresses of this host's containers come first.
@@ -121,7 +121,7 @@ class Answers:
         self._cache_bytes = 0
         self._generation = table.generation
 
-    def kept(self, query: bytes) -> bytes | None:
+    def cached(self, query: bytes) -> bytes | None:
         """Return the cached response to a UDP query, or None."""
         if self._generation != self._table.generation:
             self._generation = self._table.generation
@@ -131,7 +131,7 @@ class Answers:
             return None
         return query[:2] + (response if isinstance(response, bytes) else response.next())
 
-    def answer(self, query: bytes, *, tcp: bool = False) -> bytes | None:
+    def respond(self, query: bytes, *, tcp: bool = False) -> bytes | None:
         """Return the response to a query; None if it has to be forwarded.
 
         An empty response means that nothing is to be sent.

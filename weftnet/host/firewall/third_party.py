@@ -95,7 +95,7 @@ class Opened(msgspec.Struct):
     changed: bool = False
 
 
-class Obstacle(msgspec.Struct, frozen=True):
+class Blocker(msgspec.Struct, frozen=True):
     """A third-party chain, or a rule in it, that drops traffic of the network.
 
     ``is_partial`` is true if it drops only some of the frames.
@@ -121,7 +121,7 @@ async def open_chains(bridge: str, backend: Backend) -> Opened:
         try:
             editor, state = await read_chain(chain, bridge)
             if chain.hook != FORWARD:
-                found.refused += map(_describe, _obstacles(chain, bridge, editor, state))
+                found.refused += map(_describe, _blockers(chain, bridge, editor, state))
                 continue
             aimed = [] if state.drops and not state.is_opened else state.aimed
             try:
@@ -153,24 +153,24 @@ async def close_chains(bridge: str) -> None:
             await editor.change(state, wanted=False)
 
 
-async def find_obstacles(bridge: str) -> list[Obstacle]:
+async def find_blockers(bridge: str) -> list[Blocker]:
     """Find what drops the bridge's traffic in third-party chains; change nothing.
 
     Raises:
         NftError: a tool refused, or is missing.
     """
-    found: list[Obstacle] = []
+    found: list[Blocker] = []
     for chain in await _chains(Backend.AUTO):
         if chain.is_legacy and chain.family == BRIDGE and not await _has_tool(chain):
             detail = "this table may drop frames of containers, but cannot be read"
-            found.append(Obstacle(str(chain), detail, f"install {chain.tool}", is_partial=True))
+            found.append(Blocker(str(chain), detail, f"install {chain.tool}", is_partial=True))
             continue
         editor, state = await read_chain(chain, bridge)
         if not chain.is_firewalld:
-            found += _obstacles(chain, bridge, editor, state)
+            found += _blockers(chain, bridge, editor, state)
         elif state.is_closed and not await firewalld.knows(bridge):
             remedy = f"weft launch opens it, or run: {firewalld.command(bridge)}"
-            found.append(Obstacle(str(chain), _DROPS, remedy))
+            found.append(Blocker(str(chain), _DROPS, remedy))
         found += (_partial(chain, editor, rule) for rule in state.partial)
     return found
 
@@ -223,7 +223,7 @@ _TRAFFIC: Final = {
 }
 
 
-def _obstacles(chain: Chain, bridge: str, editor: Editor, state: ChainState) -> Iterator[Obstacle]:
+def _blockers(chain: Chain, bridge: str, editor: Editor, state: ChainState) -> Iterator[Blocker]:
     """Describe what a chain drops; the rules of a closed chain make no difference."""
     if not state.is_closed:
         yield from (_aimed(chain, editor, rule) for rule in state.aimed)
@@ -232,10 +232,10 @@ def _obstacles(chain: Chain, bridge: str, editor: Editor, state: ChainState) -> 
             "weft launch adds accept rules, unless IPTABLES_BACKEND says otherwise; if the table"
             f" belongs to another program, make that program accept packets from and to {bridge}"
         )
-        yield Obstacle(str(chain), _DROPS, remedy)
+        yield Blocker(str(chain), _DROPS, remedy)
     else:
         detail = f"it drops {_TRAFFIC.get(chain.hook, 'frames of containers')}"
-        yield Obstacle(str(chain), detail, f"let it accept them: {_acceptance(chain, bridge)}")
+        yield Blocker(str(chain), detail, f"let it accept them: {_acceptance(chain, bridge)}")
 
 
 def _acceptance(chain: Chain, bridge: str) -> str:
@@ -248,18 +248,18 @@ def _acceptance(chain: Chain, bridge: str) -> str:
     return f'nft insert rule {chain} {key} "{name}" accept'
 
 
-def _aimed(chain: Chain, editor: Editor, rule: Rule) -> Obstacle:
+def _aimed(chain: Chain, editor: Editor, rule: Rule) -> Blocker:
     what = _TRAFFIC.get(chain.hook, "traffic between containers")
     detail = f"the rule '{rule}' drops {what}"
     remedy = f"if that is not wanted, run: {editor.deletion(rule)}"
-    return Obstacle(str(replace(chain, name=rule.chain)), detail, remedy)
+    return Blocker(str(replace(chain, name=rule.chain)), detail, remedy)
 
 
-def _partial(chain: Chain, editor: Editor, rule: Rule) -> Obstacle:
+def _partial(chain: Chain, editor: Editor, rule: Rule) -> Blocker:
     detail = f"the rule '{rule}' drops some frames of containers"
     remedy = f"if that is not wanted, run: {editor.deletion(rule)}"
-    return Obstacle(str(replace(chain, name=rule.chain)), detail, remedy, is_partial=True)
+    return Blocker(str(replace(chain, name=rule.chain)), detail, remedy, is_partial=True)
 
 
-def _describe(each: Obstacle) -> str:
+def _describe(each: Blocker) -> str:
     return f"{each.chain}: {each.detail}; {each.remedy}"

@@ -12,7 +12,7 @@ from tests.control.adopt.shapes import leave, names
 from tests.control.adopt.test_weave_state import decoded
 from tests.state.bolt_file import VALUES
 from weftnet.base.errors import ConfigError
-from weftnet.control.adopt.left_behind import LeftBehind, find, is_left
+from weftnet.control.adopt.weave_file import WeaveStateFile, find, is_weave_state
 from weftnet.host.files import HostFiles
 
 VOLUME = "var/lib/docker/volumes"
@@ -24,7 +24,7 @@ def test_found_where_weave_net_keeps_it(place: str, root: Path, files: HostFiles
     path = leave(root / place)
     assert find(files, None) == path
     assert find(files, "") is None, "not wanted"
-    with LeftBehind.open(path) as left:
+    with WeaveStateFile.open(path) as left:
         assert left.state == decoded()
     assert names(path.parent) == [path.name]
 
@@ -67,9 +67,9 @@ def test_pipes_and_links_are_not_opened(root: Path, tmp_path: Path) -> None:
     os.mkfifo(root / "pipe")
     (root / "link").symlink_to(leave(tmp_path / "real.db"))
     for name in ("pipe", "link"):
-        assert not is_left(root / name)
+        assert not is_weave_state(root / name)
         with pytest.raises(ConfigError, match=f"cannot read {root / name}"):
-            LeftBehind.open(root / name)
+            WeaveStateFile.open(root / name)
 
 
 def test_the_file_of_a_running_router_is_refused(root: Path) -> None:
@@ -77,9 +77,9 @@ def test_the_file_of_a_running_router_is_refused(root: Path) -> None:
     with path.open("rb") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         with pytest.raises(ConfigError, match=r"Weave Net is running, it has .* open; stop it"):
-            LeftBehind.open(path)
-        LeftBehind.open(path, stopped=False).close()  # reading needs no lock
-    with LeftBehind.open(path), path.open("rb") as router, pytest.raises(BlockingIOError):
+            WeaveStateFile.open(path)
+        WeaveStateFile.open(path, stopped=False).close()  # reading needs no lock
+    with WeaveStateFile.open(path), path.open("rb") as router, pytest.raises(BlockingIOError):
         fcntl.flock(router, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
@@ -95,5 +95,5 @@ def test_a_damaged_file_is_refused_and_left(damage: str, root: Path) -> None:
         leave(path, VALUES | {b"ring": bytes(ring)})
     before = path.read_bytes()
     with pytest.raises(ConfigError, match=r"weavedata.db is damaged .*; move it away, or skip it"):
-        LeftBehind.open(path)
+        WeaveStateFile.open(path)
     assert path.read_bytes() == before

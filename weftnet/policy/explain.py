@@ -63,7 +63,7 @@ class Side(msgspec.Struct, rename="pascal", frozen=True):
     policies: list[SelectingPolicy]
 
 
-class Answer(msgspec.Struct, rename="pascal", frozen=True):
+class Explanation(msgspec.Struct, rename="pascal", frozen=True):
     """The result of a query; ``subject`` repeats the query."""
 
     subject: str
@@ -83,14 +83,14 @@ class Answer(msgspec.Struct, rename="pascal", frozen=True):
         return "\n".join(lines)
 
 
-class Cluster(msgspec.Struct, frozen=True):
+class Explainer(msgspec.Struct, frozen=True):
     """The state of a cluster that queries refer to; ``origin`` says where it comes from."""
 
     rules: Rules
     pods: Mapping[str, Pod]
     origin: str
 
-    def ask(self, source: str, destination: str = "", port: str = "") -> Answer:
+    def explain(self, source: str, destination: str = "", port: str = "") -> Explanation:
         """Explain whether ``source`` reaches ``destination``, or which policies select it.
 
         Raises:
@@ -106,7 +106,7 @@ class Cluster(msgspec.Struct, frozen=True):
         connection = _connection(end, other, port)
         decision = decide(self.rules, connection)
         ends = ((name, decision.egress), (other_name, decision.ingress))
-        return Answer(
+        return Explanation(
             f"{subject}, {connection.protocol} {connection.port or ''}".rstrip(),
             decision.allowed,
             "allowed" if decision.allowed else "denied",
@@ -136,7 +136,7 @@ class Cluster(msgspec.Struct, frozen=True):
             )
         return pod.key, End(next(iter(pod.addresses), ""), pod)
 
-    def _describe(self, name: str, end: End) -> Answer:
+    def _describe(self, name: str, end: End) -> Explanation:
         if end.pod is None:
             raise ConfigError(f"{name}: no pod has this address, so no policy selects it")
         sides = []
@@ -150,9 +150,9 @@ class Cluster(msgspec.Struct, frozen=True):
             sides.append(Side(name, direction, not isolated, reason, considered))
         count = len({each.policy for side in sides for each in side.policies})
         result = f"{count} {'policy selects' if count == 1 else 'policies select'} it"
-        return Answer(name, allowed=True, result=result, sides=sides)
+        return Explanation(name, allowed=True, result=result, sides=sides)
 
-    def _open_ports(self, subject: str, names: tuple[str, str], query: Connection) -> Answer:
+    def _open_ports(self, subject: str, names: tuple[str, str], query: Connection) -> Explanation:
         """Explain on which ports a connection is allowed."""
         found = [
             (ports, decide(self.rules, replace(query, protocol=ports.protocol, port=ports.first)))
@@ -167,7 +167,7 @@ class Cluster(msgspec.Struct, frozen=True):
             reason = describe_verdict(verdicts[0][1]) if text in _PLAIN else f"only {text}"
             sides.append(_side(name, verdicts[0][1], reason, allowed=allowed))
         result = "denied" if passing == _NOTHING else f"allowed: {passing}"
-        return Answer(subject, passing != _NOTHING, result, sides)
+        return Explanation(subject, passing != _NOTHING, result, sides)
 
     def _ranges(self, query: Connection) -> Iterator[PortRange]:
         """Yield all ports as ranges, split wherever a policy's decision may change."""

@@ -13,13 +13,13 @@ from weftnet.containers.attachments import Attachments, AttachmentsView
 from weftnet.containers.ended import EndedContainers
 from weftnet.containers.gateways import GatewayKeeper
 from weftnet.containers.mtus import MtuKeeper
-from weftnet.containers.recovery import Found, reconcile, release_leftovers
+from weftnet.containers.recovery import Recovered, reconcile, release_leftovers
 from weftnet.containers.watch import PortWatch
 from weftnet.linux.devices import index_of
 from weftnet.state.store import StateStore
 
 
-class Upkeep:
+class AttachmentMonitor:
     """The background tasks of a node's attachments. Run each object once.
 
     ``found`` has the attachments that existed at the start. ``own_bridge`` is the node's own; on
@@ -29,7 +29,7 @@ class Upkeep:
     def __init__(
         self,
         attachments: Attachments,
-        found: Found,
+        found: Recovered,
         state: StateStore,
         own_bridge: str,
         on_gateway: Callable[[], None] = lambda: None,
@@ -65,7 +65,7 @@ class Upkeep:
             tasks.start_soon(self._gateways.run)
             task_status.started()
 
-    def mend_soon(self) -> None:
+    def request_repair(self) -> None:
         """Request a check of all ports, because the bridge may have been recreated without them."""
         self._ports.request_check()
         self.mtus.request_check()
@@ -76,7 +76,7 @@ class Upkeep:
         warnings = (*repairs.warnings(time.monotonic()), *self.mtus.warnings())
         return replace(self.attachments.view(), repairs=repairs.count, warnings=warnings)
 
-    def look_at_bridges(self) -> None:
+    def links_changed(self) -> None:
         """Check ports, gateways and ended containers after links or addresses have changed.
 
         Ports are checked only if a bridge is new.

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from weftnet.base.errors import ConfigError
-from weftnet.control.adopt.left_behind import DEFAULT_PATHS, is_left
+from weftnet.control.adopt.weave_file import DEFAULT_PATHS, is_weave_state
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import FAST_DATAPATH, PORT, USUAL_NAME
 from weftnet.linux.listeners import is_port_taken
@@ -22,10 +22,10 @@ from weftnet.linux.listeners import is_port_taken
 def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
     """Return whether a Weave Net router left its devices or its state on this host."""
     try:
-        check_place(None, net=net)
+        check_devices(None, net=net)
     except ConfigError:
         return True
-    return any(is_left(Path(files.path(place))) for place in DEFAULT_PATHS)
+    return any(is_weave_state(Path(files.path(place))) for place in DEFAULT_PATHS)
 
 
 def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:
@@ -42,7 +42,7 @@ def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:
             )
 
 
-def check_place(
+def check_devices(
     capture: str | None, bridge: str | None = None, net: Path = Path("/sys/class/net")
 ) -> None:
     """Refuse to start if another router's devices exist.

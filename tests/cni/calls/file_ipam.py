@@ -2,7 +2,7 @@
 
 Files in the directory inject faults: with ``wait`` allocation waits, with ``refuse`` releases fail,
 with ``forget`` lookups find nothing. A restarted process reads the allocations from
-``book.json``.
+``allocations.json``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from weftnet.base.errors import (
 )
 
 
-class Book:
+class FileIpam:
     """Every method as in the protocol."""
 
     def __init__(self, directory: Path, universe: str, default: str) -> None:
@@ -30,8 +30,8 @@ class Book:
         self.universe = IPv4Network(universe)
         self.default_subnet = IPv4Network(default)
         self._given: dict[str, list[IPv4Interface]] = {}
-        if (directory / "book.json").exists():
-            stored = json.loads((directory / "book.json").read_text())
+        if (directory / "allocations.json").exists():
+            stored = json.loads((directory / "allocations.json").read_text())
             self._given = {key: [IPv4Interface(one) for one in ips] for key, ips in stored.items()}
 
     async def allocate(
@@ -101,10 +101,10 @@ class Book:
     def _commit(self, given: dict[str, list[IPv4Interface]]) -> None:
         given = {ident: ips for ident, ips in given.items() if ips}
         text = json.dumps({ident: [str(one) for one in ips] for ident, ips in given.items()})
-        fresh = self._directory / "book.new"
+        fresh = self._directory / "allocations.new"
         try:
             fresh.write_text(text)
         except OSError as err:
             raise NotStoredError(str(err)) from err
-        fresh.replace(self._directory / "book.json")
+        fresh.replace(self._directory / "allocations.json")
         self._given = given

@@ -1,0 +1,73 @@
+"""Link operations through pyroute2's IPRoute. All calls block; use a worker thread."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from pyroute2 import IPRoute
+from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
+
+from weftnet.base.errors import NetlinkError
+from weftnet.linux import openvswitch
+
+
+@contextmanager
+def netlink(operation: str, subject: str) -> Iterator[Any]:
+    """Open a netlink socket and translate the kernel's errors into NetlinkError.
+
+    Raises:
+        NetlinkError: the kernel refused, or the socket cannot be opened.
+    """
+    with map_refusals(operation, subject), IPRoute() as ip:
+        yield ip
+
+
+@contextmanager
+def map_refusals(operation: str, subject: str) -> Iterator[None]:
+    """Translate errors of pyroute2 and of sockets into NetlinkError."""
+    try:
+        yield
+    except KernelRefusal as err:
+        denied = err.code in (errno.EPERM, errno.EACCES)
+        reason = "permission denied; run as root" if denied else str(err.args[1])
+        raise NetlinkError(operation, subject, reason, err.code) from err
+    except OSError as err:
+        raise NetlinkError(operation, subject, str(err.strerror), err.errno or 0) from err
+
+
+def find_link(ip: Any, name: str) -> Any | None:
+    """Return the link with this name, None if there is none."""
+    try:
+        found = ip.link("get", ifname=name)
+    except KernelRefusal as err:
+        if err.code == errno.ENODEV:
+            return None
+        raise
+    return found[0] if found else None
+
+
+def remove_link(ip: Any, link: Any) -> None:
+    """Remove a link; an Open vSwitch datapath needs generic netlink."""
+    if kind_of(link) == openvswitch.KIND:
+        openvswitch.remove_datapath(link.get_attr("IFLA_IFNAME"))
+    else:
+        ip.link("del", index=link["index"])
+
+
+def name_of(ip: Any, index: int) -> str:
+    """Return the name of the link with this index.
+
+    Raises:
+        KernelRefusal: there is no such link (any more).
+    """
+    found = ip.link("get", index=index)
+    return str(found[0].get_attr("IFLA_IFNAME")) if found else f"device {index}"
+
+
+def kind_of(link: Any) -> str:
+    """Return the kind of a link, such as ``bridge``, ``veth`` or ``tun``; "" for a plain device."""
+    info = link.get_attr("IFLA_LINKINFO")
+    return str(info.get_attr("IFLA_INFO_KIND") or "") if info is not None else ""
