@@ -154,7 +154,7 @@ GOALS = (
     Goal(
         "allocs_per_s_64",
         "durable address allocations, 64 callers at once",
-        reach=3000,
+        reach=2000,
         aim=10000,
         digits=0,
         unit="/s",

@@ -60,7 +60,6 @@ def skips_fail() -> bool:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Refuse a sanitizer run that would test the ordinary build."""
-    config.addinivalue_line("markers", "weave_smoke(numbers): repeats smoke tests of Weave Net")
     if os.environ.get("WEFT_SANITIZED"):
         from weftnet.native import _datapath
 

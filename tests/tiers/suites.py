@@ -40,7 +40,8 @@ def _make(target: str, *, needs_root: bool = True) -> Suite:
 
 def _idle(suite: Suite) -> Suite:
     """Give a suite without tight time limits only the CPU time that others leave."""
-    return replace(suite, command=("chrt", "--idle", "0", *suite.command))
+    timeout = ("env", "PYTEST_TIMEOUT=900")  # its tests stand still while the cores are busy
+    return replace(suite, command=(*timeout, "chrt", "--idle", "0", *suite.command))
 
 
 # More workers than cores, since tests also wait: for processes, and for timers.

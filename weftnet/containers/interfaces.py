@@ -193,9 +193,9 @@ class Attacher:
             reason = "it exists and was not created for this container"
             known = None if host is None else Alias.parse(host.alias)
             if known is not None:  # a sidecar, or a container of Weave Net whose id was not known
-                reason += (
-                    f", but for {known.label or known.container}, which shares its network "
-                    "namespace and is attached already; nothing more is needed"
+                reason = (
+                    f"this container shares its network namespace with "
+                    f'"{known.label or known.container}", which is attached already'
                 )
             raise InterfaceExistsError("create", desired.ifname, reason, errno.EEXIST)
         return host

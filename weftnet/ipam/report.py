@@ -42,8 +42,9 @@ def make_status(
         _shares(context),
         tuple(claims),
         tuple((o.ident, o.cidr) for o in requests.allocates.values() if o.cidr is not None),
-        (*refusals, *context.outside.conflicts(_refused(context, donations))),
+        tuple(context.outside.conflicts(_refused(context, donations))),
         list_waiting(context, requests),
+        tuple(refusals),
     )
 
 

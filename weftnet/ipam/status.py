@@ -102,8 +102,8 @@ class IpamStatus(msgspec.Struct, frozen=True):
     ``paxos`` is None once there is a ring. ``active_ips`` is the number of addresses of the range
     in use here. ``shares`` begins with this node; the others are sorted by name. ``text`` is the
     line of ``/status``. ``conflicts`` are lines for the user: addresses in use whose claim was
-    denied, duplicate addresses outside the range, and the reasons why rings of peers are refused.
-    ``waiting`` are all waiting requests, primes first.
+    denied, and duplicate addresses outside the range. ``refusals`` are the reasons why rings of
+    peers are refused. ``waiting`` are all waiting requests, primes first.
     """
 
     state: State
@@ -119,6 +119,7 @@ class IpamStatus(msgspec.Struct, frozen=True):
     pending_allocates: tuple[tuple[str, Cidr], ...]
     conflicts: tuple[str, ...] = ()
     waiting: tuple[Waiting, ...] = ()
+    refusals: tuple[str, ...] = ()
 
     @property
     def stuck(self) -> list[str]:

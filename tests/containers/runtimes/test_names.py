@@ -301,3 +301,12 @@ def test_without_a_socket_nothing_heavy_is_loaded(host: Path) -> None:
     )
     assert done.returncode == 0, done.stderr
     assert done.stderr.startswith('weft: container "web" is not known here; asked: ip netns; ')
+
+
+def test_a_container_of_docker_is_labelled_with_its_name(host):
+    known = {
+        "0123": {"Id": "0123abcd", "Name": "/shopfront", "State": {"Pid": 0}},
+        "4567": {"Id": "4567abcd", "Name": "/\x1b[31m", "State": {"Pid": 0}},
+    }
+    with docker_at(host / "docker_socket", known):
+        assert [look_up(ident).label for ident in known] == ["shopfront", ""]

@@ -62,3 +62,8 @@ def test_addresses_of_unreachable_peers_do_not_count_as_free():
     owner, low = warnings(seen(replace(nearly_full, shares=shares)))
     assert (owner.code, low.code) == ("owner-unreachable", "addresses-low")
     assert low.text.startswith("100 of 65536 addresses")
+
+
+def test_a_rejected_ring_and_an_address_conflict_have_different_codes():
+    known = replace(READY, refusals=("another range",), conflicts=("in use twice",))
+    assert [each.code for each in warnings(seen(known))] == ["ring-rejected", "address-conflict"]

@@ -242,7 +242,7 @@ def test_refused_ring_is_logged_once_and_shown_until_fixed() -> None:
     )
     net.heal()
     net.run(3 * REFUSAL_S)
-    (line,) = one.core.status().conflicts
+    (line,) = one.core.status().refusals
     assert "seeded by different peers" in line
     assert "(host3)" in line
     assert "'weft launch' with a host of the other side" in line
@@ -257,7 +257,7 @@ def test_refused_ring_is_logged_once_and_shown_until_fixed() -> None:
         node.start()
     assert net.run_until(net.converged, 60.0), net.describe()
     net.run(60.0)
-    assert not any("seeded" in text for text in one.core.status().conflicts)
+    assert one.core.status().refusals == ()
     assert two.promised
 
 
@@ -280,7 +280,7 @@ def test_hosts_that_seeded_alone_become_one_cluster() -> None:
     for node in nodes:
         lines = node.core.status().conflicts
         assert any("10.32.0.1 of" in line for line in lines)
-        assert not any("seeded" in line for line in lines)
+        assert node.core.status().refusals == ()
     late = {_allocate(net, node, "late") for node in nodes}
     assert len(late - {addr for held in before for addr in held.values()}) == 3
 

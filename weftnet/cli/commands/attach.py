@@ -451,8 +451,8 @@ def _with_prefix(text: str, rows: list[dict[str, Any]]) -> set[str]:
 def _named(text: str, rows: list[dict[str, Any]]) -> str:
     """Return the id of the container named ``text``, by the rows or else by the runtimes.
 
-    The rows still name a pod that is gone, if it was attached. A name without its namespace is
-    looked up in the runtimes first, since another container may have it.
+    The rows still name a container that is gone, if it was attached. A name without a namespace is
+    looked up in the runtimes first, since another container may have it now.
 
     Raises:
         UnknownContainerError: no container has this name.
@@ -464,7 +464,7 @@ def _named(text: str, rows: list[dict[str, Any]]) -> str:
         (row["Container"], row["Label"]) for row in rows if row.get("Label")
     }
     whole = [ident for ident, label in labels if label == text]
-    if len(whole) == 1:
+    if len(whole) == 1 and "/" in text:
         return whole[0]
     try:
         return look_up(text).ident
@@ -472,7 +472,7 @@ def _named(text: str, rows: list[dict[str, Any]]) -> str:
         short = [ident for ident, label in labels if label.rpartition("/")[2] == text]
         if len(found := whole or short) > 1:
             raise ConfigError(
-                f'container "{text}": {len(found)} attached pods have this name; '
+                f'container "{text}": {len(found)} attached containers have this name; '
                 "give the ID that weft ps shows"
             ) from None
         if not found:

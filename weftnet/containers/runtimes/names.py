@@ -60,8 +60,8 @@ class UnknownContainerError(ConfigError):
 class Container(msgspec.Struct, frozen=True):
     """A container or pod: its whole id, the path to its network namespace, and a name for people.
 
-    ``netns`` is "" while the container does not run. ``label`` is a pod's ``namespace/name``, or ""
-    for any other container. ``names`` are its DNS names.
+    ``netns`` is "" while the container does not run. ``label`` is the name that the user gave
+    it, for a pod ``namespace/name``. ``names`` are its DNS names.
     """
 
     ident: str
@@ -260,4 +260,6 @@ def _container(found: dict[str, Any]) -> Container:
     netns = f"/proc/{pid}/ns/net" if runs else ""
     settings = found.get("HostConfig")
     mode = str(settings.get("NetworkMode", "")) if isinstance(settings, dict) else ""
-    return Container(ident, netns, names=hostnames(found), on_host_network=mode == "host")
+    name = str(found.get("Name") or "").lstrip("/")
+    label = name if name.isprintable() else ""
+    return Container(ident, netns, label, hostnames(found), on_host_network=mode == "host")

@@ -78,6 +78,7 @@ def _ipam(view: IpamView) -> Iterator[NodeWarning]:
     if view.store_error is not None:
         text = f"addresses cannot be recorded: {view.store_error}"
         yield NodeWarning(WarningCode.STATE_NOT_WRITABLE, text)
+    yield from (NodeWarning(WarningCode.RING_REJECTED, text) for text in view.status.refusals)
     yield from (NodeWarning(WarningCode.ADDRESS_CONFLICT, text) for text in view.status.conflicts)
     yield from (NodeWarning(WarningCode.ALLOCATION_BLOCKED, text) for text in view.status.stuck)
     yield from _unreachable_owners(view.status)
