@@ -10,7 +10,7 @@ from tests.cli.test_attach import Daemon, weft
 from tests.containers.wires import make_bridge
 from tests.native.namespace import in_new_netns
 
-CAUSE = "the first division of the range; a node that is not an observer has to begin it"
+CAUSE = "the ring to be initialised; a node that is not an observer has to start the election"
 
 
 @in_new_netns

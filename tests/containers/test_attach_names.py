@@ -50,8 +50,8 @@ def test_names_of_what_is_attached(tmp_path: Path, monkeypatch: pytest.MonkeyPat
                 assert node.hints(command, name) == ("", f"weft: not attached here: {name}")
         assert "not known here" in node.refuses("detach", "default/nobody")
         for command in ("detach", "ps"):
-            assert "2 attached pods" in node.refuses(command, "default/web")
-            assert "2 attached pods" in node.refuses(command, "web")
+            assert "2 attached containers" in node.refuses(command, "default/web")
+            assert "2 attached containers" in node.refuses(command, "web")
         for name in ("", "a/../b"):
             assert "container id" in node.refuses("detach", name)
         with docker_at(tmp_path / "docker_socket", docker):

@@ -92,7 +92,7 @@ class _Ellipse:
 
 
 def arrange(names: Sequence[str]) -> Layout:
-    """Point hosts, given by their names in the order of :func:`weftnet.ui.formatting.natural`."""
+    """Place hosts, given by their names in the order of :func:`weftnet.ui.formatting.natural`."""
     if len(names) > NAMED_MAX:
         return _in_groups(names)
     right = math.ceil(len(names) / 2)

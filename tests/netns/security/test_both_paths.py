@@ -78,7 +78,7 @@ async def test_a_strangers_frames_are_dropped_counted_and_named(lab, path) -> No
     before = await counters(first)
     assert await injected(lab, lab.stranger, path, lab.containers[0]) == 0
     assert grown(before, await counters(first))["drop_wrong_address"] == COUNT
-    assert f"they come from {STRANGER}" in await first.weft_status("connections")
+    assert f"from the wrong address, {STRANGER}" in await first.weft_status("connections")
 
 
 @both
