@@ -51,7 +51,7 @@ class AttachResult(msgspec.Struct):
 
 
 def run(build: Path, rounds: int = 5, count: int = 30) -> AttachResult:
-    """Run the whole benchmark as root, with state files in a temporary folder of ``build``.
+    """Run the whole benchmark as root, with state files in a temporary directory of ``build``.
 
     Raises:
         WeftError: something could not be measured.

@@ -2,7 +2,7 @@
 
 Both know the same name by themselves, and ask the same third server for all others. Neither has a
 cache for those. Each round measures both in turns, so that other load affects them alike: the rate
-at 16 questions at once, and the time to an answer at one question at a time with pauses between.
+at 16 questions at once, and the time to a response at one question at a time with pauses between.
 """
 
 from __future__ import annotations

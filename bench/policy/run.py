@@ -196,7 +196,7 @@ class _Bench:
         return found
 
     async def _start_again(self, host: Host) -> float:
-        """Start a node that knows nothing; return the seconds until the policies are in force."""
+        """Start a node that knows nothing; return the seconds until the policies are applied."""
         await host.stop_weft()
         (host.run_path / FILE).unlink()
         await host.run("nft", "flush", "ruleset")

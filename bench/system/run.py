@@ -230,7 +230,7 @@ class SystemBench:
                 result.udp64_sent_pps[name].append(rate.sent_pps)
 
     def _router_cpu_ns(self) -> int:
-        """Return the CPU time of the two routers whose frames the kernel carries."""
+        """Return the CPU time of the two routers whose frames the kernel forwards."""
         return sum(usage.usage(host.pids("router")).cpu_ns for host in self.lab.hosts[:2])
 
     async def _idle(self) -> list[Idle]:

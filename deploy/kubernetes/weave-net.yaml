@@ -1,7 +1,7 @@
 # Weftnet as the pod network of a Kubernetes cluster: kubectl apply -f weave-net.yaml
 #
 # All names are those of Weave Net's manifest, so that the same command puts Weftnet in its place.
-# docs/operate/kubernetes.md tells about the image, the settings and updates.
+# docs/operate/kubernetes.md describes the image, the settings and updates.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -165,12 +165,12 @@ spec:
         - configMapRef: # IPALLOC_RANGE, WEAVE_MTU and the others
             name: weave-net-settings
             optional: true
-        - configMapRef: # KUBERNETES_SERVICE_HOST and _PORT: a way to the API without kube-proxy
+        - configMapRef: # KUBERNETES_SERVICE_HOST and _PORT: reach the API without kube-proxy
             name: kubernetes-services-endpoint
             optional: true
         # No ports: with hostNetwork each would be one of the host. No liveness probe: `weft` starts
         # its two processes again by itself, and a restart of the container would stop traffic.
-        readinessProbe: # a file of this container; by HTTP the old pod of an update would answer
+        readinessProbe: # a file of this container; by HTTP the old pod of an update would respond
           exec:
             command: [test, -e, /run/weft.ready]
           periodSeconds: 5

@@ -1,4 +1,4 @@
-"""One end of an encrypted connection whose frames the kernel carries, without a mesh around it.
+"""One end of an encrypted connection whose frames the kernel forwards, without a mesh around it.
 
     python -m tests.kernel.esp_end SIDE OWN_ADDRESS OTHER_ADDRESS
 

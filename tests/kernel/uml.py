@@ -2,7 +2,7 @@
 
 It runs in a namespace of a lab, so that it ends with this process, however that ends, and its files
 are in memory that goes with it. It has one core, no network but its own, and sees this machine's
-files read-only. Each result is a file, in a folder that both kernels see.
+files read-only. Each result is a file, in a directory that both kernels see.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Kernel:
 
 
 class Results:
-    """The folder of results, for the program on that kernel."""
+    """The directory of results, for the program on that kernel."""
 
     def __init__(self, folder: str) -> None:
         self._folder = Path(folder)

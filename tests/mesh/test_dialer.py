@@ -18,8 +18,8 @@ from weftnet.mesh.dialer import (
     INTERVAL_UNREACHED_S,
     Attempt,
     Dialer,
+    DialerConnection,
     DirectPeer,
-    OwnConnection,
     TargetState,
     join_addr,
     parse_peer_text,
@@ -56,7 +56,7 @@ def test_direct_peer_without_port_uses_ours() -> None:
 
 
 def test_direct_peer_that_called_us_is_suspended_unless_its_port_was_given() -> None:
-    calling = [OwnConnection(TWO, "192.0.2.2:40000", False)]
+    calling = [DialerConnection(TWO, "192.0.2.2:40000", False)]
     dialer = _dialer()
     dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
     dialer.evaluate([], [], 0)
@@ -72,7 +72,7 @@ def test_direct_peer_that_called_us_is_suspended_unless_its_port_was_given() -> 
 def test_an_address_we_are_connected_at_is_no_target() -> None:
     dialer = _dialer()
     dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
-    assert dialer.evaluate([OwnConnection(TWO, ADDR, True)], [], 0)[0] == []
+    assert dialer.evaluate([DialerConnection(TWO, ADDR, True)], [], 0)[0] == []
 
 
 @pytest.mark.parametrize(
@@ -84,10 +84,10 @@ def test_an_address_we_are_connected_at_is_no_target() -> None:
     ],
 )
 def test_discovery(outbound: bool, told: str, dialled: str) -> None:
-    own = [OwnConnection(TWO, ADDR, True)]
+    own = [DialerConnection(TWO, ADDR, True)]
     assert _dialer().evaluate(own, [_told(outbound, told)], 0)[0] == [Attempt(dialled, False)]
     assert _dialer(discovery=False).evaluate(own, [_told(outbound, told)], 0)[0] == []
-    near = [*own, OwnConnection(THREE, "192.0.2.3:40001", False)]
+    near = [*own, DialerConnection(THREE, "192.0.2.3:40001", False)]
     assert _dialer().evaluate(near, [_told(outbound, told)], 0)[0] == []
 
 

@@ -22,7 +22,7 @@ from weftnet.nameserver.listeners import explain
     ],
 )
 def test_the_remedy_follows_the_error(code: int, remedy: str) -> None:
-    text = explain(("10.32.0.1", 53), OSError(code, os.strerror(code)))
+    text = str(explain(("10.32.0.1", 53), OSError(code, os.strerror(code))))
     assert text.startswith(f"cannot listen for DNS on 10.32.0.1:53: {os.strerror(code).lower()}; ")
     assert remedy in text
     assert ("other DNS server" in text) == (code == errno.EADDRINUSE)

@@ -1,4 +1,4 @@
-"""DNS servers on loopback that answer, refuse, or say nothing, as a test wants."""
+"""DNS servers on loopback that respond, refuse, or say nothing, as a test wants."""
 
 from __future__ import annotations
 

@@ -149,7 +149,7 @@ async def kill(host: Host) -> None:
 
 
 def seeds(hosts: Iterable[Host]) -> tuple[str, str]:
-    """Return the option that divides the range among these hosts."""
+    """Return the option that initialises the ring among these hosts."""
     return ("--ipalloc-init", f"seed={','.join(host.peer_name for host in hosts)}")
 
 
@@ -163,7 +163,7 @@ async def attach_all(lab: Lab, *words: str) -> list[Guest]:
 
 
 async def until_all_reach(guests: Sequence[Guest]) -> None:
-    """Wait until each guest gets an answer from every other."""
+    """Wait until each guest gets a response from every other."""
     for one in guests:
         for other in guests:
             if one is not other:
@@ -176,7 +176,7 @@ async def _reaches(one: Guest, address: str) -> bool:
 
 
 async def host_reaches(host: Host, address: str, wait_s: float = 1.0) -> bool:
-    """Return True if the host itself gets an answer from the address."""
+    """Return True if the host itself gets a response from the address."""
     argv = ("ping", "-n", "-c", "1", "-W", f"{wait_s:g}", address)
     return (await host.run(*argv, check=False)).returncode == 0
 

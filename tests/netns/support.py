@@ -154,7 +154,7 @@ class Pinging:
         self._target = target
         self._process: Process
         self.sent = self.duplicates = 0
-        #: Numbers without an answer, the last two sent (perhaps still on their way) left out.
+        #: Numbers without a response, the last two sent (perhaps still on their way) left out.
         self.missing: list[int] = []
         #: Longest time between two answers.
         self.longest_gap_s = 0.0
@@ -188,7 +188,7 @@ class Pinging:
 
     @property
     def answers(self) -> int:
-        """The number of answers so far."""
+        """The number of responses so far."""
         return len(_ANSWER.findall(self._process.stdout()))
 
     async def back(self, timeout_s: float) -> float:

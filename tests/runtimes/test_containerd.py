@@ -29,7 +29,7 @@ pytestmark = [
 
 @pytest.fixture
 def short() -> Iterator[Path]:
-    """Make a folder with a short path, for sockets."""
+    """Make a directory with a short path, for sockets."""
     with tempfile.TemporaryDirectory(prefix="weft-") as folder:
         yield Path(folder)
 

@@ -24,7 +24,7 @@ pytestmark = [
 
 @pytest.fixture
 def short() -> Iterator[Path]:
-    """Make a folder whose path is short enough for podman."""
+    """Make a directory whose path is short enough for podman."""
     with tempfile.TemporaryDirectory(prefix="weft-") as folder:
         yield Path(folder)
 
@@ -67,7 +67,7 @@ async def test_containers_of_two_hosts(short: Path) -> None:
         # published ports, through portmap
         assert nodes[0].fetch("127.0.0.1", 8080) == "hello"
         assert nodes[1].fetch(nodes[0].host.address, 8080) == "hello"
-        # control is away: removal succeeds all the same, and is made good when it is back
+        # control is unreachable: removal succeeds all the same, and is made good when it is back
         nodes[0].host.kill_control()
         podmans[0].remove("c0")
         nodes[0].setup_cni()  # which waits for the node
@@ -133,7 +133,7 @@ async def test_host_local_and_the_reference_plugin_share_a_folder(short: Path) -
         podman.run("two", root, "--network", "weave", "--network", "local")
         assert podman.address("two", "local") == "10.60.0.2"
         assert (node.data / "local" / "10.60.0.2").exists()
-        # the reference plugin goes on in the folder, and ours after it
+        # the reference plugin goes on in the directory, and ours after it
         config = {"cniVersion": "1.0.0", "name": "local", "type": "host-local", "ipam": ipam}
         outcome = reference(node, "ADD", config)
         assert outcome.result["ips"][0]["address"] == "10.60.0.3/24"

@@ -1,8 +1,8 @@
 """Hosts that boot a bare Debian with systemd, by systemd-nspawn, and a switch between them.
 
-All hosts share one read-only root folder; what a host writes is in a folder of its own and survives
-its reboots. A host has its own network, process and mount namespaces, and its own control groups.
-The switch is a bridge in a network namespace, which ends with the process that holds it.
+All hosts share one read-only root directory; what a host writes is in a directory of its own and
+survives its reboots. A host has its own network, process and mount namespaces, and its own control
+groups. The switch is a bridge in a network namespace, which ends with the process that holds it.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Switch:
 
 
 class Machine:
-    """One host; ``lower`` are the layers of its root folder, the upper one first."""
+    """One host; ``lower`` are the layers of its root directory, the upper one first."""
 
     def __init__(self, name: str, address: str, lower: str, folder: Path, switch: Switch) -> None:
         self.name = name

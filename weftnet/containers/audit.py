@@ -179,4 +179,5 @@ def _not_on_bridges(
 
 
 def _name(record: Attachment) -> str:
-    return f"{record.container} {record.ifname}"
+    label = f" ({record.label})" if record.label else ""
+    return f"{record.container}{label} {record.ifname}"

@@ -122,7 +122,7 @@ class PortWatch:
                 continue
             if found:
                 what = ", ".join(found)
-                self.repairs.note(port, record.container, what, now)
+                self.repairs.note(port, record.label or record.container, what, now)
                 fields = kv(container=record.container, what=what)
                 log.info("container's port repaired", extra=fields)
             changed += found

@@ -93,7 +93,7 @@ class DirectPeer(msgspec.Struct, frozen=True):
         return (self.ip, *self.more) if self.ip else ()
 
 
-class OwnConnection(NamedTuple):
+class DialerConnection(NamedTuple):
     """One of our connections: its peer and its remote ``IP:port``; ``outbound`` if we dialled."""
 
     peer: PeerName
@@ -288,7 +288,7 @@ class Dialer:
 
     def evaluate(
         self,
-        own: Iterable[OwnConnection],
+        own: Iterable[DialerConnection],
         peers: Iterable[Peer],
         now: float,
         cached: AbstractSet[str] = frozenset(),
@@ -335,7 +335,7 @@ class Dialer:
                 earliest = due
         return attempts, earliest
 
-    def _direct_addrs(self, own: list[OwnConnection], valid: set[str], now: float) -> set[str]:
+    def _direct_addrs(self, own: list[DialerConnection], valid: set[str], now: float) -> set[str]:
         """Return the addresses of direct peers; add those that may be tried to ``valid``."""
         calling = {split[0] for one in own if not one.outbound and (split := split_addr(one.addr))}
         called = {one.addr for one in own if one.outbound}
@@ -356,7 +356,7 @@ class Dialer:
         return direct
 
     def discovered(
-        self, own: Iterable[OwnConnection], peers: Iterable[Peer]
+        self, own: Iterable[DialerConnection], peers: Iterable[Peer]
     ) -> dict[str, PeerName]:
         """Return the addresses at which others reach peers that we are not connected to."""
         near = {connection.peer for connection in own} | {self._ourself}

@@ -14,7 +14,7 @@ from typing import Final
 
 from weftnet.mesh import events
 from weftnet.mesh.address_cache import AddressCache
-from weftnet.mesh.dialer import Attempt, Dialer, DirectPeer, OwnConnection
+from weftnet.mesh.dialer import Attempt, Dialer, DialerConnection, DirectPeer
 from weftnet.mesh.timers import CoreTimers, Due
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
@@ -87,7 +87,7 @@ class OutgoingConnections:
     def evaluate(self, now: float) -> None:
         """Dial all targets that are due, and look up the names whose addresses may have changed."""
         own = [
-            OwnConnection(connection.peer.name, connection.addr, connection.outbound)
+            DialerConnection(connection.peer.name, connection.addr, connection.outbound)
             for connection in self._local
             if connection.peer is not None
         ]

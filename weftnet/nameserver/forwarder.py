@@ -17,7 +17,7 @@ import dns.rcode
 
 from weftnet.base.readiness import wait_readable
 from weftnet.nameserver.exchange import UpstreamExchange, question_of
-from weftnet.nameserver.loops import LoopGuard
+from weftnet.nameserver.loops import LoopDetector
 from weftnet.nameserver.queries import UpstreamQueries, UpstreamQuery, connect
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.responder import error_response
@@ -45,7 +45,7 @@ class DnsForwarder:
         timeout_s: float,
         port: int = PORT,
     ) -> None:
-        self.loops = LoopGuard(self._probe)
+        self.loops = LoopDetector(self._probe)
         #: Number of queries that ended with SERVFAIL.
         self.unanswered = 0
         self._resolvers = resolvers

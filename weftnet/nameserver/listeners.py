@@ -12,6 +12,7 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from weftnet.base.log import kv
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.responder import Responder
 from weftnet.nameserver.server import Address, DnsServer
@@ -33,11 +34,13 @@ _REMEDIES: Final[dict[int | None, str]] = {
 _OTHER_REMEDY: Final = "choose other addresses with --dns-listen-address, or turn DNS off: --no-dns"
 
 
-def explain(address: Address, error: OSError) -> str:
+def explain(address: Address, error: OSError) -> NodeWarning:
     """Return why DNS is not served on an address, and the remedy for that error."""
     reason = (error.strerror or str(error)).lower()
     remedy = _REMEDIES.get(error.errno, _OTHER_REMEDY)
-    return f"cannot listen for DNS on {address[0]}:{address[1]}: {reason}; {remedy}"
+    where = f"{address[0]}:{address[1]}"
+    text = f"cannot listen for DNS on {where}: {reason}"
+    return NodeWarning(WarningCode.DNS_LISTEN_FAILED, text, remedy, where)
 
 
 class _Running(msgspec.Struct):
@@ -50,7 +53,7 @@ class Listeners:
 
     def __init__(self, responder: Responder, forwarder: DnsForwarder) -> None:
         #: Why DNS is not served on an address, with the remedy, by address.
-        self.problems: dict[Address, str] = {}
+        self.problems: dict[Address, NodeWarning] = {}
         self._responder = responder
         self._forwarder = forwarder
         self._wanted: list[Address] = []

@@ -31,7 +31,7 @@ _RANDOM_LEN: Final = 8
 Send = Callable[[str, bytes], Awaitable[object]]
 
 
-class LoopGuard:
+class LoopDetector:
     """The resolvers that form a loop. ``send`` queries one of them and awaits the response."""
 
     def __init__(self, send: Send) -> None:

@@ -212,8 +212,7 @@ class NameService:
         return any(host == address for host, _ in self._listeners.addresses)
 
     def _warnings(self) -> Iterator[NodeWarning]:
-        for problem in self._listeners.problems.values():
-            yield NodeWarning(WarningCode.DNS_LISTEN_FAILED, problem)
+        yield from self._listeners.problems.values()
         for server in self._forwarder.loops.looping():
             yield NodeWarning(
                 WarningCode.DNS_LOOP,

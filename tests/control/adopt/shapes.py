@@ -1,4 +1,4 @@
-"""Files of Weave Net, left in folders."""
+"""Files of Weave Net, left in directories."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The API over real sockets: every answer of the vectors that is a router's, forms, guards."""
+"""The API over real sockets: every response of the vectors that is a router's, forms, guards."""
 
 from __future__ import annotations
 

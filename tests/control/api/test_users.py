@@ -58,7 +58,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
 
 
 def answers(where: str, uid: int, gid: int, requests: list[str]) -> list[str]:
-    """Send requests as a user; return the answers."""
+    """Send requests as a user; return the responses."""
     done = subprocess.run(
         [sys.executable, "-c", _ASK, where, str(uid), str(gid), *requests],
         capture_output=True,

@@ -29,7 +29,7 @@ VECTORS = Path(__file__).parents[2] / "vectors" / "http_api_samples.json"
 
 @functools.cache
 def samples() -> list[dict[str, Any]]:
-    """Return recorded requests to Weave Net 2.8.1 with their answers, in order."""
+    """Return recorded requests to Weave Net 2.8.1 with their responses, in order."""
     found: list[dict[str, Any]] = json.loads(VECTORS.read_text())["http_api_samples"]
     return found
 

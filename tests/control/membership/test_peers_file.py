@@ -12,9 +12,9 @@ from tests.control.processes import PEER_3, PEERS
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.control.membership.peers_file import (
-    PeerTable,
     StaticLink,
     StaticPeer,
+    StaticPeers,
     connection_uid,
     identify,
     parse,
@@ -171,9 +171,9 @@ def test_addresses() -> None:
     assert parse_address("192.0.2.1:1") == ("192.0.2.1", 1)
 
 
-def _mesh(numbers: range, links: tuple[StaticLink, ...] | None) -> PeerTable:
+def _mesh(numbers: range, links: tuple[StaticLink, ...] | None) -> StaticPeers:
     peers = tuple(StaticPeer(_name(n), f"host{n}", f"10.0.0.{n}", 6783) for n in numbers)
-    return PeerTable(peers, links, 1400)
+    return StaticPeers(peers, links, 1400)
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 7])

@@ -1,6 +1,6 @@
 """Containers that come and go on the hosts of a lab while processes of the nodes are killed.
 
-An address belongs to a container from the answer to its attachment until its detachment is
+An address belongs to a container from the response to its attachment until its detachment is
 requested. Like a runtime, a container that ends requests the detachment until the node answers.
 """
 
@@ -36,7 +36,7 @@ class Churn:
 
     Raises:
         AssertionError: an address was promised twice, an interface lacks its address, or a node
-            gave an answer that it must never give.
+            gave a response that it must never give.
     """
 
     def __init__(self, lab: Lab, options: tuple[str, ...], seed: int, slots: int = 3) -> None:

@@ -181,7 +181,7 @@ async def test_programs_of_alpine_find_names(tmp_path: Path) -> None:
 
 
 def start_resolved(host: Host, server: str) -> Process:
-    """Start systemd-resolved, for which only this host has its user and its folders."""
+    """Start systemd-resolved, for which only this host has its user and its directories."""
     assert RESOLVED is not None
     script = """set -e
         for file in passwd group; do

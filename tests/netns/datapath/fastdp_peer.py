@@ -202,7 +202,7 @@ def _checksum(data: bytes) -> bytes:
 
 
 def find_mac(router: Router, target: str) -> bytes:
-    """Ask for a MAC address until there is an answer; return zeros if there is none."""
+    """Ask for a MAC address until there is a response; return zeros if there is none."""
     limit = time.monotonic() + PATIENCE_S
     while time.monotonic() < limit:
         router.send(router.ids[str(router.node)], arp_request(target))  # it names the next hop

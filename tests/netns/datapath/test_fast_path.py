@@ -1,4 +1,4 @@
-"""Tests of the fast path: the kernel carries known frames by VXLAN, the router all others.
+"""Tests of the fast path: the kernel forwards known frames by VXLAN, the router all others.
 
 Ref: docs/design/datapath.md, "The fast path"; docs/protocol/sleeve.md#fast-datapath.
 """
@@ -139,7 +139,7 @@ async def test_a_killed_router_leaves_no_black_hole(lab: Lab) -> None:
 
 @pytest.mark.usefixtures("short_timers")
 async def test_a_closed_port_leads_back_to_the_sleeve(lab: Lab) -> None:
-    """If a firewall drops VXLAN, the router carries the frames until VXLAN passes again."""
+    """If a firewall drops VXLAN, the router forwards the frames until VXLAN passes again."""
     one, other = lab.containers
     host = lab.hosts[0]
     table = "add table ip closed; add chain ip closed input { type filter hook input priority 0; }"

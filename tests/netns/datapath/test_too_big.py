@@ -98,7 +98,7 @@ async def _carries_fragments(host: Host) -> bool:
 
 
 async def _told(source: Container, target: str, size: int, *options: str) -> int | None:
-    """Return the MTU in the answer to a long ping, or None if there is no answer."""
+    """Return the MTU in the response to a long ping, or None if there is no response."""
     argv = ("ping", "-n", "-c2", "-i0.2", "-W0.5", f"-s{size}", "-Mdo", *options, target)
     said = (await source.run(*argv, check=False)).stdout
     # "Frag needed and DF set (mtu = 1438)" or "Packet too big: mtu=1438"
@@ -166,7 +166,7 @@ async def test_ipv4_without_df_is_fragmented(lab: Lab, size: int) -> None:
 
 
 async def test_no_icmp_for_an_error_or_a_broadcast(lab: Lab) -> None:
-    """Flooded frames get no answer, because every neighbour would send one."""
+    """Flooded frames get no response, because every neighbour would send one."""
     one, other = lab.containers
     one.ip(f"neigh replace {other.ipv4} lladdr 02:00:00:00:99:99 dev eth0")
     before = await counters(lab.hosts[0])
@@ -216,7 +216,7 @@ async def test_the_relay_fragments_without_df(narrow_line: Lab) -> None:
 
 
 async def test_icmp_is_rate_limited(lab: Lab) -> None:
-    """A sender that ignores the answers gets only a limited number of them each second."""
+    """A sender that ignores the responses gets only a limited number of them each second."""
     one, other = lab.containers
     await one.ping(other)
     await anyio.sleep(1.0)  # the limit is for each second: share none with other tests

@@ -80,7 +80,7 @@ def test_the_default_route_leads_out(world: World) -> None:
 
 
 def test_rules_that_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The runtime gets the error, and operators see a warning until the rules are in force."""
+    """The runtime gets the error, and operators see a warning until the rules are applied."""
     containers(world)
     served = world.serve()
     exposure = HostExposure(served.service, "weave")

@@ -1,4 +1,4 @@
-"""Network policy on whole nodes: from the first packet, on every node, whatever is away."""
+"""Network policy on whole nodes: from the first packet, on every node, whatever is unreachable."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class Shop:
 
 
 def reaches(pod: Pod, address: str) -> bool:
-    """Whether the answer to one packet comes."""
+    """Whether the response to one packet comes."""
     return "1 received" in pod.run("ping", "-c", "1", "-W", "1", address, check=False)
 
 
@@ -238,7 +238,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     objects.put(stranger | {"metadata": meta})
     await until(lambda: reaches(strangers[0], address), "a label lets it in", SOON_S)
 
-    # the API is away, control dies, and then the whole node is started again
+    # the API is unreachable, control dies, and then the whole node is started again
     shop.report("web-0")
     told = shop.addresses["web-0"].encode()
     await until(lambda: told in (second.run_path / FILE).read_bytes(), "it is remembered", 60)

@@ -28,12 +28,12 @@ LIST = {
 
 
 def root_of(host: Host) -> str:
-    """Return the folder that programs on the host see as its root."""
+    """Return the directory that programs on the host see as its root."""
     return str(Path(host.state_prefix).parent / "root")
 
 
 async def start(host: Host, peers: list[str], hosts: int) -> None:
-    """Start a router in the role of Weave Net, one of ``hosts`` that divide the range."""
+    """Start a router in the role of Weave Net, one of ``hosts`` that initialise the ring."""
     networks = host.run_path / "net.d"
     networks.mkdir(exist_ok=True)
     (networks / CONFLIST).write_text(json.dumps(LIST))

@@ -63,13 +63,13 @@ async def test_a_killed_control_costs_no_frame(lab: Lab) -> None:
 
         await until(replaced, "another control runs")
 
-        # the killed one has left its socket's file, so only an answer tells
+        # the killed one has left its socket's file, so only a response tells
         await until(lambda: _answers(host), "the API is back")
         await anyio.sleep(1.0)
     assert ping.sent > 100
     assert ping.missing == []
     assert host.pids("router") == routers
-    # The new control has its router again, and the table is in force as before.
+    # The new control has its router again, and the table is applied as before.
     await until(lambda: _is_ready(host), "the report is whole again")
 
 
@@ -80,7 +80,7 @@ async def _is_ready(host: Host) -> bool:
 
 @pytest.mark.alone
 async def test_a_router_without_control_forwards_on(lab: Lab) -> None:
-    """Control and router run as two services here, and control is away for some time."""
+    """Control and router run as two services here, and control is unreachable for some time."""
     one, other = lab.containers
     host = lab.hosts[0]
     assert await host.stop_weft() == 0

@@ -62,7 +62,7 @@ class StaticLink(msgspec.Struct, frozen=True):
     mtu: int = 0
 
 
-class PeerTable(msgspec.Struct, frozen=True):
+class StaticPeers(msgspec.Struct, frozen=True):
     """A whole peers file; ``peers`` and ``links`` ascend by name.
 
     ``links`` is None for a full mesh, since a thousand peers would have half a million links;
@@ -74,7 +74,7 @@ class PeerTable(msgspec.Struct, frozen=True):
     mtu: int = 0
 
 
-def read_file(path: Path) -> PeerTable:
+def read_file(path: Path) -> StaticPeers:
     """Read and check a peers file.
 
     Raises:
@@ -92,7 +92,7 @@ def read_file(path: Path) -> PeerTable:
     return parse(text, str(path))
 
 
-def parse(text: str, file: str = "peers.toml") -> PeerTable:
+def parse(text: str, file: str = "peers.toml") -> StaticPeers:
     """Parse the text of a peers file; ``file`` is only for messages.
 
     Raises:
@@ -140,7 +140,7 @@ class _Reader:
         # name's text, nickname or "address ..." → the peer that has it, and the line that says so
         self._idents: dict[str, tuple[PeerName, int]] = {}
 
-    def table(self, document: dict[str, Any]) -> PeerTable:
+    def table(self, document: dict[str, Any]) -> StaticPeers:
         for key in document:
             if key not in _TOP_KEYS:
                 raise self._error(self._lines.at(key), _unknown_key(key, _TOP_KEYS))
@@ -156,9 +156,9 @@ class _Reader:
         peers = tuple(self._peers[name] for name in sorted(self._peers))
         entries = self._tables(document, "link")
         if not entries:
-            return PeerTable(peers, None, mtu)
+            return StaticPeers(peers, None, mtu)
         links = sorted(self._links(entries, mtu), key=lambda link: link.ends)
-        return PeerTable(peers, tuple(links), mtu)
+        return StaticPeers(peers, tuple(links), mtu)
 
     def _error(self, line: int, message: str) -> ConfigError:
         return ConfigError(f"{self._file}:{line}: {message}")
@@ -306,7 +306,7 @@ def parse_address(text: str) -> tuple[str, int]:
     return str(address), int(port_text)
 
 
-def identify(table: PeerTable, file: str, name: str | None, nick: str) -> StaticPeer:
+def identify(table: StaticPeers, file: str, name: str | None, nick: str) -> StaticPeer:
     """Return the peer of the table that this host is: by ``name`` if given, else by nickname.
 
     Raises:
@@ -345,7 +345,7 @@ def connection_uid(one: PeerName, other: PeerName) -> int:
     return int.from_bytes(digest[:8], "big")
 
 
-def snapshot_of(table: PeerTable, ourself: StaticPeer, seq: int = 1) -> Snapshot:
+def snapshot_of(table: StaticPeers, ourself: StaticPeer, seq: int = 1) -> Snapshot:
     """Return the table as the router of ``ourself`` needs it.
 
     Peers and unicast routes leave out ``ourself``; broadcast routes include its own. Every tuple

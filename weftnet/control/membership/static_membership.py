@@ -6,14 +6,14 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from weftnet.base.ipc import RouterReport, Snapshot
-from weftnet.control.membership.peers_file import PeerTable, StaticPeer
+from weftnet.control.membership.peers_file import StaticPeer, StaticPeers
 from weftnet.control.node import ConnectionView, LinkView, Membership, PeerView
 
 #: Above this many peers a full mesh is not spelled out peer by peer in reports.
 FULL_MESH_LISTED_MAX: Final = 100
 
 
-def membership(table: PeerTable, snapshot: Snapshot, report: RouterReport | None) -> Membership:
+def membership(table: StaticPeers, snapshot: Snapshot, report: RouterReport | None) -> Membership:
     """Return the table for the API; a link is established once datagrams arrived over it."""
     receiving = {each.peer for each in (report.forwarders if report else ()) if each.rx_datagrams}
     nicks = {peer.name.octets: peer.nick for peer in table.peers}
@@ -39,7 +39,7 @@ def membership(table: PeerTable, snapshot: Snapshot, report: RouterReport | None
     )
 
 
-def _peers(table: PeerTable, ourself: bytes, receiving: set[bytes]) -> Iterable[PeerView]:
+def _peers(table: StaticPeers, ourself: bytes, receiving: set[bytes]) -> Iterable[PeerView]:
     linked = _linked(table, ourself)
     for peer in table.peers:
         ours = peer.name.octets == ourself
@@ -59,7 +59,7 @@ def _peers(table: PeerTable, ourself: bytes, receiving: set[bytes]) -> Iterable[
         )
 
 
-def _linked(table: PeerTable, ourself: bytes) -> Mapping[bytes, list[StaticPeer]]:
+def _linked(table: StaticPeers, ourself: bytes) -> Mapping[bytes, list[StaticPeer]]:
     """Map each peer to the peers that it is linked with.
 
     In a large full mesh only this node's own links are listed.
