@@ -84,3 +84,37 @@ def test_commands_with_dns_turned_off(tmp_path: Path) -> None:
     with node_with_web(tmp_path, "--no-dns") as node:
         assert node.says("dns-args") == "\n"
         assert "DNS is turned off" in node.refuses("dns-add", "web", "-h", "shop")
+
+
+@in_new_netns
+@pytest.mark.timeout(180)
+def test_commands_say_when_names_are_not_what_the_user_expects(tmp_path):
+    with node_with_web(tmp_path) as node, new_netns() as two:
+        api = ("--http-addr", str(node.api))
+        for words in (["wbe"], ["web", "-h", "shpo"], ["192.0.2.7", "-h", "web"]):
+            code, _, error = weft("dns-remove", *words, *api)
+            assert (code, error[:22]) == (0, "weft: nothing removed:")
+        process = two.run(lambda: holder(two.fileno()))
+        try:
+            names = ("-h", "a b", "-h", "web")
+            code, _, error = weft("attach", "--pid", str(process.pid), *names, "db", *api)
+            assert (code, error.splitlines()) == (
+                0,
+                [
+                    'weft: "a b" is not registered: it is not a valid DNS name',
+                    "weft: web.weave.local also resolves to another container",
+                ],
+            )
+            assert weft("dns-remove", "db", "-h", "Web", *api) == (0, "", "")
+        finally:
+            process.kill()
+            process.wait()
+
+
+@in_new_netns
+def test_containers_are_not_pointed_at_another_port_than_53(tmp_path):
+    with node_with_web(tmp_path, "--dns-listen-address", "0.0.0.0:5353") as node:
+        code, said, error = weft("dns-args", "--http-addr", str(node.api))
+        assert (code, said.strip()) == (0, "")
+        assert "none on port 53" in error
+        assert "[dns-open-resolver]" in weft("status", "--http-addr", str(node.api))[1]

@@ -14,7 +14,9 @@ import dns.rcode
 import pytest
 
 from tests.nameserver.upstream import PORT, answer, is_silent, refuse, upstream
+from tests.netns.support import until
 from weftnet.nameserver import resolvers
+from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.resolvers import HostResolvers, Resolvers, parse
 
@@ -34,7 +36,7 @@ def file(tmp_path: Path) -> Path:
 
 def forwarder(file: Path, *servers: str, timeout_s: float = 4.0) -> DnsForwarder:
     file.write_text("".join(f"nameserver {server}\n" for server in servers))
-    return DnsForwarder(HostResolvers(lambda: str(file)), OURS.__eq__, timeout_s, PORT)
+    return DnsForwarder(HostResolvers(lambda: str(file)), OURS.__eq__, Clients(64), timeout_s, PORT)
 
 
 async def ask(
@@ -43,6 +45,7 @@ async def ask(
     query = dns.message.make_query(name, "A")
     found = dns.message.from_wire(await ours.forward(query.to_wire(), client, tcp=tcp))
     assert query.is_response(found)
+    assert found.question == query.question
     return found
 
 
@@ -97,6 +100,35 @@ async def test_no_response_means_servfail_in_time(file: Path) -> None:
                 with anyio.fail_after(1.5):
                     assert (await ask(ours, tcp=tcp)).rcode() == dns.rcode.SERVFAIL
                 assert ours.unanswered == 1
+
+
+@pytest.mark.parametrize("tcp", [False, True])
+async def test_a_response_counts_until_the_timeout_even_after_repetitions(file, tcp):
+    async def slow(query):
+        await anyio.sleep(2.2)
+        return answer(query)
+
+    async with upstream(ONE, slow), forwarding(file, ONE, timeout_s=10) as ours:
+        assert (await ask(ours, tcp=tcp)).answer
+
+
+async def test_a_client_with_many_waiting_queries_leaves_sockets_for_others(file):
+    async def dead_domain(query):
+        return None if b"dead" in query else answer(query)
+
+    async with upstream(ONE, dead_domain), forwarding(file, ONE, timeout_s=1.0) as ours:
+        before = open_files()
+        ended = []
+        for number in range(100):
+            query = dns.message.make_query(f"n{number}.dead.test.", "A").to_wire()
+            assert ours.begin(query, CLIENT, ended.append)
+        assert len(ended) == 92  # 64 files, a quarter for DNS, half of that for one client
+        assert open_files() <= before + 8
+        assert (await ask(ours, client="10.32.0.10")).answer
+        (warning,) = ours._clients.warnings()
+        assert (warning.code, warning.subject) == ("dns-client-limited", CLIENT)
+        await until(lambda: len(ended) == 100, "the timeout")
+        assert (await ask(ours)).answer
 
 
 async def test_a_truncated_response_is_relayed_unchanged(file: Path) -> None:
@@ -174,6 +206,10 @@ async def test_a_changed_resolver_file_is_reloaded(
         assert ours.servers() == servers
 
 
+def open_files():
+    return len(list(Path("/proc/self/fd").iterdir()))
+
+
 def replace(file: Path, content: bytes | None) -> None:
     if content is None:
         file.unlink()
@@ -190,6 +226,8 @@ def replace(file: Path, content: bytes | None) -> None:
             Resolvers(("::1", "fe80::1%eth0")),
         ),
         ("search a.example\tb.example", Resolvers(("127.0.0.1",), ("a.example", "b.example"))),
+        ("search .", Resolvers(("127.0.0.1",))),
+        ("search a.example .", Resolvers(("127.0.0.1",), ("a.example",))),
         ("domain a.example", Resolvers(("127.0.0.1",), ("a.example",))),
     ],
 )

@@ -79,6 +79,9 @@ def test_queries_of_the_vectors(vector: dict[str, Any]) -> None:
     found = dns.message.from_wire(response)
     assert found.id == wanted.id
     assert found.question == wanted.question
+    if vector["name"] == "weave.local":  # Weave Net denies its own domain, against RFC 8020
+        assert (wanted.rcode(), found.rcode()) == (dns.rcode.NXDOMAIN, dns.rcode.NOERROR)
+        return
     assert found.rcode() == wanted.rcode()
     if wanted.flags & dns.flags.TC:
         # names are compressed here, so more addresses fit
@@ -199,8 +202,8 @@ def test_malformed_queries() -> None:
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
     assert ours.respond(query[:11]) == b""
     assert ours.respond(query[:2] + b"\x80" + query[3:]) == b""  # a response
-    assert ours.respond(query[:-3]) == error_response(query, dns.rcode.FORMERR)
-    assert ours.respond(query[:5] + b"\0" + query[6:]) == error_response(query, dns.rcode.FORMERR)
+    for broken in (query[:-3], query[:5] + b"\0" + query[6:]):
+        assert ours.respond(broken) == query[:2] + b"\x81\x81" + bytes(8)  # FORMERR, header only
     update = query[:2] + b"\x28" + query[3:]
     assert ours.respond(update) == error_response(update, dns.rcode.NOTIMP)
     chaos = ask(ours, "web.weave.local.", "A", rdclass="CH")
@@ -216,3 +219,37 @@ def test_any_bytes_get_a_response_an_error_or_nothing(data: bytes) -> None:
         assert response[:2] == data[:2]
         assert response[2] & 0x80
         dns.message.from_wire(response, ignore_trailing=False)
+
+
+@pytest.mark.parametrize("edns", [-1, 0])
+def test_an_error_response_repeats_the_question_and_edns(edns):
+    query = dns.message.make_query("WWW.example.org.", "AAAA", use_edns=edns)
+    found = dns.message.from_wire(error_response(query.to_wire(), dns.rcode.SERVFAIL))
+    assert (found.id, found.rcode(), found.edns) == (query.id, dns.rcode.SERVFAIL, edns)
+    assert [each.to_text() for each in found.question] == ["WWW.example.org. IN AAAA"]
+
+
+@given(st.lists(st.binary(max_size=70), max_size=6), st.binary(max_size=20))
+def test_an_error_response_to_any_question_parses(labels, rest):
+    name = b"".join(bytes((len(label),)) + label for label in labels)
+    dns.message.from_wire(error_response(b"id\1\0\0\1" + bytes(6) + name + rest, 2))
+
+
+def test_a_name_with_names_below_it_exists():
+    known = table({"db.prod": ["10.32.0.1"]})
+    ours = Responder(known, DOMAIN, 1, random.Random(1))
+    for name in ("weave.local.", "Prod.weave.local.", "prod."):
+        found = ask(ours, name)
+        assert (found.rcode(), found.answer) == (dns.rcode.NOERROR, [])
+    known.forget({int(ONE)})
+    assert ask(ours, "prod.weave.local.").rcode() == dns.rcode.NXDOMAIN
+    assert ask(ours, "weave.local.").rcode() == dns.rcode.NOERROR
+    (soa,) = ask(ours, "weave.local.", "SOA").answer
+    assert soa.to_text() == "weave.local. 1 IN SOA weave.local. weave.local. 1 1 1 1 1"
+
+
+def test_reverse_queries_for_unused_addresses_of_the_range_stay_here():
+    network = range(int(IPv4Address("10.32.0.0")), int(IPv4Address("10.48.0.0")))
+    ours = Responder(table({}), DOMAIN, 1, random.Random(1), network=network)
+    assert ask(ours, "255.255.47.10.in-addr.arpa.", "PTR").rcode() == dns.rcode.NXDOMAIN
+    assert ours.respond(dns.message.make_query("0.0.48.10.in-addr.arpa.", "PTR").to_wire()) is None

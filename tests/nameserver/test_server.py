@@ -16,6 +16,7 @@ import pytest
 from tests.nameserver.test_responder import ADDRESSES, addresses, responder
 from tests.nameserver.upstream import PORT, upstream
 from weftnet.nameserver import server as module
+from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.server import DnsServer
@@ -27,11 +28,12 @@ HERE, UPSTREAM = "127.0.9.1", "127.0.9.2"
 
 
 @asynccontextmanager
-async def serving(tmp_path: Path) -> AsyncIterator[DnsServer]:
+async def serving(tmp_path: Path, files: int = 1024) -> AsyncIterator[DnsServer]:
     file = tmp_path / "resolv.conf"
     _write(file)
-    forwarder = DnsForwarder(HostResolvers(lambda: str(file)), HERE.__eq__, 1.0, PORT)
-    with DnsServer((HERE, PORT), responder(), forwarder) as served:
+    clients = Clients(files)
+    forwarder = DnsForwarder(HostResolvers(lambda: str(file)), HERE.__eq__, clients, 1.0, PORT)
+    with DnsServer((HERE, PORT), responder(), forwarder, clients) as served:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(forwarder.run)
             tasks.start_soon(served.run)
@@ -90,8 +92,7 @@ async def test_a_truncated_response_is_complete_over_tcp(tmp_path: Path) -> None
 
 async def test_idle_connections_are_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "IDLE_S", 0.2)
-    monkeypatch.setattr(module, "CONNECTIONS_MAX", 1)
-    async with serving(tmp_path) as served:
+    async with serving(tmp_path, files=8) as served:
         async with await anyio.connect_tcp(*served.address) as first:
             await anyio.sleep(0.05)
             async with await anyio.connect_tcp(*served.address) as second:
@@ -118,4 +119,4 @@ async def test_a_vanished_client_blocks_no_other(tmp_path: Path) -> None:
 async def test_a_port_in_use_is_an_error(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
         with pytest.raises(OSError, match="in use"):
-            DnsServer(served.address, served._responder, served._forwarder)
+            DnsServer(served.address, served._responder, served._forwarder, served._clients)

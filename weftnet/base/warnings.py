@@ -259,6 +259,24 @@ class WarningCode(StrEnum):
             "turn DNS off with `--no-dns`."
         ),
     )
+    DNS_CLIENT_LIMITED = (
+        "dns-client-limited",
+        _WARNING,
+        "A client has used its share of the node's sockets for waiting queries, and got SERVFAIL.",
+        "Check whether the host's resolvers respond to its queries. Others are not affected.",
+    )
+    DNS_CLIENT_REFUSED = (
+        "dns-client-refused",
+        _INFO,
+        "A machine that is neither this host nor a container queried the node, and was refused.",
+        "If it should be served, name the address that it queries with `--dns-listen-address`.",
+    )
+    DNS_OPEN_RESOLVER = (
+        "dns-open-resolver",
+        _INFO,
+        "The node listens on `0.0.0.0`, so it is a resolver for anyone who reaches the host.",
+        "Name single addresses with `--dns-listen-address`, or close port 53 in the firewall.",
+    )
     DNS_LOOP = (
         "dns-loop",
         _WARNING,

@@ -30,6 +30,7 @@ from weftnet.control.mesh_control import MeshControl
 from weftnet.control.options.node import ControlOptions
 from weftnet.control.run_lock import RunLock
 from weftnet.control.static_control import StaticControl
+from weftnet.linux import open_files
 from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.unix_sockets import listen_unix
 
@@ -57,6 +58,7 @@ async def _run(options: ControlOptions) -> None:
         anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals,
         contextlib.ExitStack() as held,
     ):
+        open_files.raise_limit()
         control = _make_control(options, held)
         notifier = Notifier()
         control.router_changed.connect(partial(_notify_router_state, notifier, control))

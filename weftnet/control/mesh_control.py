@@ -156,7 +156,7 @@ class MeshControl(Control):
             attachments, found, store, options.bridge, exposure.reconcile_soon
         )
         self.names = make_names(
-            options, self.mesh.node, store, lambda: attachments.registry.records, files
+            options, self.mesh.node, store, lambda: attachments.registry.records, files, universe
         )
         self._announcer = MacAnnouncer(
             exposure.own, lambda: attachments.registry.macs(exposure.own)

@@ -9,6 +9,8 @@ from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.durations import parse_duration
 from weftnet.cni.memo import Memo
@@ -18,6 +20,7 @@ from weftnet.containers.runtimes.unmanaged import runs, sockets_of
 from weftnet.control.options.names import NameOptions
 from weftnet.control.options.node import ControlOptions
 from weftnet.host.files import HostFiles
+from weftnet.ipam.address import Range
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.domain import Domain
@@ -85,6 +88,7 @@ def make_names(
     state: StateStore,
     records: Callable[[], Iterable[Attachment]],
     files: HostFiles,
+    universe: Range | None,
 ) -> NameService | None:
     """Make the DNS service; None if DNS is disabled, as it is in Kubernetes.
 
@@ -94,6 +98,8 @@ def make_names(
     settings = parse_names(options, options.bridge, options.docker_bridge)
     if options.no_dns or options.kubernetes:
         return None
+    if universe is not None:
+        settings = replace(settings, network=range(universe.start, universe.end))
     containers = Containers(records, options.bridge, sockets_of(files))
     resolver_file = partial(files.path, options.resolv_conf)
     return NameService(settings, mesh, NameStore(state), containers, resolver_file)

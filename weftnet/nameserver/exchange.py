@@ -35,8 +35,8 @@ class UpstreamExchange:
         #: The servers that were queried and have not responded.
         self.silent: set[str] = set()
         self._query = query
-        self._question = question_of(query)
-        self._servers = servers
+        self.question = question_of(query)
+        self.servers = servers
         #: The time at which the exchange ends, whatever happens.
         self.end = now + timeout_s
         self._due = now
@@ -58,9 +58,9 @@ class UpstreamExchange:
             self._give_up()
         if self.response is not None or now < self._due:
             return None
-        server = self._servers[self._turn % len(self._servers)]
+        server = self.servers[self._turn % len(self.servers)]
         self._turn += 1
-        self._due = now + (NEXT_S if self._turn < len(self._servers) else AGAIN_S)
+        self._due = now + (NEXT_S if self._turn < len(self.servers) else AGAIN_S)
         self.silent.add(server)
         return server
 
@@ -78,8 +78,10 @@ class UpstreamExchange:
 
     def failed(self, server: str, now: float) -> None:
         """Record that a server returned an error, or is unreachable."""
+        if self.response is not None:
+            return
         self._failed.add(server)
-        if len(self._failed) < len(self._servers):
+        if len(self._failed) < len(self.servers):
             self._due = now
         elif self._first_error is not None or self._retried:
             self._give_up()
@@ -96,7 +98,7 @@ class UpstreamExchange:
         if len(response) < HEADER_LEN or not response[2] & 0x80:
             return False
         # a server that cannot parse the query may omit the question section
-        return question_of(response) == self._question or (
+        return question_of(response) == self.question or (
             response[4:6] == b"\0\0" and response[3] & 15 > 0
         )
 

@@ -16,6 +16,8 @@ import anyio
 import dns.rcode
 
 from weftnet.base.readiness import wait_readable
+from weftnet.base.trigger import Trigger
+from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.exchange import UpstreamExchange, question_of
 from weftnet.nameserver.loops import LoopDetector
 from weftnet.nameserver.queries import UpstreamQueries, UpstreamQuery, connect
@@ -24,12 +26,8 @@ from weftnet.nameserver.responder import error_response
 from weftnet.nameserver.tcp import MessageStream
 
 PORT: Final = 53
-#: Most distinct queries in flight.
-PENDING_MAX: Final = 1000
 #: Time for which a server that did not respond is tried last.
 SILENT_S: Final = 30.0
-#: Longest wait for one server by TCP.
-TCP_S: Final = 2.0
 
 
 class DnsForwarder:
@@ -42,6 +40,7 @@ class DnsForwarder:
         self,
         resolvers: HostResolvers,
         is_ours: Callable[[str], bool],
+        clients: Clients,
         timeout_s: float,
         port: int = PORT,
     ) -> None:
@@ -50,6 +49,7 @@ class DnsForwarder:
         self.unanswered = 0
         self._resolvers = resolvers
         self._is_ours = is_ours
+        self._clients = clients
         self._timeout_s = timeout_s
         self._port = port
         self._pending: Counter[bytes] = Counter()
@@ -71,7 +71,7 @@ class DnsForwarder:
         """Receive UDP responses until cancelled; no query can begin after that."""
         await self._queries.run()
 
-    def begin(self, query: bytes, on_response: Callable[[bytes], None]) -> bool:
+    def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:
         """Forward a query by UDP, and call ``on_response`` with a response within the timeout.
 
         Return False if the query may have come back in a forwarding loop: :meth:`forward` has to
@@ -80,72 +80,83 @@ class DnsForwarder:
         question = question_of(query)
         if question in self._pending or self.loops.awaits(question):
             return False
-        if len(self._pending) >= PENDING_MAX:
-            on_response(error_response(query, dns.rcode.SERVFAIL))
-        else:
-            self._begin(query, question, self.servers(), on_response)
+        self._by_udp(query, client, self.servers(), on_response)
         return True
 
     async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
         """Forward the query of ``client``; return a response within the timeout."""
         question = question_of(query)
-        if self.loops.is_probe(question) or len(self._pending) >= PENDING_MAX:
+        if self.loops.is_probe(question):
             return error_response(query, dns.rcode.SERVFAIL)
         servers = self.servers()
         is_back = question in self._pending and (client in servers or self._is_ours(client))
         if is_back and await self.loops.test(question, servers):
             return error_response(query, dns.rcode.SERVFAIL)
         if tcp:
-            return await self._by_tcp(query, question, servers)
+            return await self._by_tcp(query, client, servers)
         ended, found = anyio.Event(), [b""]
 
         def keep(response: bytes) -> None:
             found[0] = response
             ended.set()
 
-        self._begin(query, question, servers, keep)
+        self._by_udp(query, client, servers, keep)
         await ended.wait()
         return found[0]
 
-    def _begin(
-        self,
-        query: bytes,
-        question: bytes,
-        servers: list[str],
-        on_response: Callable[[bytes], None],
+    def _by_udp(
+        self, query: bytes, client: str, servers: list[str], on_response: Callable[[bytes], None]
     ) -> None:
         def ended(exchange: UpstreamExchange) -> None:
-            on_response(self._end(question, exchange))
+            on_response(self._end(exchange, client))
 
-        exchange = UpstreamExchange(query, servers, time.monotonic(), self._timeout_s)
-        self._pending[question] += 1
-        self._queries.begin(UpstreamQuery(query, exchange, ended))
+        if (exchange := self._start(query, client, servers)) is None:
+            on_response(error_response(query, dns.rcode.SERVFAIL))
+        else:
+            self._queries.begin(UpstreamQuery(query, exchange, ended))
 
-    async def _by_tcp(self, query: bytes, question: bytes, servers: list[str]) -> bytes:
-        exchange = UpstreamExchange(query, servers, time.monotonic(), self._timeout_s)
-        self._pending[question] += 1
+    async def _by_tcp(self, query: bytes, client: str, servers: list[str]) -> bytes:
+        """Query the servers in turn; a connection stays open while the next server is tried."""
+        if (exchange := self._start(query, client, servers)) is None:
+            return error_response(query, dns.rcode.SERVFAIL)
+        connected: set[str] = set()
+        progress = Trigger()
+
+        async def attempt(server: str) -> None:
+            if (response := await _query_by_tcp(server, self._port, query)) is None:
+                exchange.failed(server, time.monotonic())
+            else:
+                exchange.handle_response(server, response, time.monotonic())
+            connected.remove(server)
+            progress.set()
+
         try:
-            while exchange.response is None:
-                now = time.monotonic()
-                if (server := exchange.next_server(now)) is None:
-                    await anyio.sleep(exchange.due - now)
-                    continue
-                response: bytes | None = None
-                with anyio.move_on_after(min(TCP_S, exchange.end - now)):
-                    response = await _query_by_tcp(server, self._port, query)
-                if response is None:
-                    exchange.failed(server, time.monotonic())
-                else:
-                    exchange.handle_response(server, response, time.monotonic())
+            async with anyio.create_task_group() as tasks:
+                while exchange.response is None:
+                    server = exchange.next_server(time.monotonic())
+                    if server is not None and server not in connected:
+                        connected.add(server)
+                        tasks.start_soon(attempt, server)
+                    await progress.wait(exchange.due - time.monotonic())
+                tasks.cancel_scope.cancel()
         finally:
-            found = self._end(question, exchange)
+            found = self._end(exchange, client)
         return found
 
-    def _end(self, question: bytes, exchange: UpstreamExchange) -> bytes:
+    def _start(self, query: bytes, client: str, servers: list[str]) -> UpstreamExchange | None:
+        """Reserve a socket for each server; return None if the client has its share already."""
+        if not self._clients.take(client, len(servers)):
+            return None
+        exchange = UpstreamExchange(query, servers, time.monotonic(), self._timeout_s)
+        self._pending[exchange.question] += 1
+        return exchange
+
+    def _end(self, exchange: UpstreamExchange, client: str) -> bytes:
         """Count a query that has ended; return the response, b"" if it was cancelled."""
-        self._pending[question] -= 1
-        if not self._pending[question]:
-            del self._pending[question]
+        self._clients.release(client, len(exchange.servers))
+        self._pending[exchange.question] -= 1
+        if not self._pending[exchange.question]:
+            del self._pending[exchange.question]
         if exchange.response is None:
             return b""
         for server in exchange.silent:

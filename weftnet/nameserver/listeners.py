@@ -13,6 +13,7 @@ from anyio.abc import TaskGroup
 
 from weftnet.base.log import kv
 from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.responder import Responder
 from weftnet.nameserver.server import Address, DnsServer
@@ -51,11 +52,12 @@ class _Running(msgspec.Struct):
 class Listeners:
     """A server for each address."""
 
-    def __init__(self, responder: Responder, forwarder: DnsForwarder) -> None:
+    def __init__(self, responder: Responder, forwarder: DnsForwarder, clients: Clients) -> None:
         #: Why DNS is not served on an address, with the remedy, by address.
         self.problems: dict[Address, NodeWarning] = {}
         self._responder = responder
         self._forwarder = forwarder
+        self._clients = clients
         self._wanted: list[Address] = []
         self._running: dict[Address, _Running] = {}
         self._queries = 0
@@ -86,7 +88,7 @@ class Listeners:
             if address in self._running:
                 continue
             try:
-                server = DnsServer(address, self._responder, self._forwarder)
+                server = DnsServer(address, self._responder, self._forwarder, self._clients)
             except OSError as err:
                 self.problems[address] = explain(address, err)
                 if before.get(address) != self.problems[address]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import socket
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final, Protocol
 
 import anyio
@@ -99,6 +99,18 @@ class LocalNames:
             self._registry.name(ident, full, attached.addresses)
             self._apply()
             await self._try_to_save()
+
+    def remarks(self, ident: str, names: Iterable[str]) -> Iterator[str]:
+        """Yield a line for each name of a container that is not registered, or not only for it."""
+        for name in dict.fromkeys(names):
+            if (full := self._domain.of_container(name)) is None:
+                if not name.endswith("."):  # a host name in another domain is usual
+                    yield f'"{name}" is not registered: it is not a valid DNS name'
+            elif others := {each.container for each in self._channel.table.lookup(full)} - {ident}:
+                count = (
+                    "another container" if len(others) == 1 else f"{len(others)} other containers"
+                )
+                yield f"{full.rstrip('.')} also resolves to {count}"
 
     async def add(self, ident: str, name: str, address: int) -> bool:
         """Add a single name; return False if it is not in the domain.

@@ -125,14 +125,16 @@ class UpstreamQueries:
             self._advance(upstream, now)
 
     def _send(self, upstream: UpstreamQuery, server: str) -> bool:
-        """Send the query under an id of its own; return False if the server is unreachable."""
+        """Send or repeat the query; return False if the server is unreachable.
+
+        A repetition keeps its id, so that a late response to the first attempt counts.
+        """
         try:
             if (sock := upstream.sockets.get(server)) is None:
                 sock = upstream.sockets[server] = self._take(server)
+                self._attempts[sock.fileno()] = _Attempt(upstream, server, secrets.token_bytes(2))
                 self._epoll.register(sock.fileno(), select.EPOLLIN)
-            ident = secrets.token_bytes(2)
-            self._attempts[sock.fileno()] = _Attempt(upstream, server, ident)
-            sock.send(ident + upstream.query[2:])
+            sock.send(self._attempts[sock.fileno()].ident + upstream.query[2:])
         except OSError:
             return False
         return True

@@ -78,6 +78,7 @@ def parse(text: str) -> Resolvers:
     found = parse_resolver(text)
     servers = [server for server in found.get("nameservers", ()) if _is_address(server)]
     search = found.get("search") or [found[key] for key in ("domain",) if key in found]
+    search = [domain for domain in search if domain != "."]  # systemd-resolved's word for none
     return Resolvers(tuple(dict.fromkeys(servers)) or (_LOCAL,), tuple(dict.fromkeys(search)))
 
 

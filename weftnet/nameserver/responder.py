@@ -38,9 +38,10 @@ PLAIN_LEN: Final = 512
 DATAGRAM_LEN_MAX: Final = 4096
 TCP_LEN_MAX: Final = 65535
 _LABEL_LEN_MAX: Final = 63
+_NAME_LEN_MAX: Final = 255
 _CACHE_BYTES_MAX: Final = 8 * 1024 * 1024
 #: An OPT record without options, which ends the response to a client that has sent one.
-_OPT_LEN: Final = 11
+_OPT: Final = struct.pack("!BHHIH", 0, dns.rdatatype.OPT, DATAGRAM_LEN_MAX, 0, 0)
 _TRUNCATED: Final = 0x02
 #: A record of the answer section: pointer to the query name, type, class, TTL and RDLENGTH.
 _RECORD: Final = struct.Struct("!HHHIH")
@@ -100,6 +101,7 @@ class Responder:
     """Builds the responses for the names of ``domain`` in ``table``.
 
     ``ttl`` is in seconds. With ``prefer_local`` the addresses of this host's containers come first.
+    Reverse queries for the addresses in ``network`` are never forwarded.
     """
 
     def __init__(
@@ -110,12 +112,14 @@ class Responder:
         rng: random.Random,
         *,
         prefer_local: bool = False,
+        network: range = range(0),
     ) -> None:
         self.domain = domain
         self._table = table
         self._ttl = ttl
         self._rng = rng
         self._prefer_local = prefer_local
+        self._network = network
         self._suffixes = (_wire(domain).lower(), _wire(_REVERSE))
         self._cache: dict[bytes, bytes | RotatingResponse] = {}
         self._cache_bytes = 0
@@ -136,7 +140,7 @@ class Responder:
 
         An empty response means that nothing is to be sent.
         """
-        if len(query) < HEADER_LEN or query[2] & 0x80:
+        if not is_query(query):
             return b""
         if self._is_external(query):
             return None
@@ -157,7 +161,7 @@ class Responder:
         if found.rcode == dns.rcode.NOERROR:
             empty.flags |= dns.flags.AA
         wire = empty.to_wire()[2:]
-        end = len(wire) - (_OPT_LEN if message.edns >= 0 else 0)
+        end = len(wire) - (len(_OPT) if message.edns >= 0 else 0)
         limit = TCP_LEN_MAX if tcp else min(max(message.payload, PLAIN_LEN), DATAGRAM_LEN_MAX)
         response = RotatingResponse(wire[:end], found.groups, wire[end:], limit)
         if found.groups and not tcp:
@@ -204,8 +208,11 @@ class Responder:
         elif not name.is_subdomain(self.domain):
             return None
         found = self._table.lookup(name.to_text())
-        if not found:
-            return _Lookup(dns.rcode.NXDOMAIN)
+        if question.name == self.domain and question.rdtype == dns.rdatatype.SOA:
+            return _Lookup(dns.rcode.NOERROR, [[self._soa()]])
+        if not found:  # NXDOMAIN would say that nothing is below the name either (RFC 8020)
+            exists = name == self.domain or self._table.has_names_below(name.to_text())
+            return _Lookup(dns.rcode.NOERROR if exists else dns.rcode.NXDOMAIN)
         if question.rdtype != dns.rdatatype.A or question.rdclass != dns.rdataclass.IN:
             return _Lookup(dns.rcode.NOERROR)
         return _Lookup(dns.rcode.NOERROR, self._addresses(found))
@@ -228,13 +235,20 @@ class Responder:
             octets = bytes(int(label) for label in reversed(question.name.labels[:-3]))
         except ValueError:
             return None
-        found = self._table.reverse(int.from_bytes(octets, "big")) if len(octets) == 4 else ()
-        if not found:
+        if len(octets) != 4:
             return None
+        address = int.from_bytes(octets, "big")
+        if not (found := self._table.reverse(address)):
+            return _Lookup(dns.rcode.NXDOMAIN) if address in self._network else None
         if question.rdtype != dns.rdatatype.PTR:
             return _Lookup(dns.rcode.NOERROR)
         name = dns.name.from_text(found[0].hostname)
         return _Lookup(dns.rcode.NOERROR, [[self._record(dns.rdatatype.PTR, _wire(name))]])
+
+    def _soa(self) -> bytes:
+        """Return the domain's SOA record. Without zone transfers its timers mean nothing."""
+        names = _QNAME_POINTER.to_bytes(2, "big") * 2
+        return self._record(dns.rdatatype.SOA, names + struct.pack("!5I", 1, *[self._ttl] * 4))
 
     def _record(self, kind: int, data: bytes) -> bytes:
         fields = (_QNAME_POINTER, kind, dns.rdataclass.IN, self._ttl, len(data))
@@ -246,7 +260,30 @@ def _wire(name: dns.name.Name) -> bytes:
     return b"".join(bytes((len(label),)) + label for label in name.labels)
 
 
+def is_query(message: bytes) -> bool:
+    """Return whether a message has a header, and is not itself a response."""
+    return len(message) >= HEADER_LEN and not message[2] & 0x80
+
+
 def error_response(query: bytes, rcode: int) -> bytes:
-    """Return the error response to a query: only a header with the response code."""
+    """Return the error response to a query, with its question and EDNS if they can be read.
+
+    Resolvers of Go and c-ares drop a response without the question.
+    """
     flags = 0x80 | query[2] & 0x79  # opcode and "recursion desired" are those of the query
-    return query[:2] + bytes((flags, 0x80 | rcode)) + bytes(8)
+    end = _question_end(query)
+    has_opt = end > HEADER_LEN and query[6:10] == bytes(4) and query[end : end + 3] == _OPT[:3]
+    counts = struct.pack("!4H", end > HEADER_LEN, 0, 0, has_opt)
+    head = query[:2] + bytes((flags, 0x80 | rcode)) + counts
+    return head + query[HEADER_LEN:end] + _OPT * has_opt
+
+
+def _question_end(query: bytes) -> int:
+    """Return where the one question of a standard query ends; HEADER_LEN if it is malformed."""
+    if query[2] & 0x78 or query[4:6] != b"\0\1":
+        return HEADER_LEN
+    end = HEADER_LEN
+    while end < len(query) and 0 < query[end] <= _LABEL_LEN_MAX:
+        end += 1 + query[end]
+    is_whole = end + 5 <= len(query) and not query[end] and end - HEADER_LEN < _NAME_LEN_MAX
+    return end + 5 if is_whole else HEADER_LEN

@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import errno
 import socket
+import struct
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import anyio
+import dns.rcode
 from anyio.abc import SocketStream, TaskGroup
 
 from weftnet.base.readiness import Readiness
+from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import DnsForwarder
-from weftnet.nameserver.responder import Responder
+from weftnet.nameserver.responder import Responder, error_response, is_query
 from weftnet.nameserver.tcp import MessageStream
 
 #: Datagrams after which other tasks have their turn.
@@ -25,12 +29,18 @@ BURST: Final = 64
 #: The longest query that is read.
 QUERY_LEN_MAX: Final = 4096
 _RECEIVE_BUFFER: Final = 1 << 20
-#: Limits of connections: how many there are, how long they may be idle, and their queries.
-CONNECTIONS_MAX: Final = 256
+#: Limits of a connection: how long it may be idle, and its queries.
 IDLE_S: Final = 8.0
 QUERIES_MAX: Final = 128
 
+ANYWHERE: Final = "0.0.0.0"
+_IP_PKTINFO: Final = 8
+#: struct in_pktinfo: interface, local address, destination in the header.
+_PKTINFO: Final = struct.Struct("=i4s4s")
+
 Address = tuple[str, int]
+#: A client's address and port; on a socket for all addresses, also the address that it queried.
+_Client = tuple[Any, ...]
 
 
 class DnsServer:
@@ -40,17 +50,24 @@ class DnsServer:
         OSError: the host lacks the address, or another server has the port.
     """
 
-    def __init__(self, address: Address, responder: Responder, forwarder: DnsForwarder) -> None:
+    def __init__(
+        self, address: Address, responder: Responder, forwarder: DnsForwarder, clients: Clients
+    ) -> None:
         self.address = address
         self._responder = responder
         self._forwarder = forwarder
-        self._connections = anyio.CapacityLimiter(CONNECTIONS_MAX)
+        self._clients = clients
         #: Number of queries, and of those that went to other servers.
         self.queries = 0
         self.forwarded = 0
         self._udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._tcp = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        self._receive: Callable[[int], tuple[bytes, _Client]] = self._udp.recvfrom
+        self._send: Callable[[bytes, _Client], object] = self._udp.sendto
         try:
+            if address[0] == ANYWHERE:
+                self._udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+                self._receive, self._send = self._receive_anywhere, self._send_from_queried
             self._udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
             self._tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self._udp.bind(address)
@@ -84,17 +101,18 @@ class DnsServer:
 
     def _read(self, tasks: TaskGroup) -> None:
         """Serve the queries that have arrived."""
-        receive, send, cached = self._udp.recvfrom, self._udp.sendto, self._responder.cached
+        receive, send, cached = self._receive, self._send, self._responder.cached
         for _ in range(BURST):
             try:
                 query, client = receive(QUERY_LEN_MAX)
                 self.queries += 1
-                response = cached(query)
-                if response is None:
+                if not self._clients.allows(client[0]):
+                    response: bytes | None = _refusal(query)
+                elif (response := cached(query)) is None:
                     response = self._responder.respond(query)
                 if response is None:
                     self.forwarded += 1
-                    if not self._forwarder.begin(query, partial(self._respond, client)):
+                    if not self._forwarder.begin(query, client[0], partial(self._respond, client)):
                         tasks.start_soon(self._forward, query, client)
                 elif response:
                     send(response, client)
@@ -103,12 +121,21 @@ class DnsServer:
             except OSError:
                 continue  # a client that is gone, or unreachable
 
-    async def _forward(self, query: bytes, client: Address) -> None:
+    async def _forward(self, query: bytes, client: _Client) -> None:
         self._respond(client, await self._forwarder.forward(query, client[0]))
 
-    def _respond(self, client: Address, response: bytes) -> None:
+    def _respond(self, client: _Client, response: bytes) -> None:
         with suppress(OSError):  # the client is gone, or this address
-            self._udp.sendto(response, client)
+            self._send(response, client)
+
+    def _receive_anywhere(self, size: int) -> tuple[bytes, _Client]:
+        query, control, _, client = self._udp.recvmsg(size, socket.CMSG_SPACE(_PKTINFO.size))
+        return query, (*client, _PKTINFO.unpack(control[0][2])[1])
+
+    def _send_from_queried(self, response: bytes, client: _Client) -> None:
+        """Send from the address that was queried; a client drops a response from another."""
+        source = (socket.IPPROTO_IP, _IP_PKTINFO, _PKTINFO.pack(0, client[2], bytes(4)))
+        self._udp.sendmsg([response], [source], 0, client[:2])
 
     # --- TCP -------------------------------------------------------------------------------------
 
@@ -122,25 +149,36 @@ class DnsServer:
                     if err.errno in (errno.EMFILE, errno.ENFILE):
                         await anyio.sleep(1)
                     continue
-                if self._connections.available_tokens:
+                if self._clients.allows(address[0]) and self._clients.take(address[0]):
                     tasks.start_soon(self._serve, client, address)
                 else:
                     client.close()
 
     async def _serve(self, client: socket.socket, address: Address) -> None:
+        try:
+            client.setblocking(False)
+            # ValueError: the client has reset the connection before it was taken over
+            with suppress(OSError, ValueError, anyio.EndOfStream, anyio.BrokenResourceError):
+                async with await SocketStream.from_socket(client) as stream:
+                    await self._converse(MessageStream(stream), address[0])
+        finally:
+            self._clients.release(address[0])
+
+    async def _converse(self, messages: MessageStream, client: str) -> None:
         """Serve the queries of one connection, one after the other."""
-        client.setblocking(False)
-        async with self._connections, await SocketStream.from_socket(client) as stream:
-            messages = MessageStream(stream)
-            with suppress(OSError, anyio.EndOfStream, anyio.BrokenResourceError):
-                for _ in range(QUERIES_MAX):
-                    with anyio.fail_after(IDLE_S):
-                        query = await messages.receive()
-                    self.queries += 1
-                    response = self._responder.respond(query, tcp=True)
-                    if response is None:
-                        self.forwarded += 1
-                        response = await self._forwarder.forward(query, address[0], tcp=True)
-                    if not response:
-                        return
-                    await messages.send(response)
+        for _ in range(QUERIES_MAX):
+            with anyio.fail_after(IDLE_S):
+                query = await messages.receive()
+            self.queries += 1
+            response = self._responder.respond(query, tcp=True)
+            if response is None:
+                self.forwarded += 1
+                response = await self._forwarder.forward(query, client, tcp=True)
+            if not response:
+                return
+            with anyio.fail_after(IDLE_S):  # a client that does not read
+                await messages.send(response)
+
+
+def _refusal(message: bytes) -> bytes:
+    return error_response(message, dns.rcode.REFUSED) if is_query(message) else b""

@@ -7,7 +7,7 @@
         await tasks.start(names.run)       # this host's names are in the table
         ...
         names.topology_changed()           # routers have joined or left
-        names.reconcile_soon()                  # containers were attached or detached
+        names.reconcile_soon()             # containers were attached or detached
 
 The service itself watches the links and addresses of the host.
 
@@ -30,18 +30,20 @@ from anyio.abc import TaskGroup, TaskStatus
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.linux import open_files
 from weftnet.linux.addresses import addresses_of
 from weftnet.linux.link_events import LinkEvents
 from weftnet.mesh.gossip.dns_wire import CHANNEL
 from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.channel import NameChannel
+from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.listeners import Listeners
 from weftnet.nameserver.local import Host, LocalNames
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.responder import Responder
-from weftnet.nameserver.server import Address
+from weftnet.nameserver.server import ANYWHERE, Address
 from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
 
@@ -53,14 +55,15 @@ DEBOUNCE_S: Final = 0.05
 RETRY_S: Final = 5.0
 #: Time for which a wrong clock of another router is shown.
 SKEW_SHOWN_S: Final = 600.0
-_ANYWHERE: Final = "0.0.0.0"
 
 
 class NameSettings(msgspec.Struct, frozen=True):
     """The user's DNS settings.
 
     ``listen`` are the addresses to listen on; without any these are the addresses of ``bridges``,
-    of which the first is the node's own. ``ttl`` and ``timeout_s`` are in seconds.
+    of which the first is the node's own, and only the host and its containers may query. ``ttl``
+    and ``timeout_s`` are in seconds. ``network`` has the addresses of the allocation range, as
+    numbers.
     """
 
     domain: Domain
@@ -69,6 +72,7 @@ class NameSettings(msgspec.Struct, frozen=True):
     ttl: int = 1
     timeout_s: float = 4.0
     prefer_local: bool = False
+    network: range = range(0)
 
 
 class NameService:
@@ -96,15 +100,21 @@ class NameService:
         self._gossip = mesh.channel(CHANNEL, self._channel)
         self.local = LocalNames(self._channel, settings.domain, store, host)
         self._resolvers = HostResolvers(resolver_file)
-        self._forwarder = DnsForwarder(self._resolvers, self._serves, settings.timeout_s)
+        self._clients = Clients(
+            open_files.limit(), None if settings.listen else settings.bridges[0]
+        )
+        self._forwarder = DnsForwarder(
+            self._resolvers, self._serves, self._clients, settings.timeout_s
+        )
         responder = Responder(
             self._channel.table,
             settings.domain.name,
             settings.ttl,
             random.SystemRandom(),
             prefer_local=settings.prefer_local,
+            network=settings.network,
         )
-        self._listeners = Listeners(responder, self._forwarder)
+        self._listeners = Listeners(responder, self._forwarder, self._clients)
         self._on_bridges: list[str] = []
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
@@ -137,17 +147,23 @@ class NameService:
         self._channel.fell_silent(peer)
         self.topology_changed()
 
-    def resolver(self) -> str | None:
-        """Return the address that containers can query; None if there is none."""
-        served = [host for host, _ in self._listeners.addresses]
-        if _ANYWHERE in served:
+    def resolver(self, *, any_port: bool = False) -> str | None:
+        """Return the address that containers can query; None if there is none.
+
+        resolv.conf cannot name a port, so only port 53 counts, unless ``any_port`` is set.
+        """
+        served = [host for host, port in self._listeners.addresses if any_port or port == PORT]
+        if ANYWHERE in served:
             served = self._on_bridges
         return next(iter(served), None)
 
     def no_address(self) -> str:
         """Return what is shown in place of an address while none is served, with the remedy."""
-        problem = next(iter(self._listeners.problems.values()), None)
-        return NO_ADDRESS if problem is None else f"none; {problem}"
+        if problem := next(iter(self._listeners.problems.values()), None):
+            return f"none; {problem}"
+        if self.resolver(any_port=True) is not None:
+            return "none on port 53, the only one that containers can use; see --dns-listen-address"
+        return NO_ADDRESS
 
     def search(self) -> tuple[str, ...]:
         """Return the domains in which containers should search for bare names."""
@@ -184,6 +200,7 @@ class NameService:
     async def _reconcile(self, tasks: TaskGroup) -> None:
         """Read the host's containers and addresses, and remove routers that have left."""
         self._channel.topology_changed()
+        self._clients.links_changed()
         bridges = self._settings.bridges
         found = await anyio.to_thread.run_sync(partial(addresses_of, bridges))
         exposed = found.get(bridges[0], [])
@@ -213,6 +230,13 @@ class NameService:
 
     def _warnings(self) -> Iterator[NodeWarning]:
         yield from self._listeners.problems.values()
+        yield from self._clients.warnings()
+        if self._serves(ANYWHERE):
+            yield NodeWarning(
+                WarningCode.DNS_OPEN_RESOLVER,
+                f"DNS is served on {ANYWHERE}, to anyone who reaches this host",
+                "name single addresses with --dns-listen-address, or close port 53 in the firewall",
+            )
         for server in self._forwarder.loops.looping():
             yield NodeWarning(
                 WarningCode.DNS_LOOP,

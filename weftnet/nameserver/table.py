@@ -69,6 +69,8 @@ class NameTable:
         self._of_origin: Counter[int] = Counter()
         self._living: dict[str, tuple[Name, ...]] = {}
         self._at: dict[int, tuple[Name, ...]] = {}
+        #: The number of live entries below each name that has any.
+        self._below: Counter[str] = Counter()
         #: The spelling of this router's own names, by name in lower case, container and address.
         self._spelling: dict[tuple[str, str, int], Name] = {}
 
@@ -83,6 +85,10 @@ class NameTable:
     def lookup(self, hostname: str) -> list[Name]:
         """Return the live entries of a full name, in any spelling; sorted."""
         return sorted(self._living.get(hostname.lower(), ()), key=_stored)
+
+    def has_names_below(self, hostname: str) -> bool:
+        """Return whether a full name is the parent or an ancestor of a live entry."""
+        return hostname.lower() in self._below
 
     def reverse(self, address: int) -> list[Name]:
         """Return the live entries of an address, sorted."""
@@ -229,11 +235,19 @@ class NameTable:
             hostname = name.hostname  # one object instead of two
         self._living[hostname] = (*self._living.get(hostname, ()), name)
         self._at[name.addr] = (*self._at.get(name.addr, ()), name)
+        self._count_below(hostname, 1)
 
     def _unlist(self, name: Name) -> None:
         self.generation += 1
         _take_out(self._living, name.hostname.lower(), name)
         _take_out(self._at, name.addr, name)
+        self._count_below(name.hostname.lower(), -1)
+
+    def _count_below(self, hostname: str, change: int) -> None:
+        while hostname := hostname.partition(".")[2]:
+            self._below[hostname] += change
+            if not self._below[hostname]:
+                del self._below[hostname]
 
 
 def _take_out(lists: dict[_Key, tuple[Name, ...]], key: _Key, name: Name) -> None:

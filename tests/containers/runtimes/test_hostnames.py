@@ -39,6 +39,17 @@ IDENT = "0123456789ab" + "c" * 52
             {"Config": {"Labels": {"weftnet.names": " a, b.weave.local.,,a"}}},
             ("a", "b.weave.local."),
         ),
+        (
+            {
+                "Config": {
+                    "Labels": {
+                        "com.docker.compose.service": "db",
+                        "com.docker.compose.project": "prod",
+                    }
+                }
+            },
+            ("db.prod",),
+        ),
         ({"Name": None, "Config": [], "NetworkSettings": {"Networks": 5}}, ()),
     ],
 )

@@ -270,6 +270,17 @@ def test_any_request(alone: Member) -> None:
     assert "Traceback" not in alone.stderr
 
 
+def test_a_web_page_can_wait_for_the_ring_but_not_initialise_it(tmp_path):
+    with Member(tmp_path, 1, free_port(), *_ALONE) as member:
+        member.until_ready()
+        for header in ("Origin", "Sec-Fetch-Site"):
+            waited = member.ask("GET", "/ring?timeout=0.3", headers={header: "cross-site"})
+            assert waited.status_code == 503
+        assert "Status: idle" in member.ask("GET", "/status").text
+        member.text("GET", "/ring")
+        assert member.ask("GET", "/ring", headers={"Origin": "elsewhere"}).status_code == 200
+
+
 def test_no_range_no_allocation(tmp_path: Path) -> None:
     with Member(tmp_path, 1, free_port(), "--ipalloc-range", "") as member:
         member.until_ready()

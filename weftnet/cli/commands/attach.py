@@ -357,9 +357,11 @@ def _warn_of_overlap(addresses: list[str], bridge: str) -> None:
 
 
 def _register_names(http_addr: str, container: str, names: Iterable[str]) -> None:
-    """Register DNS names for an attached container, unless DNS is off."""
+    """Register DNS names for an attached container, unless DNS is off, and report surprises."""
+    form = [("remarks", "true"), *(("fqdn", name) for name in names)]
     try:
-        client.call(http_addr, "PUT", f"/name/{container}", [("fqdn", name) for name in names])
+        for line in client.call(http_addr, "PUT", f"/name/{container}", form).splitlines():
+            print(f"weft: {line}", file=sys.stderr)
     except client.ApiError as err:
         if err.exit_code != client.EXIT_NOT_FOUND:
             raise

@@ -119,6 +119,7 @@ def dns_remove(
     addresses, container = _split("dns-remove", words, name)
     ident = _EXTERN if container is None else _named(http_addr, container)
     query = [] if name is None else [("fqdn", name)]
+    _warn_if_nothing_matches(http_addr, ident, name, addresses)
     for path in [f"/name/{ident}/{address}" for address in addresses] or [f"/name/{ident}"]:
         client.call(http_addr, "DELETE", path, query=query)
 
@@ -179,6 +180,37 @@ def _split(command: str, words: list[str] | None, name: str | None) -> tuple[lis
             f"{command}: give a container, or addresses and -h NAME; see 'weft {command} --help'"
         )
     return given, container
+
+
+def _warn_if_nothing_matches(
+    http_addr: str, ident: str, name: str | None, addresses: list[str]
+) -> None:
+    """Say so if a removal will change nothing. It is no error: scripts remove names twice."""
+    _, report = client.report(http_addr)
+    if "DNS" not in report:
+        return  # the removal itself fails
+    router, domain = report["Router"], report["DNS"]["Domain"]
+    names = () if name is None else _spellings(name, domain)
+    matching = [
+        each
+        for each in report["DNS"]["Entries"] or ()
+        if not each["Tombstone"]
+        and (each["Hostname"].lower() in names if names else each["ContainerID"] == ident)
+        and (not addresses or each["Address"] in addresses)
+    ]
+    if any((each["Origin"], each["ContainerID"]) == (router["Name"], ident) for each in matching):
+        return
+    nicks = {peer["Name"]: peer["NickName"] for peer in router["Peers"]}
+    origins = {each["Origin"] for each in matching} - {router["Name"]}
+    hosts = ", ".join(sorted(nicks.get(origin, origin) for origin in origins))
+    remedy = f"it is registered on {hosts}" if hosts else "see 'weft status dns'"
+    print(f"weft: nothing removed: no record of this host matches; {remedy}", file=sys.stderr)
+
+
+def _spellings(name: str, domain: str) -> tuple[str, str]:
+    """Return the full names, in lower case, that a name may stand for."""
+    bare = name.rstrip(".").lower()
+    return f"{bare}.", f"{bare}.{domain.lower()}"
 
 
 def check_domain(http_addr: str, name: str) -> None:

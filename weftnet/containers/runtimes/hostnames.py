@@ -1,7 +1,8 @@
 """The DNS names of a Docker or podman container.
 
 These are its name, its host name if the user set one, its aliases in the runtime's networks, and
-those in its label ``weftnet.names``, separated by commas. A full name ends in a dot.
+those in its label ``weftnet.names``, separated by commas. A service of Compose is also
+``SERVICE.PROJECT``, since its alias may be that of another project too. A full name ends in a dot.
 """
 
 from __future__ import annotations
@@ -28,7 +29,11 @@ def hostnames(found: Mapping[str, Any]) -> tuple[str, ...]:
     for network in networks.values():
         aliases = _table(network).get("Aliases")
         names += map(str, aliases if isinstance(aliases, list) else ())
-    names += str(_table(config.get("Labels")).get(LABEL) or "").split(",")
+    labels = _table(config.get("Labels"))
+    service, project = (labels.get(f"com.docker.compose.{key}") for key in ("service", "project"))
+    if service and project:
+        names.append(f"{service}.{project}")
+    names += str(labels.get(LABEL) or "").split(",")
     made = ident[:_SHORT_ID_LEN]
     return tuple(dict.fromkeys(name for each in names if (name := each.strip()) and name != made))
 

@@ -34,6 +34,7 @@ from weftnet.control.api.views.printable import printable
 BODY_LEN_MAX: Final = 64 * 1024
 BODY_TIMEOUT_S: Final = 10.0
 _READING: Final = ("GET", "HEAD", "OPTIONS")
+_GUARD: Final = "weftnet.guard"
 _FOR_ROOT: Final = (
     "only root may change this node; to let a group do so, too, start it with --http-group GROUP"
 )
@@ -61,17 +62,19 @@ class Guard:
         """Serve one request, or refuse it."""
         if scope["type"] == "http":
             reason = refusal(scope)
-            if reason is None and not await self._may_change(scope):
+            changes = scope["method"] not in _READING
+            if reason is None and changes and not await self.is_privileged(scope):
                 reason = _FOR_ROOT
             if reason is not None:
                 await PlainTextResponse(f"{reason}\n", 403)(scope, receive, send)
                 return
+            scope[_GUARD] = self
         await self._app(scope, receive, send)
 
-    async def _may_change(self, scope: Scope) -> bool:
-        """Return whether the client may send this request, as far as it is a user of this host."""
+    async def is_privileged(self, scope: Scope) -> bool:
+        """Return whether the client may change the node, as far as it is a user of this host."""
         caller = caller_in(scope)
-        if scope["method"] in _READING or caller is None or caller.is_unix or caller.trusted:
+        if caller is None or caller.is_unix or caller.trusted:
             return True
         if caller.user is None:
             return not _on_loopback(scope)
@@ -79,6 +82,14 @@ class Guard:
             return False
         # the list of users may be on a remote server, which takes time
         return self._group in await anyio.to_thread.run_sync(_groups_of, caller.user)
+
+
+async def may_change(request: Request) -> bool:
+    """Return whether a GET may have an effect: its client could send a POST, and is no browser."""
+    if "origin" in request.headers or "sec-fetch-site" in request.headers:
+        return False
+    guard: Guard = request.scope[_GUARD]
+    return await guard.is_privileged(request.scope)
 
 
 def _groups_of(user: int) -> list[int]:

@@ -28,13 +28,14 @@ from starlette.routing import Route
 from weftnet.base.errors import (
     AllocationError,
     ClaimConflictError,
+    NoAddressError,
     NotHeldError,
     NotStoredError,
     RequestCancelledError,
 )
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.forms import FormError, fields_of
-from weftnet.control.api.guard import read_body
+from weftnet.control.api.guard import may_change, read_body
 from weftnet.control.api.routing import Endpoint, route
 from weftnet.control.api.views.printable import json_bytes, printable
 from weftnet.ipam.address import Cidr, parse_address
@@ -43,6 +44,7 @@ from weftnet.ipam.service import IpamService
 TIMEOUT_S_MAX: Final = 24 * 3600.0
 _CANCELLED: Final = "cancelled"
 _CHUNK: Final = 1000
+_RING_POLL_S: Final = 0.2
 _JSON: Final = "application/json"
 
 
@@ -150,8 +152,20 @@ class _Handlers:
 
     async def prime(self, request: Request) -> Response:
         with caller_of(request).while_present(), suppress(RequestCancelledError):
-            await self._ipam.prime(_timeout_s(dict(request.query_params)))
+            timeout_s = _timeout_s(dict(request.query_params))
+            if await may_change(request):
+                await self._ipam.prime(timeout_s)
+            else:
+                await self._wait_for_ring(timeout_s)
         return Response()  # also when this node leaves, as in Weave Net
+
+    async def _wait_for_ring(self, timeout_s: float | None) -> None:
+        """Wait for a ring without starting the election, for clients that may only read."""
+        with anyio.move_on_after(timeout_s):
+            while not self._ipam.allocator.has_ring:  # noqa: ASYNC110
+                await anyio.sleep(_RING_POLL_S)
+            return
+        raise NoAddressError("gave up waiting for the ring; only root can initialise it")
 
     async def leave(self, request: Request) -> Response:
         await self._ipam.shutdown(lasting=request.query_params.get("lasting") == "true")

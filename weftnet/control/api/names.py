@@ -36,6 +36,7 @@ from weftnet.nameserver.status import NamesView
 from weftnet.state.store import StateWriteError
 
 _JSON: Final = "application/json"
+_REMARKS: Final = ("remarks", "true")
 _ID_SHOWN_LEN: Final = 12
 
 
@@ -85,8 +86,11 @@ class _Handlers:
         """Give an attached container its names; without any it has none."""
         fields = fields_of(await read_body(request), request.url.query)
         names = [value for key, value in fields if key == "fqdn" and value]
-        await self._names.local.name_container(request.path_params["container"], names)
-        return Response(status_code=204)
+        container = request.path_params["container"]
+        await self._names.local.name_container(container, names)
+        remarks = self._names.local.remarks(container, names) if _REMARKS in fields else ()
+        text = "".join(f"{printable(line)}\n" for line in remarks)
+        return PlainTextResponse(text) if text else Response(status_code=204)
 
     async def remove(self, request: Request) -> Response:
         """Remove the names that match path and query."""
@@ -124,7 +128,7 @@ class _Handlers:
 
     async def address(self, _: Request) -> Response:
         """Return the address that containers can query."""
-        found = self._names.resolver()
+        found = self._names.resolver(any_port=True)
         return _text(self._names.no_address(), 503) if found is None else PlainTextResponse(found)
 
     async def address_port(self, _: Request) -> Response:

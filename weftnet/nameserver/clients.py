@@ -1,0 +1,111 @@
+"""Who may query the node, and how many of its sockets each client may occupy."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from weftnet.base.errors import NetlinkError
+from weftnet.base.quota import Quota
+from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.linux.links import find_link_of
+from weftnet.linux.routes import route
+from weftnet.linux.rtnetlink import RouteSocket
+
+#: DNS may occupy this part of the open files. The rest is for the API, the mesh and attachments.
+_FILES_PART: Final = 4
+_SOCKETS_MAX: Final = 4096
+_CACHE_MAX: Final = 16384
+#: Time for which a client that was turned away is named in the status.
+SHOWN_S: Final = 600.0
+#: An address for documentation (RFC 5737), which only the default route covers.
+_OUTSIDE: Final = "203.0.113.254"
+
+
+class Clients:
+    """The clients of a node whose process may have ``files_max`` files open.
+
+    With ``bridge``, the name of the node's own, only the host and its containers may query.
+    """
+
+    def __init__(self, files_max: int, bridge: str | None = None) -> None:
+        self._bridge = bridge
+        self._sockets = Quota(min(files_max // _FILES_PART, _SOCKETS_MAX))
+        self._allowed: set[str] = set()
+        self._refused = self._limited = ("", -math.inf)
+
+    def allows(self, client: str) -> bool:
+        """Return whether an address may query; Linux accepts a bridge's address on any link."""
+        if client in self._allowed or self._bridge is None:
+            return True
+        if not _is_inside(client, self._bridge):
+            self._refused = client, time.monotonic()
+            return False
+        if len(self._allowed) >= _CACHE_MAX:
+            self._allowed.clear()
+        self._allowed.add(client)
+        return True
+
+    def links_changed(self) -> None:
+        """Decide again about every client."""
+        self._allowed.clear()
+
+    def take(self, client: str, sockets: int = 1) -> bool:
+        """Reserve sockets for a client; return False if it has its share already."""
+        if self._sockets.take(client, sockets):
+            return True
+        self._limited = client, time.monotonic()
+        return False
+
+    def release(self, client: str, sockets: int = 1) -> None:
+        """Release sockets that :meth:`take` has reserved."""
+        self._sockets.release(client, sockets)
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Name the last client that was limited, and the last that was refused."""
+        since = time.monotonic() - SHOWN_S
+        client, at = self._limited
+        if at > since:
+            yield NodeWarning(
+                WarningCode.DNS_CLIENT_LIMITED,
+                f"{client} had too many DNS queries waiting, so further ones failed",
+                "see which names it queries, and whether the host's resolvers respond",
+                client,
+            )
+        client, at = self._refused
+        if at > since:
+            yield NodeWarning(
+                WarningCode.DNS_CLIENT_REFUSED,
+                f"DNS queries of {client} are refused: it is neither this host nor a container",
+                "to serve other machines, name an address with --dns-listen-address",
+                client,
+            )
+
+
+def _is_inside(client: str, own_bridge: str) -> bool:
+    """Return whether a response would stay on this host, or leave by a bridge for containers.
+
+    The response decides, not the query, so a forged source address gains nothing. A bridge with the
+    default route is the host's uplink.
+    """
+    try:
+        path = route(client)
+        if path.local:
+            return True
+        with RouteSocket() as host:
+            link = find_link_of(host, path.interface)
+    except NetlinkError:
+        return False
+    if link is None or link.kind != "bridge":
+        return False
+    return link.name == own_bridge or link.index != _uplink()
+
+
+def _uplink() -> int:
+    """Return the index of the default route's interface, 0 without one."""
+    try:
+        return route(_OUTSIDE).interface
+    except NetlinkError:
+        return 0
