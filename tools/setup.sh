@@ -121,6 +121,14 @@ if command -v dpkg-query >/dev/null; then
     [[ -z $cross ]] || tools/sysroot.sh
     [[ $target == docs ]] || install_optional libipsec-mb-dev # faster AES-GCM with wide vectors; without it OpenSSL is used
     [[ $target != test && $target != bench ]] || install_optional user-mode-linux # Debian's own kernel
+    if [[ $target == test || $target == bench ]]; then
+        unpack_package docker.io # installed, it would start a daemon and change this machine's firewall
+        # the client is a package of its own since Debian 13
+        [[ -x build/packages/docker.io/usr/bin/docker ]] || unpack_package docker-cli
+        unpack_package busybox-static # installed, it would replace this machine's busybox
+        unpack_package tini
+        install_optional containerd libdevmapper1.02.1 # what dockerd needs
+    fi
     if [[ $target == test ]]; then
         install_optional ebtables chromium chromium-driver fonts-dejavu-core # for tests of packet filter and web UI
         unpack_package systemd-resolved # installed, it would change this machine's /etc/resolv.conf
@@ -135,6 +143,28 @@ if command -v dpkg-query >/dev/null; then
 else
     say "not a Debian system; make sure that the programs of these packages are installed: ${packages[*]} ${for_tests[*]}"
 fi
+
+# ---- programs that are newer than Debian's ------------------------------------------------------
+install_from_conda() {
+    if stamp_is build/conda/.weft-packages "$root $*"; then
+        return 0
+    elif ! command -v micromamba >/dev/null; then
+        say "continuing without the optional programs $*, which need micromamba"
+        return 0
+    fi
+    say "micromamba create $*"
+    rm -rf build/conda
+    if MAMBA_REGISTER_ENVS=false CONDA_PKGS_DIRS=$root/build/mamba/pkgs \
+        micromamba create --yes --root-prefix "$root/build/mamba" --prefix "$root/build/conda" \
+        --override-channels --channel conda-forge "$@" >build/conda.log 2>&1 </dev/null; then
+        echo "$root $*" >build/conda/.weft-packages
+    else
+        tail -n 20 build/conda.log >&2
+        say "continuing without the optional programs $*"
+    fi
+}
+
+[[ $target != test && $target != bench ]] || install_from_conda docker-compose=5.5.1 podman=5.8.2 netavark=1.17.2
 
 # ---- Python -------------------------------------------------------------------------------------
 usable_python() {

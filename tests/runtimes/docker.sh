@@ -1,0 +1,36 @@
+# Gives a lab host what a container runtime needs of a machine. bash runs it once in the host's mount
+# namespace, with the host's name as its argument.
+#
+# /run becomes the host's directory in the lab's /run, and /run/NAME still leads there. Changes of /etc
+# and /var/lib go to a tmpfs that ends with the lab.
+set -euo pipefail
+name=$1
+disk=/run/$name/disk
+mkdir "$disk"
+mount -t tmpfs tmpfs "$disk"
+
+for each in etc var/lib; do
+    mkdir -p "$disk/changes/$each" "$disk/work/$each"
+    mount -t overlay -o "lowerdir=/$each,upperdir=$disk/changes/$each,workdir=$disk/work/$each" \
+        overlay "/$each"
+done
+for each in etc/docker var/lib/docker var/lib/containerd var/lib/containers; do
+    mkdir -p "/$each"
+    mount -t tmpfs tmpfs "/$each"
+done
+rm -f /etc/resolv.conf
+echo nameserver 192.0.2.53 >/etc/resolv.conf # RFC 5737: nobody answers there
+
+# The lab's /sys covers this machine's, which has the control groups.
+mkdir "$disk/cgroup"
+umount /sys
+mount --rbind /sys/fs/cgroup "$disk/cgroup"
+mount -t sysfs sysfs /sys
+mount --rbind "$disk/cgroup" /sys/fs/cgroup
+
+# dockerd would raise the limits of keys for the whole machine.
+mount --bind /proc/sys/kernel /proc/sys/kernel
+mount -o remount,ro,bind /proc/sys/kernel
+
+ln -s . "/run/$name/$name"
+mount --rbind "/run/$name" /run
