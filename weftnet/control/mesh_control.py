@@ -39,6 +39,7 @@ from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.monitor import AttachmentMonitor
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
+from weftnet.containers.runtimes.events import RuntimeEvents
 from weftnet.containers.runtimes.unmanaged import UnmanagedContainers, sockets_of
 from weftnet.control.adopt.clean_up import clean_up
 from weftnet.control.adopt.conflicts import refuse_running
@@ -117,6 +118,7 @@ class MeshControl(Control):
         self._held = held
         self._store = store
         self._router_ready = anyio.Event()
+        self.runtime_events = RuntimeEvents()
 
         ipam_store = IpamStore(store)
         save_bridge(store, options.bridge)
@@ -192,6 +194,7 @@ class MeshControl(Control):
             *self._ipam_parts,
             Part(self.host.run, awaited=True),
             Part(self._announcer.run),
+            Part(self.runtime_events.run),
             Part(self._containers.run, awaited=True),
             *([] if self.names is None else [Part(self.names.run, awaited=True)]),
             *self._policy_parts(),

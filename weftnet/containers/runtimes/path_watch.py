@@ -1,0 +1,100 @@
+"""Waiting for files to appear, change or disappear, by inotify.
+
+inotify watches only directories that exist. So a path is watched through its nearest existing
+ancestor, and the caller names its paths again after each wake-up.
+
+Ref: inotify(7).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import anyio
+
+#: IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_ONLYDIR.
+_MASK: Final = 0x8 | 0x40 | 0x80 | 0x100 | 0x200 | 0x400 | 0x01000000
+_IN_IGNORED: Final = 0x8000
+#: struct inotify_event: watch, mask, cookie, length of the name that follows.
+_EVENT: Final = struct.Struct("iIII")
+_READ_LEN: Final = 1 << 16
+#: Time between wake-ups while the kernel refuses a watch, as it does at a user's limit.
+BLIND_POLL_S: Final = 1.0
+
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+class PathWatch:
+    """A watch for a set of paths. It may wake up without a change, but misses none."""
+
+    def __init__(self) -> None:
+        self._fd = -1
+        #: The names that matter in each watched directory.
+        self._names: dict[int, set[bytes]] = {}
+        self._blind = False
+
+    def watch(self, paths: Iterable[Path]) -> None:
+        """Replace the watched paths. Call it before reading the state that they have."""
+        if self._fd < 0:
+            self._fd = _libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._blind = self._fd < 0
+        if self._blind:
+            return
+        old, self._names = self._names, {}
+        for path in paths:
+            self._add(path)
+        for watch in old.keys() - self._names.keys():
+            _libc.inotify_rm_watch(self._fd, watch)
+
+    def _add(self, path: Path) -> None:
+        """Watch the parent of ``path``, or else the place where that will appear."""
+        if path == path.parent:
+            return
+        if not self._add_in_parent(path):
+            self._add(path.parent)
+            self._add_in_parent(path)  # the parent may have appeared meanwhile
+
+    def _add_in_parent(self, path: Path) -> bool:
+        watch = _libc.inotify_add_watch(self._fd, os.fsencode(path.parent), _MASK)
+        if watch >= 0:
+            self._names.setdefault(watch, set()).add(os.fsencode(path.name))
+        elif not isinstance(OSError(ctypes.get_errno(), ""), FileNotFoundError):
+            self._blind = True
+        return bool(watch >= 0)
+
+    async def wait(self) -> None:
+        """Wait until one of the paths may have changed."""
+        if self._fd < 0:
+            await anyio.sleep(BLIND_POLL_S)
+            return
+        with anyio.move_on_after(BLIND_POLL_S if self._blind else None):
+            while not self._changed():
+                await anyio.wait_readable(self._fd)
+
+    def _changed(self) -> bool:
+        try:
+            events = os.read(self._fd, _READ_LEN)
+        except BlockingIOError:
+            return False
+        offset = 0
+        while offset < len(events):
+            watch, mask, _, length = _EVENT.unpack_from(events, offset)
+            offset += _EVENT.size + length
+            name = events[offset - length : offset].rstrip(b"\0")
+            names = self._names.get(watch)
+            if names is None and mask & _IN_IGNORED:
+                continue  # the echo of a watch that was removed here
+            if not name or name in (names or ()):
+                return True
+        return False
+
+    def close(self) -> None:
+        """End the watch."""
+        if self._fd >= 0:
+            os.close(self._fd)
+        self._fd, self._names = -1, {}
