@@ -172,3 +172,18 @@ def test_the_first_name_that_only_weave_net_takes_is_reported() -> None:
     names = [Name(f"{each}.weave.local.", 2, "c", 5) for each in ("web", "*.wild", "a+b")]
     merge = table.merge([(name, State(0, 0)) for name in names], 1000)
     assert (merge.updated, merge.refused, merge.invalid) == ([names[0]], 2, names[1])
+
+
+def test_every_router_has_the_own_name_first_also_after_restarts() -> None:
+    other = NameTable(int(ONE))
+    for own in ("db1.", "db1.", "zzz.", "db1.", "db1."):
+        table = NameTable(int(US))
+        table.add("a.", "weave:extern", 1, NOW)
+        for hostname in ("aaa.", "db1.", "zzz."):
+            name = table.add(hostname, "c1", 1, NOW)
+            assert name is not None
+            table.rank(name, is_alias=hostname != own)
+        table.merge(other.entries(), NOW)
+        other.merge(table.entries(), NOW)
+        assert other.entries() == table.entries()
+        assert other.reverse(1)[0].hostname == own

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -144,6 +144,11 @@ class NameChannel:
         name = self.table.add(hostname, container, address, self.now())
         if name is not None:
             self._announce([name])
+
+    def rank(self, aliases: Mapping[Name, bool]) -> None:
+        """Mark names of this router as aliases or not, and announce those that have changed."""
+        rank = self.table.rank
+        self._announce([name for name, alias in aliases.items() if rank(name, is_alias=alias)])
 
     def remove(self, names: Iterable[Name]) -> None:
         """Delete names of this router, and announce the deletions."""

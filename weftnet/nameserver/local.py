@@ -93,10 +93,12 @@ class LocalNames:
         return await anyio.to_thread.run_sync(self._host.runs, ident)
 
     async def name_container(self, ident: str, names: Iterable[str]) -> None:
-        """Give an attached container these names, and no others that it has by itself."""
+        """Give an attached container these names, of which the first is its own."""
         if (attached := self._host.attached().get(ident)) is not None:
-            full = {found for name in names if (found := self._domain.of_container(name))}
+            full = [found for name in names if (found := self._domain.of_container(name))]
             self._registry.name(ident, full, attached.addresses)
+            if full:
+                self._registry.set_primary(ident, full[0])
             self._apply()
             await self._try_to_save()
 
@@ -182,6 +184,13 @@ class LocalNames:
                 self._channel.add(wanted[key], *key[1:])
             except ConfigError as err:
                 log.warning("cannot register name", extra=kv(container=key[1], err=err))
+        self._channel.rank(
+            {
+                name: name.hostname.lower() != primary
+                for name in self._channel.table.own()
+                if (primary := self._registry.primary(name.container))
+            }
+        )
 
 
 def _is_there(link: str) -> bool:

@@ -29,10 +29,12 @@ class OwnedNames(msgspec.Struct):
     """The names of one owner.
 
     ``is_attached`` is true for a container that this node has attached: its names end with it.
+    ``primary`` is its own name, which reverse lookups return; "" if it has none.
     """
 
     rows: set[Row] = msgspec.field(default_factory=set)
     is_attached: bool = False
+    primary: str = ""
 
 
 class NameRegistry:
@@ -59,6 +61,10 @@ class NameRegistry:
         """Return True if an owner has this name."""
         return ident in self._owned and row in self._owned[ident].rows
 
+    def primary(self, ident: str) -> str:
+        """Return an owner's own name in lower case; "" if it has none."""
+        return self._owned[ident].primary if ident in self._owned else ""
+
     # --- names -----------------------------------------------------------------------------------
 
     def name(self, ident: str, hostnames: Iterable[str], addresses: Collection[int]) -> None:
@@ -66,6 +72,11 @@ class NameRegistry:
         owned = self._owned.setdefault(ident, OwnedNames())
         owned.is_attached = True
         owned.rows |= {Row(hostname, address) for hostname in hostnames for address in addresses}
+        self._changed.add(ident)
+
+    def set_primary(self, ident: str, hostname: str) -> None:
+        """Make one of an owner's names its own name."""
+        self._owned[ident].primary = hostname.lower()
         self._changed.add(ident)
 
     def add(self, ident: str, row: Row) -> None:

@@ -1,7 +1,7 @@
 """The names of this host's containers in the state file, one setting for each owner.
 
 The value of ``names:OWNER`` is the word ``attached`` or ``other``, and a line with a full name and
-its address for each name.
+its address for each name. A line ``primary NAME``, which older releases skip, has its own name.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from weftnet.state.store import SET_SETTING, StateStore
 
 _PREFIX: Final = "names:"
 _ATTACHED: Final = "attached"
+_PRIMARY: Final = "primary"
 
 
 class NameStore:
@@ -54,16 +55,20 @@ def _write(connection: sqlite3.Connection, key: str, owned: OwnedNames | None) -
 
 def _encode(owned: OwnedNames) -> str:
     lines = [f"{row.hostname} {IPv4Address(row.address)}" for row in sorted(owned.rows)]
+    lines += [f"{_PRIMARY} {owned.primary}"] if owned.primary else []
     return "\n".join((_ATTACHED if owned.is_attached else "other", *lines))
 
 
 def _decode(text: str) -> OwnedNames:
     kind, *lines = text.split("\n")
-    rows = set()
+    rows, primary = set(), ""
     for line in lines:
         hostname, _, address = line.partition(" ")
+        if hostname == _PRIMARY:  # a full name ends in a dot
+            primary = address
+            continue
         try:
             rows.add(Row(hostname, int(IPv4Address(address))))
         except ValueError:
             continue
-    return OwnedNames(rows, kind == _ATTACHED)
+    return OwnedNames(rows, kind == _ATTACHED, primary)

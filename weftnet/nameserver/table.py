@@ -11,6 +11,9 @@ Rules on top of those, for the hazards of Weave Net's table (docs/protocol/dns.m
 - Entries with a time or version out of bounds are not kept, and neither is more than a limited
   number of entries.
 
+The protocol has no field for a container's own name, which reverse lookups should return. So this
+router keeps the version of that entry even, and those of the container's other names odd.
+
 Source of truth: docs/protocol/dns.md#merging-entries, vectors ``dns_gossip.json``.
 """
 
@@ -24,6 +27,7 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.mesh.gossip.dns_wire import NEW, Name, State, is_expired, is_valid
+from weftnet.nameserver.registry import EXTERN
 
 _Key = TypeVar("_Key", str, int)
 
@@ -73,6 +77,8 @@ class NameTable:
         self._below: Counter[str] = Counter()
         #: The spelling of this router's own names, by name in lower case, container and address.
         self._spelling: dict[tuple[str, str, int], Name] = {}
+        #: Whether an entry of this router is an alias, where :meth:`rank` has said so.
+        self._is_alias: dict[Name, bool] = {}
 
     def __len__(self) -> int:
         return len(self._states)
@@ -91,8 +97,15 @@ class NameTable:
         return hostname.lower() in self._below
 
     def reverse(self, address: int) -> list[Name]:
-        """Return the live entries of an address, sorted."""
-        return sorted(self._at.get(address, ()), key=_stored)
+        """Return the live entries of an address: own names of containers, aliases, others."""
+        return sorted(
+            self._at.get(address, ()),
+            key=lambda name: (
+                name.container == EXTERN,
+                self._states[name].version % 2,
+                _stored(name),
+            ),
+        )
 
     def state(self, name: Name) -> State | None:
         """Return the state of an entry, None if there is none."""
@@ -140,6 +153,15 @@ class NameTable:
             raise ConfigError(f'name "{hostname}": this node has {ORIGIN_MAX} names, no more fit')
         self._put(name, NEW if known is None else State(known.version + 1, 0))
         return name
+
+    def rank(self, name: Name, *, is_alias: bool) -> bool:
+        """Mark a live entry of this router as an alias or not; return whether it has changed."""
+        known = self._states[name]
+        self._is_alias[name] = is_alias
+        if known.version % 2 == is_alias:
+            return False
+        self._put(name, State(known.version + 1, 0))
+        return True
 
     def remove(self, name: Name, now: int) -> bool:
         """Delete a name of this router; return False if it is not there."""
@@ -203,6 +225,10 @@ class NameTable:
 
     def _put(self, name: Name, state: State) -> None:
         known = self._states.get(name)
+        if state.tombstone:
+            self._is_alias.pop(name, None)
+        elif name in self._is_alias and state.version % 2 != self._is_alias[name]:
+            state = State(state.version + 1, 0)
         self._states[name] = state
         if known is None:
             self._of_origin[name.origin] += 1
@@ -217,6 +243,8 @@ class NameTable:
             self._unlist(name)
         elif not lived and not state.tombstone:
             self._list(name)
+        elif lived:
+            self.generation += 1  # the version decides the order of reverse()
 
     def _drop(self, names: list[Name]) -> None:
         for name in names:

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import anyio
+import dns.message
+import dns.query
 import httpx
 import msgspec
 
@@ -217,3 +219,24 @@ def test_a_node_without_names_has_no_pages() -> None:
     assert "DNS" not in report.build(node())
     assert pages.routes(None) == []
     assert msgspec.structs.replace(node(), names=None) == node()
+
+
+@in_netns
+async def test_the_reverse_name_is_the_own_name_of_a_container() -> None:
+    async def reverse() -> str:
+        query = dns.message.make_query("1.0.0.0.in-addr.arpa", "PTR")
+        response = await anyio.to_thread.run_sync(dns.query.udp, query, "127.0.0.1", 20)
+        return str(response.answer[0][0])
+
+    with tempfile.TemporaryDirectory() as folder:
+        async with served(Path(folder)) as api:
+            api.containers.there["c"] = Attached(frozenset({1}), frozenset({"lo"}))
+            await api.client.put("/name/c", content="fqdn=db1&fqdn=alias")
+            await api.client.put("/name/c/0.0.0.1?fqdn=aaa")
+            await api.client.put("/name/weave:extern/0.0.0.1?fqdn=a")
+            assert len(api.rows()) == 4
+            assert await reverse() == "db1.weave.local."
+            await api.client.put("/name/c", content="fqdn=renamed")
+            assert await reverse() == "renamed.weave.local."
+        with StateStore.open(f"{folder}/") as state:
+            assert NameStore(state).load()["c"].primary == "renamed.weave.local."
