@@ -86,10 +86,10 @@ def test_other_arguments_are_kept(arguments: list[str]) -> None:
 
 
 def test_on_the_command_line(tmp_path: object) -> None:
-    done = weft("launch", "--no-dns", "--plugin")
+    done = weft("launch", "--no-dns", "--proxy")
     assert done.returncode == 1
     assert done.stderr == (
-        "weft: --plugin: there is no Docker network plugin; attach containers with weft attach\n"
+        "weft: --proxy: there is no Docker proxy; omit it, and run containers with --net=weave\n"
     )
     prefix = ("--db-prefix", f"{tmp_path}/weft-")
     done = weft("launch", "--print-peer-name", "--no-fastdp", "--datapath=datapath", *prefix)

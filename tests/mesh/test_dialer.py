@@ -247,3 +247,17 @@ def test_limits_remember_a_bounded_number_of_sources() -> None:
     assert all(limits.allow(str(number), 0.0) for number in range(10))
     assert limits.allow("first", 0.0)
     assert not limits.allow("9", 0.0)
+
+
+def test_direct_peers_take_turns_at_the_limit_of_dials() -> None:
+    dialer = Dialer(US, port=6783, discovery=False, rng=random.Random(1), dials_max=4)
+    dialer.add([DirectPeer(str(n), f"192.0.2.{n}") for n in range(40)], replace=False, now=0)
+    tried = set()
+    for now in range(0, 50, 5):
+        attempts, _ = dialer.evaluate([], [], now)
+        assert len(attempts) == 4
+        assert not dialer.evaluate([], [], now)[0]
+        for attempt in attempts:
+            tried.add(attempt.addr)
+            dialer.attempt_failed(attempt.addr, "timed out", now + 5)
+    assert len(tried) == 40

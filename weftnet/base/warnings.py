@@ -115,6 +115,12 @@ class WarningCode(StrEnum):
         "The node has reached its connection limit. Frames to further peers are relayed.",
         "Raise `--conn-limit`, or `CONN_LIMIT` on Kubernetes.",
     )
+    MESH_CLIENT_LIMITED = (
+        "mesh-client-limited",
+        _WARNING,
+        "An address opened too many connections to the mesh port, and some of them were closed.",
+        "If it is no node of yours, close TCP port 6783 to it. Other peers can still connect.",
+    )
     PEER_MTU = (
         "peer-mtu",
         _WARNING,
@@ -228,6 +234,24 @@ class WarningCode(StrEnum):
         _ERROR,
         "The kernel's neighbour or conntrack table is over 80 % full. A full table drops packets.",
         "Run the `sysctl` command that the warning names, and keep the setting in `/etc/sysctl.d`.",
+    )
+    OPEN_FILES_LOW = (
+        "open-files-low",
+        _WARNING,
+        "The node's limit of open files is too low for what it is asked to do.",
+        (
+            "Raise the hard limit to 65536, with `ulimit -Hn` or the `LimitNOFILE` of the service "
+            "or container runtime, and restart the node."
+        ),
+    )
+    HTTP_CLIENT_LIMITED = (
+        "http-client-limited",
+        _WARNING,
+        (
+            "A user or an address has used its share of connections to the HTTP API, or to the "
+            "status and metrics ports. Further ones got status 429."
+        ),
+        "Find the program with `ss -xtp`, and have it close its connections.",
     )
     LAN_LOOP = (
         "lan-loop",

@@ -26,9 +26,12 @@ class _Ignored(msgspec.Struct, frozen=True):
 
 
 _OVS: Final = "Weftnet does not use Open vSwitch"
-_DOCKER: Final = "containers are attached with weft attach or CNI"
-_PLUGIN: Final = "there is no Docker network plugin; attach containers with weft attach"
-_PROXY: Final = "there is no Docker proxy; attach containers with weft attach or CNI"
+_DOCKER: Final = "the node uses Docker's socket /var/run/docker.sock"
+_PLUGIN: Final = "the Docker driver needs no option; omit it"
+_SOCKETS: Final = "the sockets of the Docker driver are always in /run/docker/plugins; omit it"
+_SWARM: Final = "there is no plugin for Swarm; outside of Swarm, run containers with --net=weave"
+_PROXY: Final = "there is no Docker proxy; omit it, and run containers with --net=weave"
+_NAMES: Final = f"{_PROXY} and --network-alias NAME"
 _CLOUD: Final = "there is no hosted discovery; name a peer to connect to"
 
 IGNORED: Final[dict[str, _Ignored]] = {
@@ -42,17 +45,15 @@ IGNORED: Final[dict[str, _Ignored]] = {
 REJECTED: Final[dict[str, str]] = {
     "--awsvpc": "VPC routing is not supported; omit it to use the overlay",
     **dict.fromkeys(("--peer-discovery-url", "--token", "--advertise-address"), _CLOUD),
+    "--plugin": _PLUGIN,
+    **dict.fromkeys(("--plugin-v2", "--plugin-v2-multicast"), _SWARM),
+    **dict.fromkeys(("--plugin-socket", "--plugin-mesh-socket"), _SOCKETS),
     **dict.fromkeys(
-        (
-            *("--plugin", "--plugin-v2", "--plugin-v2-multicast", "--plugin-socket"),
-            "--plugin-mesh-socket",
-        ),
-        _PLUGIN,
+        ("--hostname-from-label", "--hostname-match", "--hostname-replacement"), _NAMES
     ),
     **dict.fromkeys(
         (
-            *("--proxy", "-H", "--hostname-from-label", "--hostname-match"),
-            *("--hostname-replacement", "--rewrite-inspect", "--no-default-ipalloc"),
+            *("--proxy", "-H", "--rewrite-inspect", "--no-default-ipalloc"),
             *("--no-rewrite-hosts", "--tls", "--tlscacert", "--tlscert", "--tlskey"),
             *("--tlsverify", "--without-dns", "--no-multicast-route"),
         ),

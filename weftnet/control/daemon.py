@@ -19,14 +19,18 @@ from typing import Final
 import anyio
 import anyio.to_thread
 from anyio.abc import SocketListener
+from msgspec.structs import replace
 
 from weftnet.base.errors import WeftError
 from weftnet.base.sdnotify import Notifier
+from weftnet.control.adopt.dependents import log_dependents
 from weftnet.control.api.app import build_app, build_metrics_app, build_status_app
 from weftnet.control.api.server import ApiServer
+from weftnet.control.api.shares import api_shares, monitoring_shares
 from weftnet.control.control import Control, Part
 from weftnet.control.http_addr import listen_all, parse_group
 from weftnet.control.mesh_control import MeshControl
+from weftnet.control.node import NodeView
 from weftnet.control.options.node import ControlOptions
 from weftnet.control.run_lock import RunLock
 from weftnet.control.static_control import StaticControl
@@ -76,6 +80,8 @@ async def _run(options: ControlOptions) -> None:
                 else:
                     tasks.start_soon(part.run)
             notifier.ready(_status(control))
+            if options.adopt:
+                tasks.start_soon(log_dependents, options)
             async for signum in signals:
                 if signum != signal.SIGHUP:
                     break
@@ -118,13 +124,16 @@ class _HttpServers:
         options = control.options
         group = parse_group(options.http_group)
         sockets = listen_all(options.http_addr, held, group=group)
-        apps = [(build_app(control.observe, control.tenants(), group), sockets)]
+        self._control = control
+        api, monitoring = self._shares = api_shares(), monitoring_shares()
+        apps = [(build_app(self._observe, control.tenants(), group), api, sockets)]
         for option, text, build in (
             ("--status-addr", options.status_addr, build_status_app),
             ("--metrics-addr", options.metrics_addr, build_metrics_app),
         ):
-            apps.append((build(control.observe), listen_all(text, held, option, anywhere=True)))
-        self._servers = [(ApiServer(app), sockets) for app, sockets in apps if sockets]
+            sockets = listen_all(text, held, option, anywhere=True)
+            apps.append((build(self._observe), monitoring, sockets))
+        self._servers = [(ApiServer(app, shares), each) for app, shares, each in apps if each]
         self._done = anyio.Event()
 
     async def run(self) -> None:
@@ -142,6 +151,11 @@ class _HttpServers:
             server.stop()
         with anyio.move_on_after(_STOP_S):
             await self._done.wait()
+
+    async def _observe(self, macs_max: int) -> NodeView:
+        view = await self._control.observe(macs_max)
+        limited = tuple(warning for each in self._shares for warning in each.warnings())
+        return replace(view, http_warnings=limited)
 
 
 def _link_socket(options: ControlOptions, sockets: contextlib.ExitStack) -> socket.socket:

@@ -109,6 +109,7 @@ class NodeView(msgspec.Struct, frozen=True):
     names: NamesView | None = None
     policy: PolicyView | None = None
     in_pod: bool = False
+    http_warnings: tuple[NodeWarning, ...] = ()
 
     @property
     def is_ready(self) -> bool:

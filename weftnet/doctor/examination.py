@@ -24,6 +24,7 @@ from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
 from weftnet.doctor.managers import examine_managers
+from weftnet.doctor.weave_docker import examine_docker, examine_docker_host
 from weftnet.host import bridge as bridges
 from weftnet.host import overlap
 from weftnet.host.files import PROC, HostFiles
@@ -46,7 +47,7 @@ class DoctorOptions(msgspec.Struct, frozen=True):
 
     ``range_`` is the overlay's address range, which routes into ``allowed`` may overlap. ``files``
     translates paths of the host into those that this process sees. ``node`` is the JSON report of
-    the node that runs here, None if none does.
+    the node that runs here, None if none does. ``api`` are the addresses of its HTTP API.
     """
 
     bridge: str
@@ -54,6 +55,7 @@ class DoctorOptions(msgspec.Struct, frozen=True):
     allowed: tuple[IPv4Network, ...] = ()
     files: HostFiles = msgspec.field(default_factory=HostFiles)
     node: dict[str, Any] | None = None
+    api: tuple[str, ...] = ()
 
     @classmethod
     def of(
@@ -89,6 +91,8 @@ async def _examine(options: DoctorOptions) -> list[Check]:
         checks += await _guarded("forward policy", _forward_policy, options)
         checks += await _guarded("iptables", _iptables, options)
         checks += await _guarded("Weave Net", _weave_net, options)
+    checks += examine_docker(options.files)
+    checks += examine_docker_host(os.environ, options.api)
     checks += await _guarded("overlap", _overlap, options)
     checks += examine_cluster(options.files, options.range_, os.environ)
     node = options.node

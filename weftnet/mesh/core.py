@@ -21,7 +21,6 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Iterable, Iterator
-from typing import Final
 
 from weftnet.base.errors import CryptoError, PasswordMismatchError, ProtocolError
 from weftnet.base.names import PeerName
@@ -50,9 +49,6 @@ from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.route_table import RouteTable
 from weftnet.mesh.topology.topology import CHANNEL
 
-#: Limit of inbound connections that have not introduced themselves yet.
-HANDSHAKES_MAX: Final = 64
-
 
 class MeshCore:
     """The state of the mesh at this router.
@@ -69,7 +65,13 @@ class MeshCore:
         self.local = LocalPeer(self.peers, options.conn_limit)
         self.routes = RouteTable(self.peers)
         self.gossip = GossipRouter(self.peers, self.local, self.routes, rng)
-        self.dialer = Dialer(options.name, port=options.port, discovery=options.discovery, rng=rng)
+        self.dialer = Dialer(
+            options.name,
+            port=options.port,
+            discovery=options.discovery,
+            rng=rng,
+            dials_max=options.dials_max,
+        )
         #: Addresses of neighbours, also those of the previous run.
         self.address_cache = AddressCache()
         #: Makes connections, and knows the overlays to offer.
@@ -82,7 +84,8 @@ class MeshCore:
         self._timers.set(Due.DIAL, now)
         self._numbers = itertools.count(options.first_conn)
         self._connections: dict[int, Connection] = {}
-        self._introducing: set[int] = set()
+        #: Inbound connections that are not added: in their handshake, undecided, or guests.
+        self._unadmitted: set[int] = set()
         #: New connections that wait until an old one responds or closes: new number → old number.
         self._undecided: dict[int, int] = {}
         self._changes = TopologyChanges(
@@ -210,14 +213,16 @@ class MeshCore:
     def accepted(self, addr: str, now: float, source: str = "") -> int:
         """Add an inbound connection from ``addr`` (``IP:port``) to ``source``; return its number.
 
-        If too many connections have not introduced themselves, the oldest one of the address that
-        has the most of them is closed.
+        If too many connections are not admitted yet, the oldest one of the address that has the
+        most of them is closed.
         """
         ident = next(self._numbers)
-        if len(self._introducing) >= HANDSHAKES_MAX:
-            waiting = [self._connections[each] for each in self._introducing]
-            self._close(longest_waiting(waiting), Closure(CloseReason.HANDSHAKE_LIMIT), now)
-        self._introducing.add(ident)
+        if len(self._unadmitted) >= self.options.handshakes_max:
+            oldest, count = longest_waiting([self._connections[each] for each in self._unadmitted])
+            if count > 1 + self.options.handshakes_max // 8:  # not just many peers at once
+                self._events.append(events.SourceLimited(oldest.addr))
+            self._close(oldest, Closure(CloseReason.HANDSHAKE_LIMIT), now)
+        self._unadmitted.add(ident)
         self._open(ident, addr, None, now, source)
         return ident
 
@@ -279,7 +284,6 @@ class MeshCore:
 
     def _introduced(self, connection: Connection, done: IntroDone, now: float) -> None:
         """Identify the peer of a connection, and add the connection if the peer may stay."""
-        self._introducing.discard(connection.ident)
         features = done.features
         if (refused := self._refusal(connection, features)) is not None:
             self._close(connection, refused, now)
@@ -311,6 +315,7 @@ class MeshCore:
         if decision.evict is not None:
             self._close(*decision.evict, now)
         if decision.refused is None:
+            self._unadmitted.discard(connection.ident)
             self._add(connection, features, now)
             return
         if decision.refused.duplicate_addr:
@@ -454,7 +459,7 @@ class MeshCore:
             redial = Redial.SOON
         connection.state = ConnectionState.CLOSED
         del self._connections[ident]
-        self._introducing.discard(ident)
+        self._unadmitted.discard(ident)
         self._timers.cancel(ident)
         if closure.reason is CloseReason.PASSWORD_MISMATCH and not connection.outbound:
             # status shows the reason with a dialled target, but has no place for inbound attempts

@@ -32,6 +32,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import Redial
+from weftnet.mesh.options import DIALS_MAX
 from weftnet.mesh.topology.peer import Peer
 
 INTERVAL_INITIAL_S: Final = 2.0
@@ -155,7 +156,13 @@ class Dialer:
     """The direct peers and the targets; :meth:`evaluate` returns those to dial."""
 
     def __init__(
-        self, ourself: PeerName, *, port: int, discovery: bool, rng: random.Random
+        self,
+        ourself: PeerName,
+        *,
+        port: int,
+        discovery: bool,
+        rng: random.Random,
+        dials_max: int = DIALS_MAX,
     ) -> None:
         self.port = port
         self.discovery = discovery
@@ -172,6 +179,7 @@ class Dialer:
         self.stale: set[str] = set()
         self._ourself = ourself
         self._rng = rng
+        self._dials_max = dials_max
 
     # --- the user --------------------------------------------------------------------------------
 
@@ -307,10 +315,11 @@ class Dialer:
             self.targets[addr] = Target(now)
         attempts: list[Attempt] = []
         earliest: float | None = None
-        free = ATTEMPTS_MAX - sum(
-            target.state is TargetState.ATTEMPTING for target in self.targets.values()
-        )
-        for addr, target in list(self.targets.items()):
+        busy = sum(target.state is TargetState.ATTEMPTING for target in self.targets.values())
+        targets = list(self.targets.items())
+        if len(targets) > self._dials_max:  # in turn, or dead addresses would take every dial
+            targets.sort(key=lambda each: each[1].try_after or 0.0)
+        for addr, target in targets:
             if target.state not in (TargetState.WAITING, TargetState.SUSPENDED):
                 continue
             if addr not in valid:
@@ -326,7 +335,8 @@ class Dialer:
             if target.try_after is None:
                 continue
             due = target.try_after
-            if due <= now and len(attempts) >= free and addr not in direct:
+            most = self._dials_max if addr in direct else min(self._dials_max, ATTEMPTS_MAX)
+            if due <= now and busy + len(attempts) >= most:
                 due = now + _BUSY_S
             if due <= now:
                 target.state = TargetState.ATTEMPTING

@@ -142,6 +142,12 @@ class LimitReached(msgspec.Struct, frozen=True):
     limit: int
 
 
+class SourceLimited(msgspec.Struct, frozen=True):
+    """The end of a connection from ``addr``, since its host has opened too many."""
+
+    addr: str
+
+
 class PasswordMismatch(msgspec.Struct, frozen=True):
     """The refusal of a peer at ``addr`` with another password, or with none; or we have none."""
 
@@ -163,5 +169,6 @@ Event = (
     | NameCollision
     | DuplicateNameSeen
     | LimitReached
+    | SourceLimited
     | PasswordMismatch
 )

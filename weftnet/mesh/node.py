@@ -185,6 +185,7 @@ class MeshNode(Mesh):
         if not self._limits.allow(addr.rpartition(":")[0], self.now()):
             self.refused += 1
             raw.close()
+            self._act(events.SourceLimited(addr))
             return
         try:
             stream = await _stream(raw)

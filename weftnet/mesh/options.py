@@ -11,6 +11,8 @@ from weftnet.mesh.connection.intro import VERSION_MAX, VERSION_MIN, VERSION_SEAL
 
 DEFAULT_PORT: Final = 6783
 CONN_LIMIT: Final = 200
+HANDSHAKES_MAX: Final = 64
+DIALS_MAX: Final = 2048
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -24,7 +26,8 @@ class MeshOptions:
     password: without one any version will do, with one only those that seal the introduction.
     ``overlays`` are ours in order of preference, ``features`` further keys of the introduction.
     Connections are numbered from ``first_conn`` on. ``short_id`` is the first one to claim, None
-    for a random one.
+    for a random one. Besides ``conn_limit`` connections there are at most ``handshakes_max``
+    inbound ones that are not admitted yet, and ``dials_max`` outbound ones.
     """
 
     name: PeerName
@@ -35,6 +38,8 @@ class MeshOptions:
     old_password: bytes | None = field(default=None, repr=False)
     version_min: int | None = None
     conn_limit: int = CONN_LIMIT
+    handshakes_max: int = HANDSHAKES_MAX
+    dials_max: int = DIALS_MAX
     discovery: bool = True
     trusted_subnets: tuple[Network, ...] = ()
     overlays: tuple[str, ...] = ("sleeve",)

@@ -11,12 +11,10 @@ from weftnet.base.errors import NetlinkError
 from weftnet.base.quota import Quota
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.linux.links import find_link_of
+from weftnet.linux.open_files import Budget
 from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
 
-#: DNS may occupy this part of the open files. The rest is for the API, the mesh and attachments.
-_FILES_PART: Final = 4
-_SOCKETS_MAX: Final = 4096
 _CACHE_MAX: Final = 16384
 #: Time for which a client that was turned away is named in the status.
 SHOWN_S: Final = 600.0
@@ -32,7 +30,7 @@ class Clients:
 
     def __init__(self, files_max: int, bridge: str | None = None) -> None:
         self._bridge = bridge
-        self._sockets = Quota(min(files_max // _FILES_PART, _SOCKETS_MAX))
+        self._sockets = Quota(Budget.of(files_max).dns)
         self._allowed: set[str] = set()
         self._refused = self._limited = ("", -math.inf)
 

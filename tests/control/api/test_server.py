@@ -1,4 +1,4 @@
-"""The end of the HTTP server."""
+"""The end of the HTTP server, and of connections without a request."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import socket
 import anyio
 import httpx
 import pytest
+from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from weftnet.control.api import connections
 from weftnet.control.api.server import ApiServer
 
 
@@ -28,3 +30,28 @@ async def test_a_request_that_the_shutdown_cancels_gets_503() -> None:
         503,
         "the node is shutting down; try again when it runs\n",
     )
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("sent", [b"", b"GET / HT", b"GET / HTTP/1.1\r\n\r\n"])
+async def test_a_connection_without_a_request_ends(
+    monkeypatch: pytest.MonkeyPatch, sent: bytes
+) -> None:
+    async def slow(scope: Scope, receive: Receive, send: Send) -> None:
+        await anyio.sleep(2 * connections.HEAD_TIMEOUT_S)
+        await Response()(scope, receive, send)
+
+    monkeypatch.setattr(connections, "HEAD_TIMEOUT_S", 0.2)
+    server = ApiServer(slow)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname(), 30) as client,
+    ):
+        client.sendall(sent)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(server.serve, [listener])
+            if sent.endswith(b"\n"):
+                assert b" 200 " in await anyio.to_thread.run_sync(client.recv, 4096)
+                client.sendall(b"\r\n")  # stops uvicorn's own timer
+            assert await anyio.to_thread.run_sync(client.recv, 4096) == b""
+            server.stop()

@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.mesh.net import Net, name_of
 from weftnet.mesh import events
-from weftnet.mesh.core import HANDSHAKES_MAX
+from weftnet.mesh.options import HANDSHAKES_MAX
 
 pytestmark = pytest.mark.sim
 
@@ -96,6 +96,7 @@ def test_a_connection_flood_does_not_keep_peers_out() -> None:
         one.core.accepted(f"192.0.2.66:{1024 + port}", net.now)
     one.sync()
     assert len(one.core.connections()) == HANDSHAKES_MAX
+    assert {each.addr.split(":")[0] for each in one.seen(events.SourceLimited)} == {"192.0.2.66"}
     two.connect(1)
     for port in range(1000):
         net.run(0.0001)
@@ -157,3 +158,23 @@ def test_any_order_of_faults_converges(seed: int) -> None:
         net.run(net.rng.uniform(0, 20))
         assert max(net.pairs().values(), default=1) <= 2  # a crossing pair at most, for a moment
     assert net.run_until(lambda: _full(net, count), 900, every_s=1) < 600, f"seed {seed}"
+
+
+def test_many_peers_at_once_are_not_blamed() -> None:
+    net = Net(52)
+    one = net.add(1)
+    for host in range(200):
+        one.core.accepted(f"192.0.2.{host}:1024", net.now)
+    one.sync()
+    assert len(one.core.connections()) == HANDSHAKES_MAX
+    assert not one.seen(events.SourceLimited)
+
+
+def test_guests_count_against_the_limit_of_handshakes() -> None:
+    net = Net(53)
+    full = net.add(1, conn_limit=1, handshakes_max=3, discovery=False)
+    for number in range(2, 12):
+        net.add(number, discovery=False).connect(1)
+        net.run(0.2)
+        assert len(full.core.connections()) <= 1 + 3
+    assert full.neighbours() == [2]

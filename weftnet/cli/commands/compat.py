@@ -1,7 +1,7 @@
 """Commands of Weave Net that are kept for old scripts.
 
 ``setup`` and ``docker-bridge-ip`` work as in Weave Net. Commands that Weave Net itself removed, or
-had for Docker, print a hint and exit with code 1. The help lists none of them.
+had for its Docker proxy, print a hint and exit with code 1. The help lists none of them.
 Source of truth: docs/protocol/node.md#commands.
 """
 
@@ -14,9 +14,9 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.cni import setup_cni
 
-_ATTACH: Final = "start the container with its runtime, and connect it with weft attach or CNI"
-_NO_PROXY: Final = f"there is no Docker proxy; {_ATTACH}"
-_NO_PLUGIN: Final = f"there is no Docker plugin; {_ATTACH}"
+_ATTACH: Final = "use docker run --net=weave, or connect a running container with weft attach"
+_NO_PROXY: Final = "there is no Docker proxy; unset DOCKER_HOST, and use docker run --net=weave"
+_DRIVER: Final = "the Docker driver starts with weft launch, and ends with weft stop"
 
 #: Removed command → hint.
 REMOVED: Final[dict[str, str]] = {
@@ -24,7 +24,7 @@ REMOVED: Final[dict[str, str]] = {
     "launch-router": "removed as of Weave Net 2.0; use weft launch",
     "stop-router": "removed as of Weave Net 2.0; use weft stop",
     **dict.fromkeys(("launch-proxy", "stop-proxy"), f"removed as of Weave Net 2.0; {_NO_PROXY}"),
-    **dict.fromkeys(("launch-plugin", "stop-plugin"), f"removed as of Weave Net 2.0; {_NO_PLUGIN}"),
+    **dict.fromkeys(("launch-plugin", "stop-plugin"), f"removed as of Weave Net 2.0; {_DRIVER}"),
     **dict.fromkeys(("env", "config"), _NO_PROXY),
 }
 _ANYTHING: Final = {"allow_extra_args": True, "ignore_unknown_options": True}

@@ -19,6 +19,7 @@ from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.cli.hints import ADDRESS
 from weftnet.cli.terminal import highlight
 from weftnet.cli.waiting import reporting_waits
+from weftnet.control.http_addr import parse_http_addrs
 from weftnet.control.options import common as opt
 from weftnet.host.address_spec import parse_specs
 
@@ -165,7 +166,8 @@ def doctor(
 
     name = own_bridge(bridge, http_addr)
     options = DoctorOptions.of(name, ipalloc_range, allow_overlap or (), host_root)
-    checks = examine(replace(options, node=_report(http_addr)))
+    api = tuple(map(str, parse_http_addrs(http_addr)))
+    checks = examine(replace(options, node=_report(http_addr), api=api))
     if as_json:
         sys.stdout.write(json.dumps([check.record() for check in checks], indent=4) + "\n")
     else:

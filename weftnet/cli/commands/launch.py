@@ -93,8 +93,11 @@ def launch(options: LaunchOptions) -> None:
     _take_password(options)
     if options.detach:
         from weftnet.cli.launch.detached import detach
+        from weftnet.control.adopt.dependents import find_dependents
 
         detach(options)
+        for line in find_dependents(options):  # the node logs them, where nobody looks now
+            typer.echo(f"weft: {line}", err=True)
         return
     _check_static(options)
     if not options.adopt:

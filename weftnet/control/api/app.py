@@ -8,6 +8,7 @@ callers are in :mod:`control.api.guard`.
 from __future__ import annotations
 
 import posixpath
+import re
 from collections.abc import Callable, Sequence
 from html import escape
 from typing import TYPE_CHECKING, Any, Final
@@ -45,6 +46,12 @@ if TYPE_CHECKING:
 MACS_MAX: Final = 100_000
 _JSON: Final = "application/json"
 _FIXED: Final = "peers are fixed by the peers file (--static); change it and send SIGHUP"
+#: Paths of Docker's API. Weave Net's proxy served them on the socket that is now this API's.
+_DOCKER_PATH: Final = re.compile(r"/(_ping|version|info|v1\.[0-9]+/.*)")
+_NOT_DOCKER: Final = (
+    "this is not Docker; unset DOCKER_HOST. Weftnet has no Docker proxy: run containers with "
+    "--net=weave"
+)
 
 Text = Callable[[NodeView], str | None]
 Records = Callable[[NodeView], Any]
@@ -223,6 +230,8 @@ def _text(text: str, code: int = 200) -> Response:
 
 async def _not_found(request: Request, _: Exception | None) -> Response:
     path = request.scope["path"]
+    if _DOCKER_PATH.fullmatch(path):  # clients would take a 404 for a missing image or container
+        return Response(json_bytes({"message": _NOT_DOCKER}), 400, media_type=_JSON)
     # as in Weave Net, whether there is such an endpoint or not
     if path.startswith("/") and (clean := _cleaned(path)) != path:
         query = request.url.query

@@ -85,6 +85,11 @@ class Caller:
             return self.user in (0, os.geteuid())
         return known.uid in (0, os.geteuid()) or self.group in known.groups
 
+    @property
+    def uid(self) -> int | None:
+        """The client's user on either kind of socket, None if it is not known."""
+        return self.user if self.credentials is None else self.credentials.uid
+
     def left(self) -> None:
         """Cancel the waiting requests of a client that has disconnected."""
         self.gone = True

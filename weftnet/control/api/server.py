@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 import anyio
@@ -12,7 +13,8 @@ import uvicorn
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from weftnet.control.api.caller import CallerProtocol
+from weftnet.control.api.connections import CountedProtocol
+from weftnet.control.api.shares import Shares, api_shares
 
 _GRACE_S: Final = 1
 
@@ -55,12 +57,15 @@ def _reject_on_shutdown(app: ASGIApp) -> ASGIApp:
 
 
 class ApiServer:
-    """The server of an application on listening sockets; must run on asyncio."""
+    """The server of an application on listening sockets; must run on asyncio.
 
-    def __init__(self, app: ASGIApp) -> None:
+    Its connections count against ``shares``, by default those of the API.
+    """
+
+    def __init__(self, app: ASGIApp, shares: Shares | None = None) -> None:
         config = uvicorn.Config(
             _reject_on_shutdown(app),
-            http=CallerProtocol,
+            http=partial(CountedProtocol, shares or api_shares()),  # type: ignore[arg-type]
             ws="none",
             lifespan="off",
             log_config=None,

@@ -44,6 +44,7 @@ from weftnet.control.router_link.fast_path import FastPathCheck
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.crypto.ciphers import FEATURE
 from weftnet.ipam.wire import NICK_LEN_MAX
+from weftnet.linux import open_files
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.intro import VERSION_SEALED
@@ -129,6 +130,10 @@ class MeshService:
         self._fixed_warnings = password.warnings
         if password.value and (settings.version_min or VERSION_SEALED) < VERSION_SEALED:
             self._fixed_warnings += (_UNSEALED,)
+        budget = open_files.budget()
+        conn_limit = min(settings.conn_limit or budget.peers, budget.peers)
+        if conn_limit < settings.conn_limit:
+            self._fixed_warnings += (_too_few_files(conn_limit),)
         self._recent = RecentWarnings()
         self._refused_name: str | None = None
         self._router_seen = False
@@ -143,7 +148,9 @@ class MeshService:
             password=password.value,
             old_password=password.old,
             version_min=settings.version_min,
-            conn_limit=settings.conn_limit,
+            conn_limit=conn_limit,
+            handshakes_max=budget.handshakes,
+            dials_max=budget.dials,
             discovery=settings.discovery,
             trusted_subnets=settings.trusted_subnets,
             features=((FEATURE, settings.ciphers),) if settings.ciphers else (),
@@ -344,13 +351,15 @@ class MeshService:
                 self._collided(event)
             case events.DuplicateNameSeen():
                 self._duplicate_name_seen(event)
+            case _:
+                self._handle_refusal(event)
+
+    def _handle_refusal(self, event: events.Event) -> None:
+        match event:
+            case events.SourceLimited(addr=addr):
+                self._recent.limited(addr.rpartition(":")[0], self.node.now())
             case events.LimitReached(addr=addr, limit=limit):
-                self._warn(
-                    WarningCode.CONNECTION_LIMIT,
-                    f"the limit of {limit} connections is reached: "
-                    f"{addr.rpartition(':')[0]} was redirected to other nodes",
-                    "raise --conn-limit",
-                )
+                self._limit_reached(addr.rpartition(":")[0], limit)
             case events.PasswordMismatch(addr=addr):
                 self._password_refused(addr.rpartition(":")[0])
             case _:
@@ -386,6 +395,17 @@ class MeshService:
         self._warn(WarningCode.NAME_COLLISION, text, "give one another --name")
         log.error("two other routers share a name", extra=kv(peer=event.peer, addrs=where))
 
+    def _limit_reached(self, host: str, limit: int) -> None:
+        if limit == self._settings.conn_limit:
+            self._warn(
+                WarningCode.CONNECTION_LIMIT,
+                f"the limit of {limit} connections is reached: "
+                f"{host} was redirected to other nodes",
+                "raise --conn-limit",
+            )
+        elif not self._settings.conn_limit:  # any other has had its warning since the start
+            self._recent.add(_too_few_files(limit), self.node.now())
+
     def _password_refused(self, host: str) -> None:
         if self._recent.refused(host, self.node.now()):
             extra = kv(addr=host, remedy=SAME_PASSWORD)
@@ -416,6 +436,11 @@ class MeshService:
     def _publish(self) -> None:
         self._dirty.clear()
         self._signals.snapshot_changed.emit(self._links.take_snapshot())
+
+
+def _too_few_files(connections: int) -> NodeWarning:
+    text = f"{open_files.limit()} open files allow only {connections} connections to peers"
+    return NodeWarning(WarningCode.OPEN_FILES_LOW, text, open_files.REMEDY)
 
 
 def _of(conn: int, peer: PeerName, addr: str | None = None) -> dict[str, object]:

@@ -26,6 +26,7 @@ class RecentWarnings:
         self._added: dict[NodeWarning, float] = {}
         self._refused: dict[str, float] = {}
         self._others_at: float | None = None
+        self._limited: dict[str, float] = {}
 
     def add(self, warning: NodeWarning, now: float) -> None:
         """Show a warning from now on, or for longer."""
@@ -43,6 +44,10 @@ class RecentWarnings:
         self._refused[address] = now
         return is_new
 
+    def limited(self, address: str, now: float) -> None:
+        """Note an address that has opened too many connections; only the last one is named."""
+        self._limited = {address: now}
+
     def current(self, now: float) -> list[NodeWarning]:
         """Return the warnings that have not expired."""
         found = list(_fresh(self._added, now))
@@ -51,6 +56,15 @@ class RecentWarnings:
             where = ", ".join(refused) + (" and others" if others else "")
             text = f"refused for another password, or for none: {where}"
             found.append(NodeWarning(WarningCode.PASSWORD_MISMATCH, text, SAME_PASSWORD))
+        found += (
+            NodeWarning(
+                WarningCode.MESH_CLIENT_LIMITED,
+                f"{address} opened too many connections to the mesh port, so some were closed",
+                "if it is no node of yours, close the port to it",
+                address,
+            )
+            for address in _fresh(self._limited, now)
+        )
         return found
 
 

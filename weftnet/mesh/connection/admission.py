@@ -131,13 +131,13 @@ class Admission:
         return found
 
 
-def longest_waiting(connections: Sequence[Connection]) -> Connection:
-    """Return the oldest connection from the host that has the most of them."""
+def longest_waiting(connections: Sequence[Connection]) -> tuple[Connection, int]:
+    """Return the oldest connection from the host that has the most of them, and their number."""
     hosts = [connection.addr.rpartition(":")[0] for connection in connections]
     counts = Counter(hosts)
     busiest = max(counts.values())
     found = (each for each, host in zip(connections, hosts, strict=True) if counts[host] == busiest)
-    return min(found, key=lambda connection: connection.ident)
+    return min(found, key=lambda connection: connection.ident), busiest
 
 
 def _link(one: PeerName, two: PeerName) -> tuple[int, PeerName, PeerName]:

@@ -35,7 +35,7 @@ _REMEDIES_IN_A_POD: Final = {
 
 def warnings(view: NodeView) -> list[NodeWarning]:
     """Return all warnings of the node, the most severe first."""
-    found = [*view.membership.warnings, *_narrow_peers(view)]
+    found = [*view.membership.warnings, *view.http_warnings, *_narrow_peers(view)]
     if view.ipam is not None:
         found += _ipam(view.ipam)
     for part in (view.host, view.containers, view.names, view.policy):

@@ -1,0 +1,88 @@
+"""A real control process with few open files, and clients that hold connections open."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.control.processes import Running, until
+from tests.native.namespace import in_new_netns
+from weftnet.base.http_request import request
+from weftnet.linux.open_files import Budget
+
+FILES = 512
+BUDGET = Budget.of(FILES)
+API, STATUS, METRICS, MESH = 6784, 6782, 6781, 6783
+NOBODY, GAMES = 65534, 5
+
+
+class Limited(Running):
+    def command(self, argv: list[str]) -> list[str]:
+        return ["prlimit", f"--nofile={FILES}", sys.executable, *argv]
+
+
+def connect(held: ExitStack, port: int, user: int = 0, source: str = "127.0.0.1") -> socket.socket:
+    """Open a connection that belongs to a user."""
+    sock = held.enter_context(socket.socket())
+    os.fchown(sock.fileno(), user, -1)
+    sock.settimeout(30)
+    sock.bind((source, 0))
+    sock.connect(("127.0.0.1", port))
+    return sock
+
+
+def status(port: int, user: int = 0, source: str = "127.0.0.1") -> int:
+    with ExitStack() as held:
+        sock = connect(held, port, user, source)
+        sock.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
+        try:
+            return int(sock.recv(12)[9:] or 0)
+        except ConnectionError:
+            return 0
+
+
+def warned(api: Path) -> set[tuple[str, str]]:
+    headers = {"Accept": "application/json"}
+    report = request(api, "GET", "/report", headers=headers, timeout_s=30).json()
+    return {(each["Code"], each["Subject"]) for each in report["WarningDetails"]}
+
+
+@in_new_netns
+def test_greedy_clients_harm_nobody_else(tmp_path: Path) -> None:
+    api = tmp_path / "api.sock"
+    argv = [
+        *("-m", "weftnet.cli", "control", "--no-dns", "--no-packet-filter", "--no-fastdp"),
+        *(f"--db-prefix={tmp_path}/", f"--control-socket={tmp_path}/router.sock"),
+        f"--http-addr={api},127.0.0.1:{API}",
+        *(f"--status-addr=127.0.0.1:{STATUS}", f"--metrics-addr=127.0.0.1:{METRICS}"),
+    ]
+    with Limited(tmp_path, argv) as control:
+        control.until_told("READY=1", timeout_s=90)
+        assert ("open-files-low", "") in warned(api)  # for the 200 of --conn-limit
+        with ExitStack() as held:
+            for number in range(150):  # a user cannot multiply its share by source addresses
+                connect(held, API, NOBODY, f"127.0.1.{number + 1}")
+                connect(held, STATUS, source="127.0.0.2")
+                connect(held, METRICS, source="127.0.0.2")
+                connect(held, MESH, source="127.0.0.3")
+            until(lambda: status(API, NOBODY) == 429, "the user's refusal")
+            until(lambda: status(STATUS, source="127.0.0.2") == 429, "the address's refusal")
+            assert [status(API), status(API, GAMES), status(STATUS), status(METRICS)] == [200] * 4
+            limited = {
+                ("http-client-limited", f"user {NOBODY}"),
+                ("http-client-limited", "127.0.0.2"),
+                ("mesh-client-limited", "127.0.0.3"),
+            }
+            until(lambda: limited <= warned(api), "the warnings")
+            assert len(list(Path(f"/proc/{control.pid}/fd").iterdir())) < FILES // 4
+        until(lambda: status(API, NOBODY) == 200, "the user's share to be free")
+        with ExitStack() as held:
+            for _ in range(BUDGET.api_root):
+                held.enter_context(socket.socket(socket.AF_UNIX)).connect(str(api))
+            until(lambda: status(API) == 429, "root's refusal")
+            assert status(API, GAMES) == 200
+        until(lambda: status(API) == 200, "root's part to be free")
+        assert "Traceback" not in control.stderr

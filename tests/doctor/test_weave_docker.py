@@ -1,0 +1,80 @@
+"""The checks of DOCKER_HOST, and of responses that a Docker without Swarm cannot give."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from hypothesis import given, seed
+from hypothesis import strategies as st
+
+from weftnet.base.http_request import Response
+from weftnet.doctor import weave_docker
+from weftnet.doctor.weave_docker import dependents, examine_docker, examine_docker_host
+from weftnet.host.files import HostFiles
+
+API = ("/srv/api.sock", "127.0.0.1:6784")
+
+
+@pytest.mark.parametrize(
+    ("value", "warned"),
+    [
+        ("unix:///var/run/weave/weave.sock", True),
+        ("unix:///srv/../srv/api.sock", True),
+        ("tcp://localhost:6784", True),
+        ("tcp://host1:12375", True),
+        ("", False),
+        ("unix:///var/run/docker.sock", False),
+        ("tcp://host1:2375", False),
+        ("ssh://root@host1", False),
+    ],
+)
+def test_docker_host(value: str, warned: bool) -> None:
+    assert bool(examine_docker_host({"DOCKER_HOST": value}, API)) is warned
+
+
+def test_a_host_without_docker_has_no_check(tmp_path: Path) -> None:
+    assert examine_docker(HostFiles(str(tmp_path))) == []
+
+
+def found_in(responses: dict[str, bytes]) -> list[str]:
+    def request(_socket: Path, _method: str, target: str, **_: object) -> Response:
+        return Response(200, responses.get(target, b"[]"), target)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(weave_docker, "request", request)
+        return dependents(HostFiles())
+
+
+def test_networks_of_the_swarm_plugin_under_any_name() -> None:
+    drivers = {
+        "a": "weaveworks/net-plugin:latest_release",
+        "b": "store/weaveworks/net-plugin:2.8.1",
+        "c": "weave:latest",
+        **{name: name for name in ("weave", "weavemesh", "overlay")},
+    }
+    config = {"Description": "Weave Net plugin for Docker"}
+    lists = {
+        "/networks": [{"Name": name, "Driver": driver} for name, driver in drivers.items()],
+        "/plugins": [{"Name": "weave:latest", "Enabled": True, "Config": config}],
+    }
+    networks, plugin = found_in({path: json.dumps(each).encode() for path, each in lists.items()})
+    assert "which is not replaced: a, b, c; " in networks
+    assert "weave:latest is enabled" in plugin
+
+
+KEYS = st.sampled_from(["Id", "Names", "Command", "State", "Name", "Driver", "Enabled", "Config"])
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.text() | st.sampled_from(["/w/w", "weaveworks/net-plugin"]),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=4),
+)
+
+
+@seed(1)
+@given(
+    st.sampled_from(["/containers/json?all=1", "/plugins", "/networks"]),
+    st.binary() | VALUES.map(lambda value: json.dumps(value).encode()),
+)
+def test_any_response_gives_printable_lines(target: str, content: bytes) -> None:
+    assert all(line.isprintable() for line in found_in({target: content}))

@@ -1,0 +1,23 @@
+"""The parts of control cannot use up its open files, even all at once."""
+
+import pytest
+
+from weftnet.linux.open_files import Budget
+from weftnet.mesh.options import CONN_LIMIT, DIALS_MAX, HANDSHAKES_MAX
+
+
+@pytest.mark.parametrize("files", [256, 1000, 1024, 4096, 20000, 65536, 1 << 20, 1 << 30])
+def test_the_parts_leave_a_reserve(files):
+    budget = Budget.of(files)
+    assert min(budget) > 0
+    assert files - sum(budget) >= files // 10
+
+
+def test_the_smallest_usual_limit_allows_the_default_of_connections():
+    assert Budget.of(1024).peers >= CONN_LIMIT
+
+
+def test_the_limit_of_the_units_allows_a_full_bridge():
+    budget = Budget.of(65536)
+    assert budget.attachments >= 5 * 1024
+    assert (budget.handshakes, budget.dials) == (HANDSHAKES_MAX, DIALS_MAX)

@@ -1,0 +1,148 @@
+"""Checks for what Docker still expects of Weave Net's proxy and of its plugin for Swarm.
+
+Neither is replaced. What depends on them goes on running, and fails at its next start.
+
+Ref: Weave Net 2.8.1 proxy/proxy.go, containerShouldAttach; prog/net-plugin/config.json.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from weftnet.base.http_request import RequestError, ServerDownError, request
+from weftnet.doctor.check import OK, WARN, Check
+from weftnet.host.files import HostFiles
+
+_DOCKER_SOCKET: Final = "/var/run/docker.sock"
+_TIMEOUT_S: Final = 10.0
+#: The proxy puts this program, from a volume at /w, before the entry point. It waits for ethwe.
+_WAITER: Final = "/w/w"
+_PROXY_SOCKET: Final = "/var/run/weave/weave.sock"
+_PROXY_PORT: Final = 12375
+_SWARM_PLUGIN: Final = re.compile(r"(.*/)?weaveworks/net-plugin([:@].*)?")
+_SWARM_DESCRIPTION: Final = "Weave Net plugin for Docker"
+_PROXY: Final = "Docker proxy"
+
+_Item = TypeVar("_Item")
+
+
+class _Container(msgspec.Struct, rename="pascal"):
+    id: str = ""
+    names: list[str] | None = None
+    command: str = ""
+    state: str = ""
+
+    def label(self) -> str:
+        # a link gives a container one more name, below that of the other container
+        names = [name[1:] for name in self.names or () if name.count("/") == 1]
+        name = names[0] if names else self.id[:12]
+        return name if self.state == "running" else f"{name} ({self.state})"
+
+
+class _Network(msgspec.Struct, rename="pascal"):
+    name: str = ""
+    driver: str = ""
+
+
+class _PluginConfig(msgspec.Struct, rename="pascal"):
+    description: str = ""
+
+
+class _Plugin(msgspec.Struct, rename="pascal"):
+    name: str = ""
+    enabled: bool = False
+    config: _PluginConfig = msgspec.field(default_factory=_PluginConfig)
+
+
+def examine_docker(files: HostFiles) -> list[Check]:
+    """Ask this host's Docker; without one that this user may ask there is no check. Blocking."""
+    socket = Path(files.path(_DOCKER_SOCKET))
+    try:
+        return [_proxy(socket), *_swarm_plugin(socket)]
+    except ServerDownError:
+        return []
+    except RequestError as err:
+        detail = f"Docker cannot be asked what depends on Weave Net: {err}"
+        return [Check("Docker", WARN, detail, "when 'docker ps' works, run 'weft doctor'")]
+
+
+def dependents(files: HostFiles) -> list[str]:
+    """Return a sentence with its remedy for each finding of :func:`examine_docker`. Blocking."""
+    return [check.sentence() for check in examine_docker(files) if check.state != OK]
+
+
+def examine_docker_host(environ: Mapping[str, str], api: Collection[str]) -> list[Check]:
+    """Check that ``DOCKER_HOST`` names neither the proxy nor an address of the node's ``api``."""
+    value = environ.get("DOCKER_HOST", "")
+    if value.startswith("unix://"):
+        ours = {os.path.realpath(each) for each in (_PROXY_SOCKET, *api)}
+        is_wrong = os.path.realpath(value.removeprefix("unix://")) in ours
+    else:
+        address = value.removeprefix("tcp://").rstrip("/").replace("localhost:", "127.0.0.1:")
+        is_wrong = address in api or address.endswith(f":{_PROXY_PORT}")
+    if not is_wrong:
+        return []
+    detail = f"it is {value}, where Weftnet has no Docker proxy: docker commands fail"
+    remedy = "unset DOCKER_HOST, and remove 'eval $(weave env)' from profiles and scripts"
+    return [Check("DOCKER_HOST", WARN, detail, remedy)]
+
+
+def _proxy(socket: Path) -> Check:
+    containers = _list(socket, "/containers/json?all=1", list[_Container])
+    found = [each.label() for each in containers if each.command.partition(" ")[0] == _WAITER]
+    if not found:
+        return Check(_PROXY, OK, "no container depends on Weave Net's")
+    return Check(
+        _PROXY,
+        WARN,
+        f"containers of Weave Net's Docker proxy wait for it at their next start: {_joined(found)}",
+        "create them again with --net=weave, or run 'weft attach NAME' for each",
+    )
+
+
+def _swarm_plugin(socket: Path) -> Iterator[Check]:
+    name = "Swarm plugin"
+    plugins = {
+        each.name: each.enabled
+        for each in _list(socket, "/plugins", list[_Plugin])
+        if each.config.description == _SWARM_DESCRIPTION  # its name may be an alias
+    }
+    if networks := [
+        each.name
+        for each in _list(socket, "/networks", list[_Network])
+        if each.driver in plugins or _SWARM_PLUGIN.fullmatch(each.driver)
+    ]:
+        yield Check(
+            name,
+            WARN,
+            f"networks of Weave Net's Swarm plugin, which is not replaced: {_joined(networks)}",
+            "move services to Docker's driver overlay, and other containers to --net=weave",
+        )
+    for plugin in filter(plugins.get, plugins):
+        detail = f"the Docker plugin {_joined([plugin])} is enabled, and runs a Weave Net router"
+        yield Check(name, WARN, detail, "turn it off with 'docker plugin disable'")
+
+
+def _list(socket: Path, target: str, kind: type[list[_Item]]) -> list[_Item]:
+    """Request a list. Raises RequestError if the response is none."""
+    response = request(socket, "GET", target, timeout_s=_TIMEOUT_S)
+    if response.status == 404:  # podman behind Docker's socket has no plugins
+        return []
+    if not response.is_success:
+        raise RequestError(f"HTTP status {response.status} for {response.path}")
+    try:
+        return (
+            [] if response.text.strip() == "null" else msgspec.json.decode(response.text, type=kind)
+        )
+    except (msgspec.DecodeError, RecursionError) as err:
+        raise RequestError(f"invalid response for {response.path}") from err
+
+
+def _joined(names: Sequence[str]) -> str:
+    return ", ".join(name if name.isprintable() else ascii(name) for name in sorted(names))
