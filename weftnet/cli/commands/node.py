@@ -75,8 +75,10 @@ Examples:
 """
 
 _STOP = """
-Stop the node on this host. The bridge stays and containers remain attached, but those that use the
-node's DNS server (weft dns-args) cannot resolve any name until it runs again.
+Stop the node on this host. The bridge stays and containers remain attached.
+
+DNS stops too. Until the node runs again, the network's names do not resolve on this host, and
+containers that have the node as their DNS server (weft dns-args) cannot resolve any name.
 
 Examples:
 
