@@ -47,6 +47,7 @@ nav:
       - guides/peers.md
       - guides/encryption.md
       - guides/addresses.md
+      - guides/docker.md
       - guides/containers.md
       - guides/cni.md
       - guides/host-access.md
@@ -103,6 +104,7 @@ nav:
           - protocol/addresses.md
           - protocol/dns.md
           - protocol/cni.md
+          - protocol/docker.md
           - protocol/node.md
       - internals/testing.md
       - internals/releasing.md

@@ -30,6 +30,7 @@ ARROWS: dict[str, set[str]] = {
     "host": {"base", "ipam", "linux", "state"},
     "containers": {"base", "host", "ipam", "linux", "state"},
     "cni": {"base", "containers", "host", "ipam", "linux", "state"},
+    "docker": {"base", "containers", "ipam", "linux", "nameserver", "state"},
     "doctor": {"base", "cni", "host", "linux"},
     "policy": {"base", "cluster", "host", "linux", "mesh"},
     "control": {
@@ -38,6 +39,7 @@ ARROWS: dict[str, set[str]] = {
         "cni",
         "containers",
         "crypto",
+        "docker",
         "doctor",
         "host",
         "ipam",
@@ -53,6 +55,7 @@ ARROWS: dict[str, set[str]] = {
         "cni",
         "containers",
         "control",
+        "docker",
         "doctor",
         "host",
         "ipam",

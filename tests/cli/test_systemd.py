@@ -92,7 +92,7 @@ def test_state_outlives_the_unit_and_no_password_is_in_it(name: str) -> None:
     assert settings["RuntimeDirectoryPreserve"] == ["yes"]
     # host-local writes there, and systemd passes over a directory that is missing
     assert "+/bin/mkdir -p -m 755 /var/lib/cni" in settings["ExecStartPre"]
-    assert settings["ReadWritePaths"] == ["-/var/lib/cni"]
+    assert settings["ReadWritePaths"] == ["-/var/lib/cni", "-/run/docker/plugins"]
     (start,) = settings["ExecStart"]
     assert "password" not in start
     assert f"#LoadCredential={CREDENTIAL}:" in (UNITS / name).read_text(encoding="ascii")

@@ -79,6 +79,7 @@ class Running:
                 self.command([*argv]),
                 env=os.environ
                 | {"PYTHONPATH": str(ROOT), "NOTIFY_SOCKET": self.manager.getsockname()}
+                | {"WEFT_NO_DOCKER_PLUGIN": "1"}  # this machine's Docker is not the test's
                 | environ,
                 stderr=stderr,
                 stdin=subprocess.DEVNULL,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
 import dns.flags
@@ -19,7 +19,12 @@ from hypothesis import strategies as st
 from tests.golden import load
 from tests.nameserver.world import NOW, ONE, US
 from weftnet.mesh.gossip.dns_wire import Name, State
-from weftnet.nameserver.responder import DATAGRAM_LEN_MAX, Responder, error_response
+from weftnet.nameserver.responder import (
+    DATAGRAM_LEN_MAX,
+    Responder,
+    ScopedResponder,
+    error_response,
+)
 from weftnet.nameserver.table import NameTable
 
 DOMAIN = dns.name.from_text("weave.local.")
@@ -253,3 +258,36 @@ def test_reverse_queries_for_unused_addresses_of_the_range_stay_here():
     ours = Responder(table({}), DOMAIN, 1, random.Random(1), network=network)
     assert ask(ours, "255.255.47.10.in-addr.arpa.", "PTR").rcode() == dns.rcode.NXDOMAIN
     assert ours.respond(dns.message.make_query("0.0.48.10.in-addr.arpa.", "PTR").to_wire()) is None
+
+
+def scoped(*subnets: str) -> ScopedResponder:
+    names = {"db": ["10.40.1.2", "10.40.2.2"], "db.shop": ["10.40.1.2"], "far": ["10.40.2.3"]}
+    made = ScopedResponder(table(names), DOMAIN, 1, random.Random(1))
+    networks = map(IPv4Network, subnets)
+    made.set_subnets([range(int(each[0]), int(each[-1]) + 1) for each in networks])
+    return made
+
+
+@pytest.mark.parametrize("name", ["db", "DB", "db.shop"])
+def test_a_container_of_docker_gets_the_addresses_in_its_subnets(name):
+    (records,) = ask(scoped("10.40.1.0/24"), name).answer
+    assert [each.address for each in records] == ["10.40.1.2"]
+    assert not ask(scoped("10.40.1.0/24"), name, "AAAA").answer
+
+
+@pytest.mark.parametrize("name", ["far", "unknown", "shop", "example.org", "."])
+def test_other_names_are_left_to_dockers_resolver(name):
+    assert scoped("10.40.1.0/24").respond(dns.message.make_query(name, "A").to_wire()) is None
+
+
+def test_a_change_of_subnets_ends_cached_responses():
+    ours, query = scoped("10.40.2.0/24"), dns.message.make_query("far", "A").to_wire()
+    assert ours.respond(query) == ours.cached(query)
+    ours.set_subnets([])
+    assert ours.cached(query) is None
+
+
+@given(st.binary(max_size=80))
+def test_any_query_of_a_container_of_docker(rest):
+    response = scoped("10.40.1.0/24").respond(bytes(4) + b"\0\1" + bytes(6) + rest)
+    assert response is None or response[2] & 0x80

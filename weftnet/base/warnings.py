@@ -265,6 +265,30 @@ class WarningCode(StrEnum):
         "Another program keeps changing a container's bridge port, and the node repairs it.",
         "Have NetworkManager or systemd-networkd leave `vethwe*` unmanaged; see `weft doctor`.",
     )
+    DOCKER_DRIVER = (
+        "docker-driver",
+        _ERROR,
+        "The node cannot open its sockets in `/run/docker/plugins`, so `--net=weave` fails.",
+        (
+            "Stop the other program that listens there, such as Weave Net or a second node, and "
+            "restart the node. Launch a node that Docker does not need with `--no-docker-plugin`."
+        ),
+    )
+    DOCKER_NETWORK = (
+        "docker-network",
+        _WARNING,
+        "The Docker network `weave` is missing or unusable, or a network has Docker's own IPAM.",
+        (
+            "Remove the network with `docker network rm`. The node creates `weave` again; create "
+            "any other with `-d weave --ipam-driver weave`."
+        ),
+    )
+    DOCKER_DNS = (
+        "docker-dns",
+        _WARNING,
+        "Containers on a Docker network resolve only the names of their own host.",
+        "Use Linux 5.12 or newer with the module `nft_nat`, or run them with `$(weft dns-args)`.",
+    )
     CONTAINER_MTU = (
         "container-mtu",
         _WARNING,

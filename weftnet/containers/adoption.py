@@ -6,6 +6,9 @@ Weave Net names these host ends ``vethwepl`` and up to seven more characters:
     weave-net, id shorter than five       random digits
     weave attach, weave run, the proxy    the number of a process in the container
 
+Those of its Docker plugin are ``vethwl`` and the beginning of the endpoint's id. They are renamed
+first, since the packet filter knows containers' ports by their names.
+
 None of them has an alias. So a link with such a name on the bridge belongs to a container if its
 other end is in another namespace and has addresses. The container's id is found by its address in
 Weave's state file; without that file the link's name serves as the id. Then the link gets this
@@ -16,6 +19,7 @@ Source of truth: docs/protocol/node.md#names, #records-and-recovery.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Interface
 from typing import Final
@@ -25,13 +29,15 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.containers.inventory import ContainerEnd, HostEnd, container_end
 from weftnet.containers.records import Attachment
-from weftnet.linux.interface_names import HOST_PREFIX, Alias, check_container_id
-from weftnet.linux.links import set_alias
+from weftnet.linux import link_requests as req
+from weftnet.linux.interface_names import HOST_PREFIX, Alias, check_container_id, host_ifname
+from weftnet.linux.links import find_link, read_link, set_alias
 from weftnet.linux.rtnetlink import RouteSocket
 
 #: A function that returns the ident for which an address was stored.
 OwnerLookup = Callable[[int], str | None]
 _SHORT_ID_LEN: Final = 4
+_PLUGIN_END: Final = re.compile("vethwl([0-9a-f]{9})")
 
 
 class Adopted(msgspec.Struct, frozen=True):
@@ -62,6 +68,20 @@ class Adopted(msgspec.Struct, frozen=True):
         if not self.marked:
             link = self.end.link
             host.one(set_alias(link.index, link.name, str(self.alias)))
+
+
+def rename_plugin_ends(host: RouteSocket, bridge: str) -> None:
+    """Give the host ends that Weave Net's Docker plugin has put on ``bridge`` the usual prefix.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    if (master := find_link(host, bridge)) is None:
+        return
+    for link in map(read_link, host.one(req.list_links(master=master.index)).found):
+        if (found := _PLUGIN_END.fullmatch(link.name)) is not None:
+            for request in req.rename(link.index, host_ifname(found[1], "", legacy=True)):
+                host.one(request)
 
 
 def recognise(

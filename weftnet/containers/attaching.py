@@ -38,15 +38,17 @@ _NOTHING: Final = Attachment("", "", "", "", "")
 class AttachRequest(msgspec.Struct, frozen=True):
     """A request of a user or a runtime to attach a container.
 
-    The caller keeps ``netns`` open until the attach returns. ``addresses`` are in the order in
-    which the container gets them; ``fixed`` are further addresses, which this node does not
-    allocate. ``timeout_s`` limits the wait for each address; None means no limit. For the other
-    fields see :class:`weftnet.containers.records.Attachment` and
+    The caller keeps ``netns`` open until the attach returns. Without it the container's end stays
+    on the host, for a runtime that moves and configures it. ``ident`` is that of addresses that
+    were allocated beforehand. ``addresses`` are in the order in which the container gets them;
+    ``fixed`` are further addresses, which this node does not allocate. ``timeout_s`` limits the
+    wait for each address; None means no limit. For the other fields see
+    :class:`weftnet.containers.records.Attachment` and
     :class:`weftnet.containers.interfaces.DesiredInterface`.
     """
 
     container: str
-    netns: Netns
+    netns: Netns | None
     ifname: str = DEFAULT_IFNAME
     bridge: str = "weave"
     addresses: tuple[AddressSpec, ...] = ()
@@ -60,6 +62,7 @@ class AttachRequest(msgspec.Struct, frozen=True):
     label: str = ""
     memo: str = ""
     timeout_s: float | None = None
+    ident: str = ""
 
     def check(self) -> None:
         """Raise ConfigError if the request is invalid on any node."""
@@ -143,7 +146,8 @@ class Attaching:
 
     def _is_here(self, before: Attachment) -> bool:
         """Return whether the earlier attachment is in the requested namespace."""
-        netns = self._request.netns
+        if (netns := self._request.netns) is None:
+            return False
         if before.netns_id is not None:
             return before.netns_id == netns.ident
         # an attachment that was found without a record has no namespace id; ask the kernel
@@ -156,7 +160,8 @@ class Attaching:
             # attach() replaces an old pair of the same name; under another name the old pair would
             # stay, and both would have the addresses
             attacher.detach(before.container, before.ifname, host_name=before.host_ifname)
-        return attacher.attach(self._request.netns, desired)
+        netns = self._request.netns
+        return attacher.offer(desired) if netns is None else attacher.attach(netns, desired)
 
     async def _draft(self) -> Attachment:
         """Build the record of the unfinished attachment.
@@ -179,8 +184,8 @@ class Attaching:
             multicast_route=request.multicast_route or kept.multicast_route,
             addresses=kept.addresses,
             routes=tuple(dict.fromkeys((*kept.routes, *request.routes))),
-            netns=request.netns.path,
-            netns_id=request.netns.ident,
+            netns="" if request.netns is None else request.netns.path,
+            netns_id=None if request.netns is None else request.netns.ident,
             label=request.label or kept.label,
             memo=request.memo or kept.memo,
             made_at_s=time.time() if known is None else known.made_at_s,
@@ -256,7 +261,7 @@ class Attaching:
         attacher, request, pair = self._host.attacher, self._request, self._pair
         if pair is not None:
             with logged("cannot undo the failed attach"):
-                if pair.created:
+                if pair.created or request.netns is None:
                     await self._host.run(attacher.detach, request.container, request.ifname)
                 else:
                     await self._host.run(

@@ -37,6 +37,7 @@ from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.containers.registry import AttachmentRegistry
+from weftnet.containers.verify import write_alias
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.files import HostFiles
 from weftnet.ipam.addresses import Addresses
@@ -140,8 +141,9 @@ class Attachments:
                     self.host,
                     self.allocations,
                     request,
-                    self.ident_for(*key),
-                    legacy_name=self._legacy_names,
+                    request.ident or self.ident_for(*key),
+                    # a runtime that moves the interface itself finds it by the beginning of its id
+                    legacy_name=self._legacy_names or request.netns is None,
                 )
                 try:
                     return await attaching.run()
@@ -185,6 +187,28 @@ class Attachments:
                     if everything:
                         await detaching.remove_unrecorded(ifname)
         return []
+
+    async def rename(self, record: Attachment, renamed: Attachment) -> None:
+        """Replace the record of an attachment whose container was not known when it was made.
+
+        Nothing happens if the attachment is gone. An earlier one under the new key is detached.
+
+        Raises:
+            WeftError: the kernel refused, or the disk is full.
+        """
+        async with contextlib.AsyncExitStack() as held:
+            new = old = await held.enter_async_context(self.registry.lock(record.container))
+            if renamed.container != record.container:
+                new = await held.enter_async_context(self.registry.lock(renamed.container))
+            if old.get(record.ifname) != record:
+                return
+            with anyio.CancelScope(shield=True):
+                if renamed.key != record.key and (stale := new.get(renamed.ifname)) is not None:
+                    await Detaching(new, self.host, self.allocations).remove(stale)
+                await new.put(renamed)
+                await self.host.run(write_alias, self.host.netlink, renamed)
+                if renamed.key != record.key:
+                    await old.forget(record)
 
     def ident_for(self, container: str, ifname: str) -> str:
         """Return the ident under which an interface has its addresses, or would get them."""

@@ -11,6 +11,9 @@ it are removed.
 4. Once the bridge's port forwards, the addresses are announced.
 5. The multicast route comes last, because programs wait for it as the sign that all is done.
 
+Docker insists on moving and configuring the container's end itself. So :meth:`Attacher.offer` makes
+the pair with both ends on the host, and :meth:`Attacher.finish` does what Docker leaves out.
+
 This module knows neither records nor locks, nor where addresses come from.
 
 Source of truth: docs/protocol/node.md#attaching-a-container, #records-and-recovery,
@@ -160,6 +163,36 @@ class Attacher:
                 self._undo(job)
                 raise
 
+    def offer(self, desired: DesiredInterface) -> VethPair:
+        """Create a pair whose container's end stays on the host, down and without addresses.
+
+        Raises as :meth:`attach`.
+        """
+        bridge = self._bridge(desired)
+        host, container = self._make_pair(None, desired, bridge, self.host)
+        try:
+            self._finish_host_end(host, desired)
+        except BaseException:
+            self._delete_named(host.name)
+            raise
+        return _pair(desired, bridge, host, container, created=True, added=())
+
+    def finish(self, netns: Netns, host_name: str) -> bool:
+        """Guard and announce the container's end of an offered pair; False until that is up.
+
+        Raises:
+            NetlinkError: the kernel refused, or the pair is gone.
+        """
+        if (host := find_link(self.host, host_name)) is None:
+            raise NetlinkError("find", host_name, "no such interface", errno.ENODEV)
+        seen = container_end(self.host, host)
+        if seen is None or not seen.up or not seen.addresses:
+            return False
+        netns.run(lambda: guard_container_end(seen.ifname))
+        self._await_forwarding(host)
+        self._announce(netns, host, seen.ifname, seen.mac, seen.addresses)
+        return True
+
     def _bridge(self, desired: DesiredInterface) -> Link:
         bridge = find_link(self.host, desired.bridge)
         if bridge is None or bridge.kind != "bridge":
@@ -217,14 +250,14 @@ class Attacher:
         return host
 
     def _make_pair(
-        self, netns: Netns, desired: DesiredInterface, bridge: Link, inside: RouteSocket
+        self, netns: Netns | None, desired: DesiredInterface, bridge: Link, inside: RouteSocket
     ) -> tuple[Link, Link]:
         name = desired.host_ifname
         pair = req.Pair(
             name,
             desired.ifname,
             bridge.index,
-            netns.fileno(),
+            None if netns is None else netns.fileno(),
             bridge.mtu if desired.mtu is None else desired.mtu,
             desired.mac,
         )
@@ -270,12 +303,9 @@ class Attacher:
     def _complete(self, job: _Job) -> VethPair:
         desired, host, container = job.desired, job.host, job.container
         # both ends are still down, so no router advertisement can arrive before this setting
-        guard_host_end(host.name)
         if job.created:
             job.netns.run(lambda: guard_container_end(desired.ifname))
-        self.host.one(
-            req.finish_host_end(host.index, host.name, str(desired.alias), hairpin=desired.hairpin)
-        )
+        self._finish_host_end(host, desired)
         steps = [req.add_address(container.index, each) for each in desired.addresses]
         steps.append(req.set_up(container.index, desired.ifname))
         networks = [address.network for address in desired.addresses]
@@ -289,20 +319,16 @@ class Attacher:
         for response in responses:
             response.check(errno.EEXIST)  # an address or route that existed before stays as it is
         self._await_forwarding(host)
-        self._announce(job)
+        self._announce(job.netns, host, desired.ifname, container.mac, job.added)
         if desired.multicast_route:
             route = req.add_route(container.index, Route(req.MULTICAST))
             job.inside.one(route, errno.EEXIST)
-        return VethPair(
-            ifname=desired.ifname,
-            mac=container.mac,
-            mtu=container.mtu,
-            host_ifname=host.name,
-            host_mac=host.mac,
-            host_index=host.index,
-            bridge_mac=job.bridge.mac,
-            created=job.created,
-            added=tuple(job.added),
+        return _pair(desired, job.bridge, host, container, created=job.created, added=job.added)
+
+    def _finish_host_end(self, host: Link, desired: DesiredInterface) -> None:
+        guard_host_end(host.name)
+        self.host.one(
+            req.finish_host_end(host.index, host.name, str(desired.alias), hairpin=desired.hairpin)
         )
 
     def _await_forwarding(self, host: Link) -> None:
@@ -319,13 +345,13 @@ class Attacher:
             extra=kv(ifname=host.name),
         )
 
-    def _announce(self, job: _Job) -> None:
-        mac = Mac.parse(job.container.mac)
-        frames = [gratuitous_arp(mac, each.ip) for each in job.added if each.version == 4]
-        if frames:
-            ifname = job.desired.ifname
-            sock = job.netns.run(lambda: announcing_socket(ifname))
-            self._announcer.announce(job.host.name, sock, frames)
+    def _announce(
+        self, netns: Netns, host: Link, ifname: str, mac: str, addresses: Sequence[Interface]
+    ) -> None:
+        source = Mac.parse(mac)
+        if frames := [gratuitous_arp(source, each.ip) for each in addresses if each.version == 4]:
+            sock = netns.run(lambda: announcing_socket(ifname))
+            self._announcer.announce(host.name, sock, frames)
 
     def _undo(self, job: _Job) -> None:
         with logged("cannot undo the failed attach"):
@@ -426,6 +452,28 @@ class Attacher:
         return tuple(
             each for each, response in zip(addresses, responses, strict=True) if response.errno == 0
         )
+
+
+def _pair(
+    desired: DesiredInterface,
+    bridge: Link,
+    host: Link,
+    container: Link,
+    *,
+    created: bool,
+    added: Sequence[Interface],
+) -> VethPair:
+    return VethPair(
+        ifname=desired.ifname,
+        mac=container.mac,
+        mtu=container.mtu,
+        host_ifname=host.name,
+        host_mac=host.mac,
+        host_index=host.index,
+        bridge_mac=bridge.mac,
+        created=created,
+        added=tuple(added),
+    )
 
 
 @contextlib.contextmanager

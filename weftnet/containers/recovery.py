@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import AllocationError
 from weftnet.base.log import kv
-from weftnet.containers.adoption import OwnerLookup, recognise
+from weftnet.containers.adoption import OwnerLookup, recognise, rename_plugin_ends
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.host_access import HostAccess
@@ -104,6 +104,7 @@ def prepare(
     records = {record.key: record for record in store.load()}
     by_link = {record.host_ifname: record for record in records.values()}
     _restore_names(attacher.host, records.values())
+    rename_plugin_ends(attacher.host, bridge)
     found = Recovered(store, gateways=_own_gateways(attacher.host, bridge, owner_of))
     ends: dict[Key, HostEnd] = {}
     others: list[HostEnd] = []

@@ -13,9 +13,10 @@ from typing import Any
 
 from weftnet.containers.interfaces import DesiredInterface
 from weftnet.containers.inventory import is_host_end, is_other_end_in, read_addresses
+from weftnet.containers.records import Attachment
 from weftnet.linux import link_requests as req
 from weftnet.linux.link_requests import Route
-from weftnet.linux.links import Link, find_link, set_mtu
+from weftnet.linux.links import Link, find_link, set_alias, set_mtu
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.interfaces import guard_host_end, guard_problems
@@ -147,6 +148,16 @@ def repair_host_end(
     if changed:
         host.one(req.finish_host_end(outer.index, outer.name, outer.alias, hairpin=desired.hairpin))
     return [f"{outer.name} {each}" for each in changed]
+
+
+def write_alias(host: RouteSocket, record: Attachment) -> None:
+    """Give a host end the alias that its record demands, unless it is gone.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    if (link := find_link(host, record.host_ifname)) is not None:
+        host.one(set_alias(link.index, link.name, str(record.desired().alias)), errno.ENODEV)
 
 
 def guard_port(name: str) -> list[str]:

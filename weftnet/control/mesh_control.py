@@ -48,6 +48,7 @@ from weftnet.control.api.app import Tenants
 from weftnet.control.api.attach import ContainerHost
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
+from weftnet.control.docker import DockerDriver
 from weftnet.control.http_addr import loopback_ports
 from weftnet.control.identity import (
     assign_name,
@@ -68,6 +69,7 @@ from weftnet.control.node import Membership, NodeView
 from weftnet.control.options.node import ControlOptions
 from weftnet.control.password import take_password
 from weftnet.crypto.ciphers import offer
+from weftnet.docker.pools import Pools
 from weftnet.host import bridge as bridges
 from weftnet.host.exposure import HostExposure
 from weftnet.host.files import HostFiles
@@ -188,8 +190,22 @@ class MeshControl(Control):
             signals.peer_timed_out.connect(names.peer_timed_out)
             attachments.registry.watch(lambda _: names.reconcile_soon())
 
+        self._docker: DockerDriver | None = None
+        if ipam is not None and host_settings.docker_driver:
+            pools = Pools(IpamAddresses(ipam), partial(owned_by, ipam))
+            self._docker = DockerDriver(
+                attachments,
+                pools,
+                names,
+                store,
+                self.runtime_events,
+                options.bridge,
+                self._router_ready,
+            )
+
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""
+        docker = self._docker
         return [
             *self._ipam_parts,
             Part(self.host.run, awaited=True),
@@ -201,6 +217,7 @@ class MeshControl(Control):
             Part(partial(self._containers.mtus.run, self._container_mtu)),
             Part(self._exposure.run, awaited=True),
             Part(self._serve_cni, awaited=True),
+            *([] if docker is None else [Part(docker.run, awaited=True, stop=docker.stop)]),
             api,
             Part(self.mesh.run, awaited=True),
         ]
@@ -215,6 +232,7 @@ class MeshControl(Control):
             containers=ContainerHost(self.attachments, self.options.bridge, owned=owned),
             host=self.host,
             names=self.names,
+            remove_networks=None if self._docker is None else self._docker.remove_networks,
         )
 
     def membership(self, report: RouterReport | None) -> Membership:  # noqa: ARG002
@@ -237,10 +255,11 @@ class MeshControl(Control):
         """Gather the state of the router and of all services."""
         view = await super().observe(macs_max)
         host = self.host.view()
+        docker = [] if self._docker is None else self._docker.warnings()
         return replace(
             view,
             ipam=None if self.ipam is None else self.ipam.view(),
-            host=replace(host, warnings=(*host.warnings, *self._exposure.warnings())),
+            host=replace(host, warnings=(*host.warnings, *self._exposure.warnings(), *docker)),
             containers=self._containers.view(),
             names=None if self.names is None else self.names.view(),
         )
@@ -397,6 +416,7 @@ def _host_settings(options: ControlOptions) -> HostSettings:
         expect_npc=options.expect_npc,
         pods_to_router=options.allow_pods_to_router,
         docker_bridge=options.docker_bridge,
+        docker_driver=not (options.no_docker_plugin or options.kubernetes),
         port_security=options.port_security,
         backend=Backend.of(os.environ),
         packet_filter=not options.no_packet_filter,

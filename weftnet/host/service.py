@@ -92,6 +92,7 @@ class HostSettings(msgspec.Struct, frozen=True):
     expect_npc: bool = False
     pods_to_router: bool = False
     docker_bridge: str = ""
+    docker_driver: bool = False
     port_security: bool = False
     backend: Backend = Backend.AUTO
     packet_filter: bool = True
@@ -111,6 +112,7 @@ class HostSettings(msgspec.Struct, frozen=True):
             pods_to_router=self.pods_to_router,
             expect_npc=self.expect_npc,
             docker_bridge=self.docker_bridge,
+            docker_driver=self.docker_driver,
             port_security=self.port_security,
         )
 

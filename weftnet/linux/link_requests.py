@@ -99,12 +99,15 @@ def list_links(*, master: int | None = None) -> Request:
 
 
 class Pair(msgspec.Struct, frozen=True):
-    """A veth pair to create: one end on ``bridge``, the other in the namespace ``netns_fd``."""
+    """A veth pair to create: one end on ``bridge``, the other in the namespace ``netns_fd``.
+
+    Without ``netns_fd`` both ends stay in this namespace.
+    """
 
     host_ifname: str
     ifname: str
     bridge: int
-    netns_fd: int
+    netns_fd: int | None
     mtu: int
     mac: str | None = None
 

@@ -167,6 +167,20 @@ class NetlinkSocket:
             raise OSError(code, os.strerror(code))
         return response
 
+    def transact(self, requests: Sequence[tuple[int, int, bytes]]) -> None:
+        """Send requests of type, flags and body in one datagram; wait for those with the flag ACK.
+
+        Raises:
+            OSError: the kernel refused one of them.
+        """
+        self._socket.send(b"".join(self._encode(*request) for request in requests))
+        awaited = sum(bool(flags & ACK) for _, flags, _ in requests)
+        while awaited:
+            for kind, flags, _, message in split(self._socket.recv(RECEIVE_LEN)):
+                if kind == ERROR and (code := read_status(kind, flags, message)[0]):
+                    raise OSError(code, os.strerror(code))
+                awaited -= kind == ERROR
+
     def dump(self, kind: int) -> list[bytearray]:
         """List all objects of a kind, without message headers, in buffers that can be wiped.
 

@@ -40,6 +40,8 @@ TCP_LEN_MAX: Final = 65535
 _LABEL_LEN_MAX: Final = 63
 _NAME_LEN_MAX: Final = 255
 _CACHE_BYTES_MAX: Final = 8 * 1024 * 1024
+#: The same for the responder of one container.
+_SCOPED_CACHE_BYTES_MAX: Final = 64 * 1024
 #: An OPT record without options, which ends the response to a client that has sent one.
 _OPT: Final = struct.pack("!BHHIH", 0, dns.rdatatype.OPT, DATAGRAM_LEN_MAX, 0, 0)
 _TRUNCATED: Final = 0x02
@@ -103,6 +105,8 @@ class Responder:
     ``ttl`` is in seconds. With ``prefer_local`` the addresses of this host's containers come first.
     Reverse queries for the addresses in ``network`` are never forwarded.
     """
+
+    _cache_bytes_max = _CACHE_BYTES_MAX
 
     def __init__(
         self,
@@ -183,7 +187,7 @@ class Responder:
 
     def _add_to_cache(self, query: bytes, response: RotatingResponse) -> None:
         size = len(query) + len(response)
-        if self._cache_bytes + size > _CACHE_BYTES_MAX:
+        if self._cache_bytes + size > self._cache_bytes_max:
             self._flush()
         self._cache_bytes += size
         self._cache[query[2:]] = response.next() if response.is_fixed else response
@@ -213,6 +217,9 @@ class Responder:
         if not found:  # NXDOMAIN would say that nothing is below the name either (RFC 8020)
             exists = name == self.domain or self._table.has_names_below(name.to_text())
             return _Lookup(dns.rcode.NOERROR if exists else dns.rcode.NXDOMAIN)
+        return self._found(question, found)
+
+    def _found(self, question: dns.rrset.RRset, found: Iterable[Name]) -> _Lookup:
         if question.rdtype != dns.rdatatype.A or question.rdclass != dns.rdataclass.IN:
             return _Lookup(dns.rcode.NOERROR)
         return _Lookup(dns.rcode.NOERROR, self._addresses(found))
@@ -253,6 +260,44 @@ class Responder:
     def _record(self, kind: int, data: bytes) -> bytes:
         fields = (_QNAME_POINTER, kind, dns.rdataclass.IN, self._ttl, len(data))
         return _RECORD.pack(*fields) + data
+
+
+class ScopedResponder(Responder):
+    """The responder for one container that has no search domain, and a resolver of its runtime.
+
+    Any name is also tried below the domain, but only addresses in the container's subnets count,
+    since the names of a Docker network hold within it. The runtime's resolver gets the others.
+    """
+
+    _cache_bytes_max = _SCOPED_CACHE_BYTES_MAX
+    _subnets: Sequence[range] = ()
+
+    def set_subnets(self, subnets: Sequence[range]) -> None:
+        """Set the container's subnets, each as the range of its addresses."""
+        self._subnets = subnets
+        self._flush()
+
+    def _is_external(self, query: bytes) -> bool:
+        return super()._is_external(query) and not self._in_scope(_name_of(query))
+
+    def _find(self, question: dns.rrset.RRset) -> _Lookup | None:
+        if question.name.is_subdomain(self.domain) or question.name.is_subdomain(_REVERSE):
+            return super()._find(question)
+        found = self._in_scope(question.name.to_text())
+        return self._found(question, found) if found else None
+
+    def _in_scope(self, name: str) -> list[Name]:
+        found = self._table.lookup(f"{name}{self.domain}")
+        return [each for each in found if any(each.addr in subnet for subnet in self._subnets)]
+
+
+def _name_of(query: bytes) -> str:
+    """Return the name of a query, with a dot after each label; "" if it is malformed."""
+    at, end, name = HEADER_LEN, _question_end(query) - 5, b""
+    while at < end:
+        name += query[at + 1 : at + 1 + query[at]] + b"."
+        at += 1 + query[at]
+    return name.decode("latin-1")
 
 
 def _wire(name: dns.name.Name) -> bytes:

@@ -12,15 +12,13 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Final, Protocol, Self
 
 import anyio
 import dns.rcode
 from anyio.abc import SocketStream, TaskGroup
 
 from weftnet.base.readiness import Readiness
-from weftnet.nameserver.clients import Clients
-from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.responder import Responder, error_response, is_query
 from weftnet.nameserver.tcp import MessageStream
 
@@ -43,6 +41,29 @@ Address = tuple[str, int]
 _Client = tuple[Any, ...]
 
 
+class Upstream(Protocol):
+    """Where queries for other names go; see :class:`weftnet.nameserver.forwarder.DnsForwarder`."""
+
+    def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:
+        """Forward a query by UDP without a task; return False if it needs :meth:`forward`."""
+
+    async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
+        """Forward a query, and return the response."""
+
+
+class Admission(Protocol):
+    """Who may query; see :class:`weftnet.nameserver.clients.Clients`."""
+
+    def allows(self, client: str) -> bool:
+        """Return whether an address may query."""
+
+    def take(self, client: str) -> bool:
+        """Reserve a socket for a client; return False if it has its share already."""
+
+    def release(self, client: str) -> None:
+        """Release a socket that :meth:`take` has reserved."""
+
+
 class DnsServer:
     """The server of one address; close it or use it as a context manager.
 
@@ -51,7 +72,7 @@ class DnsServer:
     """
 
     def __init__(
-        self, address: Address, responder: Responder, forwarder: DnsForwarder, clients: Clients
+        self, address: Address, responder: Responder, forwarder: Upstream, clients: Admission
     ) -> None:
         self.address = address
         self._responder = responder
@@ -76,6 +97,11 @@ class DnsServer:
         except BaseException:
             self.close()
             raise
+
+    @property
+    def ports(self) -> tuple[int, int]:
+        """The ports for UDP and TCP; the kernel chooses them if the address has port 0."""
+        return self._udp.getsockname()[1], self._tcp.getsockname()[1]
 
     def close(self) -> None:
         """Close the port."""

@@ -20,7 +20,7 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import anyio
 import anyio.to_thread
@@ -33,16 +33,18 @@ from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.linux import open_files
 from weftnet.linux.addresses import addresses_of
 from weftnet.linux.link_events import LinkEvents
+from weftnet.linux.netns import Netns
 from weftnet.mesh.gossip.dns_wire import CHANNEL
 from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.domain import Domain
+from weftnet.nameserver.embedded import EmbeddedDns
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.listeners import Listeners
 from weftnet.nameserver.local import Host, LocalNames
 from weftnet.nameserver.resolvers import HostResolvers
-from weftnet.nameserver.responder import Responder
+from weftnet.nameserver.responder import Responder, ScopedResponder
 from weftnet.nameserver.server import ANYWHERE, Address
 from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
@@ -55,6 +57,8 @@ DEBOUNCE_S: Final = 0.05
 RETRY_S: Final = 5.0
 #: Time for which a wrong clock of another router is shown.
 SKEW_SHOWN_S: Final = 600.0
+
+_Responder = TypeVar("_Responder", bound=Responder)
 
 
 class NameSettings(msgspec.Struct, frozen=True):
@@ -106,15 +110,7 @@ class NameService:
         self._forwarder = DnsForwarder(
             self._resolvers, self._serves, self._clients, settings.timeout_s
         )
-        responder = Responder(
-            self._channel.table,
-            settings.domain.name,
-            settings.ttl,
-            random.SystemRandom(),
-            prefer_local=settings.prefer_local,
-            network=settings.network,
-        )
-        self._listeners = Listeners(responder, self._forwarder, self._clients)
+        self._listeners = Listeners(self._responder(Responder), self._forwarder, self._clients)
         self._on_bridges: list[str] = []
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
@@ -157,6 +153,10 @@ class NameService:
             served = self._on_bridges
         return next(iter(served), None)
 
+    def embedded(self, netns: Netns, client: str) -> EmbeddedDns:
+        """Open a server in front of Docker's resolver in a container; see :class:`EmbeddedDns`."""
+        return EmbeddedDns(netns, self._responder(ScopedResponder), self._clients, client)
+
     def no_address(self) -> str:
         """Return what is shown in place of an address while none is served, with the remedy."""
         if problem := next(iter(self._listeners.problems.values()), None):
@@ -196,6 +196,17 @@ class NameService:
         )
 
     # --- inside ----------------------------------------------------------------------------------
+
+    def _responder(self, kind: type[_Responder]) -> _Responder:
+        settings = self._settings
+        return kind(
+            self._channel.table,
+            settings.domain.name,
+            settings.ttl,
+            random.SystemRandom(),
+            prefer_local=settings.prefer_local,
+            network=settings.network,
+        )
 
     async def _reconcile(self, tasks: TaskGroup) -> None:
         """Read the host's containers and addresses, and remove routers that have left."""

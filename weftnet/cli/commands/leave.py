@@ -25,6 +25,7 @@ app = typer.Typer()
 #: Time for the new ring to reach other peers before this node ends, the same as Weave Net's.
 GOSSIP_S: Final = 0.5
 _HAND_OVER_TIMEOUT_S: Final = 20.0
+_DOCKER_TIMEOUT_S: Final = 120.0
 #: Maximum number of containers listed in the confirmation prompt.
 _NAMES_MAX: Final = 10
 _ID_SHOWN_LEN: Final = 12
@@ -161,6 +162,12 @@ def reset(
         _confirm(http_addr)
     bridge = weave_bridge or running_bridge(http_addr) or last_bridge(db_prefix)
     handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or _DEFAULT_BRIDGE))
+    try:
+        client.call(http_addr, "DELETE", "/docker/networks", timeout_s=_DOCKER_TIMEOUT_S)
+    except WeftError as err:
+        # a node that is down, or of an older release, cannot do that
+        if isinstance(err, client.ApiError) and err.exit_code == client.EXIT_REFUSED:
+            node.warn(f"{err}; remove those with the driver weave by 'docker network rm'")
     if kubernetes:  # first, so that no new pods are added
         if count := len([*node.directory.glob("cni-pods/[!.]*@*")]):
             node.warn(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from html import escape
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
@@ -64,7 +64,7 @@ class Tenants(msgspec.Struct, frozen=True):
     are not allocated, and their paths are unknown. ``tracker``: see
     :func:`control.api.ipam.routes`. ``containers`` None: no containers are attached. ``host`` None:
     no address of this host can be exposed. ``names`` None: names are switched off. ``policy`` None:
-    the node enforces no network policy.
+    the node enforces no network policy. ``remove_networks`` None: it is no driver for Docker.
     """
 
     commands: Commands | None = None
@@ -74,6 +74,7 @@ class Tenants(msgspec.Struct, frozen=True):
     host: HostService | None = None
     names: NameService | None = None
     policy: PolicyService | None = None
+    remove_networks: Callable[[], Awaitable[None]] | None = None
 
 
 def build_app(observe: Observe, tenants: Tenants, group: int | None = None) -> Starlette:
@@ -96,6 +97,7 @@ def build_app(observe: Observe, tenants: Tenants, group: int | None = None) -> S
             route("/metrics", _metrics_handler(observe)),
             route("/connect", _connect(commands), "POST"),
             route("/forget", _forget(commands), "POST"),
+            route("/docker/networks", _remove_networks(tenants), "DELETE"),
         ],
         [Middleware(Guard, group=group)],
     )
@@ -110,6 +112,15 @@ def build_status_app(observe: Observe) -> Starlette:
 def build_metrics_app(observe: Observe) -> Starlette:
     """Build the application for ``--metrics-addr``."""
     return _application([route("/metrics", _metrics_handler(observe))])
+
+
+def _remove_networks(tenants: Tenants) -> Endpoint:
+    async def handle(_: Request) -> Response:
+        if tenants.remove_networks is not None:
+            await tenants.remove_networks()
+        return Response(status_code=204)
+
+    return handle
 
 
 def _status_routes(observe: Observe) -> list[Route]:

@@ -370,6 +370,14 @@ class ControlOptions(NodeOptions, NameOptions):
             help="Another bridge on this host, whose containers are blocked from the node's ports.",
         ),
     ] = ""
+    no_docker_plugin: Annotated[
+        bool,
+        _host(
+            "--no-docker-plugin",
+            envvar="WEFT_NO_DOCKER_PLUGIN",
+            help="Do not serve Docker as a network driver, and do not create its network weave.",
+        ),
+    ] = False
     allow_pods_to_router: Annotated[
         bool,
         _host(

@@ -65,6 +65,7 @@ class HostRules:
     - ``other_routers``: addresses and ports of the neighbours that use another port than that.
     - ``expect_npc``: true if a network policy controller decides about packets to containers.
     - ``docker_bridge``: name of Docker's bridge, "" for none.
+    - ``docker_driver``: whether the node is a network driver for Docker.
     - ``strict``: true if a third-party chain that drops packets was opened for the bridge. The
       node's table then drops what that chain would have dropped.
     - ``joined``: other bridges of this host that are joined to the network's bridge. Masquerade of
@@ -86,6 +87,7 @@ class HostRules:
     pods_to_router: bool = False
     expect_npc: bool = False
     docker_bridge: str = ""
+    docker_driver: bool = False
     strict: bool = False
     joined: tuple[str, ...] = ()
     unmanaged_ports: tuple[str, ...] = ()
@@ -255,13 +257,19 @@ def _to_other_routers(rules: HostRules) -> Iterator[_Rule]:
         pair = {"concat": [payload("ip", "daddr"), payload("th", "dport")]}
         listed = {"set": [{"concat": list(end)} for end in ends]}
         targets["routers on other ports"] = [match(pair, listed)]
-    for bridge in filter(None, dict.fromkeys((rules.bridge, rules.docker_bridge, *rules.joined))):
+    for bridge in dict.fromkeys((*_container_bridges(rules), *rules.joined)):
         routed = [_meta("iifname", bridge), _meta("oifname", bridge, "!="), _TCP_OR_UDP]
         if bridge != rules.bridge:
             routed.append(_meta("oifname", rules.bridge, "!="))
         for name, target in targets.items():
             yield f"{bridge} replies to ports of {name}", [*routed, *target, _REPLY, _ACCEPT]
             yield f"{bridge} to {name}", [*routed, *target, {"drop": None}]
+
+
+def _container_bridges(rules: HostRules) -> list[str]:
+    """List the bridges of containers; those of the Docker driver have their way out by the last."""
+    names = (rules.bridge, rules.docker_bridge, "docker_gwbridge" if rules.docker_driver else "")
+    return list(filter(None, dict.fromkeys(names)))
 
 
 def _spoofed(rules: HostRules) -> Iterator[_Rule]:
@@ -294,9 +302,7 @@ def _input(rules: HostRules) -> Iterator[_Rule]:
     if rules.pods_to_router:
         return
     ports = _router_ports(rules.router_port)
-    for bridge in dict.fromkeys((rules.bridge, rules.docker_bridge)):
-        if not bridge:
-            continue
+    for bridge in _container_bridges(rules):
         for protocol in ("tcp", "udp"):
             yield (
                 f"{bridge} to router, {protocol}",

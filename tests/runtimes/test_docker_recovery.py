@@ -1,0 +1,142 @@
+"""The Docker driver when the node or dockerd dies, and after Weave Net's plugin.
+
+Ref: docs/protocol/docker.md#recovery.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+
+from tests.netns.support import until
+from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, start_dockers
+from tests.runtimes.docker_driver import (
+    SERVER,
+    WAIT_S,
+    address_of,
+    allocated,
+    fetch,
+    until_clean,
+    until_named,
+    until_network,
+)
+from weftnet.base import timer_scale
+from weftnet.lab.lab import Lab
+
+pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
+
+
+@pytest.fixture
+async def docker(monkeypatch):
+    monkeypatch.setenv(timer_scale.VARIABLE, "0.1")
+    async with Lab(2, containers=0) as lab:
+        (made,) = await start_dockers(lab.hosts[0])
+        await made.host.start_weft(peers=[])
+        await until_network(made)
+        yield made
+
+
+async def call(docker, name, **body):
+    """Make a call of the protocol, as a dockerd would that dies right afterwards."""
+    to = ("--unix-socket", "/run/docker/plugins/weave.sock", f"http://localhost/{name}")
+    return json.loads((await docker.host.run("curl", "-fsS", "-d", json.dumps(body), *to)).stdout)
+
+
+async def until_serves(docker, name):
+    """Wait until a container runs and has its name, and fetch from it by that."""
+
+    async def runs():
+        return await docker("inspect", "-f", "{{.State.Running}}", name) == "true"
+
+    await until(runs, f"{name} runs", WAIT_S)
+    await until_named(docker, name, await address_of(docker, name))
+    assert await docker("run", "--rm", "--net=weave", IMAGE, *fetch(f"{name}.weave.local"))
+
+
+async def test_names_and_endpoints_outlast_the_node(docker):
+    host = docker.host
+    for name in ("db", "web"):
+        await docker("run", "-d", "--net=weave", f"--name={name}", *SERVER)
+    await until_serves(docker, "web")
+    await host.kill_weft()
+    assert await docker("exec", "web", *fetch("db")), "Docker's own resolver serves meanwhile"
+    await host.start_weft(peers=[])
+    assert await docker("exec", "web", *fetch("db.weave.local"))
+    await docker("rm", "-f", "db", "web")
+    await until_clean(docker)
+
+
+async def test_nothing_leaks_when_dockerd_is_killed(docker):
+    await docker("run", "-d", "--net=weave", "--name=db", "--restart=always", *SERVER)
+    await docker("run", "-d", "--net=weave", "--name=job", *SERVER)
+    pool = "weave-10.32.0.0/12-10.32.0.0/12"
+    await call(docker, "IpamDriver.RequestAddress", PoolID=pool)
+    given = await call(docker, "IpamDriver.RequestAddress", PoolID=pool)
+    names = {"NetworkID": "1" * 64, "EndpointID": "2" * 64}
+    await call(docker, "NetworkDriver.CreateEndpoint", **names, Interface=given)
+    assert len(await allocated(docker)) == 4
+    await docker.kill()
+    await docker.host.kill_weft()
+    await docker.host.start_weft(peers=[])
+    await docker.start()
+    await until_serves(docker, "db")
+
+    async def only_db():
+        return await allocated(docker) == [f"{await address_of(docker, 'db')}/12"]
+
+    await until(only_db, "only db has an address", WAIT_S)
+    await docker("rm", "-f", "db")
+    await until_clean(docker)
+
+
+async def test_docker_starts_without_the_node_and_its_containers_follow(docker):
+    await docker("run", "-d", "--net=weave", "--name=db", "--restart=always", *SERVER)
+    await docker("run", "-d", "--net=weave", "--name=off", "--restart=unless-stopped", *SERVER)
+    await docker("stop", "off")
+    await docker("run", "-d", "--name=other", "--restart=always", *SERVER)
+    await docker.stop()
+    await docker.host.stop_weft()
+    await docker.start()
+    assert await docker("ps", "--format={{.Names}}") == "other"
+    await docker.host.start_weft(peers=[])
+    await until_serves(docker, "db")
+    assert sorted((await docker("ps", "--format={{.Names}}")).split()) == ["db", "other"]
+
+
+async def test_endpoints_of_weave_nets_plugin_are_adopted(docker):
+    host = docker.host
+    ident = await docker("run", "-d", "--net=weave", "--name=db", *SERVER)
+    address = await address_of(docker, "db")
+    endpoint = await docker("inspect", "-f", "{{.NetworkSettings.Networks.weave.EndpointID}}", "db")
+    await host.stop_weft()
+    # as Weave Net leaves it: another name, no alias, no records, and the address as its own ident
+    port = f"vethwl{endpoint[:9]}"
+    host.ip(f"link set vethwepl{endpoint[:7]} down", f"link set vethwepl{endpoint[:7]} name {port}")
+    await host.run("ip", "link", "set", port, "alias", "", "up")
+    changes = (
+        "DELETE FROM attachment; DELETE FROM setting WHERE key GLOB 'names:*'; "
+        f"UPDATE ipam_owned SET ident = '{address}'"
+    )
+    script = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])"
+    await host.run(sys.executable, "-c", script, f"{host.state_prefix}data.db", changes)
+
+    await host.start_weft("--adopt", peers=[])
+    await until_serves(docker, "db")
+    assert await allocated(docker) == [f"{address}/12"]
+    assert ident[:12] in await host.ask_weft("ps")
+    await docker("restart", "db")
+    await until_serves(docker, "db")
+    await docker("rm", "-f", "db")
+    await until_clean(docker)
+
+
+async def test_reset_removes_the_networks(docker):
+    host = docker.host
+    await docker("run", "-d", "--net=weave", "--name=db", *SERVER)
+    places = (f"--db-prefix={host.state_prefix}", f"--control-socket={host.control_socket}")
+    await host.ask_weft("reset", "--force", *places)
+    assert "weave" not in await docker("network", "ls")
+    assert await docker("ps", "--format={{.Names}}") == "db"
+    assert not [*host.run_path.glob("docker/plugins/*.sock")]

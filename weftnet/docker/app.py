@@ -1,0 +1,81 @@
+"""The driver's HTTP application: each call of the protocol is a POST with a JSON body.
+
+Source of truth: docs/protocol/docker.md#calls.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from weftnet.base.errors import WeftError
+from weftnet.base.log import kv
+from weftnet.docker.endpoints import Endpoints
+from weftnet.docker.messages import (
+    AddressRequest,
+    EndpointRequest,
+    NetworkRequest,
+    PoolRequest,
+    Reply,
+)
+from weftnet.docker.networks import Networks
+from weftnet.docker.pools import SPACES, Pools
+
+log = logging.getLogger(__name__)
+
+#: The calls whose response is always the same. Docker takes "not found" for "not needed" only for
+#: those about external connectivity, which are left out.
+_CONSTANT: Final[dict[str, Reply]] = {
+    "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
+    "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
+    "NetworkDriver.EndpointOperInfo": {"Value": {}},
+    "NetworkDriver.DiscoverNew": {},
+    "NetworkDriver.DiscoverDelete": {},
+    "IpamDriver.GetCapabilities": {"RequiresMACAddress": False, "RequiresRequestReplay": False},
+    "IpamDriver.GetDefaultAddressSpaces": {
+        "LocalDefaultAddressSpace": SPACES[0],
+        "GlobalDefaultAddressSpace": SPACES[1],
+    },
+    "IpamDriver.ReleasePool": {},
+    "IpamDriver.ReleaseAddress": {},
+}
+
+
+def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlette:
+    """Build the application."""
+    calls: dict[str, tuple[type, Callable[[Any], Awaitable[Reply]]]] = {
+        "IpamDriver.RequestPool": (PoolRequest, pools.request_pool),
+        "IpamDriver.RequestAddress": (AddressRequest, pools.request_address),
+        "NetworkDriver.CreateNetwork": (NetworkRequest, networks.create),
+        "NetworkDriver.DeleteNetwork": (NetworkRequest, networks.delete),
+        "NetworkDriver.CreateEndpoint": (EndpointRequest, endpoints.create),
+        "NetworkDriver.DeleteEndpoint": (EndpointRequest, endpoints.delete),
+        "NetworkDriver.Join": (EndpointRequest, endpoints.join),
+        "NetworkDriver.Leave": (EndpointRequest, endpoints.leave),
+    }
+
+    async def serve(request: Request) -> Response:
+        call = request.path_params["call"]
+        if call in _CONSTANT:
+            return JSONResponse(_CONSTANT[call])
+        if call not in calls:
+            return JSONResponse({"Err": "the driver does not have this call"}, 404)
+        kind, handler = calls[call]
+        try:
+            message: object = msgspec.json.decode(await request.body(), type=kind)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as err:
+            return JSONResponse({"Err": f"invalid request: {err}"}, 400)
+        try:
+            return JSONResponse(await handler(message))
+        except WeftError as err:
+            log.warning("request of Docker failed", extra=kv(call=call, err=err))
+            return JSONResponse({"Err": str(err)}, 500)
+
+    return Starlette(routes=[Route("/{call}", serve, methods=["POST"])])

@@ -1,0 +1,201 @@
+"""The network driver's endpoints, each of which is an attachment of the node.
+
+Docker does not say which container an endpoint is for, and its API does not respond while it starts
+containers at boot. So an attachment begins under the endpoint's id, and gets the container's when
+Docker can be asked (:mod:`weftnet.docker.sync`). The name of its host end, which has the beginning
+of the endpoint's id, never changes.
+
+Source of truth: docs/protocol/docker.md#endpoints.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from ipaddress import IPv4Interface
+from typing import Final
+
+import anyio
+from msgspec.structs import replace
+
+from weftnet.base.errors import ClaimConflictError, ConfigError
+from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.containers.attaching import AttachRequest
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.inventory import ContainerEnd, container_end
+from weftnet.containers.records import Attachment
+from weftnet.docker.messages import EndpointInterface, EndpointRequest, Reply, parsed
+from weftnet.docker.networks import Networks
+from weftnet.docker.pools import WAIT_S, Pools
+from weftnet.docker.sandboxes import Sandboxes
+from weftnet.linux import link_requests as req
+from weftnet.linux.interface_names import DEFAULT_IFNAME, host_ifname
+from weftnet.linux.links import find_link, read_link
+
+#: The beginning of ``Attachment.network``; no name of a CNI network has a colon.
+_NETWORK_PREFIX: Final = "docker:"
+#: The container's end while it is on the host, named as Weave Net names it.
+_OFFERED: Final = re.compile("vethwg[0-9a-z]{9}")
+#: Docker's type of a route without a gateway.
+_CONNECTED: Final = 1
+
+
+def port_of(endpoint: str) -> str:
+    """Return the name of an endpoint's host end."""
+    return host_ifname(endpoint, "", legacy=True)
+
+
+def is_endpoint(record: Attachment) -> bool:
+    """Return whether an attachment is known to be an endpoint of the driver."""
+    return record.network.startswith(_NETWORK_PREFIX)
+
+
+class Endpoints:
+    """The endpoints on ``bridge``, which exists once ``router_ready`` is set.
+
+    Methods raise WeftError if a request is invalid, or the kernel, allocator or disk fails.
+    """
+
+    def __init__(
+        self,
+        attachments: Attachments,
+        pools: Pools,
+        networks: Networks,
+        sandboxes: Sandboxes,
+        bridge: str,
+        router_ready: anyio.Event,
+    ) -> None:
+        self._attachments = attachments
+        self._registry = attachments.registry
+        self._host = attachments.host
+        self._pools = pools
+        self._networks = networks
+        self._sandboxes = sandboxes
+        self._bridge = bridge
+        self._router_ready = router_ready
+        self._locks = KeyedLocks()
+
+    def find(self, port: str) -> Attachment | None:
+        """Return the attachment with this host end."""
+        return next((each for each in self._registry.records if each.host_ifname == port), None)
+
+    async def restore(self) -> None:
+        """Serve the namespaces of the endpoints that the node had before its start."""
+        for record in filter(is_endpoint, self._registry.records):
+            if record.netns:
+                await self._sandboxes.join(record.netns, record)
+
+    async def create(self, request: EndpointRequest) -> Reply:
+        """Attach an endpoint, with the container's end left on the host."""
+        endpoint, given = request.endpoint, request.interface or EndpointInterface()
+        address = parsed(IPv4Interface, given.address, "the endpoint's IPv4 address")
+        ident = self._pools.ident_for(address)
+        try:
+            with anyio.move_on_after(WAIT_S):
+                await self._router_ready.wait()
+            async with self._locks.hold(port_of(endpoint)):
+                await self._claim(ident, address)
+                record = await self._attachments.attach(
+                    AttachRequest(
+                        container=endpoint,
+                        netns=None,
+                        ifname=_offered(endpoint),
+                        bridge=self._bridge,
+                        fixed=(address,),
+                        mtu=self._networks.get(request.network).mtu,
+                        mac=given.mac_address or None,
+                        multicast_route=False,
+                        network=_NETWORK_PREFIX + request.network,
+                        ident=ident,
+                    )
+                )
+        finally:
+            await self._pools.end_lease(ident, is_attached=self._registry.has_ident(ident))
+        # Docker refuses a response that repeats what it has given
+        return {} if given.mac_address else {"Interface": {"MacAddress": record.mac}}
+
+    async def _claim(self, ident: str, address: IPv4Interface) -> None:
+        try:
+            with anyio.fail_after(WAIT_S):
+                await self._pools.addresses.claim(ident, address)
+        except TimeoutError as err:
+            raise ConfigError(f"{address} was not granted in time; see 'weft status ipam'") from err
+        except ClaimConflictError as err:
+            raise ClaimConflictError(
+                f"{err}; give another --ip, or create the network with --ipam-driver weave"
+            ) from err
+
+    async def join(self, request: EndpointRequest) -> Reply:
+        """Name the interface that Docker has to move, and its routes."""
+        if (record := self.find(port_of(request.endpoint))) is None:
+            raise ConfigError(f"endpoint {request.endpoint} is not attached")
+        network = self._networks.get(request.network)
+        # the kernel takes the route only once
+        multicast = network.multicast and request.sandbox_key not in self._sandboxes
+        await self._sandboxes.join(request.sandbox_key, record)
+        route = {"Destination": str(req.MULTICAST), "RouteType": _CONNECTED}
+        return {
+            "InterfaceName": {"SrcName": _offered(request.endpoint), "DstPrefix": DEFAULT_IFNAME},
+            "Gateway": network.gateway_for(IPv4Interface(record.addresses[0])),
+            "StaticRoutes": [route] if multicast else [],
+        }
+
+    async def leave(self, request: EndpointRequest) -> Reply:
+        """Let go of the container's namespace."""
+        self._sandboxes.leave(port_of(request.endpoint))
+        return {}
+
+    async def delete(self, request: EndpointRequest) -> Reply:
+        """Detach an endpoint; one that is unknown is no error."""
+        await self.remove(port_of(request.endpoint))
+        return {}
+
+    async def remove(self, port: str) -> None:
+        """Detach the endpoint with this host end."""
+        async with self._locks.hold(port):
+            if (record := self.find(port)) is not None:
+                await self._attachments.detach(*record.key, everything=True)
+
+    async def identify(
+        self, endpoint: str, network: str, container: str, name: str, sandbox: str
+    ) -> bool:
+        """Record the container of an endpoint; return False if it has no interface there yet."""
+        port = port_of(endpoint)
+        async with self._locks.hold(port):
+            record = self.find(port)
+            if record is None or (seen := await self._host.run(self._container_end, port)) is None:
+                return False
+            with self._host.files.netns(sandbox) as netns:
+                known = replace(
+                    record,
+                    container=container,
+                    ifname=seen.ifname,
+                    label=name,
+                    network=_NETWORK_PREFIX + network,
+                    netns=sandbox,
+                    netns_id=netns.ident,
+                )
+            if known != record:
+                await self._attachments.rename(record, known)
+            await self._sandboxes.join(sandbox, known)
+        return True
+
+    async def remove_unclaimed(self) -> None:
+        """Delete the pairs without a record that Docker has moved back to the host."""
+        for link in map(read_link, (await self._host.run(self._list_links))):
+            port = port_of(link.name.removeprefix("vethwg"))
+            if _OFFERED.fullmatch(link.name) and not (self._locks.is_held(port) or self.find(port)):
+                request = req.delete_link(link.index, link.name)
+                await self._host.run(self._host.netlink.one, request, errno.ENODEV)
+
+    def _list_links(self) -> list[bytes]:
+        return self._host.netlink.one(req.list_links()).found
+
+    def _container_end(self, port: str) -> ContainerEnd | None:
+        link = find_link(self._host.netlink, port)
+        seen = None if link is None else container_end(self._host.netlink, link)
+        return seen if seen is not None and seen.up else None
+
+
+def _offered(endpoint: str) -> str:
+    return f"vethwg{endpoint[:9]}"

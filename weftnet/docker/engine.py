@@ -1,0 +1,144 @@
+"""The requests to Docker's API that the driver needs. They block.
+
+A path without a version means the daemon's newest. The fields that are read have been there since
+API 1.24.
+
+Source of truth: Docker Engine API, "Networks" and "Containers".
+"""
+
+from __future__ import annotations
+
+import json
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from weftnet.base.errors import WeftError
+from weftnet.base.http_request import Response, request
+from weftnet.docker.messages import DRIVERS
+
+_T = TypeVar("_T")
+
+#: Docker responds about a container only after its start, which may wait for an address.
+_TIMEOUT_S: Final = 60.0
+
+
+class EngineError(WeftError):
+    """A request that Docker refused, or whose response cannot be read."""
+
+
+class Subnet(msgspec.Struct, rename="pascal", omit_defaults=True):
+    """A subnet of a network."""
+
+    subnet: str = ""
+    ip_range: str = msgspec.field(default="", name="IPRange")
+    gateway: str = ""
+
+
+class Ipam(msgspec.Struct, rename="pascal"):
+    """The IPAM driver of a network, and its subnets."""
+
+    driver: str = ""
+    config: list[Subnet] | None = None
+
+
+class Member(msgspec.Struct, rename="pascal"):
+    """An endpoint, as a network or a container lists it."""
+
+    endpoint: str = msgspec.field(default="", name="EndpointID")
+    network: str = msgspec.field(default="", name="NetworkID")
+
+
+class NetworkSpec(msgspec.Struct, rename="pascal"):
+    """What a network is created from."""
+
+    name: str
+    driver: str
+    ipam: Ipam = msgspec.field(name="IPAM")
+    internal: bool = False
+    attachable: bool = False
+    options: dict[str, str] | None = None
+    labels: dict[str, str] | None = None
+
+
+class NetworkInfo(NetworkSpec, rename="pascal"):
+    """A network. ``containers`` has its endpoints by container id, or by "ep-" and their own."""
+
+    id: str = ""
+    containers: dict[str, Member] | None = None
+
+
+class Engine:
+    """The Docker at ``socket``. Methods raise EngineError, or RequestError without a response."""
+
+    def __init__(self, socket: Path) -> None:
+        self.socket = socket
+
+    def networks(self) -> list[NetworkInfo]:
+        """Return the networks of the driver, with their endpoints."""
+        listed = self._get("/networks", list[NetworkInfo]) or []
+        found = (self.network(each.id) for each in listed if each.driver in DRIVERS)
+        return [each for each in found if each is not None]
+
+    def network(self, name: str) -> NetworkInfo | None:
+        """Return the network with this name or id."""
+        return self._get(f"/networks/{quote(name)}", NetworkInfo)
+
+    def create_network(self, spec: NetworkSpec) -> None:
+        """Create a network."""
+        # before API 1.44, Docker makes a second network of the same name unless asked to check
+        self._send("POST", "/networks/create", msgspec.to_builtins(spec) | {"CheckDuplicate": True})
+
+    def remove_network(self, ident: str) -> None:
+        """Remove a network; Docker refuses while it has endpoints."""
+        self._send("DELETE", f"/networks/{quote(ident)}")
+
+    def disconnect(self, network: str, container: str) -> None:
+        """Disconnect a container from a network, whether or not it runs."""
+        body = {"Container": container, "Force": True}
+        self._send("POST", f"/networks/{quote(network)}/disconnect", body)
+
+    def container(self, ident: str) -> dict[str, Any] | None:
+        """Return the description of a container."""
+        return self._get(f"/containers/{quote(ident)}/json", dict[str, Any])
+
+    def stopped_on(self, network: str) -> list[str]:
+        """Return the ids of the containers of a network that do not run."""
+        filters = quote(json.dumps({"network": [network], "status": ["exited"]}))
+        found = self._get(f"/containers/json?all=1&filters={filters}", list[dict[str, Any]])
+        return [str(each.get("Id")) for each in found or ()]
+
+    def start(self, ident: str) -> None:
+        """Start a container."""
+        self._send("POST", f"/containers/{quote(ident)}/start")
+
+    def _get(self, path: str, kind: type[_T]) -> _T | None:
+        response = request(self.socket, "GET", path, timeout_s=_TIMEOUT_S)
+        if response.status == HTTPStatus.NOT_FOUND:
+            return None
+        _check(response)
+        try:
+            return msgspec.json.decode(response.content, type=kind)
+        except (msgspec.DecodeError, UnicodeDecodeError) as err:
+            raise EngineError(f"cannot read Docker's response to {response.path}: {err}") from err
+
+    def _send(self, method: str, path: str, body: object = None) -> None:
+        content = "" if body is None else json.dumps(body)
+        headers = {"Content-Type": "application/json"}
+        _check(
+            request(
+                self.socket, method, path, headers=headers, content=content, timeout_s=_TIMEOUT_S
+            )
+        )
+
+
+def _check(response: Response) -> None:
+    if response.status >= HTTPStatus.BAD_REQUEST:
+        try:
+            reason = msgspec.json.decode(response.content, type=dict[str, str])["message"]
+        except (msgspec.DecodeError, UnicodeDecodeError, KeyError):
+            reason = f"HTTP status {response.status}"
+        raise EngineError(" ".join(reason.split()))

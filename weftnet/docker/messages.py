@@ -1,0 +1,81 @@
+"""The requests of Docker's remote driver protocol, as far as the driver reads them.
+
+Source of truth: moby, daemon/libnetwork/drivers/remote/api and ipams/remote/api.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any, Final, TypeVar
+
+import msgspec
+
+from weftnet.base.errors import ConfigError
+
+_T = TypeVar("_T")
+
+#: The names of the driver. Weave Net's networks have the second, and so has the network "weave".
+DRIVERS: Final = ("weave", "weavemesh")
+NO_IPV6: Final = "the driver has no IPv6 addresses; create the network without --ipv6"
+_MAC: Final = r"\A([0-9a-f]{2}(:[0-9a-f]{2}){5})?\Z"
+
+Id = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z]{9,64}\Z")]
+#: The body of a response.
+Reply = dict[str, Any]
+
+
+class PoolRequest(msgspec.Struct, rename="pascal"):
+    """RequestPool: ``pool`` is ``--subnet``, ``sub_pool`` is ``--ip-range``."""
+
+    pool: str = ""
+    sub_pool: str = ""
+    v6: bool = False
+
+
+class AddressRequest(msgspec.Struct, rename="pascal"):
+    """RequestAddress; ``address`` is "" for any."""
+
+    pool_id: str = msgspec.field(name="PoolID")
+    address: str = ""
+
+
+class PoolData(msgspec.Struct, rename="pascal"):
+    """A subnet of a network, as its IPAM driver has described it."""
+
+    pool: str
+    address_space: str = ""
+    gateway: str | None = None
+    aux_addresses: dict[str, str] | None = None
+
+
+class NetworkRequest(msgspec.Struct, rename="pascal"):
+    """CreateNetwork and DeleteNetwork."""
+
+    network: Id = msgspec.field(name="NetworkID")
+    options: dict[str, Any] | None = None
+    ipv4: list[PoolData] | None = msgspec.field(default=None, name="IPv4Data")
+    ipv6: list[PoolData] | None = msgspec.field(default=None, name="IPv6Data")
+
+
+class EndpointInterface(msgspec.Struct, rename="pascal"):
+    """The addresses that Docker has for an endpoint."""
+
+    address: str = ""
+    mac_address: Annotated[str, msgspec.Meta(pattern=_MAC)] = ""
+
+
+class EndpointRequest(msgspec.Struct, rename="pascal"):
+    """CreateEndpoint, with ``interface``; Join, with ``sandbox_key``; Leave and DeleteEndpoint."""
+
+    network: Id = msgspec.field(name="NetworkID")
+    endpoint: Id = msgspec.field(name="EndpointID")
+    interface: EndpointInterface | None = None
+    sandbox_key: str = ""
+
+
+def parsed(kind: Callable[[str], _T], text: str, what: str) -> _T:
+    """Parse an address or subnet. Raises ConfigError if it is invalid."""
+    try:
+        return kind(text)
+    except ValueError as err:
+        raise ConfigError(f"{what}: {err}") from err

@@ -1,0 +1,125 @@
+"""The settings of Docker's networks, kept in the state file: Docker passes them only once.
+
+Source of truth: docs/protocol/docker.md#networks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from ipaddress import IPv4Interface, IPv4Network
+from typing import Final
+
+import anyio.to_thread
+import msgspec
+
+from weftnet.base.errors import ConfigError
+from weftnet.docker.messages import NO_IPV6, NetworkRequest, PoolData, Reply, parsed
+from weftnet.docker.pools import SPACES, Pools
+from weftnet.state.store import SET_SETTING, StateStore
+
+MULTICAST: Final = "works.weave.multicast"
+MTU: Final = "com.docker.network.driver.mtu"
+_PREFIX: Final = "docker-network:"
+_BOOLEANS: Final = {"": True, "1": True, "true": True, "0": False, "false": False}
+#: Where Docker's own IPAM takes a subnet from if the user names none, with its prefix length.
+_DOCKERS_POOLS: Final = ((IPv4Network("172.16.0.0/12"), 16), (IPv4Network("192.168.0.0/16"), 20))
+
+
+class Network(msgspec.Struct, frozen=True):
+    """The settings of a network. ``gateways`` has those that the user gave, with prefix length."""
+
+    multicast: bool = True
+    mtu: int | None = None
+    gateways: tuple[str, ...] = ()
+
+    def gateway_for(self, address: IPv4Interface) -> str:
+        """Return the gateway in the subnet of an address; "" leaves the way out to Docker."""
+        found = map(IPv4Interface, self.gateways)
+        return next((str(each.ip) for each in found if each.network == address.network), "")
+
+
+class Networks:
+    """The networks of the driver. One that is unknown, as Weave Net's are, has the defaults.
+
+    Raises:
+        ConfigError: the state file cannot be read.
+    """
+
+    def __init__(self, state: StateStore, pools: Pools) -> None:
+        self._state = state
+        self._pools = pools
+        self._known: dict[str, Network] = {}
+        for key, value in state.rows("SELECT * FROM setting WHERE key GLOB ?", (f"{_PREFIX}*",)):
+            with contextlib.suppress(msgspec.DecodeError):
+                self._known[key.removeprefix(_PREFIX)] = msgspec.json.decode(value, type=Network)
+
+    def get(self, network: str) -> Network:
+        """Return the settings of a network."""
+        return self._known.get(network, Network())
+
+    async def create(self, request: NetworkRequest) -> Reply:
+        """Check and store the settings of a new network.
+
+        Raises:
+            ConfigError: a setting is invalid, or cannot be stored.
+        """
+        self._pools.network_created()
+        if request.ipv6:
+            raise ConfigError(NO_IPV6)
+        given = (request.options or {}).get("com.docker.network.generic")
+        options = (
+            {key: str(value) for key, value in given.items()} if isinstance(given, dict) else {}
+        )
+        gateways = tuple(filter(None, map(self._gateway, request.ipv4 or ())))
+        network = Network(_multicast(options), _mtu(options), gateways)
+        if network != Network():
+            await anyio.to_thread.run_sync(self._store, request.network, network)
+            self._known[request.network] = network
+        return {}
+
+    async def delete(self, request: NetworkRequest) -> Reply:
+        """Forget a network. Raises ConfigError if the state file cannot be written."""
+        if request.network in self._known:
+            await anyio.to_thread.run_sync(self._state.forget_setting, _PREFIX + request.network)
+            self._known.pop(request.network, None)
+        return {}
+
+    def _gateway(self, data: PoolData) -> str:
+        """Check a subnet, and return its gateway if the user has given one."""
+        subnet = parsed(IPv4Network, data.pool, "--subnet")
+        if data.aux_addresses:
+            raise ConfigError("--aux-address is not supported; leave addresses out with --ip-range")
+        if data.address_space not in SPACES:
+            if not is_dockers_choice(subnet):
+                self._pools.check(subnet)
+            return ""  # Docker's IPAM makes up a gateway that no host has
+        gateway = parsed(IPv4Interface, data.gateway or data.pool, "--gateway")
+        return "" if gateway.ip == subnet.network_address else str(gateway)
+
+    def _store(self, network: str, settings: Network) -> None:
+        with self._state.change() as connection:
+            text = msgspec.json.encode(settings).decode()
+            connection.execute(SET_SETTING, (_PREFIX + network, text))
+
+
+def is_dockers_choice(subnet: IPv4Network) -> bool:
+    """Return whether a subnet is one that Docker's IPAM picks when the user names none."""
+    return any(subnet.subnet_of(pool) and subnet.prefixlen == size for pool, size in _DOCKERS_POOLS)
+
+
+def _multicast(options: dict[str, str]) -> bool:
+    for key in options:
+        if key.startswith("works.weave.") and key != MULTICAST:
+            raise ConfigError(f"unknown option {key}; the driver has {MULTICAST} and {MTU}")
+    text = options.get(MULTICAST, "")
+    if text.lower() not in _BOOLEANS:
+        raise ConfigError(f'{MULTICAST}: "{text}" is neither true nor false')
+    return _BOOLEANS[text.lower()]
+
+
+def _mtu(options: dict[str, str]) -> int | None:
+    if (text := options.get(MTU)) is None:
+        return None
+    if not (text.isascii() and text.isdecimal() and len(text) <= 5 and 68 <= int(text) < 1 << 16):
+        raise ConfigError(f'{MTU}: "{text}" is not a number from 68 to 65535')
+    return int(text)

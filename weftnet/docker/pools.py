@@ -1,0 +1,147 @@
+"""The IPAM driver: Docker's address pools, served from the node's allocator.
+
+A pool has no state: its id names its subnet and its range, in the form that Weave Net uses. Docker
+asks for an address before it says which endpoint gets it, and may die in between. So an address is
+only leased at first. The endpoint takes the lease over, and its detach releases the address; a
+lease that nobody takes expires. Docker's own ReleaseAddress is not needed, and would be harmful
+when it comes late, for an address that another container has by then.
+
+Source of truth: docs/protocol/docker.md#addresses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import secrets
+from collections.abc import Callable, Iterable
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from typing import Final
+
+import anyio
+
+from weftnet.base.errors import ConfigError, NotHeldError
+from weftnet.base.log import kv
+from weftnet.base.timer_scale import scaled
+from weftnet.containers.audit import Owned
+from weftnet.docker.messages import NO_IPV6, AddressRequest, PoolRequest, Reply, parsed
+from weftnet.ipam.addresses import Addresses
+
+log = logging.getLogger(__name__)
+
+#: The address spaces by which the network driver recognises the pools of this one.
+SPACES: Final = ("weavelocal", "weaveglobal")
+#: Longest wait for the ring, or for space from other peers; Docker itself would wait forever.
+WAIT_S: Final = 25.0
+LEASE_S: Final = scaled(60.0)
+_IDENT_PREFIX: Final = "docker:"
+#: Docker repeats a request without a subnet for as long as the result overlaps a route of the host.
+_REPEATS_MAX: Final = 8
+
+
+class Pools:
+    """The pools of a node. ``owned`` lists all idents of the allocator with their addresses."""
+
+    def __init__(self, addresses: Addresses, owned: Callable[[], Owned]) -> None:
+        self.addresses = addresses
+        self._owned = owned
+        #: The idents that no endpoint has yet, each with the end of its lease.
+        self._leases: dict[str, float] = {}
+        self._ident_at: dict[IPv4Address, str] = {}
+        self._repeats = 0
+
+    async def request_pool(self, request: PoolRequest) -> Reply:
+        """Describe the pool of a new network.
+
+        Raises:
+            ConfigError: the node cannot allocate from this subnet.
+        """
+        if request.v6:
+            raise ConfigError(NO_IPV6)
+        subnet = self.addresses.default_subnet
+        self._repeats = 0 if request.pool else self._repeats + 1
+        if self._repeats > _REPEATS_MAX:
+            self._repeats = 0
+            raise ConfigError(f"this host has a route into the network; add --subnet {subnet}")
+        if request.pool:
+            subnet = parsed(IPv4Network, request.pool, "--subnet")
+        within = parsed(IPv4Network, request.sub_pool, "--ip-range") if request.sub_pool else subnet
+        self.check(within)
+        # without a gateway in the response, Docker would allocate an address for one on each host
+        data = {"com.docker.network.gateway": str(subnet)}
+        return {"PoolID": f"weave-{subnet}-{within}", "Pool": str(subnet), "Data": data}
+
+    def check(self, subnet: IPv4Network) -> None:
+        """Raise ConfigError if the node has no addresses in this subnet."""
+        if not subnet.overlaps(universe := self.addresses.universe):
+            raise ConfigError(
+                f"{subnet} is outside the network's address range; choose a subnet of {universe}"
+            )
+
+    def network_created(self) -> None:
+        """Note that Docker has accepted a pool."""
+        self._repeats = 0
+
+    async def request_address(self, request: AddressRequest) -> Reply:
+        """Lease an address. A given one is claimed only by its endpoint: it may be a gateway.
+
+        Raises:
+            ConfigError: the request is invalid.
+            AllocationError: no address is available.
+        """
+        subnet, within = self._subnets(request.pool_id)
+        if request.address:
+            address = parsed(IPv4Address, request.address, "address")
+        else:
+            ident = self.new_lease()
+            address = (await self.addresses.allocate(ident, within, timeout_s=WAIT_S)).ip
+            self._ident_at[address] = ident
+        return {"Address": f"{address}/{subnet.prefixlen}"}
+
+    def new_lease(self) -> str:
+        """Return a new ident, whose addresses are kept for a while without an endpoint."""
+        ident = _IDENT_PREFIX + secrets.token_hex(6)
+        self._leases[ident] = anyio.current_time() + WAIT_S + LEASE_S
+        return ident
+
+    def ident_for(self, address: IPv4Interface) -> str:
+        """Return the ident under which an endpoint has to claim its address."""
+        if (ident := self._ident_at.pop(address.ip, None)) is None:
+            # leased by the previous run of the node, or given by the user
+            found = (ident for ident, held in self._ours() if address.ip in {a.ip for a in held})
+            ident = next(found, None)
+        return ident if ident in self._leases else self.new_lease()
+
+    def restore_leases(self, is_attached: Callable[[str], bool]) -> None:
+        """Lease the addresses again that had no endpoint when the node stopped."""
+        end = anyio.current_time() + LEASE_S
+        self._leases |= {ident: end for ident, _ in self._ours() if not is_attached(ident)}
+
+    async def end_lease(self, ident: str, *, is_attached: bool) -> None:
+        """End a lease, and release its address unless an endpoint has it.
+
+        Raises:
+            AllocationError: the release cannot be stored; the lease stays.
+        """
+        if not is_attached:
+            with contextlib.suppress(NotHeldError):
+                await self.addresses.delete(ident)
+                log.info("Docker has not used an address, it is free", extra=kv(ident=ident))
+        self._leases.pop(ident, None)
+        self._ident_at = {at: one for at, one in self._ident_at.items() if one != ident}
+
+    def expired(self) -> list[str]:
+        """Return the idents whose lease is over."""
+        now = anyio.current_time()
+        return [ident for ident, end in self._leases.items() if end <= now]
+
+    def _ours(self) -> Iterable[tuple[str, tuple[IPv4Interface, ...]]]:
+        return (each for each in self._owned() if each[0].startswith(_IDENT_PREFIX))
+
+    def _subnets(self, pool_id: str) -> tuple[IPv4Network, IPv4Network]:
+        match pool_id.split("-"):
+            case ["weavepool"]:  # the networks of old releases of Weave Net
+                return self.addresses.default_subnet, self.addresses.default_subnet
+            case ["weave", subnet, within]:
+                return parsed(IPv4Network, subnet, "pool"), parsed(IPv4Network, within, "pool")
+        raise ConfigError(f'"{pool_id}" is not a pool of this driver')

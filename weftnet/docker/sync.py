@@ -1,0 +1,296 @@
+"""What the driver learns from Docker's API, and what it asks of it.
+
+Docker's events trigger the work. Whatever was missed while the node or dockerd was down is found by
+a comparison of all endpoints, after each connection and then now and again.
+
+Source of truth: docs/protocol/docker.md#recovery.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from ipaddress import IPv4Network
+from typing import Any, Final, ParamSpec, TypeVar
+
+import anyio
+import anyio.to_thread
+import msgspec
+from anyio.abc import TaskGroup
+
+from weftnet.base.errors import WeftError
+from weftnet.base.log import kv
+from weftnet.base.timer_scale import scaled
+from weftnet.base.trigger import Trigger
+from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.containers.registry import AttachmentRegistry
+from weftnet.containers.runtimes.events import Connected, Event, Notice
+from weftnet.containers.runtimes.hostnames import hostnames
+from weftnet.docker.endpoints import Endpoints, is_endpoint, port_of
+from weftnet.docker.engine import (
+    Engine,
+    EngineError,
+    Ipam,
+    Member,
+    NetworkInfo,
+    NetworkSpec,
+    Subnet,
+)
+from weftnet.docker.messages import DRIVERS
+from weftnet.docker.networks import MULTICAST, is_dockers_choice
+from weftnet.docker.pools import Pools
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+log = logging.getLogger(__name__)
+
+DEFAULT_NETWORK: Final = "weave"
+COMPARE_S: Final = scaled(30.0)
+#: Time that Docker has to list an endpoint after the driver has created it.
+_FRESH_S: Final = scaled(20.0)
+#: A request about a container that is starting occupies its thread until the start is over.
+_REQUESTS_MAX: Final = 8
+
+#: Gives a container, by its id, these DNS names.
+NameContainer = Callable[[str, Iterable[str]], Awaitable[None]]
+
+
+class _Settings(msgspec.Struct, rename="pascal"):
+    sandbox_key: str = ""
+    networks: dict[str, Member] | None = None
+
+
+class _Policy(msgspec.Struct, rename="pascal"):
+    name: str = ""
+
+
+class _HostConfig(msgspec.Struct, rename="pascal"):
+    restart_policy: _Policy
+
+
+class _State(msgspec.Struct, rename="pascal"):
+    error: str = ""
+
+
+class _Container(msgspec.Struct, rename="pascal"):
+    name: str
+    state: _State
+    host_config: _HostConfig
+    network_settings: _Settings
+
+
+class EngineSync:
+    """The task that keeps the driver and Docker in agreement. Pass Docker's events to notify()."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        registry: AttachmentRegistry,
+        pools: Pools,
+        endpoints: Endpoints,
+        name_container: NameContainer | None,
+        tasks: TaskGroup,
+    ) -> None:
+        self.warnings: list[NodeWarning] = []
+        self._engine = engine
+        self._registry = registry
+        self._pools = pools
+        self._endpoints = endpoints
+        self._name_container = name_container
+        self._tasks = tasks
+        self._limiter = anyio.CapacityLimiter(_REQUESTS_MAX)
+        self._trigger = Trigger()
+        self._is_connected = False
+        #: Whether the network "weave" and the failed starts have yet to be seen to.
+        self._is_new = False
+
+    def notify(self, notice: Notice) -> None:
+        """Handle an event of Docker, or the start or end of their stream."""
+        if not isinstance(notice, Event):
+            self._is_new = self._is_connected = isinstance(notice, Connected)
+            self._trigger.set()
+        elif notice.type == "network" and notice.attributes.get("type") in DRIVERS:
+            if notice.action == "connect":
+                container = notice.attributes.get("container", "")
+                self._tasks.start_soon(_logged, self._identify, container)
+            elif notice.action == "create":
+                self._tasks.start_soon(_logged, self._give_our_ipam, notice.actor)
+            elif notice.action == "destroy":
+                self._trigger.set()
+        elif notice.action == "rename" and any(
+            is_endpoint(one) for one in self._registry.records if one.container == notice.actor
+        ):
+            self._tasks.start_soon(_logged, self._identify, notice.actor)
+
+    async def run(self) -> None:
+        """Compare until cancelled."""
+        while True:
+            await self._trigger.wait(COMPARE_S)
+            await _logged(self._end_leases)
+            if self._is_connected:
+                await _logged(self._compare)
+
+    async def remove_networks(self) -> None:
+        """Remove the driver's networks, for which dockerd would wait at each start without a node.
+
+        Raises:
+            WeftError: Docker refused, or does not respond.
+        """
+        self._is_new = False
+        for network in await self._ask(self._engine.networks) if self._is_connected else ():
+            for container in network.containers or ():
+                await self._ask(self._engine.disconnect, network.id, container)
+            await self._ask(self._engine.remove_network, network.id)
+
+    async def _end_leases(self) -> None:
+        for ident in self._pools.expired():
+            await self._pools.end_lease(ident, is_attached=self._registry.has_ident(ident))
+
+    async def _compare(self) -> None:
+        listed_at = time.time()
+        networks = await self._ask(self._engine.networks)
+        await self._compare_endpoints(networks, listed_at)
+        warnings = [_own_ipam(each) for each in networks if each.ipam.driver == "default"]
+        if self._is_new:
+            problem = await self._create_default_network()
+            warnings += [] if problem is None else [problem]
+            for network in networks:
+                for container in await self._ask(self._engine.stopped_on, network.name):
+                    self._tasks.start_soon(_logged, self._retry_start, container)
+            self._is_new = problem is not None
+        self.warnings = warnings
+
+    async def _compare_endpoints(self, networks: list[NetworkInfo], listed_at: float) -> None:
+        containers = {
+            port_of(member.endpoint): container
+            for network in networks
+            for container, member in (network.containers or {}).items()
+        }
+        for record in self._registry.records:
+            container = containers.get(record.host_ifname)
+            if container is None:
+                if is_endpoint(record) and abs(listed_at - record.made_at_s) > _FRESH_S:
+                    log.info("Docker has lost an endpoint", extra=kv(container=record.container))
+                    await self._endpoints.remove(record.host_ifname)
+            elif container != record.container and not container.startswith("ep-"):
+                await _logged(self._identify, container)
+        await self._endpoints.remove_unclaimed()
+
+    async def _identify(self, container: str) -> None:
+        """Record a container in the attachments of its endpoints, and register its names."""
+        if (found := await self._ask(self._engine.container, container)) is None:
+            return
+        seen = _read(found)
+        name, settings = seen.name.lstrip("/"), seen.network_settings
+        identified = [
+            await self._endpoints.identify(
+                member.endpoint, member.network, container, name, settings.sandbox_key
+            )
+            for member in (settings.networks or {}).values()
+            if member.endpoint
+        ]
+        if any(identified) and self._name_container is not None:
+            await self._name_container(container, hostnames(found))
+
+    async def _retry_start(self, container: str) -> None:
+        """Start a container whose restart failed, as it does while the node is down.
+
+        Docker does not try again after a failed start, whatever the restart policy says.
+        """
+        if (found := await self._ask(self._engine.container, container)) is not None:
+            seen = _read(found)
+            if seen.state.error and seen.host_config.restart_policy.name not in ("", "no"):
+                log.info(
+                    "starting a container that Docker could not", extra=kv(container=seen.name)
+                )
+                await self._ask(self._engine.start, container)
+
+    async def _create_default_network(self) -> NodeWarning | None:
+        """Create the network "weave" unless it exists; return a warning if it cannot serve."""
+        addresses = self._pools.addresses
+        ipam = Ipam(DRIVERS[1], [Subnet(str(addresses.default_subnet))])
+        spec = NetworkSpec(DEFAULT_NETWORK, DRIVERS[1], ipam, options={MULTICAST: "true"})
+        try:
+            found = await self._ask(self._engine.network, DEFAULT_NETWORK)
+            if found is None or found.name != DEFAULT_NETWORK:
+                await self._ask(self._engine.create_network, spec)
+                log.info("Docker network created", extra=kv(name=DEFAULT_NETWORK))
+                return None
+        except WeftError as err:
+            text = f'cannot create the Docker network "{DEFAULT_NETWORK}": {err}'
+            return NodeWarning(WarningCode.DOCKER_NETWORK, text, "see the log of dockerd")
+        if found.driver not in DRIVERS:
+            reason = f'has the driver "{found.driver}"'
+        elif not any(each.overlaps(addresses.universe) for each in _subnets(found)):
+            reason = f"is outside the address range {addresses.universe}"
+        else:
+            return None
+        remedy = f"run 'docker network rm {DEFAULT_NETWORK}'; the node then creates it"
+        text = f'the Docker network "{DEFAULT_NETWORK}" {reason}'
+        return NodeWarning(WarningCode.DOCKER_NETWORK, text, remedy)
+
+    async def _give_our_ipam(self, network: str) -> None:
+        """Replace a new network that has Docker's IPAM by the same with ours.
+
+        ``docker network create -d weave`` leaves the addresses to Docker, whose daemons would all
+        hand out the same ones, and the protocol gives a driver no means to overrule that.
+        """
+        found = await self._ask(self._engine.network, network)
+        if found is None or found.ipam.driver != "default":
+            return
+        try:
+            await self._ask(self._replace, found)
+        finally:
+            self._trigger.set()  # if it stays, the comparison warns of it
+        log.info("Docker network recreated with the node's IPAM", extra=kv(name=found.name))
+
+    def _replace(self, found: NetworkInfo) -> None:
+        addresses = self._pools.addresses
+        config = [
+            # the first address is what Docker makes up if the user names no gateway
+            Subnet(each.subnet, each.ip_range, "" if each.gateway == str(net[1]) else each.gateway)
+            for each, net in zip(found.ipam.config or (), _subnets(found), strict=True)
+            if net.overlaps(addresses.universe) or not is_dockers_choice(net)
+        ]
+        ipam = Ipam(found.driver, config or [Subnet(str(addresses.default_subnet))])
+        kept = (found.internal, found.attachable, found.options, found.labels)
+        spec = NetworkSpec(found.name, found.driver, ipam, *kept)
+        self._engine.remove_network(found.id)
+        self._engine.create_network(spec)
+
+    async def _ask(self, call: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        return await anyio.to_thread.run_sync(
+            lambda: call(*args, **kwargs), abandon_on_cancel=True, limiter=self._limiter
+        )
+
+
+def _read(container: dict[str, Any]) -> _Container:
+    try:
+        return msgspec.convert(container, _Container)
+    except msgspec.ValidationError as err:
+        raise EngineError(f"cannot read Docker's description of a container: {err}") from err
+
+
+def _subnets(network: NetworkInfo) -> list[IPv4Network]:
+    found = (each.subnet for each in network.ipam.config or ())
+    return [IPv4Network(text, strict=False) for text in found if "." in text]
+
+
+def _own_ipam(network: NetworkInfo) -> NodeWarning:
+    return NodeWarning(
+        WarningCode.DOCKER_NETWORK,
+        f'the Docker network "{network.name}" has Docker\'s own IPAM, which hands out the same '
+        "addresses on every host",
+        "create it again with --ipam-driver weave",
+        network.name,
+    )
+
+
+async def _logged(step: Callable[..., Awaitable[None]], *args: str) -> None:
+    """Run a step; a failure is only logged, since the next comparison makes up for it."""
+    try:
+        await step(*args)
+    except WeftError as err:
+        log.warning("cannot synchronise with Docker", extra=kv(err=err))
