@@ -40,12 +40,25 @@ def test_rejected_options_come_with_a_hint(option: str) -> None:
 
 
 def test_rejected_options_may_be_off() -> None:
-    """``--plugin=false --proxy=false`` is how the original is launched without its Docker parts."""
+    """``--proxy=false`` is how Weave Net is launched without its proxy."""
     for option in REJECTED:
         given = [f"{option}=false", "host1", f"{option}=", f"{option}=0"]
         assert strip_legacy(given) == (["host1"], [])
         with pytest.raises(ConfigError):
             strip_legacy([f"{option}=true"])
+
+
+def test_plugin_false_turns_the_driver_off() -> None:
+    for given_ in (["--plugin=false"], ["--plugin", "--plugin=0"]):
+        assert strip_legacy(given_) == (["--no-docker-plugin"], [])
+    for given_ in (["--plugin"], ["--plugin=false", "--plugin=true"]):
+        assert strip_legacy(given_) == ([], [])
+    with pytest.raises(ConfigError, match="neither true nor false"):
+        strip_legacy(["--plugin=no"])
+
+
+def test_launch_takes_plugin_false() -> None:
+    assert weft("launch", "--plugin=false", "--version").returncode == 0
 
 
 def test_flags_accept_true_and_false() -> None:

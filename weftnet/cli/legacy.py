@@ -27,12 +27,14 @@ class _Ignored(msgspec.Struct, frozen=True):
 
 _OVS: Final = "Weftnet does not use Open vSwitch"
 _DOCKER: Final = "the node uses Docker's socket /var/run/docker.sock"
-_PLUGIN: Final = "the Docker driver needs no option; omit it"
 _SOCKETS: Final = "the sockets of the Docker driver are always in /run/docker/plugins; omit it"
 _SWARM: Final = "there is no plugin for Swarm; outside of Swarm, run containers with --net=weave"
 _PROXY: Final = "there is no Docker proxy; omit it, and run containers with --net=weave"
 _NAMES: Final = f"{_PROXY} and --network-alias NAME"
 _CLOUD: Final = "there is no hosted discovery; name a peer to connect to"
+
+#: Weave Net's flags that are on by default here → the flag that turns each off.
+INVERTED: Final[dict[str, str]] = {"--plugin": "--no-docker-plugin"}
 
 IGNORED: Final[dict[str, _Ignored]] = {
     "--profile": _Ignored("use an external profiler, such as perf or py-spy"),
@@ -45,7 +47,6 @@ IGNORED: Final[dict[str, _Ignored]] = {
 REJECTED: Final[dict[str, str]] = {
     "--awsvpc": "VPC routing is not supported; omit it to use the overlay",
     **dict.fromkeys(("--peer-discovery-url", "--token", "--advertise-address"), _CLOUD),
-    "--plugin": _PLUGIN,
     **dict.fromkeys(("--plugin-v2", "--plugin-v2-multicast"), _SWARM),
     **dict.fromkeys(("--plugin-socket", "--plugin-mesh-socket"), _SOCKETS),
     **dict.fromkeys(
@@ -86,14 +87,16 @@ def strip_legacy(
             del left[:1]
             continue
         name, equals, value = argument.partition("=")
+        if (opposite := INVERTED.get(name)) is not None:
+            kept = [each for each in kept if each != opposite]  # the last one counts
+            kept += [opposite] if equals and not _is_on(name, value or "false") else []
+            continue
         if (hint := REJECTED.get(name)) is not None:
             if equals and (not value or parse_bool(value) is False):
                 continue
             raise ConfigError(f"{name}: {hint}")
         if equals and name in flags:
-            if (on := parse_bool(value)) is None:
-                raise ConfigError(f"{name}: {value!r} is neither true nor false; omit the value")
-            kept += [name] if on else []
+            kept += [name] if _is_on(name, value) else []
             continue
         if (ignored := IGNORED.get(name)) is None:
             kept.append(argument)
@@ -102,6 +105,12 @@ def strip_legacy(
         if ignored.takes_value and not equals and left and not left[0].startswith("-"):
             left.pop(0)
     return kept, warnings
+
+
+def _is_on(name: str, value: str) -> bool:
+    if (on := parse_bool(value)) is None:
+        raise ConfigError(f"{name}: {value!r} is neither true nor false; omit the value")
+    return on
 
 
 class LegacyCommand(TyperCommand):
