@@ -56,7 +56,7 @@ def test_metrics_that_pages_name_exist() -> None:
 def test_every_page_with_examples_has_a_test() -> None:
     tests = "".join(
         path.read_text(encoding="utf-8")
-        for path in tracked("tests/systemd", "tests/kubernetes/*.py")
+        for path in tracked("tests/systemd", "tests/kubernetes/*.py", "tests/runtimes/*.py")
         if path.suffix == ".py"
     )
     chapters = ("start", "migrate", "guides", "operate", "troubleshoot")

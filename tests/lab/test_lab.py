@@ -9,7 +9,9 @@ from collections.abc import AsyncIterator
 
 import anyio
 import anyio.lowlevel
+import anyio.to_thread
 import pytest
+from scapy.layers.inet import ICMP, IP
 
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.lab.lab import Lab
@@ -115,6 +117,28 @@ async def test_vlan(lab: Lab) -> None:
     assert not (await one.ping("10.5.0.2", count=1)).lost
     assert (await one.iperf(other, address="10.5.0.2")).gbps > 0.1
     assert (await one.ping(other)).received == 3
+
+
+@pytest.mark.parametrize(("delay_s", "received"), [(0.3, 3), (None, 2)])
+async def test_a_late_reply_is_not_lost(lab, delay_s, received):
+    one, other = lab.raw_pair()
+    other.sysctl({"net/ipv4/icmp_echo_ignore_all": 1})
+
+    def reply(icmp):
+        for number in (1, 2, 3):
+            request = IP(icmp.recv(1500))[ICMP]
+            if number == 3 and delay_s is None:
+                return
+            time.sleep(delay_s if number == 3 else 0)
+            answer = ICMP(type=0, id=request.id, seq=request.seq) / bytes(request)[8:]
+            icmp.sendto(bytes(answer), (one.ipv4, 0))
+
+    with other.call(lambda: socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_ICMP)) as icmp:
+        icmp.settimeout(30)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(anyio.to_thread.run_sync, reply, icmp)
+            assert (await one.ping(other, wait_s=3.0)).received == received
+    other.sysctl({"net/ipv4/icmp_echo_ignore_all": 0})
 
 
 async def test_offloads(lab: Lab) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
 import anyio
 
 from weftnet.lab import vlan
+from weftnet.lab.late_replies import listener, with_late_replies
 from weftnet.lab.machine import Machine
 from weftnet.lab.measure import IperfResult, PingResult, parse_iperf, parse_ping
 from weftnet.lab.namespaces import Namespace, Namespaces
@@ -88,12 +90,14 @@ class Container(Node):
         argv += ["-W", f"{wait_s:g}", "-6" if ipv6 else "-4"]
         if dont_fragment is not None:
             argv += ["-M", "do" if dont_fragment else "dont"]
-        argv.append(self._address(target, ipv6))
+        address = self._address(target, ipv6)
         limit = count * max(interval_s, wait_s) + wait_s + _PING_START_TIMEOUT_S
-        done = await self.run(*argv, check=False, timeout_s=limit)
-        if "packets transmitted" not in done.stdout:
-            raise CommandError(f"{self.name}: {' '.join(argv)}: {done.stderr or done.stdout}")
-        return parse_ping(done.stdout)
+        with self.call(partial(listener, ipv6=ipv6)) as seen:
+            done = await self.run(*argv, address, check=False, timeout_s=limit)
+            if "packets transmitted" not in done.stdout:
+                said = done.stderr or done.stdout
+                raise CommandError(f"{self.name}: {' '.join(argv)} {address}: {said}")
+            return await with_late_replies(parse_ping(done.stdout), seen, address, wait_s)
 
     async def iperf(
         self,

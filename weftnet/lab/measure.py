@@ -24,7 +24,10 @@ class MeasureError(WeftError):
 
 @dataclass(slots=True, frozen=True)
 class PingResult:
-    """The result of one ping run. Times are round trips in milliseconds, in order of arrival."""
+    """The result of one ping run. Times are round trips in milliseconds, in order of arrival.
+
+    Replies that came after ping had ended have no time.
+    """
 
     sent: int
     received: int
