@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterator
+from ipaddress import IPv4Interface
 from typing import Final
 
 import anyio
@@ -218,7 +219,9 @@ class Attaching:
         elif addresses is None:
             raise ConfigError(NO_IPAM)
         else:
-            found = await addresses.allocate(self.ident, spec.subnet, timeout_s=timeout_s)
+            pool = spec.pool or spec.subnet
+            found = await addresses.allocate(self.ident, pool, timeout_s=timeout_s)
+            found = IPv4Interface((found.ip, (spec.subnet or found.network).prefixlen))
         if found not in self._obtained:
             self._obtained.append(found)
 

@@ -33,9 +33,13 @@ class FixedAddress(msgspec.Struct, frozen=True):
 
 
 class FromSubnet(msgspec.Struct, frozen=True):
-    """A request for any address of a subnet; None stands for the default subnet."""
+    """A request for any address of a subnet; None stands for the default subnet.
+
+    ``pool`` is the part of the subnet to which a container's address is limited, if any.
+    """
 
     subnet: IPv4Network | None
+    pool: IPv4Network | None = None
 
 
 AddressSpec = FixedAddress | FromSubnet
