@@ -209,7 +209,9 @@ def add_route(index: int, route: Route, *, on_link: bool = False) -> Request:
         _RTA_DST: to.network_address.packed if to.prefixlen else None,
         _RTA_GATEWAY: None if gateway is None else gateway.packed,
     }
-    return Request(rt.NEWROUTE, head + _pack(values), f"route {to}", rt.MAKE)
+    # each link needs its own route to a gateway, even if another link of the container has one
+    flags = rt.APPEND if on_link else rt.MAKE
+    return Request(rt.NEWROUTE, head + _pack(values), f"route {to}", flags)
 
 
 def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network]) -> list[Request]:

@@ -43,6 +43,8 @@ _LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETQDISC, GETTFILTER, GETFLOW)
 
 #: Flags of a request that creates an object.
 MAKE: Final = nl.CREATE | nl.EXCL
+#: NLM_F_CREATE and NLM_F_APPEND: add a route after those to the same destination.
+APPEND: Final = 0xC00
 #: Flags of a dump request.
 DUMP: Final = nl.DUMP
 
