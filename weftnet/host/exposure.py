@@ -54,6 +54,10 @@ class HostExposure:
         elif all(each.address != address for each in self._host.exposed):
             await self._host.expose_address(address)
 
+    async def publish(self) -> None:
+        """Apply the rules for published ports, as :meth:`HostService.apply_published`."""
+        await self._host.apply_published()
+
     def reconcile_soon(self) -> None:
         """Read the gateways of the other bridges again soon, since one was restored."""
         self._changed.set()

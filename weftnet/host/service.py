@@ -35,7 +35,7 @@ import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus
 
-from weftnet.base.errors import NetlinkError, NftError, PlatformError, WeftError
+from weftnet.base.errors import ConfigError, NetlinkError, NftError, PlatformError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
 from weftnet.base.trigger import Trigger
@@ -46,13 +46,14 @@ from weftnet.host.expose import Exposer
 from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
-from weftnet.host.firewall.ports import Ports
+from weftnet.host.firewall.ports import Ports, Published
 from weftnet.host.firewall.reconciler import Reconciler
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.firewall.third_party import BACKEND_VARIABLE, Backend
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.joined_lans import JoinedLans
 from weftnet.host.needed_settings import warnings_of
+from weftnet.host.publishing import Publisher
 from weftnet.host.status import HostView
 from weftnet.ipam.addresses import Addresses
 from weftnet.linux.devices import PORT
@@ -141,6 +142,7 @@ class HostService:
         # Inputs of the packet filter; see _desired_rules.
         self._owned: tuple[IPv4Network, ...] | None = None
         self._ports: Ports = {}
+        self._publisher = Publisher(settings.bridge)
         self._routers: tuple[tuple[str, int], ...] = ()
         self._other_ports: list[BridgePort] = []
         #: Gateway addresses of other bridges, by bridge.
@@ -189,6 +191,26 @@ class HostService:
         self._ports = dict(ports)
         self._containers_changed = True
         self._inputs_changed.set()
+
+    def set_published(self, ports: Iterable[Published]) -> None:
+        """Set the published ports of all containers; applied soon."""
+        if (desired := tuple(ports)) != self._publisher.desired:
+            self._publisher.desired = desired
+            self._inputs_changed.set()
+
+    async def apply_published(self) -> None:
+        """Apply the rules for the published ports at once.
+
+        Raises:
+            ConfigError: the node does not manage the packet filter.
+            NftError: the rules could not be applied; the reconciler tries again.
+        """
+        if not self._settings.filters_packets:
+            raise ConfigError(
+                "cannot publish ports: this node does not manage the packet filter; forward them "
+                "with the program that does"
+            )
+        await self._apply_own()
 
     def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
         """Set the addresses and ports of the neighbours' routers; applied soon."""
@@ -304,7 +326,9 @@ class HostService:
         )
 
     async def _apply_own(self) -> None:
-        await self._apply(self._desired_rules())
+        if self._settings.filters_packets:
+            async with self._publisher.applying() as published:
+                await self._apply(replace(self._desired_rules(), published=published))
 
     async def _apply(self, rules: HostRules) -> None:
         if self._settings.filters_packets:

@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.host.firewall.ports import Ports
+from weftnet.host.firewall.ports import Ports, Published
 from weftnet.linux.packet_filter.nft import Command
 
 FAMILY: Final = "ip"
@@ -41,7 +41,9 @@ LOCAL_SET: Final = "weaver-no-masq-local"
 #: Set of the addresses exposed without masquerade. No rule uses it; the next process reads it.
 PLAIN_SET: Final = "exposed-without-masquerade"
 MULTICAST: Final = IPv4Network("224.0.0.0/4")
+_LOOPBACK: Final = IPv4Network("127.0.0.0/8")
 _SRCNAT: Final = 100
+_DSTNAT: Final = -100
 _FILTER: Final = 0
 #: The priority before connection tracking.
 _RAW: Final = -300
@@ -73,6 +75,7 @@ class HostRules:
     - ``unmanaged_ports``: ports of the bridge that the node did not create.
     - ``uplinks``: those unmanaged ports that lead to hosts.
     - ``ports``: the containers on the bridge.
+    - ``published``: ports of the host that lead to containers; of two equal ones the first counts.
     - ``port_security``: see :mod:`weftnet.host.firewall.port_security`.
     - ``untracked``: true if VXLAN datagrams are not tracked; see
       :mod:`weftnet.host.firewall.tracking`.
@@ -93,6 +96,7 @@ class HostRules:
     unmanaged_ports: tuple[str, ...] = ()
     uplinks: tuple[str, ...] = ()
     ports: Ports = field(default_factory=dict)
+    published: tuple[Published, ...] = ()
     port_security: bool = False
     untracked: bool = False
 
@@ -135,6 +139,12 @@ def replace_table(rules: HostRules) -> list[Command]:
     commands += _chain(rules, "input", "input", "filter", _FILTER, _input(rules))
     if rules.joined and not rules.pods_to_router:
         commands += _chain(rules, "spoofed", "prerouting", "filter", _FILTER, _spoofed(rules))
+    if rules.published:
+        # A container may also be on a network of its runtime, which publishes the same ports. Its
+        # default route is ours, so our rules come first.
+        for name, hook in (("published", "prerouting"), ("published-local", "output")):
+            commands += _chain(rules, name, hook, "nat", _DSTNAT - 1, _published(rules, hook))
+        commands += _chain(rules, "loopback", "prerouting", "filter", _RAW, _loopback(rules))
     if rules.untracked:
         commands += _chain(rules, "arriving", "prerouting", "filter", _RAW, _arriving(rules))
         commands += _chain(rules, "leaving", "output", "filter", _RAW, _leaving(rules))
@@ -189,6 +199,7 @@ _Rule = tuple[str, list[Any]]
 
 
 def _postrouting(rules: HostRules) -> Iterator[_Rule]:
+    yield from _to_published(rules)
     masqueraded = _networks(each for each in rules.exposed if each.masquerade)
     if masqueraded:
         yield "bridged packets keep their source", [*_BRIDGED, {"return": None}]
@@ -202,6 +213,52 @@ def _postrouting(rules: HostRules) -> Iterator[_Rule]:
         )
         yield f"masquerade to {network}", [_saddr(inside, "!="), _daddr(inside), _MASQUERADE]
         yield f"masquerade from {network}", [_saddr(inside), _daddr(inside, "!="), _MASQUERADE]
+
+
+def _published(rules: HostRules, hook: str) -> Iterator[_Rule]:
+    """Yield the rules that translate published ports. Only the host reaches those of 127.0.0.1."""
+    arriving = hook == "prerouting"
+    any_address = [_TO_HOST, _daddr(prefix(_LOOPBACK), "!=")] if arriving else [_TO_HOST]
+    for each in dict.fromkeys(rules.published):
+        if arriving and each.host_ip is not None and each.host_ip.is_loopback:
+            continue
+        first, last = each.host_port, each.host_ports[-1]
+        target: dict[str, Any] = {"addr": str(each.address)}
+        if each.count == 1:
+            target["port"] = each.port
+        elif each.port != first:
+            pairs = [[port, port - first + each.port] for port in each.host_ports]
+            key = payload(each.protocol, "dport")
+            target["port"] = {"map": {"key": key, "data": {"set": pairs}}}
+        yield (
+            f"{each.protocol} {each.host_ip or '*'}:{first} to {each.address}:{each.port}",
+            [
+                _port(each.protocol, first if each.count == 1 else {"range": [first, last]}),
+                *(any_address if each.host_ip is None else [_daddr(str(each.host_ip))]),
+                {"dnat": target},
+            ],
+        )
+
+
+def _to_published(rules: HostRules) -> Iterator[_Rule]:
+    """Yield the rules for the clients of published ports, whose replies must pass this host.
+
+    A client keeps its address where that holds anyway: it is neither a container nor 127.0.0.1.
+    """
+    near = (_LOOPBACK, *_networks(rules.exposed))
+    from_outside = [_saddr(prefix(network), "!=") for network in near]
+    for address, keeps_source in {one.address: one.keeps_source for one in rules.published}.items():
+        translated = [_daddr(str(address)), _DNATED]
+        if keeps_source:
+            yield f"clients of {address}", [*translated, *from_outside, {"return": None}]
+        yield f"masquerade clients of {address}", [*translated, _MASQUERADE]
+
+
+def _loopback(rules: HostRules) -> Iterator[_Rule]:
+    """Yield the rules that keep containers from 127.0.0.0/8, which route_localnet would open."""
+    out_of = _meta("iifname", rules.bridge)
+    yield "to loopback", [out_of, _daddr(prefix(_LOOPBACK)), {"drop": None}]
+    yield "from loopback", [out_of, _saddr(prefix(_LOOPBACK)), {"drop": None}]
 
 
 def _from_joined(rules: HostRules, family: str = FAMILY) -> Iterator[_Rule]:
@@ -280,7 +337,7 @@ def _spoofed(rules: HostRules) -> Iterator[_Rule]:
     to_router = [
         _TCP_OR_UDP,
         match(payload("th", "dport"), _router_ports(rules.router_port)),
-        match({"fib": {"result": "type", "flags": ["daddr"]}}, "local"),
+        _TO_HOST,
         match({"fib": {"result": "oif", "flags": ["saddr", "iif"]}}, False),
     ]
     for bridge in rules.joined:
@@ -348,6 +405,12 @@ _ESTABLISHED: Final[Command] = {
         "left": {"ct": {"key": "state"}},
         "right": ["established", "related"],
     }
+}
+_DNATED: Final[Command] = {
+    "match": {"op": "in", "left": {"ct": {"key": "status"}}, "right": "dnat"}
+}
+_TO_HOST: Final[Command] = {
+    "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
 }
 _NOT_FROM_HOST: Final[Command] = {
     "match": {

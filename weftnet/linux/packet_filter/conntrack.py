@@ -39,18 +39,18 @@ _PROTOCOL, _TO_PORT = 1, 3
 _Attributes = dict[int, bytes]
 
 
-def delete_flows(port: int) -> int:
-    """Delete the entries of UDP flows to ``port`` in this network namespace; return their number.
+def delete_flows(*ports: int) -> int:
+    """Delete the entries of UDP flows to ``ports`` in this network namespace; return their number.
 
     Blocks; errors are only logged.
     """
-    packed = port.to_bytes(2, "big")
+    packed = {port.to_bytes(2, "big") for port in ports}
 
     def is_wanted(entry: _Attributes) -> bool:
         transport = _part(entry[_ORIGINAL], _TRANSPORT)
-        return transport[_PROTOCOL][0] == socket.IPPROTO_UDP and transport[_TO_PORT] == packed
+        return transport[_PROTOCOL][0] == socket.IPPROTO_UDP and transport[_TO_PORT] in packed
 
-    return _delete((packed,), is_wanted)
+    return _delete(packed, is_wanted)
 
 
 def delete_address_flows(addresses: Iterable[str]) -> int:
