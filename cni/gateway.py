@@ -27,7 +27,7 @@ import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import CniError
+from weftnet.base.errors import ClaimConflictError, CniError
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.cni import fields
 from weftnet.cni.codes import Code, unsupported
@@ -52,6 +52,9 @@ DELEGATED_EXPOSE_ID: Final = "weave-expose"
 _PREFIX_LEN_MAX: Final = 30
 #: How long a bridge's addresses are cached.
 _CACHE_S: Final = 0.1
+#: How long a host's first container waits for the DNS server to listen on the new gateway.
+_DNS_WAIT_S: Final = 3.0
+_DNS_STEP_S: Final = 0.02
 
 
 class RoutePlan(msgspec.Struct, frozen=True):
@@ -65,7 +68,8 @@ class Gateways:
     """The choice of gateways and routes for attachments.
 
     ``addresses`` is None on a node that allocates none. ``records`` holds the addresses that other
-    IPAMs allocated to bridges.
+    IPAMs allocated to bridges. ``dns`` returns the node's resolver settings, empty while it listens
+    on no address; it is None on a node without DNS.
     """
 
     def __init__(
@@ -75,7 +79,9 @@ class Gateways:
         ipams: Ipams,
         records: Records[ExposeRecord],
         exposure: Exposure,
+        dns: Callable[[], object] | None = None,
     ) -> None:
+        self._dns = dns
         self._bridges = bridges
         self._addresses = addresses
         self._ipams = ipams
@@ -147,16 +153,16 @@ class Gateways:
             made: dict[Network, Route] = {}
             for network, _ in networks:
                 if network.version not in gateways:
-                    gateways[network.version] = await self._bridge_gateway(call, bridge, network)
+                    gateways[network.version] = await self.of_bridge(call, bridge, network)
                 everywhere = ip_network("0.0.0.0/0" if network.version == 4 else "::/0")
                 if gateways[network.version] is not None:
                     made[everywhere] = Route(everywhere, gateways[network.version])
-            await self._open(bridge, made.values())
+            await self.open(bridge, made.values())
             return RoutePlan(next(iter(gateways.values()), None), tuple(made.values()))
         default = {one.destination.version for one in routes if _lacks_gateway(one)}
         for network, named in networks:
             if named is None and network.version in default and network.version not in gateways:
-                named = await self._bridge_gateway(call, bridge, network)  # noqa: PLW2901
+                named = await self.of_bridge(call, bridge, network)  # noqa: PLW2901
             gateways.setdefault(network.version, named)
         for one in routes:
             for name, value in one.numbers.items():
@@ -166,17 +172,51 @@ class Gateways:
             for one in routes
         ]
         kept = tuple(one for one in completed if not _lacks_gateway(one))
-        await self._open(bridge, kept)
+        await self.open(bridge, kept)
         return RoutePlan(next(iter(gateways.values()), None), kept)
 
-    async def _open(self, bridge: str, routes: Iterable[Route]) -> None:
+    async def publish(self) -> None:
+        """Apply the rules for published ports. Raises as :meth:`Exposure.publish`."""
+        await self._exposure.publish()
+
+    async def take(self, address: IPv4Interface) -> bool:
+        """Make ``address`` one of the node's bridge, unless it is in use elsewhere in the network.
+
+        Return whether the bridge has it.
+
+        Raises:
+            CniError, WeftError: as :meth:`plan_delegated`.
+        """
+        bridge = self._exposure.own
+        if self._addresses is None:
+            raise no_allocation()
+        async with self._creating.hold(bridge):
+            if any(one.ip == address.ip for one in (await self._bridges.get(bridge)).addresses):
+                return True
+            try:
+                await self._addresses.claim(expose_ident(), address)
+            except ClaimConflictError:
+                return False
+            await self._expose(bridge, address)
+        return True
+
+    async def _expose(self, bridge: str, address: IPv4Interface) -> None:
+        """Add a gateway, and wait for the DNS server, which may have had no address before."""
+        await self._exposure.expose(bridge, address)
+        if self._dns is not None and bridge == self._exposure.own:
+            with anyio.move_on_after(_DNS_WAIT_S):
+                while not self._dns():  # noqa: ASYNC110 - once in the life of a bridge
+                    await anyio.sleep(_DNS_STEP_S)
+        self._bridges.changed()
+
+    async def open(self, bridge: str, routes: Iterable[Route]) -> None:
         """Apply the rules for those addresses of the bridge that routes lead to."""
         wanted = {one.gateway for one in routes}
         for one in (await self._bridges.get(bridge)).addresses if wanted else ():
             if isinstance(one, IPv4Interface) and one.ip in wanted:
                 await self._exposure.open(bridge, one)
 
-    async def _bridge_gateway(self, call: Call, bridge: str, network: Network) -> Address | None:
+    async def of_bridge(self, call: Call, bridge: str, network: Network) -> Address | None:
         """Return the bridge's address that serves the network, or give the bridge a new one.
 
         Return None if the bridge has no such address and cannot get one. Then the container has no
@@ -190,8 +230,7 @@ class Gateways:
                     found = await self._new_gateway(call, bridge, network)
                     if found is None:
                         return None
-                    await self._exposure.expose(bridge, found)
-                    self._bridges.changed()
+                    await self._expose(bridge, found)
         return None if found is None else found.ip
 
     async def _serving(self, bridge: str, network: Network) -> Interface | None:
@@ -358,4 +397,11 @@ class Exposure(Protocol):
 
         Raises:
             WeftError: the packet filter refused the rules.
+        """
+
+    async def publish(self) -> None:
+        """Apply the rules for the published ports of all attachments.
+
+        Raises:
+            WeftError: the packet filter refused the rules, or the node does not manage it.
         """

@@ -31,6 +31,14 @@ CONFLIST: Final = "10-weave.conflist"
 OLD_CONF: Final = "10-weave.conf"
 #: Names under which a runtime calls the executable.
 NAMES: Final = ("weave-net", "weave-ipam", "weft-host-local")
+#: Directories in which podman looks for netavark's plugins, in its order.
+PODMAN_DIRECTORIES: Final = tuple(
+    Path(prefix, "netavark")
+    for prefix in ("/usr/local/libexec", "/usr/libexec", "/usr/local/lib", "/usr/lib")
+)
+_PODMAN_NAME: Final = "weave"
+#: A text that the executable of every release has.
+_SIGNATURE: Final = b"/run/weave/cni.sock"
 #: Paths that the executable uses when the configuration names none.
 _SOCKET: Final = Path("/run/weave/cni.sock")
 _PENDING: Final = Path("/var/lib/weave/pending-del")
@@ -117,6 +125,27 @@ def install_plugins(directory: Path, version: str, into: Installed, stub: Path =
         if old != target:
             old.unlink(missing_ok=True)
             into.done.append(f"{old} removed")
+
+
+def install_podman_plugin(directory: Path, into: Installed, stub: Path = STUB) -> None:
+    """Install the executable as netavark's plugin; podman lists each file there as a driver.
+
+    Raises:
+        ConfigError: the directory cannot be used.
+    """
+    target, content = directory / _PODMAN_NAME, stub.read_bytes()
+    _make_directory(directory, "--podman-plugin-dir")
+    if not _is_same(target, content, 0o755):
+        _write(target, content, 0o755, "--podman-plugin-dir")
+        into.done.append(f"{target} installed")
+
+
+def is_podman_plugin_packaged(directories: Sequence[Path] = PODMAN_DIRECTORIES) -> bool:
+    """Return whether the package or ``make install`` has linked netavark's plugin to this program.
+
+    A copy would hide that link, and be outdated after the next upgrade.
+    """
+    return any((directory / _PODMAN_NAME).resolve() == STUB for directory in directories)
 
 
 def install_others(directory: Path, source: Path, into: Installed) -> None:
@@ -286,6 +315,13 @@ def uninstall(plugins: Path, configs: Path, into: Installed) -> None:
             _remove(link, into)
     for name in ours:
         _remove(plugins / name, into)
+
+
+def uninstall_podman_plugin(directory: Path, into: Installed) -> None:
+    """Remove the file of :func:`install_podman_plugin`. Raises as :func:`uninstall`."""
+    path = directory / _PODMAN_NAME
+    if path.is_file() and not path.is_symlink() and _SIGNATURE in path.read_bytes():
+        _remove(path, into)
 
 
 def remove_records(directory: Path) -> None:

@@ -8,7 +8,8 @@ Source of truth: docs/protocol/cni.md#results, #other-commands.
 
 from __future__ import annotations
 
-from ipaddress import ip_address
+from collections.abc import Iterable
+from ipaddress import IPv4Address, ip_address
 from typing import Any, Self
 
 import msgspec
@@ -22,6 +23,17 @@ from weftnet.cni.config import (
 from weftnet.cni.result import Ip, Link, Result, Route
 from weftnet.containers.interfaces import DesiredInterface
 from weftnet.containers.records import Attachment
+from weftnet.host.firewall.ports import Published
+
+
+class PortMapping(msgspec.Struct, frozen=True):
+    """Ports that a runtime wants published, with netavark's keys; ``host_ip`` "" means any."""
+
+    host_port: int
+    container_port: int
+    protocol: str = "tcp"
+    host_ip: str = ""
+    range: int = 1
 
 
 class Memo(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,8 +41,8 @@ class Memo(msgspec.Struct, frozen=True, kw_only=True):
 
     ``sandbox`` is the network namespace as the runtime named it. ``gateway`` serves all addresses
     that have none of their own in ``gateways``. ``pod`` holds the pod's values of CNI_ARGS,
-    ``names`` the container's DNS names. ``directory`` is that of host-local's
-    addresses.
+    ``names`` the container's DNS names. ``directory`` is that of host-local's addresses.
+    ``ports`` are published; ``routed_here`` is true if the default route leads through this host.
     """
 
     ipam_type: str = ""
@@ -41,6 +53,8 @@ class Memo(msgspec.Struct, frozen=True, kw_only=True):
     pod: dict[str, str] = {}
     names: tuple[str, ...] = ()
     directory: str = msgspec.field(default="", name="folder")
+    ports: tuple[PortMapping, ...] = ()
+    routed_here: bool = False
 
     @classmethod
     def of(cls, record: Attachment | None) -> Self:
@@ -51,6 +65,30 @@ class Memo(msgspec.Struct, frozen=True, kw_only=True):
             return msgspec.json.decode(record.memo, type=cls)
         except msgspec.DecodeError:
             return cls()
+
+
+def published_ports(records: Iterable[Attachment]) -> list[Published]:
+    """List the published ports of attachments, which are given oldest first.
+
+    The newest comes first, since an older one with the same port is of a container that has ended.
+    """
+    found = []
+    for record in reversed(list(records)):
+        memo = Memo.of(record)
+        found += [
+            Published(
+                one.protocol,
+                IPv4Address(one.host_ip) if one.host_ip else None,
+                one.host_port,
+                IPv4Address(address.ip),
+                one.container_port,
+                one.range,
+                memo.routed_here,
+            )
+            for one in memo.ports
+            for address in record.addresses[:1]
+        ]
+    return found
 
 
 def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import os
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 
 import anyio
 from anyio.abc import SocketListener, SocketStream, UNIXSocketStream
@@ -21,7 +21,6 @@ from weftnet.base.errors import (
     RemoteProtocolError,
 )
 from weftnet.base.log import kv
-from weftnet.cni.dispatch import Dispatcher
 from weftnet.cni.request import (
     LENGTH_LEN,
     Request,
@@ -38,10 +37,20 @@ _REQUEST_TIMEOUT_S: Final = 10
 _CHUNK_LEN: Final = 1 << 16
 
 
+class Handler(Protocol):
+    """What serves the calls; see :class:`weftnet.cni.dispatch.Dispatcher`."""
+
+    async def handle(self, request: Request, netns_fd: int | None) -> Response:
+        """Serve one call."""
+
+    async def overdue(self, request: Request) -> Response:
+        """Wait until the call times out, and return the response for that."""
+
+
 class CniServer:
     """The server that stubs connect to; must run on asyncio."""
 
-    def __init__(self, dispatcher: Dispatcher) -> None:
+    def __init__(self, dispatcher: Handler) -> None:
         self._dispatcher = dispatcher
 
     async def serve(self, listener: SocketListener) -> None:

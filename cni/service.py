@@ -35,6 +35,9 @@ from weftnet.cni.gateway import Bridges, Exposure, Gateways
 from weftnet.cni.hostlocal.plugin import HostLocal
 from weftnet.cni.ipams import Ipams
 from weftnet.cni.lent import StandaloneHostLocal
+from weftnet.cni.netavark.front import NetavarkFront
+from weftnet.cni.netavark.messages import DRIVER
+from weftnet.cni.netavark.plugin import PodmanNet
 from weftnet.cni.orphans import PODS_DIRECTORY, NetnsWatch, SandboxWatch, query_sandboxes
 from weftnet.cni.plugin import Plugin
 from weftnet.cni.readiness import LastReady, Readiness
@@ -42,7 +45,7 @@ from weftnet.cni.records import AddressRecords
 from weftnet.cni.releases import PendingReleases
 from weftnet.cni.server import CniServer
 from weftnet.cni.weave_ipam import WeaveIpam
-from weftnet.cni.weave_net import WeaveNet
+from weftnet.cni.weave_net import Naming, WeaveNet
 from weftnet.containers.attachments import Attachments
 from weftnet.linux.unix_sockets import listen_unix
 
@@ -77,7 +80,8 @@ class CniService:
     ``records`` are those of addresses without an attachment.
     ``readiness`` returns the node's problem for STATUS,
     ``mtu`` the MTU of containers whose configuration names none, 0 for the bridge's, and ``dns``
-    their resolver settings. For ``admission`` see :class:`Dispatcher`.
+    their resolver settings. For ``admission`` see :class:`Dispatcher`, for ``naming``
+    :class:`WeaveNet`.
 
     Raises:
         ConfigError: the directories or the socket cannot be created.
@@ -93,6 +97,7 @@ class CniService:
         mtu: Callable[[], int] | None = None,
         dns: Callable[[], dict[str, Any]] | None = None,
         admission: Admission | None = None,
+        naming: Naming | None = None,
     ) -> None:
         self._held = ExitStack()
         with self._held:
@@ -120,12 +125,11 @@ class CniService:
                 weave = WeaveIpam(addresses, records.given, attachments.registry.has_ident)
             ipams = Ipams(weave, local, files)
             bridges = Bridges(attachments.host.netlink, attachments.host.run)
-            gateways = Gateways(bridges, addresses, ipams, records.exposed, exposure)
-            weave_net = WeaveNet(
-                attachments, ipams, gateways, bridges, exposure.own, readiness, mtu, dns
-            )
+            gateways = Gateways(bridges, addresses, ipams, records.exposed, exposure, dns)
+            parts = (attachments, ipams, gateways, bridges, exposure.own, readiness, mtu, dns)
             plugins: dict[str, Plugin] = {
-                "weave-net": weave_net,
+                "weave-net": WeaveNet(*parts, naming),
+                DRIVER: PodmanNet(*parts, naming),
                 "weft-host-local": StandaloneHostLocal(local, records.lent, weave),
             }
             if weave is not None:
@@ -138,6 +142,7 @@ class CniService:
                 (self._ended, self._pods),
                 admission,
             )
+            self._front = NetavarkFront(self._dispatcher, addresses, exposure.own, pending)
             listener = listen_unix(settings.socket, 0o600, "--control-socket", "control")
             self._held.callback(listener.remove)
             self._held.callback(listener.socket.close)
@@ -155,7 +160,7 @@ class CniService:
             left = await self._dispatcher.drain()
             async with anyio.create_task_group() as tasks:
                 listener = await SocketListener.from_socket(self._socket)
-                tasks.start_soon(CniServer(self._dispatcher).serve, listener)
+                tasks.start_soon(CniServer(self._front).serve, listener)
                 tasks.start_soon(self._ended.run)
                 tasks.start_soon(self._pods.run)
                 task_status.started()

@@ -10,7 +10,8 @@ Source of truth: docs/protocol/cni.md#configuration, #add, #del, #other-commands
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import anyio
@@ -65,12 +66,16 @@ _POD_KEYS: Final = (
 
 log = logging.getLogger(__name__)
 
+#: Registers DNS names for an attached container; the first is its own.
+Naming = Callable[[str, Iterable[str]], Awaitable[None]]
+
 
 class WeaveNet:
     """The plugin ``weave-net``.
 
     ``readiness`` returns the node's problem, if it has one. ``mtu`` and ``dns`` return the MTU and
     the resolver settings of containers on the node's own bridge whose configuration names none.
+    ``naming`` is None on a node without DNS.
     """
 
     def __init__(
@@ -83,7 +88,9 @@ class WeaveNet:
         readiness: Readiness | None = None,
         mtu: Callable[[], int] | None = None,
         dns: Callable[[], dict[str, Any]] | None = None,
+        naming: Naming | None = None,
     ) -> None:
+        self._naming = naming
         self._mtu = mtu or int
         self._dns = dns or dict
         self._attachments = attachments
@@ -142,7 +149,17 @@ class WeaveNet:
             else:
                 record = await self._attach_delegated(call, config, netns)
         await self._warn_of_overlaps(call, record)
+        await self._register_names(call.container_id)
         return await self._result(config, record)
+
+    def _records_of(self, container: str) -> list[Attachment]:
+        return [one for one in self._registry.records if one.container == container]
+
+    async def _register_names(self, container: str) -> None:
+        """Register the names from all of a container's networks, before its programs start."""
+        names = [name for one in self._records_of(container) for name in Memo.of(one).names]
+        if names and self._naming is not None:
+            await self._naming(container, dict.fromkeys(names))
 
     async def _warn_of_overlaps(self, call: Call, record: Attachment) -> None:
         """Warn of overlapping subnets in the log and to the runtime.
@@ -213,9 +230,11 @@ class WeaveNet:
         fixed: tuple[Interface, ...] = (),
         gateways: dict[str, str] | None = None,
         dns: Any = None,
+        memo: Memo | None = None,
     ) -> Attachment:
         args = call.environment.args
-        memo = Memo(
+        memo = replace(
+            memo or Memo(),
             ipam_type=call.base.ipam_type,
             sandbox=call.environment.netns,
             gateway="" if plan.gateway is None else str(plan.gateway),
@@ -284,9 +303,26 @@ class WeaveNet:
         finally:
             if netns is not None:
                 netns.close()
+        if known is not None:
+            await self._hand_over_routes(call, known)
         types = {call.base.ipam_type, Memo.of(known).ipam_type} - set(BUILT_IN_IPAM)
         for ipam_type in sorted(types):
             await self._ipams.of_type(ipam_type).delete(call)
+
+    async def _hand_over_routes(self, call: Call, gone: Attachment) -> None:
+        """Give the container's other attachments the routes that ``gone`` had in their place.
+
+        Of two routes to one destination only the first is added, as with two default routes.
+        """
+        lost = {one.destination for one in gone.routes}
+        heirs = [
+            record
+            for record in self._records_of(gone.container)
+            if any(one.destination in lost for one in record.routes)
+        ]
+        if heirs and call.environment.netns:
+            with suppress(WeftError), self._netns(call) as netns:  # the container may have ended
+                await self._host.run(_add_routes, netns, heirs)
 
     # --- CHECK, GC, STATUS -----------------------------------------------------------------------
 
@@ -409,6 +445,15 @@ def describe_overlaps(host: RouteSocket, record: Attachment) -> list[str]:
 def _has_link(netns: Netns, ifname: str) -> bool:
     with netns.run(RouteSocket) as inside:
         return find_link(inside, ifname) is not None
+
+
+def _add_routes(netns: Netns, records: list[Attachment]) -> None:
+    """Add the missing routes of attachments; those that the kernel refuses stay missing."""
+    with netns.run(RouteSocket) as inside:
+        for record in records:
+            if (link := find_link(inside, record.ifname)) is not None:
+                networks = [one.network for one in record.addresses]
+                inside.batch(req.add_routes(link.index, record.routes, networks))
 
 
 def _is_for(ip: Ip, given: Result, ifname: str) -> bool:

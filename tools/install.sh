@@ -4,8 +4,8 @@
 #   tools/install.sh install|uninstall
 #
 # PREFIX (/usr/local) is where it goes: a Python environment of its own in lib/weftnet, the command, systemd
-# units, manual pages, completion, the manual and the examples. With DESTDIR everything is put below that
-# directory, for a package. Run tools/setup.sh install first.
+# units, podman's driver, manual pages, completion, the manual and the examples. With DESTDIR everything is put
+# below that directory, for a package. Run tools/setup.sh install first.
 # `install` starts nothing. `uninstall` takes the node off the network first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -17,7 +17,9 @@ units=(weft.service weft-control.service weft-router.service)
 # Not every program looks for its files below each prefix.
 network_manager=/etc/NetworkManager/conf.d/70-weft.conf
 zsh=$prefix/share/zsh/site-functions/_weft
+podman_plugin=/usr/local/libexec/netavark/weave
 if [[ $prefix == /usr ]]; then
+    podman_plugin=/usr/libexec/netavark/weave
     network_manager=/usr/lib/NetworkManager/conf.d/70-weft.conf
 fi
 
@@ -35,6 +37,9 @@ install_files() {
     [[ -z $cross ]] || python=(env PYTHONPATH="$(echo "$stage$home"/lib/python*/site-packages)" "$work/python")
     mkdir -p "$stage$prefix/bin"
     ln -sfn ../lib/weftnet/bin/weft "$stage$prefix/bin/weft"
+    install -d -m 755 "$stage${podman_plugin%/*}"
+    ln -sfnr "$stage$home"/lib/python*/site-packages/weftnet/cni/stub/weft-cni "$stage$podman_plugin"
+    chmod 755 "$stage$podman_plugin"
     for unit in "${units[@]}"; do
         sed "s|/usr/local/bin/weft|$prefix/bin/weft|" "deploy/systemd/$unit" |
             install -D -m 644 /dev/stdin "$stage$prefix/lib/systemd/system/$unit"
@@ -65,7 +70,8 @@ remove_files() {
     for unit in "${units[@]}"; do rm -f "$stage$prefix/lib/systemd/system/$unit"; done
     rm -f "$stage$prefix"/{bin/weft,lib/systemd/network/70-weft.{link,network},share/man/man1/weft{,-*}.1.gz} \
         "$stage$prefix"/share/{bash-completion/completions/weft,fish/vendor_completions.d/weft.fish} \
-        "$stage$zsh" "$stage$network_manager"
+        "$stage$zsh" "$stage$network_manager" "$stage$podman_plugin"
+    rmdir "$stage${podman_plugin%/*}" 2>/dev/null || true # other plugins may be in it
 }
 
 case ${1:-} in

@@ -159,16 +159,17 @@ int has_served_lately(const struct call *call)
 }
 
 /*
- * Connect to control. Return a socket, or -1 with errno set. An ADD waits for a node that is being
- * launched, since some runtimes start their containers once at boot and never try again.
+ * Connect to control. Return a socket, or -1 with errno set. An ADD, and the creation of a
+ * network, wait for a node that is being launched, since some runtimes start their containers once
+ * at boot and never try again.
  */
 static int connect_with_retries(const struct call *call)
 {
     const int64_t begin_ms = now_ms();
+    const int waits = !strcmp(call->command, "ADD") || !strcmp(call->command, "CREATE");
     for (;;) {
         const int fd = connect_once(call);
-        if (fd >= 0 || strcmp(call->command, "ADD") != 0 ||
-            (errno != ENOENT && errno != ECONNREFUSED))
+        if (fd >= 0 || !waits || (errno != ENOENT && errno != ECONNREFUSED))
             return fd;
         const int reason = errno;
         const int64_t share = is_launched(call) ? LAUNCHED_SHARE : NOT_LAUNCHED_SHARE;

@@ -1,4 +1,4 @@
-/* The little JSON that the stub needs: find one value of an object, and write one string. */
+/* The little JSON that the stub needs: find a member of an object, and write one string. */
 #include <stdio.h>
 #include <string.h>
 
@@ -23,6 +23,45 @@ static size_t skip_string(const uint8_t *text, size_t len, size_t at)
     return len;
 }
 
+/* Return the index of the last value at `key` of the outermost object; len if there is none. */
+static size_t find_member(const uint8_t *text, size_t len, const char *key)
+{
+    const size_t key_len = strlen(key);
+    size_t depth = 0, at = 0, found = len;
+
+    while (at < len) {
+        const uint8_t byte = text[at];
+        if (byte == '{' || byte == '[') {
+            depth++;
+            at++;
+        } else if (byte == '}' || byte == ']') {
+            if (depth <= 1)
+                break;
+            depth--;
+            at++;
+        } else if (byte != '"') {
+            at++;
+        } else {
+            const size_t begin = at;
+            at = skip_string(text, len, at);
+            const size_t next = skip_blank(text, len, at);
+            if (depth == 1 && next < len && text[next] == ':' && at - begin == key_len + 2 &&
+                memcmp(text + begin + 1, key, key_len) == 0)
+                found = skip_blank(text, len, next + 1);
+        }
+    }
+    return found;
+}
+
+/* Return the text from the object at `key` of the outermost object on, and update *len. The text
+   is empty if there is no such object. */
+const uint8_t *find_object(const uint8_t *text, size_t *len, const char *key)
+{
+    const size_t at = find_member(text, *len, key);
+    *len = at < *len && text[at] == '{' ? *len - at : 0;
+    return text + at;
+}
+
 /*
  * Copy the string or number at `key` of the outermost object to `out`, as it is written there.
  * Return false if it is absent. A string with an escape, or one that does not fit, counts as
@@ -31,52 +70,22 @@ static size_t skip_string(const uint8_t *text, size_t len, size_t at)
  */
 int find_value(const uint8_t *text, size_t len, const char *key, char *out, size_t out_len)
 {
-    const size_t key_len = strlen(key);
-    size_t depth = 0, at = 0;
-    int found = 0;
-
-    while (at < len) {
-        const uint8_t byte = text[at];
-        if (byte == '{' || byte == '[') {
-            depth++;
-            at++;
-        } else if (byte == '}' || byte == ']') {
-            depth -= depth > 0;
-            at++;
-        } else if (byte != '"') {
-            at++;
-        } else {
-            const size_t begin = at;
-            at = skip_string(text, len, at);
-            size_t next = skip_blank(text, len, at);
-            if (depth != 1 || next >= len || text[next] != ':')
-                continue;
-            at = skip_blank(text, len, next + 1);
-            if (next - begin < key_len + 2 || memcmp(text + begin + 1, key, key_len) != 0 ||
-                text[begin + 1 + key_len] != '"')
-                continue;
-            const int quoted = at < len && text[at] == '"';
-            size_t end = at;
-            if (quoted) {
-                end = skip_string(text, len, at);
-                if (end - at < 2 || text[end - 1] != '"')
-                    return found;
-            } else {
-                while (end < len && strchr("+-.0123456789eE", text[end]) && text[end] != 0)
-                    end++;
-            }
-            const size_t from = quoted ? at + 1 : at;
-            const size_t size = quoted ? end - at - 2 : end - at;
-            found = size > 0 && size < out_len && !memchr(text + from, '\\', size) &&
-                    !memchr(text + from, 0, size);
-            if (found) {
-                memcpy(out, text + from, size);
-                out[size] = 0;
-            }
-            at = end;
-        }
+    size_t from = find_member(text, len, key), end = from;
+    if (from < len && text[from] == '"') {
+        end = skip_string(text, len, from++) - 1;
+        if (end < from || text[end] != '"')
+            return 0;
+    } else {
+        while (end < len && strchr("+-.0123456789eE", text[end]) && text[end] != 0)
+            end++;
     }
-    return found;
+    const size_t size = end - from;
+    if (size == 0 || size >= out_len || memchr(text + from, '\\', size) ||
+        memchr(text + from, 0, size))
+        return 0;
+    memcpy(out, text + from, size);
+    out[size] = 0;
+    return 1;
 }
 
 /* Append text as a JSON string, whatever bytes it has. Return the new length, at most out_len. */

@@ -40,6 +40,7 @@ extern uint8_t response[RESPONSE_MAX];
 struct call {
     const char *name;   /* the plugin's name, by which the runtime called this program */
     const char *command;
+    int is_netavark;    /* errors have netavark's form */
     size_t config_at;   /* index in the request at which the configuration begins */
     size_t len;         /* of the whole request */
     char version[16];   /* of the configuration; empty if it cannot be read */
@@ -52,6 +53,7 @@ struct call {
 };
 
 /* json.c */
+const uint8_t *find_object(const uint8_t *text, size_t *len, const char *key);
 int find_value(const uint8_t *text, size_t len, const char *key, char *out, size_t out_len);
 size_t append_string(char *out, size_t out_len, size_t at, const char *text);
 
@@ -65,7 +67,17 @@ int has_served_lately(const struct call *call);
 int is_name(const char *text, size_t max, int ifname);
 int store_pending(const struct call *call, const char *id, const char *ifname);
 
+/* netavark.c */
+int serve_netavark(struct call *call, int argc, char **argv);
+
 /* weft_cni.c */
 int write_all(int fd, const void *data, size_t len);
+__attribute__((format(printf, 4, 5))) int fail(const struct call *call, int code,
+                                                const char *message, const char *format, ...);
+int gather(struct call *call);
+int read_input(struct call *call);
+void scan_config(struct call *call, const uint8_t *text, size_t len);
+void set_timeout(struct call *call, double timeout_s);
+int forward(const struct call *call);
 
 #endif

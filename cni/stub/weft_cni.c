@@ -1,5 +1,6 @@
 /*
- * The executable that a container runtime calls as weave-net, weave-ipam or weft-host-local.
+ * The executable that a container runtime calls as weave-net, weave-ipam or weft-host-local, and
+ * podman as weave (netavark.c).
  *
  * It knows nothing of networks: it sends its name, the CNI variables, standard input and the opened
  * network namespace to control over a Unix socket, and prints the response. It is linked statically
@@ -72,9 +73,18 @@ static size_t format_error(char *out, size_t out_len, const char *version, int c
     return at;
 }
 
+static size_t format_netavark_error(char *out, size_t out_len, const char *message,
+                                    const char *details)
+{
+    char line[1280];
+    snprintf(line, sizeof line, "%s: %s", message, details);
+    size_t at = (size_t)snprintf(out, out_len, "{\"error\":");
+    at = append_string(out, out_len - 4, at, line);
+    return at + (size_t)snprintf(out + at, out_len - at, "}\n");
+}
+
 /* Print an error. Return the exit status. */
-__attribute__((format(printf, 4, 5))) static int fail(const struct call *call, int code,
-                                                       const char *message, const char *format, ...)
+int fail(const struct call *call, int code, const char *message, const char *format, ...)
 {
     char details[1024], text[8192];
     va_list arguments;
@@ -82,7 +92,9 @@ __attribute__((format(printf, 4, 5))) static int fail(const struct call *call, i
     vsnprintf(details, sizeof details, format, arguments);
     va_end(arguments);
     const char *version = call->version[0] ? call->version : newest_version;
-    const size_t len = format_error(text, sizeof text, version, code, message, details);
+    const size_t len = call->is_netavark
+                           ? format_netavark_error(text, sizeof text, message, details)
+                           : format_error(text, sizeof text, version, code, message, details);
     write_all(STDOUT_FILENO, text, len);
     return 1;
 }
@@ -110,7 +122,7 @@ static int put(struct call *call, const char *text, size_t limit)
 }
 
 /* Put name and CNI variables into the request; control needs no others but PATH. Return 0 or -1. */
-static int gather(struct call *call)
+int gather(struct call *call)
 {
     const size_t limit = HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX;
     call->len = HEADER_LEN;
@@ -146,10 +158,31 @@ static int read_config(struct call *call)
     }
 }
 
-static void scan_config(struct call *call)
+/* Fill the request from the environment and standard input. Return 0, or the exit status after an
+   error has been printed. */
+int read_input(struct call *call)
 {
-    const uint8_t *text = request + call->config_at;
-    const size_t len = call->len - call->config_at;
+    if (gather(call) != 0)
+        return fail(call, CODE_BAD_ENVIRONMENT, "the environment's CNI variables are too long",
+                    "at most %d bytes", ENVIRONMENT_MAX);
+    const int unread = read_config(call);
+    if (unread == EFBIG)
+        return fail(call, CODE_UNDECODABLE, "configuration is too long", "at most %d bytes",
+                    CONFIG_MAX);
+    if (unread != 0)
+        return fail(call, CODE_IO_FAILURE, "cannot read the configuration", "%s", strerror(unread));
+    return 0;
+}
+
+void set_timeout(struct call *call, double timeout_s)
+{
+    call->timeout_ms = (int64_t)(timeout_s * 1000);
+    call->deadline_ms = now_ms() + call->timeout_ms + MARGIN_MS;
+}
+
+/* Read the stub's own settings from a JSON object. */
+void scan_config(struct call *call, const uint8_t *text, size_t len)
+{
     char number[32];
     double timeout_s = 25;
 
@@ -168,8 +201,7 @@ static void scan_config(struct call *call)
     call->grace_s = STATUS_GRACE_S;
     if (find_value(text, len, "statusGrace", number, sizeof number))
         call->grace_s = strtod(number, NULL);
-    call->timeout_ms = (int64_t)(timeout_s * 1000);
-    call->deadline_ms = now_ms() + call->timeout_ms + MARGIN_MS;
+    set_timeout(call, timeout_s);
 }
 
 /* ---- the call ------------------------------------------------------------------------------- */
@@ -177,8 +209,10 @@ static void scan_config(struct call *call)
 static int without_control(const struct call *call, int reason)
 {
     static const char message[] = "the node service does not respond";
-    const char *help = "is the weave-net pod (DaemonSet weave-net in kube-system), or weft launch, "
-                       "running on this node?";
+    const char *help = call->is_netavark
+                           ? "start it with 'weft launch --detach', or see 'weft status'"
+                           : "is the weave-net pod (DaemonSet weave-net in kube-system), or weft "
+                             "launch, running on this node?";
     const int is_status = strcmp(call->command, "STATUS") == 0;
     const int code = is_status ? CODE_UNAVAILABLE : CODE_TRY_AGAIN;
     if (is_status && has_served_lately(call))
@@ -203,40 +237,46 @@ static int without_control(const struct call *call, int reason)
     return 0;
 }
 
+/* Send the request to control, and print its response. Return the exit status. */
+int forward(const struct call *call)
+{
+    static const char netavark_error[] = "{\"error\"";
+    const size_t len = call->len - 4;
+    for (int at = 0; at < 4; at++)
+        request[at] = (uint8_t)(len >> (24 - 8 * at));
+    request[4] = PROTOCOL_VERSION;
+    size_t response_len = 0;
+    const int reason = call_control(call, &response_len);
+    if (reason != 0)
+        return without_control(call, reason);
+    const size_t errors_len = get_length(response + 1);
+    if (errors_len > response_len - RESPONSE_HEADER_LEN)
+        return without_control(call, EPROTO);
+    write_all(STDERR_FILENO, response + RESPONSE_HEADER_LEN, errors_len);
+    const uint8_t *output = response + RESPONSE_HEADER_LEN + errors_len;
+    const size_t output_len = response_len - RESPONSE_HEADER_LEN - errors_len;
+    /* a DEL fails in the form of CNI, and so does any call to a node of an earlier release */
+    if (call->is_netavark && response[0] != 0 &&
+        memmem(output, output_len, netavark_error, strlen(netavark_error)) != output)
+        return fail(call, 0, "the node refused the call; is it older than this plugin?", "%.*s",
+                    (int)output_len, (const char *)output);
+    return write_all(STDOUT_FILENO, output, output_len) == 0 ? response[0] : 1;
+}
+
 int main(int argc, char **argv)
 {
     struct call call = {0};
     const char *slash = argc > 0 ? strrchr(argv[0], '/') : NULL;
     call.name = slash ? slash + 1 : argc > 0 ? argv[0] : "";
+    if (strcmp(call.name, "weave") == 0)
+        return serve_netavark(&call, argc, argv);
     call.command = getenv("CNI_COMMAND");
     if (!call.command || !*call.command)
         return fail(&call, CODE_BAD_ENVIRONMENT, "environment variable CNI_COMMAND is missing",
                     "this program is run by a container runtime");
-    if (gather(&call) != 0)
-        return fail(&call, CODE_BAD_ENVIRONMENT, "the environment's CNI variables are too long",
-                    "at most %d bytes", ENVIRONMENT_MAX);
-    const int unread = read_config(&call);
-    if (unread == EFBIG)
-        return fail(&call, CODE_UNDECODABLE, "configuration is too long", "at most %d bytes",
-                    CONFIG_MAX);
-    if (unread != 0)
-        return fail(&call, CODE_IO_FAILURE, "cannot read the configuration", "%s",
-                    strerror(unread));
-    scan_config(&call);
-    if (strcmp(call.command, "VERSION") == 0)
-        return print_version(&call);
-    const size_t len = call.len - 4;
-    for (int at = 0; at < 4; at++)
-        request[at] = (uint8_t)(len >> (24 - 8 * at));
-    request[4] = PROTOCOL_VERSION;
-    size_t response_len = 0;
-    const int reason = call_control(&call, &response_len);
-    if (reason != 0)
-        return without_control(&call, reason);
-    const size_t errors_len = get_length(response + 1);
-    if (errors_len > response_len - RESPONSE_HEADER_LEN)
-        return without_control(&call, EPROTO);
-    write_all(STDERR_FILENO, response + RESPONSE_HEADER_LEN, errors_len);
-    const size_t at = RESPONSE_HEADER_LEN + errors_len;
-    return write_all(STDOUT_FILENO, response + at, response_len - at) == 0 ? response[0] : 1;
+    const int failed = read_input(&call);
+    if (failed != 0)
+        return failed;
+    scan_config(&call, request + call.config_at, call.len - call.config_at);
+    return strcmp(call.command, "VERSION") == 0 ? print_version(&call) : forward(&call);
 }

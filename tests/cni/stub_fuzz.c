@@ -14,6 +14,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     for (size_t key = 0; key < sizeof keys / sizeof *keys; key++)
         if (find_value(exact, size, keys[key], found, sizeof found) && strlen(found) == 0)
             abort();
+    size_t inner_len = size;
+    const uint8_t *inner = find_object(exact, &inner_len, "ipam");
+    if (inner_len > size || (find_value(inner, inner_len, "name", found, sizeof found) && !*found))
+        abort();
     free(exact);
     const size_t len = size < sizeof text ? size : sizeof text - 1;
     memcpy(text, data, len);

@@ -29,6 +29,7 @@ from weftnet.base.signals import Signal
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission
 from weftnet.cni.leftovers import Leftovers
+from weftnet.cni.memo import published_ports
 from weftnet.cni.readiness import Problem
 from weftnet.cni.records import AddressRecords
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
@@ -172,6 +173,10 @@ class MeshControl(Control):
         ranges_changed.connect(self.host.set_local_ranges)
         links_changed.connect(self._containers.links_changed)
         attachments.registry.watch(self.host.set_ports)
+        self.host.set_published(published_ports(attached.load()))  # no gap during recovery
+        attachments.registry.watch(
+            lambda _: self.host.set_published(published_ports(attachments.registry.records))
+        )
         self._ipam_parts: list[Part] = []
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
@@ -308,6 +313,7 @@ class MeshControl(Control):
             mtu,
             None if self.names is None else self.names.cni_settings,
             admission,
+            None if self.names is None else self.names.local.name_container,
         )
 
     async def _serve_cni(self, *, task_status: TaskStatus[None]) -> None:

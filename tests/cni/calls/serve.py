@@ -53,6 +53,9 @@ class PlainExposure:
         with RouteSocket() as host:
             add_gateway(host, bridge, address)
 
+    async def publish(self) -> None:
+        """Do nothing: there is no packet filter."""
+
     async def open(self, bridge: str, address: IPv4Interface) -> None:
         pass
 

@@ -33,6 +33,8 @@ Install the CNI plugins and their network configuration. The plugins are weave-n
 weft-host-local, for kubelet, containerd and podman 4. The configuration is written last, once the
 node is ready, because runtimes use the network as soon as the file exists.
 
+Also install the network driver weave for podman 5, unless it came with the package.
+
 Weave Net's plugins are replaced in place. A configuration that you wrote yourself is kept.
 
 Examples:
@@ -52,6 +54,15 @@ PluginDir = Annotated[
         envvar="WEAVE_CNI_PLUGIN_DIR",
         show_default="/opt/cni/bin, or /home/kubernetes/bin if only that exists",
         help="Directory of CNI plugins.",
+    ),
+]
+PodmanDir = Annotated[
+    Path | None,
+    typer.Option(
+        "--podman-plugin-dir",
+        metavar="DIR",
+        show_default="/usr/local/libexec/netavark, or none if --plugin-dir is given",
+        help="Directory of netavark's plugins, for podman 5.",
     ),
 ]
 ConfigDir = Annotated[
@@ -91,6 +102,7 @@ Wait = Annotated[
 def setup_cni(
     *,
     plugin_dir: PluginDir = None,
+    podman_dir: PodmanDir = None,
     config_dir: ConfigDir = DEFAULT_CONFIG_DIR,
     hairpin: Hairpin = True,
     extra_plugins: Extra = "",
@@ -119,8 +131,11 @@ def setup_cni(
 
     directory = writable_plugin_dir("setup-cni", plugin_dir)
     into = install.Installed()
+    usual = None if plugin_dir else install.PODMAN_DIRECTORIES[0]
     if uninstall:
         install.uninstall(directory, config_dir, into)
+        if (chosen := podman_dir or usual) is not None:
+            install.uninstall_podman_plugin(chosen, into)
         _print_result(into.done, into.warnings)
         return
     extra = install.parse_plugins(extra_plugins, "--extra-plugins")
@@ -131,6 +146,13 @@ def setup_cni(
         pending=Path(db_prefix).parent / "pending-del",
     )
     install.install_plugins(directory, VERSION, into)
+    if podman_dir is not None:
+        install.install_podman_plugin(podman_dir, into)
+    elif usual is not None and not install.is_podman_plugin_packaged():
+        try:
+            install.install_podman_plugin(usual, into)
+        except ConfigError as err:  # /usr may be read-only on a host that needs only CNI
+            into.warnings.append(f"podman has no driver weave: {err}")
     versions = install.portmap_versions(directory, os.environ.get("CNI_PATH", ""))
     if not versions:
         into.warnings.append(f"there is no portmap plugin in {directory}: no host ports")

@@ -1,0 +1,1 @@
+"""The netavark plugin ``weave``, by which podman 5 attaches containers."""

@@ -1,0 +1,92 @@
+/*
+ * The stub as netavark's plugin "weave": weave info | create | setup NETNS | teardown NETNS.
+ *
+ * create and setup go to control with their input unchanged. teardown becomes a DEL of weave-net,
+ * so it is stored while the node is down, and a node of an earlier release completes it, too.
+ *
+ * Source of truth: docs/protocol/cni.md#netavark.
+ */
+#define _GNU_SOURCE
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "stub.h"
+
+/* podman holds the lock of all its networks meanwhile, and a late DEL is completed anyway. */
+enum { TEARDOWN_TIMEOUT_S = 5 };
+
+static int print_info(void)
+{
+    /* the version is that of the stub's protocol: the node does the work, and has its own */
+    static const char info[] = "{\"version\":\"1\",\"api_version\":\"1.0.0\"}\n";
+    return write_all(STDOUT_FILENO, info, strlen(info)) == 0 ? 0 : 1;
+}
+
+/* Return whether podman runs without root. It is then user 0 of a user namespace, and sets a
+   variable to the real user. */
+static int is_rootless(void)
+{
+    const char *user = getenv("_CONTAINERS_ROOTLESS_UID");
+    return geteuid() != 0 || (user && *user && strcmp(user, "0") != 0);
+}
+
+/* Replace the request by the DEL for its container, and forward that. Return the exit status. */
+static int tear_down(struct call *call)
+{
+    const uint8_t *input = request + call->config_at;
+    const size_t len = call->len - call->config_at;
+    size_t options_len = len;
+    const uint8_t *options = find_object(input, &options_len, "network_options");
+    char id[ID_MAX + 1], ifname[IFNAME_MAX + 1];
+
+    if (!find_value(input, len, "container_id", id, sizeof id) ||
+        !find_value(options, options_len, "interface_name", ifname, sizeof ifname) ||
+        !is_name(call->network, VALUE_MAX, 0))
+        return fail(call, CODE_UNDECODABLE, "the input is not of netavark's plugin API 1.0.0",
+                    "container_id, interface_name or the network's name is missing or invalid");
+    call->name = "weave-net";
+    if (setenv("CNI_CONTAINERID", id, 1) != 0 || setenv("CNI_IFNAME", ifname, 1) != 0 ||
+        gather(call) != 0)
+        return fail(call, CODE_BAD_ENVIRONMENT, "the environment is too long", "unset CNI_*");
+    call->len += (size_t)snprintf((char *)request + call->len, CONFIG_MAX,
+                                  "{\"cniVersion\":\"1.0.0\",\"name\":\"%s\",\"timeout\":%d}",
+                                  call->network, TEARDOWN_TIMEOUT_S);
+    set_timeout(call, TEARDOWN_TIMEOUT_S);
+    return forward(call);
+}
+
+int serve_netavark(struct call *call, int argc, char **argv)
+{
+    const char *verb = argc > 1 ? argv[1] : "info";
+    if (strcmp(verb, "info") == 0)
+        return print_info();
+    call->is_netavark = 1;
+    const int creates = strcmp(verb, "create") == 0, tears_down = strcmp(verb, "teardown") == 0;
+    if (!creates && (argc < 3 || (!tears_down && strcmp(verb, "setup") != 0)))
+        return fail(call, CODE_BAD_ENVIRONMENT, "this program is run by podman",
+                    "weave info | create | setup NETNS | teardown NETNS");
+    call->command = creates ? "CREATE" : tears_down ? "DEL" : "ADD";
+    if (setenv("CNI_COMMAND", call->command, 1) != 0 || unsetenv("CNI_ARGS") != 0 ||
+        setenv("CNI_NETNS", creates ? "" : argv[2], 1) != 0)
+        return fail(call, CODE_BAD_ENVIRONMENT, "cannot set the environment", "out of memory");
+    const int failed = read_input(call); /* first, or netavark would report a broken pipe */
+    if (failed != 0)
+        return failed;
+    if (is_rootless())
+        return tears_down ? 0
+                          : fail(call, CODE_BAD_ENVIRONMENT, "the driver weave needs root",
+                                 "run 'sudo podman', or start the container on another network and "
+                                 "run 'sudo weft attach CONTAINER'");
+
+    const uint8_t *network = request + call->config_at;
+    size_t network_len = call->len - call->config_at;
+    if (!creates)
+        network = find_object(network, &network_len, "network");
+    size_t options_len = network_len;
+    const uint8_t *options = find_object(network, &options_len, "options");
+    scan_config(call, options, options_len);
+    find_value(network, network_len, "name", call->network, sizeof call->network);
+    return tears_down ? tear_down(call) : forward(call);
+}

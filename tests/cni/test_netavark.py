@@ -1,0 +1,177 @@
+"""The netavark plugin's messages and its stub, without podman: docs/protocol/cni.md#netavark."""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+import random
+import subprocess
+from contextlib import suppress
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from weftnet.base.errors import CniError
+from weftnet.cni import install
+from weftnet.cni.netavark.messages import create, parse_setup
+from weftnet.cni.releases import file_name
+from weftnet.cni.request import decode_request
+
+RANGE = IPv4Network("10.32.0.0/12")
+SUBNET = {"subnet": "10.40.0.0/16"}
+NETWORK: dict[str, Any] = {
+    "name": "app",
+    "id": "ab" * 32,
+    "driver": "weave",
+    "subnets": [
+        SUBNET
+        | {
+            "gateway": "10.40.0.1",
+            "lease_range": {"start_ip": "10.40.1.1", "end_ip": "10.40.1.255"},
+        }
+    ],
+    "routes": [{"destination": "192.0.2.0/24", "gateway": "10.40.0.9"}],
+    "dns_enabled": True,
+    "labels": {"name": "other"},
+    "options": {"mtu": "1300", "no_default_route": "false", "timeout": "1"},
+    "ipam_options": {"driver": "weave", "gateway": "10.40.0.1"},
+}
+PORT = {"container_port": 80, "host_ip": "", "host_port": 8080, "protocol": "tcp,udp", "range": 2}
+SETUP: dict[str, Any] = {
+    "container_id": "cd" * 32,
+    "container_name": "web",
+    "port_mappings": [PORT],
+    "network": NETWORK,
+    "network_options": {
+        "aliases": ["shop"],
+        "interface_name": "eth1",
+        "static_ips": ["10.40.0.5"],
+        "static_mac": "02:00:00:00:00:05",
+    },
+}
+
+
+def created(network: dict[str, Any]) -> dict[str, Any]:
+    return create(network, RANGE, "weave", "/pending")
+
+
+def test_a_gateway_that_podman_fills_in_does_not_count() -> None:
+    stored = created(NETWORK | {"subnets": [SUBNET], "ipam_options": {}})
+    assert stored["ipam_options"] == {"driver": "weave"}
+    stored["subnets"] = [SUBNET | {"gateway": "10.40.0.1"}]
+    assert parse_setup(SETUP | {"network": stored}).network.gateway is None
+
+
+def test_setup() -> None:
+    setup = parse_setup(SETUP | {"port_mappings": [PORT, PORT | {"host_ip": "::1"}]})
+    assert setup.network.pool == IPv4Network("10.40.1.0/24")
+    assert [one.protocol for one in setup.ports] == ["tcp", "udp"]
+    assert setup.warnings == ("port 8080 is not published on ::1: the driver weave has no IPv6",)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"subnets": [{"subnet": "fd00::/64"}]}, "no IPv6"),
+        ({"subnets": [SUBNET, {"subnet": "10.41.0.0/16"}]}, "one subnet"),
+        ({"subnets": [{"subnet": "10.40.0.0/31"}]}, "no usable addresses"),
+        ({"subnets": [SUBNET | {"gateway": "10.41.0.1"}]}, "--gateway"),
+        ({"subnets": [SUBNET | {"lease_range": {"start_ip": "10.40.0.50"}}]}, "--ip-range"),
+        (
+            {"routes": [{"destination": "0.0.0.0/0", "gateway": "10.40.0.9", "metric": 5}]},
+            "--route",
+        ),
+        ({"options": {"isolate": "true"}}, "unknown option 'isolate'"),
+        ({"options": {"mtu": "big"}}, "--opt mtu"),
+        ({"options": {"mtu": "5"}}, "--opt mtu"),
+        ({"ipam_options": {"driver": "host-local"}}, "--ipam-driver"),
+        ({"network_dns_servers": ["192.0.2.53"]}, "--dns"),
+        ({"network_interface": "podman1"}, "--interface-name"),
+    ],
+)
+def test_refused_networks(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(CniError, match=message):
+        created(NETWORK | change)
+
+
+def test_any_input_is_parsed_or_refused() -> None:
+    chance = random.Random(5)
+    values = [None, True, -1, 0, 65535, 2**70, 1.5, "", "x", "²", "::", "0.0.0.0/0", [], {}, [{}]]
+    values += ["255.255.255.255", "10.40.255.255", "10.40.0.0/32", "9" * 5000]
+    for _ in range(3000):
+        setup = copy.deepcopy(SETUP)
+        place: Any = setup
+        while True:
+            key = chance.choice(list(place if isinstance(place, dict) else range(len(place))))
+            if not isinstance(place[key], dict | list) or chance.random() < 0.15:
+                break
+            place = place[key]
+        place[key] = chance.choice(values)
+        with suppress(CniError):
+            parse_setup(setup)
+        with suppress(CniError):
+            created(setup["network"])
+
+
+# --- the stub -------------------------------------------------------------------------------------
+
+
+def call(directory: Path, *arguments: str, **environment: str) -> tuple[int, Any]:
+    """Call the plugin on a host without a node; return its exit status and output."""
+    install.install_podman_plugin(directory / "netavark", install.Installed())
+    places = {"routerSocket": f"{directory}/cni.sock", "pendingDir": f"{directory}/pending"}
+    network = NETWORK | {"options": NETWORK["options"] | places}
+    done = subprocess.run(
+        [directory / "netavark" / "weave", *arguments],
+        input=json.dumps(network if "create" in arguments else SETUP | {"network": network}),
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return done.returncode, json.loads(done.stdout or "null")
+
+
+def test_info_and_usage(tmp_path: Path) -> None:
+    assert call(tmp_path, "info") == (0, {"version": "1", "api_version": "1.0.0"})
+    status, output = call(tmp_path, "setup")
+    assert status == 1
+    assert "setup NETNS" in output["error"]
+
+
+@pytest.mark.parametrize("arguments", [("create",), ("setup", "/none")])
+def test_rootless(tmp_path: Path, arguments: tuple[str, ...]) -> None:
+    status, output = call(tmp_path, *arguments, _CONTAINERS_ROOTLESS_UID="1000")
+    assert status == 1
+    assert list(output) == ["error"]
+    assert "sudo podman" in output["error"]
+
+
+@pytest.mark.root
+def test_teardown_without_the_node_is_a_pending_del(tmp_path: Path) -> None:
+    assert call(tmp_path, "teardown", "/none") == (0, None)
+    (stored,) = (tmp_path / "pending").iterdir()
+    request = decode_request(stored.read_bytes())
+    assert stored.name == file_name(request)
+    assert stored.name.startswith(f"{SETUP['container_id']}@eth1.")
+    assert (request.personality, request.variables["CNI_COMMAND"]) == ("weave-net", "DEL")
+    assert json.loads(request.config)["name"] == "app"
+
+
+def test_only_our_own_copy_is_removed(tmp_path: Path) -> None:
+    directory, into = tmp_path / "netavark", install.Installed()
+    plugin = directory / "weave"
+    install.install_podman_plugin(directory, into)
+    assert os.access(plugin, os.X_OK)
+    assert not install.is_podman_plugin_packaged([directory])
+    install.uninstall_podman_plugin(directory, into)
+    plugin.symlink_to(install.STUB)
+    assert install.is_podman_plugin_packaged([directory])
+    install.uninstall_podman_plugin(directory, into)
+    plugin.unlink()
+    plugin.write_text("of another program")
+    install.uninstall_podman_plugin(directory, into)
+    assert plugin.exists()
