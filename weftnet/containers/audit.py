@@ -8,7 +8,7 @@ Source of truth: docs/protocol/node.md#records-and-recovery; the output format i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from ipaddress import IPv4Address, IPv4Interface
 from typing import Any, Final
 
@@ -17,7 +17,7 @@ import msgspec
 
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.inventory import HostEnd, container_end, host_ends, read_addresses
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, Key
 from weftnet.containers.verify import host_problems
 from weftnet.ipam.addresses import ANONYMOUS_IDENT, GATEWAY_IDENT, exposed_bridge
 from weftnet.linux import link_requests as req
@@ -53,11 +53,14 @@ class Audit(msgspec.Struct):
 
 
 async def audit(
-    attachments: Attachments, bridge: str, owned: Callable[[], Owned] | None = None
+    attachments: Attachments,
+    bridge: str,
+    owned: Callable[[], Owned] | None = None,
+    lasting: Collection[Key] = (),
 ) -> Audit:
     """Compare the records with the kernel's interfaces and the allocator's addresses.
 
-    ``bridge`` is the node's own bridge.
+    ``bridge`` is the node's own bridge. Attachments in ``lasting`` may be without an interface.
 
     Raises:
         NetlinkError: the kernel refused to list links or addresses.
@@ -65,7 +68,7 @@ async def audit(
     """
     registry, host = attachments.registry, attachments.host
     stored = await registry.stored()
-    result, ends = await host.run(_compare_with_kernel, host.netlink, registry.records)
+    result, ends = await host.run(_compare_with_kernel, host.netlink, registry.records, lasting)
     records = {record.key: record for record in registry.records}
     known = {record.host_ifname for record in records.values()}
     for end in ends:
@@ -93,13 +96,17 @@ async def audit(
 
 
 def _compare_with_kernel(
-    host: RouteSocket, records: list[Attachment]
+    host: RouteSocket, records: list[Attachment], lasting: Collection[Key]
 ) -> tuple[Audit, list[HostEnd]]:
     result = Audit()
     ends = host_ends(host)
     by_name = {end.link.name: end for end in ends}
     for record in records:
         end = by_name.get(record.host_ifname)
+        if end is None and record.key in lasting:
+            addresses = ", ".join(map(str, record.addresses))
+            result.notes.append(f"{addresses} reserved for {_name(record)} until it starts again")
+            continue
         if end is None:
             result.leaks.append(f"record of {_name(record)} has no interface")
             continue

@@ -22,7 +22,7 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.host_access import HostAccess
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, has_link
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.host.files import HostFiles
 from weftnet.host.gateways import add_gateway, list_gateways
@@ -155,7 +155,9 @@ async def is_gateway(attachments: Attachments, bridge: str, address: IPv4Address
     if any(route.gateway == address for record in near for route in record.routes):
         return True
     return await attachments.host.run(
-        lambda: any(_sends_to(attachments.host.files, one, address) for one in near)
+        lambda: any(
+            _sends_to(attachments.host.files, one, address) for one in near if has_link(one)
+        )
     )
 
 

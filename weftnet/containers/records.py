@@ -17,6 +17,7 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.containers.interfaces import DesiredInterface
+from weftnet.linux.devices import index_of
 from weftnet.linux.link_requests import Interface, Route
 from weftnet.linux.netns import NetnsId
 from weftnet.state.store import StateStore
@@ -170,6 +171,11 @@ def _route_text(route: Route) -> str:
 def _route(text: str) -> Route:
     destination, at, gateway = text.partition("@")
     return Route(ipaddress.ip_network(destination), ipaddress.ip_address(gateway) if at else None)
+
+
+def has_link(record: Attachment) -> bool:
+    """Return whether the host end of an attachment exists; it goes with its container."""
+    return index_of(record.host_ifname) != 0
 
 
 def unrelated(held: tuple[Interface, ...], record: Attachment | None) -> tuple[Interface, ...]:
