@@ -154,7 +154,7 @@ install_from_conda() {
     fi
     say "micromamba create $*"
     rm -rf build/conda
-    if MAMBA_REGISTER_ENVS=false CONDA_PKGS_DIRS=$root/build/mamba/pkgs \
+    if CONDA_PKGS_DIRS=$root/build/mamba/pkgs \
         micromamba create --yes --root-prefix "$root/build/mamba" --prefix "$root/build/conda" \
         --override-channels --channel conda-forge "$@" >build/conda.log 2>&1 </dev/null; then
         echo "$root $*" >build/conda/.weft-packages

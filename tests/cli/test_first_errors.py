@@ -86,10 +86,10 @@ def test_a_runtimes_closed_socket_is_not_an_unknown_container(tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("attach web1 db1", '"web1" is not an address; give one container, after its addresses'),
-        ("attach -h shop web1 db1", "give one container"),
+        ("attach 10.2.1.1/24 web1 db1", "2 containers cannot share a fixed address"),
+        ("attach -h shop --pid 1 web1 db1", "describe one container; give one name"),
         ("dns-add db1 shop", "give the name with -h: weft dns-add db1 -h shop"),
-        ("attach 4fa3 db1", '"4fa3" is not an address; give one container'),
+        ("attach 4fa3 net:default db1", "comes last: weft attach net:default 4fa3 db1"),
         ("attach web1 10.2.1.1/24", "the container comes last: weft attach 10.2.1.1/24 web1"),
         ("detach web1 net:default", "the container comes last: weft detach net:default web1"),
         ("attach 10.2.1.1/24", "attach: no container given"),

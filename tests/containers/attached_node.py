@@ -129,7 +129,11 @@ class Node:
 
 @asynccontextmanager
 async def running(
-    directory: Path, *, init: str = "consensus=1", ipam: bool = True
+    directory: Path,
+    *,
+    init: str = "consensus=1",
+    ipam: bool = True,
+    lasting: tuple[tuple[str, str], ...] = (),
 ) -> AsyncIterator[Node]:
     """Start a node on the state file in ``directory``; at the end it stops as if it were killed."""
     with StateStore.open(str(directory / "weft-")) as state, closing(Attacher()) as attacher:
@@ -152,7 +156,12 @@ async def running(
         records = AddressRecords(directory)
         others = Leftovers(records, state, HostFiles())
         containers = AttachmentMonitor(
-            Attachments(store, attacher, addresses, others), found, state, "weave"
+            Attachments(store, attacher, addresses, others),
+            found,
+            state,
+            "weave",
+            checked=IpamStore(state).containers,
+            lasting=lasting,
         )
         async with anyio.create_task_group() as tasks:
             if service is not None:

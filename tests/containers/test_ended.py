@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv4Network
 from pathlib import Path
 
 import anyio
@@ -105,3 +106,36 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
                 broken.setattr(attachment_ended, "restore_names", refuse)
                 await node.containers.ended.check(anyio.current_time())
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
+
+
+async def ask_for_more(node: Node, container: str, *, check_alive: bool) -> None:
+    addresses = node.attachments.allocations.allocator
+    assert addresses is not None
+    await addresses.allocate(container, IPv4Network("10.32.2.0/24"), is_container=check_alive)
+
+
+@on_a_host
+async def test_check_alive_ends_with_the_container_and_a_lasting_address_does_not(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, lasting=(("c3", "ethwe"),)) as node:
+        for container in ("c1", "c2", "c3"):
+            with new_netns() as one:
+                await node.attach(container, one)
+                await ask_for_more(node, container, check_alive=container != "c2")
+        await until(lambda: len(links_here()) == 2)
+        now = anyio.current_time()
+        for later_s in (0, ENDED_S + 1, 3 * ENDED_S):
+            await node.containers.ended.check(now + later_s)
+        assert node.owned() == {"c2": ["10.32.2.2/24"], "c3": ["10.32.1.3/24"]}
+
+
+@on_a_host
+async def test_check_alive_ends_also_while_the_node_is_down(tmp_path: Path) -> None:
+    with new_netns() as one:
+        async with running(tmp_path) as node:
+            await node.attach("c1", one)
+            await ask_for_more(node, "c1", check_alive=True)
+    await until(lambda: len(links_here()) == 2)
+    async with running(tmp_path) as node:
+        assert node.owned() == {}

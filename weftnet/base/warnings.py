@@ -289,6 +289,15 @@ class WarningCode(StrEnum):
         "Containers on a Docker network resolve only the names of their own host.",
         "Use Linux 5.12 or newer with the module `nft_nat`, or run them with `$(weft dns-args)`.",
     )
+    REATTACH_FAILED = (
+        "reattach-failed",
+        _ERROR,
+        "A container of `weft attach` was restarted, and the node cannot attach it as it was.",
+        (
+            "The text of the warning names the cause, such as a missing bridge. The node keeps "
+            "retrying. To give up the attachment, run `weft detach --all`."
+        ),
+    )
     CONTAINER_MTU = (
         "container-mtu",
         _WARNING,

@@ -11,7 +11,7 @@ from weftnet.base.errors import NetlinkError, NotHeldError, WeftError
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import logged
-from weftnet.containers.records import Attachment, unrelated
+from weftnet.containers.records import Attachment, has_link, unrelated
 from weftnet.containers.registry import LockedContainer
 from weftnet.host.address_spec import AddressSpec, FromSubnet
 from weftnet.linux.link_requests import Interface
@@ -105,6 +105,8 @@ class Detaching:
         await self._locked.put(replace(record, addresses=kept))
 
     def _remove_addresses(self, record: Attachment, gone: list[Interface]) -> None:
+        if not has_link(record):
+            return  # the container is stopped
         if self._netns is not None:
             self._host.attacher.remove_addresses(self._netns, record.ifname, gone)
             return

@@ -3,6 +3,7 @@
 Nobody runs ``weft detach`` for a container that ends by itself, and a runtime may crash before it
 can report the end. But the kernel deletes the host end of the pair with the container's namespace.
 A container that is back within :data:`ENDED_S` seconds was only restarted and keeps its addresses.
+A lasting attachment (:mod:`weftnet.containers.lasting`) keeps its own for any time.
 
 Containers that end while the node does not run are found at its start
 (:mod:`weftnet.containers.recovery`).
@@ -11,6 +12,8 @@ Containers that end while the node does not run are found at its start
 from __future__ import annotations
 
 import logging
+import math
+from collections.abc import Container
 from typing import Final
 
 import anyio
@@ -19,13 +22,13 @@ from weftnet.base.errors import NetlinkError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.allocations import Allocations
+from weftnet.containers.check_alive import CheckAlive
 from weftnet.containers.detaching import Detaching
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.inventory import restore_names
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.watch import CHECK_INTERVAL_S
-from weftnet.linux.devices import index_of
 
 log = logging.getLogger(__name__)
 
@@ -39,8 +42,15 @@ class EndedContainers:
     """The task that releases the addresses of ended containers. Runs in the event loop's thread."""
 
     def __init__(
-        self, registry: AttachmentRegistry, host: HostAccess, allocations: Allocations
+        self,
+        registry: AttachmentRegistry,
+        host: HostAccess,
+        allocations: Allocations,
+        check_alive: CheckAlive,
+        lasting: Container[Key],
     ) -> None:
+        self._check_alive = check_alive
+        self._lasting = lasting
         self._registry = registry
         self._host = host
         self._allocations = allocations
@@ -65,14 +75,18 @@ class EndedContainers:
     async def check(self, now: float) -> None:
         """Find containers that have ended, and release the addresses that are due."""
         records = self._registry.records
-        gone = await self._host.run(lambda: [one for one in records if not _has_link(one)])
+        gone = await self._host.run(lambda: [one for one in records if not has_link(one)])
         if fresh := [one for one in gone if one not in self._due]:
             back = await self._host.run(self._restore_names, fresh)
             gone = [one for one in gone if one.host_ifname not in back]
         self._due = {one: self._due.get(one, now + ENDED_S) for one in gone}
         for record, due_at in list(self._due.items()):
-            if due_at <= now and not await self._release(record):
+            if due_at > now:
+                continue
+            if not await self._release(record):
                 self._due[record] = now + _RETRY_S
+            elif record.key in self._lasting:
+                self._due[record] = math.inf
 
     def _restore_names(self, records: list[Attachment]) -> list[str]:
         """Restore the names of renamed host ends, since their containers still run.
@@ -94,13 +108,16 @@ class EndedContainers:
         if self._registry.is_locked(record.container):
             return False
         async with self._registry.lock(record.container) as locked:
-            if locked.get(record.ifname) != record or _has_link(record):
+            if locked.get(record.ifname) != record or has_link(record):
                 return True  # the container is back
             addresses = " ".join(map(str, record.addresses))
             name_again = {record.key: record.host_ifname}
             try:
                 if await self._host.run(restore_names, self._host.netlink, name_again):
                     return True  # the container still runs; only its host end was renamed
+                await self._check_alive.release(record.container, self._registry.records)
+                if record.key in self._lasting:
+                    return True
                 if await self._host.run(self._allocations.other_ipams.release, [record]):
                     return False
                 with anyio.CancelScope(shield=True):
@@ -116,7 +133,3 @@ class EndedContainers:
                 extra=kv(container=record.container, ifname=record.ifname, addrs=addresses),
             )
             return True
-
-
-def _has_link(record: Attachment) -> bool:
-    return index_of(record.host_ifname) != 0

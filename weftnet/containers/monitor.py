@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Container
 
 import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
 from weftnet.containers.attachments import Attachments, AttachmentsView
+from weftnet.containers.check_alive import CheckAlive
 from weftnet.containers.ended import EndedContainers
 from weftnet.containers.gateways import GatewayKeeper
+from weftnet.containers.interfaces import logged
 from weftnet.containers.mtus import MtuKeeper
+from weftnet.containers.records import Key
 from weftnet.containers.recovery import Recovered, reconcile, release_leftovers
 from weftnet.containers.watch import PortWatch
 from weftnet.linux.devices import index_of
@@ -23,7 +26,9 @@ class AttachmentMonitor:
     """The background tasks of a node's attachments. Run each object once.
 
     ``found`` has the attachments that existed at the start. ``own_bridge`` is the node's own; on
-    other bridges ``on_gateway`` is called after a gateway address was restored.
+    other bridges ``on_gateway`` is called after a gateway address was restored. ``checked`` lists
+    the idents that have asked for ``check-alive``. Attachments in ``lasting`` outlast their
+    containers' stops.
     """
 
     def __init__(
@@ -33,6 +38,9 @@ class AttachmentMonitor:
         state: StateStore,
         own_bridge: str,
         on_gateway: Callable[[], None] = lambda: None,
+        *,
+        checked: Callable[[], Collection[str]] = tuple,
+        lasting: Container[Key] = (),
     ) -> None:
         self.attachments = attachments
         self._found = found
@@ -42,7 +50,8 @@ class AttachmentMonitor:
             attachments.allocations,
         )
         self._ports = PortWatch(registry, host)
-        self.ended = EndedContainers(registry, host, allocations)
+        self._check_alive = CheckAlive(host, allocations, checked)
+        self.ended = EndedContainers(registry, host, allocations, self._check_alive, lasting)
         #: Its owner runs it, since only that knows the MTU of new containers.
         self.mtus = MtuKeeper(registry, host, state, own_bridge)
         self._gateways = GatewayKeeper(
@@ -58,6 +67,10 @@ class AttachmentMonitor:
             ConfigError: the records of existing attachments cannot be written.
         """
         await release_leftovers(self._found, self.attachments.host, self.attachments.allocations)
+        records = (*self._found.alive, *self._found.gone)
+        for container in {record.container for record in self._found.gone}:
+            with logged("cannot release address"):
+                await self._check_alive.release(container, records)
         await reconcile(self._found, self.attachments)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._ports.run)

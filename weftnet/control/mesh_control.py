@@ -36,6 +36,9 @@ from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.gateways import is_gateway
 from weftnet.containers.interfaces import Attacher
+from weftnet.containers.lasting.entries import EntryStore
+from weftnet.containers.lasting.follower import Follower
+from weftnet.containers.lasting.operations import LastingAttachments, revive
 from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.monitor import AttachmentMonitor
 from weftnet.containers.records import AttachmentStore
@@ -65,7 +68,7 @@ from weftnet.control.membership.mesh_service import (
     MeshSignals,
     parse_subnets,
 )
-from weftnet.control.names import make_names
+from weftnet.control.names import make_names, rename_container
 from weftnet.control.node import Membership, NodeView
 from weftnet.control.options.node import ControlOptions
 from weftnet.control.password import take_password
@@ -129,6 +132,9 @@ class MeshControl(Control):
         held.callback(attacher.close)
         attached = AttachmentStore(store)
         found = prepare(attached, attacher, options.bridge, ipam_store.ident_at)
+        entry_store = EntryStore(store)
+        entries = entry_store.load()
+        revive(found, entries)
         self.ipam: IpamService | None = None
         unknown = []
         if allocation is not None:
@@ -158,11 +164,20 @@ class MeshControl(Control):
             legacy_names=options.legacy_veth_names,
         )
         self._containers = AttachmentMonitor(
-            attachments, found, store, options.bridge, exposure.reconcile_soon
+            attachments,
+            found,
+            store,
+            options.bridge,
+            exposure.reconcile_soon,
+            checked=ipam_store.containers,
+            lasting=entries,
         )
         self.names = make_names(
             options, self.mesh.node, store, lambda: attachments.registry.records, files, universe
         )
+        rename = None if self.names is None else partial(rename_container, self.names)
+        self._lasting = LastingAttachments(attachments, entry_store, entries, rename)
+        self._follower = Follower(self._lasting, self.runtime_events)
         self._announcer = MacAnnouncer(
             exposure.own, lambda: attachments.registry.macs(exposure.own)
         )
@@ -172,6 +187,7 @@ class MeshControl(Control):
         signals.overlay_message.connect(self.link.send_overlay)
         ranges_changed.connect(self.host.set_local_ranges)
         links_changed.connect(self._containers.links_changed)
+        links_changed.connect(self._follower.links_changed)
         attachments.registry.watch(self.host.set_ports)
         self.host.set_published(published_ports(attached.load()))  # no gap during recovery
         attachments.registry.watch(
@@ -182,6 +198,7 @@ class MeshControl(Control):
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
             attachments.registry.watch(lambda _: ipam.gateways.request_check())
+            self._lasting.gateway_left.connect(ipam.gateways.request_check)
             runtimes = UnmanagedContainers(
                 ipam, ipam_store.containers, attachments.registry.has_ident, sockets_of(files)
             )
@@ -219,6 +236,7 @@ class MeshControl(Control):
             Part(self._containers.run, awaited=True),
             *([] if self.names is None else [Part(self.names.run, awaited=True)]),
             *self._policy_parts(),
+            Part(self._follow_containers),
             Part(partial(self._containers.mtus.run, self._container_mtu)),
             Part(self._exposure.run, awaited=True),
             Part(self._serve_cni, awaited=True),
@@ -234,7 +252,7 @@ class MeshControl(Control):
             commands=self.mesh,
             ipam=self.ipam,
             tracker="no-masq-local" if self.options.no_masq_local else "",
-            containers=ContainerHost(self.attachments, self.options.bridge, owned=owned),
+            containers=ContainerHost(self.attachments, self.options.bridge, owned, self._lasting),
             host=self.host,
             names=self.names,
             remove_networks=None if self._docker is None else self._docker.remove_networks,
@@ -259,13 +277,17 @@ class MeshControl(Control):
     async def observe(self, macs_max: int) -> NodeView:
         """Gather the state of the router and of all services."""
         view = await super().observe(macs_max)
-        host = self.host.view()
+        host, containers = self.host.view(), self._containers.view()
         docker = [] if self._docker is None else self._docker.warnings()
         return replace(
             view,
             ipam=None if self.ipam is None else self.ipam.view(),
             host=replace(host, warnings=(*host.warnings, *self._exposure.warnings(), *docker)),
-            containers=self._containers.view(),
+            containers=replace(
+                containers,
+                attached=containers.attached - len(self._lasting.stopped()),
+                warnings=(*containers.warnings, *self._follower.warnings()),
+            ),
             names=None if self.names is None else self.names.view(),
         )
 
@@ -321,6 +343,11 @@ class MeshControl(Control):
         cni = self._make_cni()
         self._held.callback(cni.close)
         await cni.run(task_status=task_status)
+
+    async def _follow_containers(self) -> None:
+        """Attach restarted containers again, once the router has made the bridge."""
+        await self._router_ready.wait()
+        await self._follower.run()
 
     def _on_router(self, ready: bool) -> None:
         if ready:

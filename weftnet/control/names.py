@@ -105,6 +105,17 @@ def make_names(
     return NameService(settings, mesh, NameStore(state), containers, resolver_file)
 
 
+async def rename_container(names: NameService, ident: str, old: str, new: str) -> None:
+    """Give a container the DNS name ``new``, and remove ``old`` unless that is "".
+
+    Raises:
+        ConfigError: the disk write failed.
+    """
+    if old and (full := names.domain.of_container(old)) is not None:
+        await names.local.remove(ident, full, None)
+    await names.local.name_container(ident, [new])
+
+
 def parse_names(options: NameOptions, bridge: str, docker_bridge: str) -> NameSettings:
     """Parse the DNS options. Raises ConfigError if one of them is wrong."""
     timeout_s = parse_duration(options.dns_fallback_timeout)

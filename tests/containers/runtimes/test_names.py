@@ -115,9 +115,14 @@ def test_named_namespaces_and_docker(host: Path) -> None:
     }
     with docker_at(host / "docker_socket", known):
         assert find("blue").ident == "blue"
-        assert find("web1") == Container("0123abcd", f"/proc/{os.getpid()}/ns/net")
+        assert find("web1") == Container(
+            "0123abcd",
+            f"/proc/{os.getpid()}/ns/net",
+            description=known["web1"],
+            socket=host / "docker_socket",
+        )
         for name in ("stopped", "odd"):
-            assert look_up(name) == Container(known[name]["Id"], "")
+            assert (look_up(name).ident, look_up(name).netns) == (known[name]["Id"], "")
             with pytest.raises(ConfigError, match=f'container "{name}" is not running; start it'):
                 find(name)
         assert asked("unknown") == f"ip netns, {host / 'docker_socket'}"
@@ -199,7 +204,7 @@ def test_rootless_podman_without_a_socket(host: Path, monkeypatch: pytest.Monkey
 
 def test_podman_by_its_command(host: Path) -> None:
     tool = podman_at(host, "odd")
-    assert find("odd") == Container("89", "/proc/7/ns/net")
+    assert (find("odd").ident, find("odd").netns) == ("89", "/proc/7/ns/net")
     assert asked("none") == f"ip netns, {tool}"
 
 

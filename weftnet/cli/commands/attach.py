@@ -7,21 +7,20 @@ truth: docs/protocol/node.md#attaching-a-container, #commands.
 from __future__ import annotations
 
 import json
-import os
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import AccessDeniedError, ConfigError, WeftError
 from weftnet.cli import client, completion
 from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.cli.hints import ADDRESS, command_line
 from weftnet.cli.terminal import is_terminal, table
-from weftnet.cli.waiting import reporting_waits
 from weftnet.control.options import common as opt
 from weftnet.host.address_spec import FixedAddress, parse_specs
 
@@ -34,11 +33,14 @@ _RUNTIME_ID: Final = re.compile("[0-9a-f]{12,}")
 app = typer.Typer()
 
 _ATTACH = """
-Attach a running container to the network. Prints the requested addresses.
+Attach running containers to the network. Prints the requested addresses, a line for each container.
 
 ADDRESS is a fixed address such as 10.2.1.1/24, net:10.2.1.0/24 for any free address in a subnet, or
-net:default for one in the default subnet. Without ADDRESS, net:default is used. Attaching again
-adds addresses and keeps the existing ones.
+net:default for one in the default subnet. Without ADDRESS, the container's variable WEAVE_CIDR is
+used, or else net:default. Attaching again adds addresses and keeps the existing ones.
+
+A Docker or podman container is attached again after each restart, with the same addresses and
+names, until it is detached or removed.
 
 CONTAINER is a Docker or podman container, a containerd or CRI-O pod, or a namespace of ip netns.
 Give its name, its ID or a prefix of the ID; for a pod also NAMESPACE/NAME, or one of its
@@ -50,6 +52,10 @@ Examples:
 
   weft attach 10.2.1.3/24 net:10.2.2.0/24 web1
 
+  weft attach $(docker compose ps -q)
+
+  weft attach --rewrite-hosts kafka1
+
   weft attach default/web-0
 
   weft attach --pid 4711 job-17
@@ -58,8 +64,9 @@ Examples:
 """
 
 _DETACH = """
-Detach a container from the network. Removes the given addresses, or else those in the default
-subnet, and prints them. The interface is deleted with its last address. Never waits for peers.
+Detach containers from the network, also stopped ones. Removes the given addresses, or else those of
+WEAVE_CIDR or in the default subnet, and prints them. The interface is deleted with its last
+address. Never waits for peers.
 
 CONTAINER is given as for weft attach, or as a prefix of an ID that weft ps shows.
 
@@ -117,7 +124,7 @@ Examples:
   weft attach-bridge br0
 """
 
-_WORDS: Final = "[ADDRESS]... CONTAINER"
+_WORDS: Final = "[ADDRESS]... CONTAINER..."
 _Netns = Annotated[
     str | None,
     typer.Option(
@@ -183,17 +190,35 @@ def attach(
     without_dns: Annotated[
         bool, typer.Option("--without-dns", help="Do not register the container in DNS.")
     ] = False,
-    rewrite_hosts: Annotated[bool, typer.Option("--rewrite-hosts", hidden=True)] = False,
-    add_host: Annotated[list[str] | None, typer.Option("--add-host", hidden=True)] = None,
+    rewrite_hosts: Annotated[
+        bool,
+        typer.Option(
+            "--rewrite-hosts",
+            help="Make the container's host name resolve to these addresses in its /etc/hosts.",
+        ),
+    ] = False,
+    add_host: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--add-host",
+            metavar="NAME:ADDRESS",
+            show_default="none",
+            help="Add a line to the container's /etc/hosts. Repeatable.",
+        ),
+    ] = None,
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Attach a running container to the network."""
-    if rewrite_hosts or add_host:
-        print("weft: --rewrite-hosts, --add-host: the runtime writes /etc/hosts", file=sys.stderr)
-    addresses, container = _split(words, "attach")
+    """Attach running containers to the network."""
+    from weftnet.cli.attaching import AttachOptions, attach_container
+
+    addresses, containers = _split(words, "attach", netns, pid)
+    if len(containers) > 1 and any(isinstance(one, FixedAddress) for one in parse_specs(addresses)):
+        raise ConfigError(
+            f"attach: {len(containers)} containers cannot share a fixed address; give one "
+            "container, or net:CIDR"
+        )
     body: dict[str, Any] = {
-        "addresses": addresses,
         "ifname": name,
         "multicast_route": not no_multicast_route,
         "hairpin": not no_hairpin,
@@ -202,16 +227,24 @@ def attach(
         body["bridge"] = bridge
     if mtu is not None:
         body["mtu"] = mtu
-    container, where, names = _locate(http_addr, container, netns, pid)
-    with reporting_waits(http_addr, container):
-        attachment = client.call_json(
-            http_addr, "POST", _path(container), body | where, timeout_s=None
-        )
-    if without_dns or hostname or names:
-        _register_names(http_addr, container, () if without_dns else (*(hostname or ()), *names))
-    _warn_of_overlap(addresses, attachment["Bridge"])
-    requested = attachment.pop("Requested")
-    _print(attachment if as_json else requested, as_json=as_json)
+    options = AttachOptions(
+        http_addr=http_addr,
+        addresses=addresses,
+        fields=body,
+        netns=netns,
+        pid=pid,
+        hostnames=hostname or [],
+        without_dns=without_dns,
+        rewrite_hosts=rewrite_hosts,
+        add_hosts=add_host or [],
+    )
+
+    def attach_one(container: str) -> None:
+        if (attachment := attach_container(container, options)) is not None:
+            requested = attachment.pop("Requested")
+            _print(attachment if as_json else requested, as_json=as_json)
+
+    _for_each(containers, attach_one)
 
 
 @app.command(help=_DETACH)
@@ -230,21 +263,29 @@ def detach(
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Detach a container from the network."""
-    addresses, container = _split(words, "detach")
-    if netns is not None and pid is not None:
-        raise ConfigError("--pid: cannot be combined with --netns; give only one of them")
-    query = [("addr", each) for each in addresses]
-    query.append(("ifname", name))
+    """Detach containers from the network."""
+    addresses, containers = _split(words, "detach", netns, pid)
+    query = [("ifname", name)]
     if everything:
         query.append(("all", "true"))
     if netns is not None or pid is not None:
-        query.append(("netns", f"/proc/{pid}/ns/net" if netns is None else _absolute(netns)))
-    text, container = container, _attached(http_addr, container)
-    removed = client.call_json(http_addr, "DELETE", _path(container), query=query)
-    _print(removed, as_json=as_json)
-    if not everything and not addresses:
-        _print_remaining(http_addr, text, container, name, removed)
+        # the node has another working directory, and itself resolves symbolic links
+        path = Path(f"/proc/{pid}/ns/net" if netns is None else netns).absolute()
+        query.append(("netns", str(path)))
+
+    def detach_one(text: str) -> None:
+        known = _recorded(http_addr)
+        container = _attached(text, known)
+        chosen = addresses
+        if not everything and not addresses:
+            chosen = _addresses_in_environment(text, container, known)
+        named = [("addr", each) for each in chosen]
+        removed = client.call_json(http_addr, "DELETE", f"/attach/{container}", query=named + query)
+        _print(removed, as_json=as_json)
+        if not everything and not addresses:
+            _print_remaining(http_addr, text, container, name, removed)
+
+    _for_each(containers, detach_one)
 
 
 @app.command(help=_PS)
@@ -320,89 +361,69 @@ def bridge_type(
     print(type_of_bridge(own_bridge(bridge, http_addr)))
 
 
-def _split(words: list[str] | None, command: str) -> tuple[list[str], str]:
-    """Split arguments into addresses and the container, which comes last as in Weave Net."""
-    *addresses, last = words or [""]
-    names = [word for word in addresses if not ADDRESS.fullmatch(word)]
-    if words and not (ADDRESS.fullmatch(last) and ("/" in last or ":" in last)):
-        names.append(last)
+def _split(
+    words: list[str] | None, command: str, netns: str | None, pid: int | None
+) -> tuple[list[str], list[str]]:
+    """Split arguments into addresses and the containers, which come last as in Weave Net."""
+    *first, last = words or [""]
+    addresses = [word for word in first if ADDRESS.fullmatch(word)]
+    names = [word for word in first if not ADDRESS.fullmatch(word)]
+    if words:
+        is_address = ADDRESS.fullmatch(last) and ("/" in last or ":" in last or names)
+        (addresses if is_address else names).append(last)
     if not names:
         raise ConfigError(f"{command}: no container given; see 'weft {command} --help'")
-    if len(names) > 1:
-        raise ConfigError(
-            f'{command}: "{names[0]}" is not an address; give one container, after its addresses'
-        )
-    if names[0] != last:
-        addresses.remove(names[0])
-        example = command_line("weft", command, *addresses, last, names[0])
+    if words != [*addresses, *names]:
+        example = command_line("weft", command, *addresses, *names)
         raise ConfigError(f"{command}: the container comes last: {example}")
-    parse_specs(addresses)
-    return addresses, names[0]
-
-
-def _warn_of_overlap(addresses: list[str], bridge: str) -> None:
-    """Warn about fixed addresses that overlap another route of this host."""
-    specs = parse_specs(addresses)
-    if not (fixed := [spec.address for spec in specs if isinstance(spec, FixedAddress)]):
-        return
-    from weftnet.host.overlap import OverlapError, check_address
-    from weftnet.host.third_party_routes import third_party_routes
-
-    routes = third_party_routes(bridge)
-    for address in fixed:
-        try:
-            check_address(address, routes)
-        except OverlapError as err:
-            print(f"weft: warning: {err}", file=sys.stderr)
-
-
-def _register_names(http_addr: str, container: str, names: Iterable[str]) -> None:
-    """Register DNS names for an attached container, unless DNS is off, and report surprises."""
-    form = [("remarks", "true"), *(("fqdn", name) for name in names)]
-    try:
-        for line in client.call(http_addr, "PUT", f"/name/{container}", form).splitlines():
-            print(f"weft: {line}", file=sys.stderr)
-    except client.ApiError as err:
-        if err.exit_code != client.EXIT_NOT_FOUND:
-            raise
-
-
-def _locate(
-    http_addr: str, container: str, netns: str | None, pid: int | None
-) -> tuple[str, dict[str, Any], tuple[str, ...]]:
-    """Return a container's ID, its location as request fields, and its default DNS names."""
-    from weftnet.containers.runtimes.names import UnknownContainerError, find
-    from weftnet.linux.interface_names import check_container_id
-
     if netns is not None and pid is not None:
         raise ConfigError("--pid: cannot be combined with --netns; give only one of them")
-    if netns is not None:
-        return check_container_id(container), {"netns": _absolute(netns)}, (container,)
-    if pid is not None:
-        return check_container_id(container), {"pid": pid}, (container,)
-    try:
-        found = find(container)
-    except UnknownContainerError:
-        if os.geteuid() != 0:  # other users do not see root's containers
-            client.check_access(http_addr)
-        raise
-    return found.ident, {"netns": found.netns, "label": found.label}, found.names
+    if len(names) > 1 and (netns is not None or pid is not None):
+        raise ConfigError(f"{command}: --pid and --netns describe one container; give one name")
+    parse_specs(addresses)
+    return addresses, list(dict.fromkeys(names))
 
 
-def _absolute(path: str) -> str:
-    """Return an absolute path, since the node has another working directory.
+def _for_each(containers: list[str], act: Callable[[str], None]) -> None:
+    """Act on all containers, also after one has failed; then exit with 1."""
+    if len(containers) == 1:
+        act(containers[0])
+        return
+    failed = False
+    for container in containers:
+        try:
+            act(container)
+        except (AccessDeniedError, client.NodeUnreachableError):
+            raise
+        except WeftError as err:
+            print(f"weft: {container}: {err}", file=sys.stderr)
+            failed = True
+    if failed:
+        raise typer.Exit(client.EXIT_REFUSED)
 
-    The node itself resolves symbolic links.
-    """
-    return str(Path(path).absolute())
+
+def _recorded(http_addr: str) -> list[dict[str, Any]]:
+    """Return the attachments that have addresses, also those of stopped containers."""
+    found = client.call_json(http_addr, "GET", "/attach")
+    return [*found["Attachments"], *found.get("Stopped", ())]
 
 
-def _attached(http_addr: str, text: str) -> str:
+def _addresses_in_environment(text: str, container: str, known: list[dict[str, Any]]) -> list[str]:
+    """Return the addresses that ``weft attach`` takes from a container's WEAVE_CIDR."""
+    if any(row["Container"] == container and row.get("Lasting") for row in known):
+        from weftnet.cli.attaching import addresses_in_environment
+        from weftnet.containers.runtimes.names import look_up
+
+        with suppress(ConfigError):  # a detach needs no runtime
+            return addresses_in_environment(text, look_up(container)) or []
+    return []
+
+
+def _attached(text: str, known: list[dict[str, Any]]) -> str:
     """Return the ID of an attached container, given its ID, a prefix of the ID, or its name."""
     from weftnet.containers.runtimes.names import UnknownContainerError, check_name
 
     check_name(text)
-    known: list[dict[str, Any]] = client.call_json(http_addr, "GET", "/attach")["Attachments"]
     matches = _with_prefix(text, known)
     if text in matches:
         return text
@@ -425,7 +446,7 @@ def _print_remaining(
     http_addr: str, text: str, container: str, ifname: str, removed: list[str]
 ) -> None:
     """Print the addresses left after a detach, or that the container was not attached."""
-    rows = client.call_json(http_addr, "GET", "/attach")["Attachments"]
+    rows = _recorded(http_addr)
     left = [row for row in rows if (row["Container"], row["Interface"]) == (container, ifname)]
     if left:
         addresses = " ".join(left[0]["Addresses"])
@@ -503,10 +524,6 @@ def format_rows(rows: list[dict[str, Any]]) -> str:
 def _shown(row: dict[str, Any]) -> str:
     ident = str(row["Container"])
     return ident[:_ID_SHOWN_LEN] if _RUNTIME_ID.fullmatch(ident) else ident
-
-
-def _path(container: str) -> str:
-    return f"/attach/{container}"
 
 
 def _print(found: Any, *, as_json: bool) -> None:

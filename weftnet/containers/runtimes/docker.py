@@ -68,8 +68,10 @@ class User(msgspec.Struct, frozen=True):
         return users / str(self.uid)
 
 
-def inspect_by_socket(socket: Path, name: str) -> dict[str, Any] | None:
+def inspect_by_socket(socket: Path, name: str, prefix: str = "") -> dict[str, Any] | None:
     """Inspect a container; return None if the runtime at ``socket`` does not know the container.
+
+    ``prefix`` comes before the request's path, and chooses another API.
 
     Raises:
         NoResponseError: the connection fails, or the response is not HTTP.
@@ -78,8 +80,9 @@ def inspect_by_socket(socket: Path, name: str) -> dict[str, Any] | None:
     # imported late: hosts without a runtime save its memory
     from weftnet.base.http_request import RequestError, request
 
+    target = f"{prefix}/containers/{quote(name)}/json"
     try:
-        response = request(socket, "GET", f"/containers/{quote(name)}/json", timeout_s=_TIMEOUT_S)
+        response = request(socket, "GET", target, timeout_s=_TIMEOUT_S)
     except RequestError as err:
         if err.denied:
             raise SocketDeniedError("permission denied") from err

@@ -10,6 +10,7 @@ Source of truth: Docker Engine API, "Monitor events".
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -149,7 +150,7 @@ class _Stream:
             while True:
                 watch.watch([self._socket, *activation.paths])
                 delay_s = None
-                if self._socket.exists() and not activation.is_dormant():
+                if os.access(self._socket, os.F_OK) and not activation.is_dormant():
                     began = anyio.current_time()
                     await self._follow()
                     if anyio.current_time() - began > _STABLE_S:

@@ -61,7 +61,8 @@ class Container(msgspec.Struct, frozen=True):
     """A container or pod: its whole id, the path to its network namespace, and a name for people.
 
     ``netns`` is "" while the container does not run. ``label`` is the name that the user gave
-    it, for a pod ``namespace/name``. ``names`` are its DNS names.
+    it, for a pod ``namespace/name``. ``names`` are its DNS names. A container of Docker or podman
+    has the runtime's ``description``, and the ``socket`` that it came from, if any.
     """
 
     ident: str
@@ -69,6 +70,8 @@ class Container(msgspec.Struct, frozen=True):
     label: str = ""
     names: tuple[str, ...] = ()
     on_host_network: bool = False
+    description: dict[str, Any] = {}
+    socket: Path | None = None
 
 
 class _Search(msgspec.Struct):
@@ -160,7 +163,7 @@ def _search_containers(search: _Search) -> Container | None:
         if _exists(socket):
             found = search.query(str(socket), partial(inspect_by_socket, socket, name))
             if found is not None:
-                return found
+                return msgspec.structs.replace(found, socket=socket)
     podman = shutil.which("podman")
     if podman is None:
         return None
@@ -262,4 +265,4 @@ def _container(found: dict[str, Any]) -> Container:
     mode = str(settings.get("NetworkMode", "")) if isinstance(settings, dict) else ""
     name = str(found.get("Name") or "").lstrip("/")
     label = name if name.isprintable() else ""
-    return Container(ident, netns, label, hostnames(found), on_host_network=mode == "host")
+    return Container(ident, netns, label, hostnames(found), mode == "host", found)

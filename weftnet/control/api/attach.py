@@ -6,7 +6,7 @@ allow that.
     POST   /attach/{id}     JSON, see :class:`AttachBody`; returns the attachment and, as Requested,
                             which of its addresses this request named
     DELETE /attach/{id}     ?ifname= &addr=SPEC… &all=true &netns=PATH; returns the addresses
-    GET    /attach          {"Attachments": […], "Expose": {"Mac", "Addresses"}}
+    GET    /attach          {"Attachments": […], "Stopped": […], "Expose": {"Mac", "Addresses"}}
     GET    /audit           what is left over: {"Leaks", "Problems", "Unattached", "Notes"}
 
 SPEC: see :mod:`weftnet.host.address_spec`. A POST that waits for addresses is cancelled when its
@@ -29,7 +29,10 @@ from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Owned, audit
 from weftnet.containers.inventory import read_addresses
-from weftnet.containers.records import Attachment
+from weftnet.containers.lasting.hosts_file import HostsOptions
+from weftnet.containers.lasting.operations import LastingAttachments, Wanted
+from weftnet.containers.records import Attachment, has_link
+from weftnet.containers.runtimes.origin import Origin
 from weftnet.control.api.caller import caller_of
 from weftnet.control.api.guard import RefusedError, read_body
 from weftnet.control.api.routing import Endpoint, route
@@ -50,7 +53,8 @@ class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
 
     The network namespace is given by ``netns``, a path on the host, or by ``pid``. ``addresses``
     are SPECs; without any the container gets an address of the default subnet. ``bridge`` "" is the
-    node's.
+    node's. With ``runtime`` the attachment lasts; for it, ``hosts`` and ``aliases`` see
+    :class:`weftnet.containers.lasting.entries.Entry`.
     """
 
     netns: str = ""
@@ -63,17 +67,27 @@ class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
     hairpin: bool = True
     label: str = ""
     timeout_s: float | None = None
+    runtime: Origin | None = None
+    hosts: HostsOptions | None = None
+    aliases: tuple[str, ...] | None = None
 
 
 class ContainerHost(msgspec.Struct, frozen=True):
     """The parts of the node that the routes need.
 
     ``owned`` lists the addresses that the allocator holds; it is None where nothing is allocated.
+    Without ``lasting`` no attachment outlasts its namespace.
     """
 
     attachments: Attachments
     bridge: str = "weave"
     owned: Callable[[], Owned] | None = None
+    lasting: LastingAttachments | None = None
+
+    def running(self) -> list[Attachment]:
+        """Return the records of all attachments, without those of stopped containers."""
+        stopped = set() if self.lasting is None else {one.key for one in self.lasting.stopped()}
+        return [one for one in self.attachments.registry.records if one.key not in stopped]
 
 
 def routes(host: ContainerHost | None) -> list[Route]:
@@ -111,31 +125,37 @@ class _Endpoints:
     def __init__(self, host: ContainerHost) -> None:
         self._host = host
         self._attachments = host.attachments
+        self._lasting = {} if host.lasting is None else host.lasting.entries
 
     async def attach(self, request: Request) -> Response:
         """Attach a container."""
         body = _decoded(await read_body(request))
         specs = tuple(parse_specs(body.addresses))
         made: Attachment | None = None
+        problem = ""
         with self._netns(body.netns, body.pid) as netns, caller_of(request).while_present():
-            made = await self._attachments.attach(
-                AttachRequest(
-                    container=request.path_params["id"],
-                    netns=netns,
-                    ifname=body.ifname,
-                    bridge=body.bridge or self._host.bridge,
-                    addresses=specs,
-                    mtu=body.mtu,
-                    hairpin=body.hairpin,
-                    multicast_route=body.multicast_route,
-                    label=body.label,
-                    timeout_s=body.timeout_s,
-                )
+            asked = AttachRequest(
+                container=request.path_params["id"],
+                netns=netns,
+                ifname=body.ifname,
+                bridge=body.bridge or self._host.bridge,
+                addresses=specs,
+                mtu=body.mtu,
+                hairpin=body.hairpin,
+                multicast_route=body.multicast_route,
+                label=body.label,
+                timeout_s=body.timeout_s,
             )
+            if (lasting := self._host.lasting) is None:
+                made = await self._attachments.attach(asked)
+            else:
+                wanted = Wanted(body.runtime, body.hosts, body.aliases)
+                made, problem = await lasting.attach(asked, wanted)
         if made is None:
             return Response(status_code=_CLIENT_GONE)
         requested = self._attachments.allocations.requested(made, specs)
-        return _json(record(made) | {"Requested": list(map(str, requested))})
+        found = self._record(made) | {"Requested": list(map(str, requested))}
+        return _json(found | {"NotLasting": problem} if problem else found)
 
     async def detach(self, request: Request) -> Response:
         """Detach a container, or remove some of its addresses."""
@@ -147,7 +167,7 @@ class _Endpoints:
         path = query.get("netns", "")
         netns = self._netns(path, 0) if path else None
         try:
-            gone = await self._attachments.detach(
+            gone = await (self._host.lasting or self._attachments).detach(
                 ident, ifname, specs, everything=everything, netns=netns
             )
         finally:
@@ -159,14 +179,21 @@ class _Endpoints:
         """Return all attachments, and the bridge's own addresses."""
         host = self._attachments.host
         expose = await host.run(_expose, host.netlink, self._host.bridge)
-        found = list(map(record, self._attachments.registry.records))
-        return _json({"Attachments": found, "Expose": expose})
+        found: dict[str, list[dict[str, Any]]] = {"Attachments": [], "Stopped": []}
+        for each in self._attachments.registry.records:
+            # a runtime's own attachment ends when the runtime says so
+            is_attached = each.network or has_link(each)
+            found["Attachments" if is_attached else "Stopped"].append(self._record(each))
+        return _json({**found, "Expose": expose})
 
     async def audit(self, _: Request) -> Response:
         """Return the result of an audit."""
-        return _json(
-            (await audit(self._attachments, self._host.bridge, self._host.owned)).to_json()
-        )
+        host = self._host
+        found = await audit(self._attachments, host.bridge, host.owned, set(self._lasting))
+        return _json(found.to_json())
+
+    def _record(self, attachment: Attachment) -> dict[str, Any]:
+        return record(attachment) | {"Lasting": attachment.key in self._lasting}
 
     def _netns(self, path: str, pid: int) -> Netns:
         if bool(path) == bool(pid):

@@ -1,0 +1,1 @@
+"""Tests of weftnet.containers.lasting; tests/runtimes has those with real runtimes."""

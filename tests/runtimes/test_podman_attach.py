@@ -1,0 +1,91 @@
+"""A podman without its API service, followed by a node with the limits of its systemd unit."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.control.processes import ROOT, until
+from tests.runtimes.host import TIMEOUT_S, Node, Podman, build_root
+from weftnet.lab.host import weft_argv, weft_environment
+from weftnet.lab.lab import Lab
+
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.anyio,
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(shutil.which("podman") is None, reason="podman is not installed"),
+]
+
+AS_USER = ("--user=1000", "--sysctl=net.ipv4.ip_unprivileged_port_start=0")
+
+
+def confined(protected: Path) -> list[str]:
+    """Return a command that runs another with the unit's capabilities, and a read-only folder."""
+    unit = (ROOT / "deploy/systemd/weft.service").read_text()
+    (line,) = re.findall("^CapabilityBoundingSet=(.*)$", unit, re.MULTILINE)
+    kept = line.lower().replace("cap_", "+").replace(" ", ",")
+    protect = 'mount --bind -o ro "$0" "$0" && exec "$@"'
+    return [
+        *("unshare", "--mount", "sh", "-c", protect, str(protected)),
+        *("setpriv", "--no-new-privs", f"--bounding-set=-all,{kept}"),
+    ]
+
+
+async def test_it_comes_back_until_it_is_removed() -> None:
+    with tempfile.TemporaryDirectory(prefix="weft-") as short:
+        folder = Path(short)
+        root = build_root(folder)
+        async with Lab(1, containers=0) as lab:
+            node = Node(lab.hosts[0], folder / "host")
+            podman = Podman(node)
+            podman.command.append("--storage-driver=vfs")  # overlay may leave a mount behind
+            program = folder / "podman"
+            program.write_text(f'#!/bin/sh\nexec {" ".join(podman.command)} "$@"\n')
+            program.chmod(0o755)
+            http = str(folder / "weave.sock")
+            places = ("--control-socket", folder / "router.sock", "--db-prefix", folder / "weft-")
+            launch = subprocess.Popen(  # noqa: ASYNC220 - the whole test blocks
+                [
+                    *("nsenter", f"--net={node.host.namespace.net_path}", *confined(node.folder)),
+                    *(*weft_argv(), "launch", "--http-addr", http, *places),
+                ],
+                env=weft_environment(),
+            )
+
+            def weft(*words: str, check: bool = True) -> str:
+                path = f"{folder}:{weft_environment()['PATH']}"
+                done = node.run(*weft_argv(), *words, check=check, PATH=path, WEAVE_HTTP_ADDR=http)
+                return done.stdout.strip()
+
+            def seen(path: str) -> str:
+                pid = podman("inspect", "web", "--format", "{{.State.Pid}}")
+                return Path(f"/proc/{pid}/{path}").read_text()
+
+            try:
+                until(lambda: "weave:expose" in weft("ps", check=False), "a node", TIMEOUT_S)
+                podman.run("web", root, "--network=none", "--hostname=shop", *AS_USER)
+                address = weft("attach", "--rewrite-hosts", "web")
+                listed = weft("ps", "web")
+                podman("restart", "-t", "0", "web")
+                until(lambda: "000000E0" in seen("net/route"), "the interface", TIMEOUT_S)
+                assert seen("root/etc/hosts").startswith(f"{address}\tshop")
+                assert weft("ps", "web") == listed
+
+                podman("stop", "-t", "0", "web")
+                until(lambda: not weft("ps", "web"), "it is not listed", TIMEOUT_S)
+                assert f"{address}/12 reserved" in weft("audit")
+                podman("start", "web")
+                until(lambda: weft("ps", "web") == listed, "it is listed", TIMEOUT_S)
+
+                podman.remove("web")
+                until(lambda: "nothing" in weft("audit", check=False), "a release", TIMEOUT_S)
+            finally:
+                podman.close()
+                launch.terminate()
+                launch.wait(TIMEOUT_S)

@@ -1,0 +1,1 @@
+"""Attachments by hand that outlast the restarts of their Docker or podman containers."""
