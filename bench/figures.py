@@ -16,6 +16,7 @@ from bench.attach.run import AttachResult
 from bench.cluster.run import ClusterResult
 from bench.commands.run import CommandResult
 from bench.dns.run import DnsResult
+from bench.docker.run import DockerResult
 from bench.ipam.run import IpamResult
 from bench.kubernetes.run import KubernetesResult
 from bench.mesh.result import MeshResult
@@ -244,6 +245,15 @@ def add_attach(figures: Figures, result: AttachResult) -> None:
         if theirs := result.ways.get(name):
             medians = [list(map(statistics.median, each)) for each in (result.ways["weft"], theirs)]
             _ratio(figures, key, *medians)
+
+
+def add_docker(figures: Figures, result: DockerResult) -> None:
+    """Add the figures of a real Docker."""
+    for key, times in (
+        ("reattach_ms", result.reattach_ms),
+        ("reattach_after_start_ms", result.after_start_ms),
+    ):
+        figures.put(key, statistics.median(times), times)
 
 
 def add_commands(figures: Figures, result: CommandResult) -> None:

@@ -21,6 +21,8 @@ from bench.commands.run import CommandResult
 from bench.commands.run import run as run_commands
 from bench.dns.run import DnsResult
 from bench.dns.run import run as run_dns
+from bench.docker.run import DockerResult
+from bench.docker.run import run as run_docker
 from bench.figures import (
     BenchmarkFile,
     Figures,
@@ -29,6 +31,7 @@ from bench.figures import (
     add_cluster,
     add_commands,
     add_dns,
+    add_docker,
     add_ipam,
     add_kubernetes,
     add_mesh,
@@ -175,6 +178,13 @@ PARTS: Final = {
             AttachResult,
             lambda: run_attach(BUILD),
             add_attach,
+        ),
+        Part(
+            "docker",
+            "containers of a real Docker",
+            DockerResult,
+            lambda: anyio.run(run_docker),
+            add_docker,
         ),
         Part(
             "commands",

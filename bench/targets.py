@@ -237,6 +237,14 @@ GOALS = (
         unit="ms",
     ),
     Goal(
+        "reattach_ms",
+        "from docker restart until an attached container has its network",
+        reach=500,
+        at_least=False,
+        digits=0,
+        unit="ms",
+    ),
+    Goal(
         "commands_over_python",
         "CPU of the slowest of weft version, status, ps, attach ÷ python -c pass",
         reach=10,

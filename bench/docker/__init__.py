@@ -1,0 +1,1 @@
+"""The benchmark of containers of a real Docker."""
