@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -111,7 +112,12 @@ class Podman5:
 
     def clear(self) -> None:
         """Remove all pods, containers and networks."""
-        self.shell("podman pod rm -af -t 0; podman rm -af -t 0; podman network prune -f")
+        pods = self("pod rm -af -t 0").split()
+        self.shell("podman rm -af -t 0; podman network prune -f")
+        for pod in pods:  # with cgroups v1, podman leaves these in some hierarchies
+            for group in Path("/sys/fs/cgroup").glob(f"*/libpod_parent/{pod}"):
+                with suppress(OSError):
+                    group.rmdir()
 
     def fetch(self, address: str, port: int) -> str:
         """Return the first line that a TCP server sends to the host, "" if there is none."""
