@@ -49,6 +49,7 @@ nav:
       - guides/addresses.md
       - guides/docker.md
       - guides/containers.md
+      - guides/podman.md
       - guides/cni.md
       - guides/host-access.md
       - guides/dns.md
