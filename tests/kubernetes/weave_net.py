@@ -53,7 +53,9 @@ leave() {{ # its place is free only when all is as it leaves it
     exit 0
 }}
 mkdir -p /host/run/weave-played /host/run/weave
-weft launch $again --nickname $HOSTNAME --db-prefix /host/run/weave-played/ \\
+# Weave Net derives its name from the machine, and so gets its range back after a rollback
+name=02$(echo $HOSTNAME | md5sum | cut -c1-10 | sed 's/../:&/g')
+weft launch $again --name $name --nickname $HOSTNAME --db-prefix /host/run/weave-played/ \\
     --capture packet --no-fastdp --no-masq-local --control-socket /host/run/weave/router.sock \\
     --ipalloc-range {settings.PODS} --ipalloc-init consensus=$(echo $PEERS | wc -w) $PEERS &
 router=$!

@@ -11,6 +11,7 @@ import msgspec
 
 from weftnet.lab.kubernetes.cluster import Cluster
 from weftnet.lab.kubernetes.node import KubeNode
+from weftnet.lab.process import CommandError
 
 MANIFEST: Final = Path(__file__).with_name("web.yaml")
 _READY_TIMEOUT_S: Final = 120
@@ -50,10 +51,10 @@ async def start(cluster: Cluster) -> Web:
         CommandError: the servers do not start.
     """
     await cluster.apply(MANIFEST.read_text(encoding="utf-8"))
-    await cluster.kubectl(
-        *("rollout", "status", "daemonset/web", f"--timeout={_READY_TIMEOUT_S}s"),
-        timeout_s=_READY_TIMEOUT_S + 10.0,
-    )
+    rollout = ("rollout", "status", "daemonset/web", f"--timeout={_READY_TIMEOUT_S}s")
+    if (await cluster.ask(*rollout, timeout_s=_READY_TIMEOUT_S + 10.0)).returncode != 0:
+        state = await cluster.ask("get", "pods,events", "--all-namespaces", "--output=wide")
+        raise CommandError(f"the web servers do not start:\n{state.stdout}")
     # a pod that was made for a node just as that was removed stays pending for a while
     running = ("--selector=app=web", "--field-selector=status.phase=Running")
     pods = (await cluster.get("pods", *running))["items"]
