@@ -249,6 +249,12 @@ def add_attach(figures: Figures, result: AttachResult) -> None:
 
 def add_docker(figures: Figures, result: DockerResult) -> None:
     """Add the figures of a real Docker."""
+    ours = result.run_ms["weave"]
+    figures.put("docker_run_ms", statistics.median(ours), ours)
+    for network in ("bridge", "user-bridge"):
+        ratios = [one / other for one, other in zip(ours, result.run_ms[network], strict=True)]
+        key = f"docker_run_over_{network.replace('-', '_')}"
+        figures.put(key, statistics.median(ratios), ratios)
     for key, times in (
         ("reattach_ms", result.reattach_ms),
         ("reattach_after_start_ms", result.after_start_ms),

@@ -237,6 +237,12 @@ GOALS = (
         unit="ms",
     ),
     Goal(
+        "docker_run_over_bridge",
+        "docker run --rm --net=weave ÷ the same on Docker's default bridge",
+        reach=1.2,
+        at_least=False,
+    ),
+    Goal(
         "reattach_ms",
         "from docker restart until an attached container has its network",
         reach=500,

@@ -15,9 +15,11 @@ import anyio
 import msgspec
 
 from tests.runtimes.docker import IMAGE, Docker, missing, start_dockers
+from tests.runtimes.docker_driver import until_network
 from weftnet.base.errors import WeftError
 from weftnet.lab.lab import Lab
 
+RUNS: Final = 15
 RESTARTS: Final = 15
 _PORT: Final = 9000
 _TIMEOUT_S: Final = 30.0
@@ -33,8 +35,13 @@ nslookup -type=a ready. "$0" & exec sleep 999
 
 
 class DockerResult(msgspec.Struct):
-    """Milliseconds until a restarted container has its network: from the command, and its start."""
+    """Times in milliseconds.
 
+    ``run_ms`` has those of ``docker run`` by network. The others end when a restarted container has
+    its network, and begin at the command and at the container's start.
+    """
+
+    run_ms: dict[str, list[float]]
     reattach_ms: list[float]
     after_start_ms: list[float]
 
@@ -50,7 +57,21 @@ async def run() -> DockerResult:
     async with Lab(1, containers=0) as lab:
         (docker,) = await start_dockers(*lab.hosts)
         await lab.start_weft(mesh=True)
-        return DockerResult(*await _restarts(docker))
+        return DockerResult(await _runs(docker), *await _restarts(docker))
+
+
+async def _runs(docker: Docker) -> dict[str, list[float]]:
+    """Run a container that does nothing on each network in turn; the first round is not counted."""
+    await until_network(docker)
+    await docker("network", "create", "user-bridge")
+    times: dict[str, list[float]] = {"weave": [], "bridge": [], "user-bridge": []}
+    for _ in range(RUNS + 1):
+        for network, found in times.items():
+            await anyio.sleep(0.2)  # the kernel finishes the previous namespace
+            began = time.monotonic()
+            await docker("run", "--rm", f"--net={network}", IMAGE, "true")
+            found.append(1000 * (time.monotonic() - began))
+    return {network: found[1:] for network, found in times.items()}
 
 
 async def _restarts(docker: Docker) -> tuple[list[float], list[float]]:

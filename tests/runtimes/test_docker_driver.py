@@ -17,7 +17,6 @@ from tests.runtimes.docker_driver import (
     SERVER,
     WAIT_S,
     address_of,
-    allocated,
     fetch,
     until_clean,
     until_named,
@@ -113,6 +112,7 @@ async def test_chosen_addresses(pair):
         await create(docker, "app", *options, "-o", "com.docker.network.driver.mtu=1300")
     chosen = ("--net=app", "--ip=10.40.3.7")
     await first("run", "-d", *chosen, "--mac-address=02:00:00:00:03:07", "--name=fixed", *SERVER)
+    await first("restart", "fixed")
     inside = await first("exec", "fixed", "sh", "-c", "ip address show ethwe0; ip route")
     for text in ("10.40.3.7/24", "02:00:00:00:03:07", "mtu 1300", "default via 10.40.3.254"):
         assert text in inside
@@ -146,7 +146,7 @@ async def test_connect_and_disconnect_keep_the_names_of_other_networks(pair):
         await first("network", "disconnect", network, "proxy")
     assert "ethwe" not in await first("exec", "proxy", "ip", "link")
     assert await first("exec", "proxy", *fetch("near")) == near[:12]
-    assert await allocated(first) == []
+    await until_clean(first)
     await until_named(second, "front", "")
 
 

@@ -133,7 +133,7 @@ class DockerDriver:
         registry = attachments.registry
         sandboxes = Sandboxes(attachments.host, None if names is None else names.embedded, tasks)
         endpoints = Endpoints(
-            attachments, pools, self._networks, sandboxes, self._bridge, self._router_ready
+            attachments, pools, self._networks, sandboxes, self._bridge, self._router_ready, tasks
         )
         name_container = None if names is None else names.local.name_container
         sync = EngineSync(self._engine, registry, pools, endpoints, name_container, tasks)

@@ -16,12 +16,14 @@ from ipaddress import IPv4Interface
 from typing import Final
 
 import anyio
+from anyio.abc import TaskGroup
 from msgspec.structs import replace
 
 from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
+from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
 from weftnet.docker.messages import EndpointInterface, EndpointRequest, Reply, parsed
@@ -64,6 +66,7 @@ class Endpoints:
         sandboxes: Sandboxes,
         bridge: str,
         router_ready: anyio.Event,
+        tasks: TaskGroup,
     ) -> None:
         self._attachments = attachments
         self._registry = attachments.registry
@@ -73,7 +76,9 @@ class Endpoints:
         self._sandboxes = sandboxes
         self._bridge = bridge
         self._router_ready = router_ready
+        self._tasks = tasks
         self._locks = KeyedLocks()
+        self._deleting: dict[str, anyio.Event] = {}
 
     def find(self, port: str) -> Attachment | None:
         """Return the attachment with this host end."""
@@ -89,6 +94,7 @@ class Endpoints:
         """Attach an endpoint, with the container's end left on the host."""
         endpoint, given = request.endpoint, request.interface or EndpointInterface()
         address = parsed(IPv4Interface, given.address, "the endpoint's IPv4 address")
+        await self._await_deletions()
         ident = self._pools.ident_for(address)
         try:
             with anyio.move_on_after(WAIT_S):
@@ -146,9 +152,28 @@ class Endpoints:
         return {}
 
     async def delete(self, request: EndpointRequest) -> Reply:
-        """Detach an endpoint; one that is unknown is no error."""
-        await self.remove(port_of(request.endpoint))
+        """Begin to detach an endpoint; one that is unknown is no error.
+
+        Docker need not wait while the kernel deletes the pair, which takes tens of milliseconds. It
+        ignores a failure anyway, which the next comparison with its endpoints makes up for.
+        """
+        port = port_of(request.endpoint)
+        if port not in self._deleting:
+            self._deleting[port] = anyio.Event()
+            self._tasks.start_soon(self._delete, port)
         return {}
+
+    async def _delete(self, port: str) -> None:
+        try:
+            with logged("cannot detach an endpoint of Docker"):
+                await self.remove(port)
+        finally:
+            self._deleting.pop(port).set()
+
+    async def _await_deletions(self) -> None:
+        """Wait for the detaches that have begun, whose addresses Docker takes for free."""
+        for done in list(self._deleting.values()):
+            await done.wait()
 
     async def remove(self, port: str) -> None:
         """Detach the endpoint with this host end."""
