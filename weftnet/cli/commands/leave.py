@@ -279,9 +279,10 @@ def _confirm(http_addr: str) -> None:
         ConfigError: the user declines.
     """
     try:
-        rows = client.call_json(http_addr, "GET", "/attach")["Attachments"]
+        found = client.call_json(http_addr, "GET", "/attach")
     except WeftError:  # only a running node knows them
         return
+    rows = found["Attachments"] + [row for row in found.get("Stopped", ()) if row["Lasting"]]
     if not rows:
         return
     names = [row["Label"] or row["Container"][:_ID_SHOWN_LEN] for row in rows]

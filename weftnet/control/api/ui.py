@@ -105,9 +105,7 @@ class _Handlers:
     async def _sample(self, chosen: str = "", find: str = "") -> Overview:
         """Return the current state, and note what has changed since the last request."""
         view = await self._observe(0)
-        attached = (
-            None if self._containers is None else self._containers.attachments.registry.records
-        )
+        attached = None if self._containers is None else self._containers.running()
         now = time.monotonic()
         watched = self._meter.is_fresh(now)
         traffic = self._meter.read(counts(view, attached, read_bytes()), now)
