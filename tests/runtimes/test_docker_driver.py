@@ -131,7 +131,7 @@ async def test_connect_and_disconnect_keep_the_names_of_other_networks(pair):
     for docker in pair:
         await create(docker, "shared", "--subnet=10.40.7.0/24")
     far = await second("run", "-d", "--net=shared", "--name=far", *SERVER)
-    await first("run", "-d", "--net=local", "--name=proxy", *SERVER)
+    await first("run", "-d", "--net=local", "--network-alias=private", "--name=proxy", *SERVER)
     await until_named(first, "far", await address_of(second, "far", "shared"))
     await first("network", "connect", "--alias=front", "shared", "proxy")
     await first("network", "connect", "more", "proxy")
@@ -140,6 +140,8 @@ async def test_connect_and_disconnect_keep_the_names_of_other_networks(pair):
     await until_named(second, "front", await address_of(first, "proxy", "shared"))
     await first("rename", "proxy", "door")
     await until_named(second, "door", await address_of(first, "door", "shared"))
+    await until_named(second, "proxy", "")
+    await until_named(second, "private", "")
     await first("rename", "door", "proxy")
 
     for network in ("shared", "more"):

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import socket
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,7 @@ from weftnet.containers.runtimes.events import RuntimeEvents
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.control.api.server import ApiServer
+from weftnet.control.names import rename_container
 from weftnet.docker.app import build_app
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.engine import Engine
@@ -135,8 +137,8 @@ class DockerDriver:
         endpoints = Endpoints(
             attachments, pools, self._networks, sandboxes, self._bridge, self._router_ready, tasks
         )
-        name_container = None if names is None else names.local.name_container
-        sync = EngineSync(self._engine, registry, pools, endpoints, name_container, tasks)
+        rename = None if names is None else partial(rename_container, names)
+        sync = EngineSync(self._engine, registry, pools, endpoints, rename, tasks)
         self._sync = sync
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()

@@ -181,49 +181,58 @@ class MeshControl(Control):
         self._announcer = MacAnnouncer(
             exposure.own, lambda: attachments.registry.macs(exposure.own)
         )
-
-        self.router_changed.connect(self._on_router)
-        signals.snapshot_changed.connect(self._on_snapshot)
-        signals.overlay_message.connect(self.link.send_overlay)
-        ranges_changed.connect(self.host.set_local_ranges)
-        links_changed.connect(self._containers.links_changed)
-        links_changed.connect(self._follower.links_changed)
-        attachments.registry.watch(self.host.set_ports)
-        self.host.set_published(published_ports(attached.load()))  # no gap during recovery
-        attachments.registry.watch(
-            lambda _: self.host.set_published(published_ports(attachments.registry.records))
-        )
-        self._ipam_parts: list[Part] = []
-        if (ipam := self.ipam) is not None:
-            signals.topology_changed.connect(ipam.topology_changed)
-            signals.duplicate_name.connect(ipam.set_duplicate_name)
-            attachments.registry.watch(lambda _: ipam.gateways.request_check())
-            self._lasting.gateway_left.connect(ipam.gateways.request_check)
-            runtimes = UnmanagedContainers(
-                ipam, ipam_store.containers, attachments.registry.has_ident, sockets_of(files)
-            )
-            self._ipam_parts = [
-                Part(ipam.run, awaited=True, stop=ipam.stop),
-                Part(ipam.gateways.run),
-                Part(runtimes.run),
-            ]
-        if (names := self.names) is not None:
-            signals.topology_changed.connect(lambda _: names.topology_changed())
-            signals.peer_timed_out.connect(names.peer_timed_out)
-            attachments.registry.watch(lambda _: names.reconcile_soon())
-
         self._docker: DockerDriver | None = None
-        if ipam is not None and host_settings.docker_driver:
-            pools = Pools(IpamAddresses(ipam), partial(owned_by, ipam))
+        if self.ipam is not None and host_settings.docker_driver:
+            pools = Pools(IpamAddresses(self.ipam), partial(owned_by, self.ipam))
             self._docker = DockerDriver(
                 attachments,
                 pools,
-                names,
+                self.names,
                 store,
                 self.runtime_events,
                 options.bridge,
                 self._router_ready,
             )
+        self.host.set_published(published_ports(attached.load()))  # no gap during recovery
+        self._ipam_parts = self._make_ipam_parts(ipam_store)
+        ranges_changed.connect(self.host.set_local_ranges)
+        links_changed.connect(self._containers.links_changed)
+        links_changed.connect(self._follower.links_changed)
+        self._connect(signals)
+
+    def _make_ipam_parts(self, store: IpamStore) -> list[Part]:
+        if (ipam := self.ipam) is None:
+            return []
+        attachments = self.attachments
+        runtimes = UnmanagedContainers(
+            ipam,
+            store.containers,
+            attachments.registry.has_ident,
+            sockets_of(attachments.host.files),
+        )
+        return [
+            Part(ipam.run, awaited=True, stop=ipam.stop),
+            Part(ipam.gateways.run),
+            Part(runtimes.run),
+        ]
+
+    def _connect(self, signals: MeshSignals) -> None:
+        """Connect the services to the changes of router, mesh and attachments."""
+        registry = self.attachments.registry
+        self.router_changed.connect(self._on_router)
+        signals.snapshot_changed.connect(self._on_snapshot)
+        signals.overlay_message.connect(self.link.send_overlay)
+        registry.watch(self.host.set_ports)
+        registry.watch(lambda _: self.host.set_published(published_ports(registry.records)))
+        if (ipam := self.ipam) is not None:
+            signals.topology_changed.connect(ipam.topology_changed)
+            signals.duplicate_name.connect(ipam.set_duplicate_name)
+            registry.watch(lambda _: ipam.gateways.request_check())
+            self._lasting.gateway_left.connect(ipam.gateways.request_check)
+        if (names := self.names) is not None:
+            signals.topology_changed.connect(lambda _: names.topology_changed())
+            signals.peer_timed_out.connect(names.peer_timed_out)
+            registry.watch(lambda _: names.reconcile_soon())
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""

@@ -19,6 +19,7 @@ from weftnet.containers.runtimes.hostnames import fetch_hostnames
 from weftnet.containers.runtimes.unmanaged import runs, sockets_of
 from weftnet.control.options.names import NameOptions
 from weftnet.control.options.node import ControlOptions
+from weftnet.docker.endpoints import is_endpoint
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Range
 from weftnet.linux.interface_names import HOST_PREFIX
@@ -67,6 +68,8 @@ class Containers:
     def names_of(self, ident: str) -> tuple[str, ...]:
         """Return the names of an attached container: those of CNI, its pod, or its runtime."""
         records = [record for record in self._records() if record.container == ident]
+        if all(map(is_endpoint, records)):
+            return ()  # the Docker driver names it
         if given := tuple(name for record in records for name in Memo.of(record).names):
             return given
         for record in records:
@@ -105,15 +108,17 @@ def make_names(
     return NameService(settings, mesh, NameStore(state), containers, resolver_file)
 
 
-async def rename_container(names: NameService, ident: str, old: str, new: str) -> None:
-    """Give a container the DNS name ``new``, and remove ``old`` unless that is "".
+async def rename_container(
+    names: NameService, ident: str, new: Iterable[str], old: Iterable[str]
+) -> None:
+    """Give a container the DNS names ``new``, and remove the ``old`` ones.
 
     Raises:
         ConfigError: the disk write failed.
     """
-    if old and (full := names.domain.of_container(old)) is not None:
+    for full in filter(None, map(names.domain.of_container, old)):
         await names.local.remove(ident, full, None)
-    await names.local.name_container(ident, [new])
+    await names.local.name_container(ident, new)
 
 
 def parse_names(options: NameOptions, bridge: str, docker_bridge: str) -> NameSettings:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from ipaddress import IPv4Network
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -26,7 +26,7 @@ from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.events import Connected, Event, Notice
-from weftnet.containers.runtimes.hostnames import hostnames
+from weftnet.containers.runtimes.hostnames import Rename, hostnames
 from weftnet.docker.endpoints import Endpoints, is_endpoint, port_of
 from weftnet.docker.engine import (
     Engine,
@@ -52,9 +52,6 @@ COMPARE_S: Final = scaled(30.0)
 _FRESH_S: Final = scaled(20.0)
 #: A request about a container that is starting occupies its thread until the start is over.
 _REQUESTS_MAX: Final = 8
-
-#: Gives a container, by its id, these DNS names.
-NameContainer = Callable[[str, Iterable[str]], Awaitable[None]]
 
 
 class _Settings(msgspec.Struct, rename="pascal"):
@@ -90,7 +87,7 @@ class EngineSync:
         registry: AttachmentRegistry,
         pools: Pools,
         endpoints: Endpoints,
-        name_container: NameContainer | None,
+        rename: Rename | None,
         tasks: TaskGroup,
     ) -> None:
         self.warnings: list[NodeWarning] = []
@@ -98,13 +95,15 @@ class EngineSync:
         self._registry = registry
         self._pools = pools
         self._endpoints = endpoints
-        self._name_container = name_container
+        self._rename = rename
         self._tasks = tasks
         self._limiter = anyio.CapacityLimiter(_REQUESTS_MAX)
         self._trigger = Trigger()
         self._is_connected = False
-        #: Whether the network "weave" and the failed starts have yet to be seen to.
+        #: Whether the connection has not had its first comparison, which does more than others.
         self._is_new = False
+        #: Why the network "weave" cannot serve.
+        self._problem: NodeWarning | None = None
 
     def notify(self, notice: Notice) -> None:
         """Handle an event of Docker, or the start or end of their stream."""
@@ -138,7 +137,7 @@ class EngineSync:
         Raises:
             WeftError: Docker refused, or does not respond.
         """
-        self._is_new = False
+        self._is_new, self._problem = False, None
         for network in await self._ask(self._engine.networks) if self._is_connected else ():
             for container in network.containers or ():
                 await self._ask(self._engine.disconnect, network.id, container)
@@ -153,14 +152,14 @@ class EngineSync:
         networks = await self._ask(self._engine.networks)
         await self._compare_endpoints(networks, listed_at)
         warnings = [_own_ipam(each) for each in networks if each.ipam.driver == "default"]
+        if self._is_new or self._problem is not None:
+            self._problem = await self._create_default_network()
+        self.warnings = warnings if self._problem is None else [self._problem, *warnings]
         if self._is_new:
-            problem = await self._create_default_network()
-            warnings += [] if problem is None else [problem]
             for network in networks:
                 for container in await self._ask(self._engine.stopped_on, network.name):
                     self._tasks.start_soon(_logged, self._retry_start, container)
-            self._is_new = problem is not None
-        self.warnings = warnings
+            self._is_new = False
 
     async def _compare_endpoints(self, networks: list[NetworkInfo], listed_at: float) -> None:
         containers = {
@@ -174,7 +173,9 @@ class EngineSync:
                 if is_endpoint(record) and abs(listed_at - record.made_at_s) > _FRESH_S:
                     log.info("Docker has lost an endpoint", extra=kv(container=record.container))
                     await self._endpoints.remove(record.host_ifname)
-            elif container != record.container and not container.startswith("ep-"):
+            elif not container.startswith("ep-") and (
+                self._is_new or container != record.container
+            ):
                 await _logged(self._identify, container)
         await self._endpoints.remove_unclaimed()
 
@@ -184,15 +185,18 @@ class EngineSync:
             return
         seen = _read(found)
         name, settings = seen.name.lstrip("/"), seen.network_settings
-        identified = [
-            await self._endpoints.identify(
+        former = {one.label for one in self._registry.records if one.container == container}
+        ours = [
+            network
+            for network, member in (settings.networks or {}).items()
+            if member.endpoint
+            and await self._endpoints.identify(
                 member.endpoint, member.network, container, name, settings.sandbox_key
             )
-            for member in (settings.networks or {}).values()
-            if member.endpoint
         ]
-        if any(identified) and self._name_container is not None:
-            await self._name_container(container, hostnames(found))
+        if ours and self._rename is not None:
+            names = hostnames(found, ours)
+            await self._rename(container, names, former - {"", *names})
 
     async def _retry_start(self, container: str) -> None:
         """Start a container whose restart failed, as it does while the node is down.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from ipaddress import IPv4Interface
 from typing import Final
 
@@ -33,6 +33,7 @@ from weftnet.containers.lasting.entries import Entry, EntryStore
 from weftnet.containers.lasting.hosts_file import HostsOptions, open_hosts, rewrite
 from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.recovery import Recovered
+from weftnet.containers.runtimes.hostnames import Rename
 from weftnet.containers.runtimes.origin import ContainerState, Origin
 from weftnet.host.address_spec import AddressSpec, FixedAddress
 from weftnet.linux.addresses import addresses_of
@@ -47,9 +48,6 @@ log = logging.getLogger(__name__)
 _CLAIM_TIMEOUT_S: Final = 5.0
 _INSPECTIONS_MAX: Final = 8
 _OF_PROCESS: Final = re.compile("/proc/([0-9]+)/ns/net")
-
-#: Changes a container's DNS names: its id, the name that goes or "", and the name that comes.
-Rename = Callable[[str, str, str], Awaitable[None]]
 
 
 class Wanted(msgspec.Struct, frozen=True):
@@ -295,7 +293,7 @@ class LastingAttachments:
         if self._rename is None or entry is None or entry.aliases is None:
             return
         if old and old != record.label:
-            await self._rename(record.container, "" if old in entry.aliases else old, record.label)
+            await self._rename(record.container, [record.label], {old} - {*entry.aliases})
 
     # --- inside ----------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ those in its label ``weftnet.names``, separated by commas. A service of Compose 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,17 +17,23 @@ LABEL: Final = "weftnet.names"
 #: Host names and aliases that a runtime generates are a prefix of the container's id.
 _SHORT_ID_LEN: Final = 12
 
+#: Changes a container's DNS names: its id, the names that it gets, and those that it loses.
+Rename = Callable[[str, Iterable[str], Iterable[str]], Awaitable[None]]
 
-def hostnames(found: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the names in a container's description from Docker's API."""
+
+def hostnames(found: Mapping[str, Any], only: Iterable[str] | None = None) -> tuple[str, ...]:
+    """Return the names in a container's description from Docker's API.
+
+    ``only`` names the networks whose aliases count, if not all do.
+    """
     ident = str(found.get("Id", ""))
     config = _table(found.get("Config"))
     names = [str(found.get("Name") or "").lstrip("/")]
     host, domain = str(config.get("Hostname") or ""), str(config.get("Domainname") or "")
     names.append(f"{host}.{domain}." if host and domain else f"{host}." if "." in host else host)
     networks = _table(_table(found.get("NetworkSettings")).get("Networks"))
-    for network in networks.values():
-        aliases = _table(network).get("Aliases")
+    for network in networks if only is None else only:
+        aliases = _table(networks[network]).get("Aliases")
         names += map(str, aliases if isinstance(aliases, list) else ())
     labels = _table(config.get("Labels"))
     service, project = (labels.get(f"com.docker.compose.{key}") for key in ("service", "project"))
