@@ -164,7 +164,8 @@ install_from_conda() {
     fi
 }
 
-[[ $target != test && $target != bench ]] || install_from_conda docker-compose=5.5.1 podman=5.8.2 netavark=1.17.2
+[[ $target != test && $target != test-package && $target != bench ]] ||
+    install_from_conda docker-compose=5.5.1 podman=5.8.2 netavark=1.17.2
 
 # ---- Python -------------------------------------------------------------------------------------
 usable_python() {
