@@ -25,6 +25,7 @@ from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.registry import AttachmentRegistry
+from weftnet.containers.runtimes.activation import Activation
 from weftnet.containers.runtimes.events import Connected, Event, Notice
 from weftnet.containers.runtimes.hostnames import Rename, hostnames
 from weftnet.docker.endpoints import Endpoints, is_endpoint, port_of
@@ -125,10 +126,11 @@ class EngineSync:
 
     async def run(self) -> None:
         """Compare until cancelled."""
+        activation = Activation(self._engine.socket)
         while True:
             await self._trigger.wait(COMPARE_S)
             await _logged(self._end_leases)
-            if self._is_connected:
+            if self._is_connected and not await activation.is_stopping():
                 await _logged(self._compare)
 
     async def remove_networks(self) -> None:

@@ -24,6 +24,7 @@ from weftnet.base.trigger import Trigger
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.lasting.operations import LastingAttachments
 from weftnet.containers.records import Key
+from weftnet.containers.runtimes.activation import Activation
 from weftnet.containers.runtimes.docker import NoResponseError
 from weftnet.containers.runtimes.events import Connected, Event, Notice, Receiver, RuntimeEvents
 from weftnet.containers.runtimes.path_watch import PathWatch
@@ -55,7 +56,7 @@ class Follower:
         self._workers: dict[Key, _Worker] = {}
         self._receivers: dict[str, tuple[Path, Receiver]] = {}
         #: The sockets that serve. No other is asked, since that might start a stopped daemon.
-        self._connected: set[str] = set()
+        self._connected: dict[str, Activation] = {}
         self._work = Trigger()
         self._links = Trigger()
         self._files_wait = anyio.CancelScope()
@@ -100,7 +101,7 @@ class Follower:
         wanted = {entry.origin.socket for entry in self._lasting.entries.values()} - {""}
         for socket in self._receivers.keys() - wanted:
             self._events.unsubscribe(*self._receivers.pop(socket))
-            self._connected.discard(socket)
+            self._connected.pop(socket, None)
         for socket in wanted - self._receivers.keys():
             path = Path(self._host.files.path(socket))
             self._receivers[socket] = path, partial(self._on_notice, socket)
@@ -111,11 +112,11 @@ class Follower:
             if notice.type == "container" and notice.action in _ACTIONS:
                 self._request_of(notice.actor)
         elif isinstance(notice, Connected):
-            self._connected.add(socket)
+            self._connected[socket] = Activation(Path(self._host.files.path(socket)))
             entries = self._lasting.entries.items()
             self._request(key for key, entry in entries if entry.origin.socket == socket)
         else:
-            self._connected.discard(socket)
+            self._connected.pop(socket, None)
 
     async def _watch_files(self) -> None:
         """Request a round for each container of podman whose files have changed."""
@@ -176,10 +177,14 @@ class Follower:
                 del self._workers[key]
                 return
 
+    async def _serves(self, socket: str) -> bool:
+        activation = self._connected.get(socket)
+        return activation is not None and not await activation.is_stopping()
+
     async def _round(self, key: Key, worker: _Worker) -> bool:
         """Reconcile an attachment once; return False if that has to be repeated."""
         entry = self._lasting.entries.get(key)
-        if entry is None or (entry.origin.socket and entry.origin.socket not in self._connected):
+        if entry is None or (entry.origin.socket and not await self._serves(entry.origin.socket)):
             return True  # the next connection requests a round
         try:
             return await self._lasting.reconcile(key)

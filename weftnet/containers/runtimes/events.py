@@ -152,7 +152,8 @@ class _Stream:
                 delay_s = None
                 if os.access(self._socket, os.F_OK) and not activation.is_dormant():
                     began = anyio.current_time()
-                    await self._follow()
+                    if not await activation.is_stopping():
+                        await self._follow()
                     if anyio.current_time() - began > _STABLE_S:
                         backoff.reset()
                     await activation.settle()
