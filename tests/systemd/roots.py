@@ -81,6 +81,17 @@ def equipped() -> str:
     return _layer("equipped", tools, f"{_APT} install /mnt/*.deb", package())
 
 
+@cache
+def with_docker() -> str:
+    """Return the layers of ``equipped`` with Docker, which starts at boot, and Redis's files."""
+    script = f"""
+        {_APT} install --no-install-recommends docker.io redis-server
+        command -v docker || {_APT} install --no-install-recommends docker-cli  # since Debian 13
+        systemctl disable redis-server
+    """
+    return _layer("docker", equipped(), script, Path(os.devnull))
+
+
 def _layer(kind: str, lower: str, script: str, file: Path) -> str:
     """Return ``lower`` with a layer that ``script`` has made, which finds ``file`` in /mnt."""
     digest = hashlib.sha256(f"{lower}{script}".encode() + file.read_bytes()).hexdigest()

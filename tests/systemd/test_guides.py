@@ -9,8 +9,7 @@ from __future__ import annotations
 import json
 import re
 import socket
-import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,10 +17,11 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.server import NAMESPACES, PODS, POLICIES, ApiServer, listen
-from tests.docs.pages import Page, Step
+from tests.docs.pages import Page
 from tests.runtimes.containerd import CONFIG, IMAGE
 from tests.runtimes.cri import Cri, Sandbox
 from tests.systemd import roots
+from tests.systemd.examples import ADDRESSES, follow, shell_on
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch, until
 from weftnet.base.version import described
 from weftnet.lab import syscalls
@@ -30,8 +30,6 @@ from weftnet.lab.oci_image import layer_of, write_images
 pytestmark = NEEDS_MACHINES
 guide = pytest.mark.xdist_group("guides")
 
-#: Names and addresses that the examples use.
-ADDRESSES = {"host1": "192.0.2.1", "host2": "192.0.2.10"}
 #: For podman in a container, which may not raise its limits and may lack cgroup controllers.
 PODMAN = """
 [containers]
@@ -48,33 +46,6 @@ driver = "vfs"
 graphroot = "/var/lib/podman"
 runroot = "/run/podman-storage"
 """
-
-
-def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
-    """Return a function that runs a step on the host of its prompt, or else on the first."""
-
-    def run(step: Step) -> str:
-        host = next(each for each in hosts if step.host in ("", each.name))
-        script = f"exec 2>&1; {step.command}"
-        if step.command.startswith("tcpdump"):  # this machine's, since the hosts have none
-            network = f"--net={host.path('/proc/1/ns/net')}"
-            argv = ["nsenter", network, "timeout", "30", "sh", "-c", script]
-            done = subprocess.run(argv, capture_output=True, text=True, check=False)
-        else:
-            done = host.ask("bash", "-c", f"cd /root; {script}")
-        assert may_fail or done.returncode == 0, f"{step.command}: {done.stdout}"
-        return done.stdout
-
-    return run
-
-
-def follow(host: Machine, commands: list[str], **placeholders: str) -> str:
-    """Run commands in /root, each of which has to succeed; return all their output."""
-    script = "\n".join(commands)
-    for name, value in placeholders.items():
-        assert name in script
-        script = script.replace(name, value)
-    return host.run("bash", "-ec", f"cd /root\n{script}")
 
 
 def container(host: Machine, name: str, *options: str) -> str:
@@ -154,14 +125,6 @@ def test_install(hosts: list[Machine]) -> None:
     assert host.is_active("weft")
     follow(host, Page("operate/uninstall.md").commands())
     assert "weave" not in host.shell("ip link; ls /etc /usr/bin")
-
-
-@guide
-@two_hosts
-def test_two_hosts(hosts: list[Machine]) -> None:
-    for host in hosts:
-        host.run("podman", "tag", IMAGE, "docker.io/library/busybox")
-    Page("start/two-hosts.md").replay(shell_on(*hosts))
 
 
 @guide

@@ -1,0 +1,42 @@
+"""Run the commands of the manual on booted hosts."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Callable
+
+from tests.docs.pages import Step
+from tests.systemd.machine import Machine
+
+#: Names and addresses that the examples use.
+ADDRESSES = {"host1": "192.0.2.1", "host2": "192.0.2.10"}
+#: What ``weft stop`` prints only on a busy machine.
+_SLOW_STOP = re.compile(r"weft: waiting for process \d+ to end\n")
+
+
+def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
+    """Return a function that runs a step on the host of its prompt, or else on the first."""
+
+    def run(step: Step) -> str:
+        host = next(each for each in hosts if step.host in ("", each.name))
+        script = f"exec 2>&1; {step.command}"
+        if step.command.startswith("tcpdump"):  # this machine's, since the hosts have none
+            network = f"--net={host.path('/proc/1/ns/net')}"
+            argv = ["nsenter", network, "timeout", "30", "sh", "-c", script]
+            done = subprocess.run(argv, capture_output=True, text=True, check=False)
+        else:
+            done = host.ask("bash", "-c", f"cd /root; {script}")
+        assert may_fail or done.returncode == 0, f"{step.command}: {done.stdout}"
+        return _SLOW_STOP.sub("", done.stdout)
+
+    return run
+
+
+def follow(host: Machine, commands: list[str], **placeholders: str) -> str:
+    """Run commands in /root, each of which has to succeed; return all their output."""
+    script = "\n".join(commands)
+    for name, value in placeholders.items():
+        assert name in script
+        script = script.replace(name, value)
+    return host.run("bash", "-ec", f"cd /root\n{script}")
