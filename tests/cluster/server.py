@@ -12,6 +12,7 @@ import datetime as dt
 import json
 import socket
 import threading
+import uuid
 from collections.abc import AsyncIterator
 from ipaddress import ip_address
 from pathlib import Path
@@ -36,6 +37,8 @@ PODS = "/api/v1/pods"
 NAMESPACES = "/api/v1/namespaces"
 POLICIES = "/apis/networking.k8s.io/v1/networkpolicies"
 CLUSTER_POLICIES = "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies"
+_GROUP = "/apis/policy.networking.k8s.io"
+_DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _MAP = "/api/v1/namespaces/kube-system/configmaps"
 
 
@@ -63,9 +66,14 @@ class _Server(uvicorn.Server):
 
 
 class ApiServer:
-    """``directory`` gets the files of a service account. Use it as a context."""
+    """``directory`` gets the files of a service account. Use it as a context.
 
-    def __init__(self, directory: Path, listener: socket.socket) -> None:
+    With ``intermediate`` the cluster's CA is issued by a root that the account does not have.
+    """
+
+    def __init__(
+        self, directory: Path, listener: socket.socket, *, intermediate: bool = False
+    ) -> None:
         self.account = directory
         self.host, self.port = listener.getsockname()[:2]
         self._listener = listener
@@ -85,15 +93,26 @@ class ApiServer:
         self.collections = {
             path: Collection() for path in (PODS, NAMESPACES, POLICIES, CLUSTER_POLICIES)
         }
+        self.collections[NAMESPACES].put(
+            {"metadata": {"name": "kube-system", "uid": str(uuid.uuid4())}}
+        )
+        #: The versions in which ClusterNetworkPolicies are served; None without their definition.
+        self.policy_versions: list[str] | None = ["v1alpha2"]
+        #: The source ports of all requests.
+        self.ports: set[int] = set()
         #: Respond to everything with this status, or not at all.
         self.refuses = 0
         self.is_silent = False
         self.bookmarks_s = 0.5
         self._generation = 0
-        self._write_account()
+        self._write_account(intermediate)
         app = Starlette(
             routes=[
                 Route("/api/v1/nodes", self._list_nodes),
+                Route("/api/v1/nodes/{name}", self._one_node),
+                Route(_GROUP, self._discover),
+                Route(_GROUP + "/{version}", self._discover),
+                Route(_DEFINITIONS, self._watch_definition),
                 Route("/api/v1/nodes/{name}/status", self._patch_status, methods=["PATCH"]),
                 Route(_MAP, self._create_map, methods=["POST"]),
                 Route(f"{_MAP}/weave-net", self._one_map, methods=["GET", "PATCH"]),
@@ -104,7 +123,7 @@ class ApiServer:
         )
         config = uvicorn.Config(
             app,
-            ssl_certfile=directory / "ca.crt",
+            ssl_certfile=directory / "server.crt",
             ssl_keyfile=directory / "key",
             log_level="critical",
             lifespan="off",
@@ -143,26 +162,16 @@ class ApiServer:
         """Accept another token from now on; the pod's file is for the test to write."""
         self.token = text
 
-    def _write_account(self) -> None:
-        key = ec.generate_private_key(ec.SECP256R1())
-        name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "test")])
-        now = dt.datetime.now(dt.UTC)
-        certificate = (
-            x509.CertificateBuilder()
-            .subject_name(name)
-            .issuer_name(name)
-            .public_key(key.public_key())
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(now - dt.timedelta(days=1))
-            .not_valid_after(now + dt.timedelta(days=1))
-            .add_extension(
-                x509.SubjectAlternativeName([x509.IPAddress(ip_address(self.host))]), critical=False
-            )
-            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .sign(key, hashes.SHA256())
-        )
+    def _write_account(self, intermediate: bool) -> None:
+        root, authority, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(3))
+        issuer = ("root", root) if intermediate else ("ca", authority)
+        is_ca = x509.BasicConstraints(ca=True, path_length=0)
+        address = x509.SubjectAlternativeName([x509.IPAddress(ip_address(self.host))])
         self.account.mkdir(parents=True, exist_ok=True)
-        (self.account / "ca.crt").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
+        (self.account / "ca.crt").write_bytes(_certificate(("ca", authority), issuer, is_ca))
+        (self.account / "server.crt").write_bytes(
+            _certificate(("server", key), ("ca", authority), address)
+        )
         (self.account / "key").write_bytes(
             key.private_bytes(
                 serialization.Encoding.PEM,
@@ -240,6 +249,7 @@ class ApiServer:
     async def _check(self, request: Request) -> Response | None:
         """Return the injected or the authentication error, if any."""
         self.requests.append((request.method, request.url.path))
+        self.ports.add(request.client.port if request.client else 0)
         while self.is_silent:  # noqa: ASYNC110  it is another thread's
             await asyncio.sleep(_POLL_S)
         if self.refuses:
@@ -346,7 +356,34 @@ class ApiServer:
     async def _serve_collection(self, request: Request) -> Response:
         if (refusal := await self._check(request)) is not None:
             return refusal
+        if request.url.path == CLUSTER_POLICIES and "v1alpha2" not in (self.policy_versions or ()):
+            return _status(404, "the server could not find the requested resource")
         return self.collections[request.url.path].serve(request)
+
+    async def _one_node(self, request: Request) -> Response:
+        if (refusal := await self._check(request)) is not None:
+            return refusal
+        with self._lock:
+            node = self.nodes.get(request.path_params["name"])
+            return _status(404, "no such node") if node is None else JSONResponse(node)
+
+    async def _discover(self, request: Request) -> Response:
+        """Serve the group, which has AdminNetworkPolicies too, or one of its versions."""
+        if (refusal := await self._check(request)) is not None:
+            return refusal
+        served = dict.fromkeys(self.policy_versions or (), "clusternetworkpolicies")
+        served["v1alpha1"] = "adminnetworkpolicies"
+        if version := request.path_params.get("version"):
+            return JSONResponse({"resources": [{"name": served.get(version, "")}]})
+        return JSONResponse({"versions": [{"version": each} for each in served]})
+
+    async def _watch_definition(self, request: Request) -> Response:
+        """Serve a watch that ends at once."""
+        if (refusal := await self._check(request)) is not None:
+            return refusal
+        if self.policy_versions is None:
+            return Response()
+        return Response(_line("ADDED", {"spec": {"versions": self.policy_versions}}))
 
     async def _apply_status(self, request: Request) -> Response:
         if (refusal := await self._check(request)) is not None:
@@ -364,6 +401,27 @@ class ApiServer:
             return refusal
         self.events.append(json.loads(await request.body()))
         return JSONResponse({}, 201)
+
+
+def _certificate(
+    subject: tuple[str, ec.EllipticCurvePrivateKey],
+    issuer: tuple[str, ec.EllipticCurvePrivateKey],
+    extension: x509.ExtensionType,
+) -> bytes:
+    """Issue a certificate without key identifiers, like those of older clusters."""
+    now = dt.datetime.now(dt.UTC)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(x509.Name.from_rfc4514_string(f"CN={subject[0]}"))
+        .issuer_name(x509.Name.from_rfc4514_string(f"CN={issuer[0]}"))
+        .public_key(subject[1].public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - dt.timedelta(days=1))
+        .not_valid_after(now + dt.timedelta(days=1))
+        .add_extension(extension, critical=isinstance(extension, x509.BasicConstraints))
+        .sign(issuer[1], hashes.SHA256())
+        .public_bytes(serialization.Encoding.PEM)
+    )
 
 
 def _status(code: int, message: str) -> Response:

@@ -9,11 +9,13 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.cluster.server import ApiServer, listen
+from tests.cluster.server import CLUSTER_POLICIES, ApiServer, listen
 from weftnet.base.errors import ConfigError
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.node_cache import NodeCache
+from weftnet.cluster.reflector import Reflector
+from weftnet.cluster.watching import reflect
 
 pytestmark = pytest.mark.anyio
 
@@ -140,4 +142,62 @@ async def test_wrong_node_name_is_reported(server: ApiServer) -> None:
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(copy.run)
         await until(lambda: "the cluster has no node n1; NODE_NAME" in copy.problem(), "advice")
+        tasks.cancel_scope.cancel()
+
+
+async def test_an_intermediate_ca_is_trusted(tmp_path: Path) -> None:
+    with ApiServer(tmp_path, listen(), intermediate=True) as server:
+        assert await Api(Server.of(server.environ)).request("GET", "/api/v1/nodes")
+
+
+async def test_pages_and_watch_share_a_connection(server: ApiServer) -> None:
+    for number in range(1100):
+        server.add_node(f"n{number}")
+    copy = node_cache(server)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(copy.run)
+        await until(lambda: any("watch" in each for each in server.queries), "a watch")
+        tasks.cancel_scope.cancel()
+    assert len(copy.nodes) == 1100
+    assert (len(server.queries), len(server.ports)) == (4, 1)
+
+
+async def test_a_session_outlives_a_cancelled_request(server: ApiServer) -> None:
+    async with Api(Server.of(server.environ)).session() as api:
+        server.is_silent = True
+        with pytest.raises(ApiError, match="no response"):
+            await api.request("GET", "/api/v1/nodes", timeout_s=0.3)
+        server.is_silent = False
+        assert await api.request("GET", "/api/v1/nodes")
+
+
+async def test_a_list_with_pages_that_are_too_long(
+    server: ApiServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("weftnet.cluster.api._BODY_LEN_MAX", 40_000)
+    for number in range(600):
+        server.add_node(f"n{number}")
+    copy = node_cache(server)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(copy.run)
+        await until(lambda: len(copy.nodes) == 600, "all nodes")
+        tasks.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("versions", [["v1beta1"], [], None])
+async def test_objects_stay_while_their_definition_does(
+    server: ApiServer, versions: list[str] | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("weftnet.cluster.reflector.MISSING_S", 0.2)
+    server.collections[CLUSTER_POLICIES].put({"metadata": {"name": "deny"}})
+    copy = Reflector(bytes, random.Random(1), optional=True)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(reflect, Api(Server.of(server.environ)), CLUSTER_POLICIES, copy, bool)
+        await until(lambda: copy.is_watching, "a watch")
+        server.policy_versions = versions
+        server.abort_watches()
+        await until(lambda: copy.is_unserved or not copy.items, "the version is gone")
+        assert list(copy.items) == ([] if versions is None else ["deny"])
+        server.policy_versions = ["v1alpha2"]
+        await until(lambda: bool(copy.items) and not copy.is_unserved, "the version is back")
         tasks.cancel_scope.cancel()

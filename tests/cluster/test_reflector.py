@@ -8,6 +8,7 @@ import random
 import msgspec
 import pytest
 
+from weftnet.cluster.errors import TOO_LONG
 from weftnet.cluster.nodes import ClusterNode, peers_of, read_node
 from weftnet.cluster.reflector import PAGE_ITEMS, Reflector
 
@@ -52,11 +53,19 @@ def test_list_is_applied_after_its_last_page(copy: Reflector[ClusterNode]) -> No
     assert request.query["resourceVersion"] == "10"
 
 
-def test_expired_continue_token_relists_without_pages(copy: Reflector[ClusterNode]) -> None:
+def test_pages_shrink_until_they_can_be_read(copy: Reflector[ClusterNode]) -> None:
+    limits = []
+    for _ in range(6):
+        copy.failed("too long", TOO_LONG, 0)
+        limits.append(copy.next_request().query["limit"])
+    assert limits == ["125", "31", "7", "1", "1", "1"]
+
+
+@pytest.mark.parametrize("status", [400, 410])
+def test_refused_continue_token_relists_in_pages(copy: Reflector[ClusterNode], status: int) -> None:
     copy.page(page(10, "a", token="next"), 0)
-    copy.failed("expired", 410, 0)
-    assert copy.wait_s(0) == 0
-    assert copy.next_request().query == {}
+    copy.failed("expired", status, 0)
+    assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
     copy.page(page(11, "b"), 0)
     assert set(copy.items) == {"b"}
 

@@ -178,3 +178,12 @@ async def test_warnings_are_events_once(server: ApiServer) -> None:
         await until(lambda: len(server.events) == 2, "the next one")
     assert [event["type"] for event in server.events] == ["Warning", "Warning"]
     assert server.events[0]["message"] == "net.ipv4.ip_forward is 0 [forwarding-disabled]"
+
+
+async def test_a_nearly_full_config_map_is_reported(server: ApiServer) -> None:
+    async with part(server, FakeNode()) as made:
+        await until(lambda: made.lowest_mtu_peer is not None, "the node is listed")
+        assert made.capacity_warnings() == []
+        assert server.map is not None
+        server.map["metadata"]["annotations"]["filler"] = "x" * 240_000
+        await until(lambda: bool(made.capacity_warnings()), "a warning")

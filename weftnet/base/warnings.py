@@ -364,6 +364,24 @@ class WarningCode(StrEnum):
         "The node has not installed its CNI configuration yet, so no pod starts here.",
         "The text of the warning says what the node waits for.",
     )
+    STATE_UNCONFIRMED = (
+        "state-unconfirmed",
+        _ERROR,
+        (
+            "The node's state may belong to another cluster or Node. The node connects to no peer "
+            "until the API server has settled that."
+        ),
+        "Check the API server's address and the RBAC rules of the manifest.",
+    )
+    PEER_LIST_FULL = (
+        "peer-list-full",
+        _WARNING,
+        (
+            "The ConfigMap `weave-net` is nearly full. Nodes that do not fit are not listed, so "
+            "their addresses are not taken over when they are removed."
+        ),
+        "Delete unused Nodes. After the removal of an unlisted node, run `weft rmpeer`.",
+    )
     POD_MTU_REDUCED = (
         "pod-mtu-reduced",
         _INFO,
@@ -399,6 +417,15 @@ class WarningCode(StrEnum):
         _WARNING,
         "Changes of network policy do not arrive. The last known policies stay enforced.",
         "Check the API server's address and the RBAC rules of the manifest.",
+    )
+    POLICY_VERSION_UNKNOWN = (
+        "policy-version-unknown",
+        _ERROR,
+        (
+            "The cluster serves ClusterNetworkPolicies in no version that the node reads. Those "
+            "that it knew stay enforced, and no others."
+        ),
+        "Let their CustomResourceDefinition serve `v1alpha2`, or upgrade Weftnet.",
     )
     POLICY_ISOLATES_PODS = (
         "policy-isolates-pods",

@@ -14,7 +14,7 @@ import json
 import socket
 import ssl
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import urlencode
@@ -24,13 +24,15 @@ import httpcore
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.cluster.errors import ApiError
+from weftnet.cluster.errors import TOO_LONG, ApiError
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _NAMESPACE: Final = "kube-system"
 TIMEOUT_S: Final = 15.0
 _CONNECT_S: Final = 5.0
-#: Largest response body. One page of a Node list with many images is about 3 MB.
+#: A connection that was idle for longer is not reused: a load balancer may have dropped it.
+_IDLE_S: Final = 30.0
+#: Largest response body. One page of a Node list with many images is about 15 MB.
 _BODY_LEN_MAX: Final = 64 << 20
 _REASON_LEN_MAX: Final = 300
 #: Keep-alive settings that detect a dead server within 30 s, even on an idle watch.
@@ -87,11 +89,65 @@ class Server(msgspec.Struct, frozen=True):
         return cls(host, int(port), Path(environ.get("KUBERNETES_SERVICE_ACCOUNT") or ACCOUNT))
 
 
+class _Connection:
+    """At most one connection to the server, which is opened when a request needs it.
+
+    httpcore's own pool would leave a connection open whose TLS handshake was cancelled.
+    """
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._plain: httpcore.AsyncNetworkStream | None = None
+        self._http: httpcore.AsyncHTTP11Connection | None = None
+
+    async def get(self) -> httpcore.AsyncHTTP11Connection:
+        """Return the connection if it can take another request, else a new one."""
+        if self._http is not None and self._http.is_available() and not self._http.has_expired():
+            return self._http
+        await self.aclose()
+        server = self._server
+        trusted = _trust(server.account / "ca.crt")
+        self._plain = await httpcore.AnyIOBackend().connect_tcp(
+            server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
+        )
+        tls = await self._plain.start_tls(trusted, server.host, timeout=_CONNECT_S)
+        origin = httpcore.Origin(b"https", server.host.encode("ascii"), server.port)
+        self._http = httpcore.AsyncHTTP11Connection(origin, tls, keepalive_expiry=_IDLE_S)
+        return self._http
+
+    async def aclose(self) -> None:
+        """Close the connection, even in a cancelled task."""
+        plain, self._plain, self._http = self._plain, None, None
+        if plain is not None:
+            with anyio.CancelScope(shield=True):
+                await plain.aclose()
+
+
+def _trust(authorities: Path) -> ssl.SSLContext:
+    """Return a context that trusts each certificate in the file, root or not, as Go does.
+
+    Python's default flags differ by release: before 3.13 they want a self-signed root, and since
+    then key identifiers, which the CAs of older clusters lack.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.load_verify_locations(authorities)
+    return context
+
+
 class Api:
-    """A client of one server. Each request has its own connection: there are a few a minute."""
+    """A client of one server. A request has its own connection, except in a :meth:`session`."""
 
     def __init__(self, server: Server) -> None:
         self.server = server
+        self._kept: _Connection | None = None
+
+    @asynccontextmanager
+    async def session(self) -> AsyncIterator[Api]:
+        """Yield a client for one task, whose consecutive requests share a connection."""
+        client = Api(self.server)
+        async with aclosing(_Connection(self.server)) as client._kept:
+            yield client
 
     async def request(
         self,
@@ -159,22 +215,12 @@ class Api:
 
     @asynccontextmanager
     async def _connection(self) -> AsyncIterator[httpcore.AsyncHTTP11Connection]:
-        """Connect to the server, and close the connection in any case.
-
-        httpcore's own pool would leave a connection open whose TLS handshake was cancelled.
-        """
-        server = self.server
-        trusted = ssl.create_default_context(cafile=str(server.account / "ca.crt"))
-        plain = await httpcore.AnyIOBackend().connect_tcp(
-            server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
-        )
-        try:
-            tls = await plain.start_tls(trusted, server.host, timeout=_CONNECT_S)
-            origin = httpcore.Origin(b"https", server.host.encode("ascii"), server.port)
-            yield httpcore.AsyncHTTP11Connection(origin, tls)
-        finally:
-            with anyio.CancelScope(shield=True):
-                await plain.aclose()
+        """Yield the session's connection, or one that is closed afterwards."""
+        if self._kept is not None:
+            yield await self._kept.get()
+            return
+        async with aclosing(_Connection(self.server)) as connection:
+            yield await connection.get()
 
     def _error(self, reason: str) -> ApiError:
         return ApiError(f"API server {self.server.authority}: {reason}")
@@ -210,7 +256,8 @@ async def _read(response: httpcore.Response) -> bytes:
         parts.append(part)
         length += len(part)
         if length > _BODY_LEN_MAX:
-            raise ApiError(f"a response from the API server exceeds {_BODY_LEN_MAX} bytes")
+            reason = f"a response from the API server exceeds {_BODY_LEN_MAX} bytes"
+            raise ApiError(reason, TOO_LONG)
     return b"".join(parts)
 
 

@@ -8,6 +8,9 @@ from weftnet.base.errors import WeftError
 
 #: The first and the longest back-off after a failed request.
 BACKOFF_S: Final = (0.5, 30.0)
+#: The status of an error for a response that is longer than the client reads.
+TOO_LONG: Final = 413
+NOT_FOUND: Final = 404
 _RETRY_AFTER_MAX_S: Final = 120.0
 _REMEDIES: Final = {
     401: "it does not accept this pod's token",

@@ -10,9 +10,9 @@ while a cluster is replaced node by node:
 Weftnet's own data has separate annotations, since Weave Net drops unknown keys when it writes the
 list:
 
-    weft/nodes   {"ce:…": "<UID of the Node>"}: distinguishes Nodes that reuse a name weft/mtus
-    {"ce:…": 1438}: the MTU of each node's bridge weft/seed    name of a peer that has the IPAM
-    ring, or is about to seed it
+    weft/nodes   {"ce:…": "<UID of the Node>"}: distinguishes Nodes that reuse a name
+    weft/mtus    {"ce:…": 1438}: the MTU of each node's bridge
+    weft/seed    name of a peer that has the IPAM ring, or is about to seed it
 
 Each patch carries the resourceVersion that it is based on. If another node has written since, the
 server rejects it (409); the node then reads the ConfigMap and decides again.
@@ -34,6 +34,8 @@ _PEERS: Final = f"{_PREFIX}peers"
 _NODES: Final = "weft/nodes"
 _MTUS: Final = "weft/mtus"
 _SEED: Final = "weft/seed"
+#: The server's limit for the keys and values of all annotations of an object.
+ANNOTATIONS_LEN_MAX: Final = 256 << 10
 #: The smallest MTU of a bridge that a router creates.
 _MTU_MIN: Final = 576
 
@@ -71,13 +73,15 @@ class ListedPeer(msgspec.Struct, frozen=True):
 class PeerList(msgspec.Struct, frozen=True):
     """The content of the ConfigMap; ``version`` is "" if there is none.
 
-    ``locks`` maps a peer that is being removed to the peer that removes it.
+    ``locks`` maps a peer that is being removed to the peer that removes it. ``size_bytes`` is
+    the size of all annotations.
     """
 
     version: str = ""
     entries: Mapping[str, ListedPeer] = msgspec.field(default_factory=dict)
     locks: Mapping[str, str] = msgspec.field(default_factory=dict)
     seed: str = ""
+    size_bytes: int = 0
 
     @classmethod
     def read(cls, body: bytes) -> Self:
@@ -101,7 +105,8 @@ class PeerList(msgspec.Struct, frozen=True):
             for one in listed
             if (name := one.peer_name)
         }
-        return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""))
+        size_bytes = sum(len(f"{key}{value}".encode()) for key, value in stored.items())
+        return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""), size_bytes)
 
     @property
     def lowest_mtu_peer(self) -> ListedPeer | None:

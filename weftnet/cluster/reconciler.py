@@ -14,7 +14,7 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.errors import TakeOverRefusedError, WeftError
 from weftnet.base.log import kv
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import BACKOFF_S, ApiError
+from weftnet.cluster.errors import BACKOFF_S, NOT_FOUND, ApiError
 from weftnet.cluster.events import NodeEvents
 from weftnet.cluster.local import LocalNode
 from weftnet.cluster.node_cache import NodeCache
@@ -31,7 +31,6 @@ _STARTING_S: Final = 3.0
 #: Maximum number of consecutive steps; more would mean that another program reverts them.
 _STEPS_MAX: Final = 100
 _CONFLICT: Final = 409
-_NOT_FOUND: Final = 404
 
 
 class PeerListReconciler:
@@ -61,6 +60,8 @@ class PeerListReconciler:
         self._planner = Planner(local.peer, node_cache.name, may_seed=may_seed)
         #: The peer with the smallest known MTU.
         self.lowest_mtu_peer: ListedPeer | None = None
+        #: The size of the ConfigMap's annotations.
+        self.size_bytes = 0
         #: The last failure; "" after a success.
         self.problem = ""
 
@@ -106,7 +107,7 @@ class PeerListReconciler:
         """
         for _ in range(_STEPS_MAX):
             peer_list = await self._read()
-            self.lowest_mtu_peer = peer_list.lowest_mtu_peer
+            self.lowest_mtu_peer, self.size_bytes = peer_list.lowest_mtu_peer, peer_list.size_bytes
             step = self._planner.next_step(
                 peer_list,
                 self._node_cache.nodes,
@@ -154,7 +155,7 @@ class PeerListReconciler:
         try:
             return PeerList.read(await self._api.request("GET", f"{self._maps}/{NAME}"))
         except ApiError as err:
-            if err.status != _NOT_FOUND:
+            if err.status != NOT_FOUND:
                 raise
             return PeerList()
 
@@ -171,7 +172,7 @@ class PeerListReconciler:
             else:
                 await self._api.request("POST", self._maps, body=created(changes))
         except ApiError as err:
-            if err.status not in (_CONFLICT, _NOT_FOUND):
+            if err.status not in (_CONFLICT, NOT_FOUND):
                 raise
             # jitter: a thousand nodes may start together, and only one can write at a time
             await anyio.sleep(self._rng.uniform(0.0, max(0.1, len(self._node_cache.nodes) / 100)))

@@ -12,7 +12,9 @@ response back:
 - A server that was restored from a backup continues from an earlier version. The reflector detects
   this by a version lower than the last one, or by a watch without a single line, since a server
   sends a bookmark each minute. In both cases the next request is a list.
-- If the continue token expires, the list restarts without pagination.
+- If the continue token expires or is refused, the list restarts, again in pages. client-go then
+  asks for all objects at once, but it reads responses of any length.
+- If a page is too long to be read, the pages of this list become smaller.
 
 Source of truth: Kubernetes API concepts, "Efficient detection of changes"; KEP-956 (bookmarks).
 """
@@ -26,21 +28,20 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from weftnet.base.backoff import Backoff
-from weftnet.cluster.errors import BACKOFF_S
+from weftnet.cluster.errors import BACKOFF_S, TOO_LONG
 
 T = TypeVar("T")
 
-PAGE_ITEMS: Final = 100
+PAGE_ITEMS: Final = 500
 #: Limits of a watch's random duration, so that not all nodes reconnect at once.
 WATCH_MIN_S: Final = 300
 WATCH_MAX_S: Final = 600
 #: A watch that lasted this long counts as a success, even without changes.
 _GOOD_S: Final = 10.0
 _GONE: Final = 410
-_MISSING: Final = 404
 #: Longest delay before a missing collection is requested again.
 MISSING_S: Final = 30.0
-#: Statuses that the watch's resourceVersion may have caused; all others are the server's fault.
+#: Statuses that a resourceVersion or continue token may cause; all others are the server's fault.
 _OF_VERSION: Final = (400, _GONE, 422, 504)
 
 
@@ -97,18 +98,20 @@ class Reflector(Generic[T]):
     ) -> None:
         self._read = read
         self._rng = rng
-        self._optional = optional
+        self.optional = optional
         self._backoff = Backoff(*BACKOFF_S, rng)
         self.items: dict[str, T] = {}
         #: True once a complete list was read.
         self.synced = False
         #: The last failure; "" while the cache is kept up to date.
         self.problem = ""
+        #: True while the collection exists, but not in the API version that is requested.
+        self.is_unserved = False
         #: Version to watch from; "": list first.
         self._version = ""
         self._token = ""
         self._pages: dict[str, T] = {}
-        self._paged = True
+        self._page_items = PAGE_ITEMS
         self._not_before = 0.0
         self._relisted = False
         self._watch_began: float | None = None
@@ -123,7 +126,7 @@ class Reflector(Generic[T]):
     def next_request(self) -> ApiRequest:
         """Return the request to send now."""
         if not self._version:
-            query = {"limit": str(PAGE_ITEMS)} if self._paged else {}
+            query = {"limit": str(self._page_items)}
             if self._token:
                 query["continue"] = self._token
             return ApiRequest(watch=False, query=query, timeout_s=60.0)
@@ -157,7 +160,7 @@ class Reflector(Generic[T]):
         self._version = found.metadata.resource_version
         changed = self._pages != self.items or not self.synced
         self.items, self._pages = self._pages, {}
-        self.synced, self._paged = True, True
+        self.synced, self.is_unserved, self._page_items = True, False, PAGE_ITEMS
         self.problem = ""
         return changed
 
@@ -209,40 +212,43 @@ class Reflector(Generic[T]):
         if began is None or now - began < _GOOD_S:
             self._not_before = now + self._backoff.next_delay()
 
-    def failed(self, reason: str, status: int, now: float, retry_after_s: float = 0.0) -> bool:
-        """Record a failed request or an interrupted watch; return whether ``items`` has changed.
+    def failed(self, reason: str, status: int, now: float, retry_after_s: float = 0.0) -> None:
+        """Record a failed request or an interrupted watch.
 
         ``status`` is the HTTP status, 0 without a response.
         """
-        if status == _MISSING and self._optional:
-            return self._note_missing(now)
         began, self._watch_began = self._watch_began, None
         if status == _GONE:
-            self._paged = self._paged and not self._token
             self._relist()
             if not self._relisted:  # normal after a long interruption, so no failure at first
                 self._relisted = True
-                return False
-        elif self._version and status in _OF_VERSION:
+                return
+        elif status in _OF_VERSION:
             self._relist()  # the server may not have reached the version yet
+        elif status == TOO_LONG:
+            self._page_items = max(1, self._page_items // 4)
         if began is not None and now - began >= _GOOD_S:
             self._backoff.reset()
         self.problem = reason
         self._not_before = now + max(self._backoff.next_delay(), retry_after_s)
-        return False
 
     def is_missing(self, now: float) -> bool:
         """Return whether the next request waits because the cluster lacks the collection."""
-        return self._optional and not self._version and not self.problem and now < self._not_before
+        return self.optional and not self._version and not self.problem and now < self._not_before
 
     def retry_now(self) -> None:
         """Cancel that delay, since the collection may have been defined."""
         self._not_before = 0.0
 
-    def _note_missing(self, now: float) -> bool:
-        """Record that the cluster lacks the collection, and schedule a retry."""
-        changed = bool(self.items) or not self.synced
-        self.items, self.synced, self.problem = {}, True, ""
+    def missing(self, now: float, *, is_defined: bool) -> bool:
+        """Record that an optional collection is not served; return whether ``items`` has changed.
+
+        If it ``is_defined`` all the same, its objects exist in another API version, and stay.
+        """
+        changed = not self.synced or (bool(self.items) and not is_defined)
+        if not is_defined:
+            self.items = {}
+        self.synced, self.is_unserved, self.problem = True, is_defined, ""
         self._relist()
         self._not_before = now + MISSING_S * self._rng.uniform(0.5, 1.0)
         return changed

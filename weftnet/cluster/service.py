@@ -22,13 +22,14 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import BACKOFF_S, ApiError
 from weftnet.cluster.events import NodeEvents, timestamp
 from weftnet.cluster.local import LocalNode
 from weftnet.cluster.node_cache import NodeCache
 from weftnet.cluster.nodes import PATH, UNAVAILABLE, peers_of
-from weftnet.cluster.peer_list import ListedPeer
+from weftnet.cluster.peer_list import ANNOTATIONS_LEN_MAX, NAME, ListedPeer
 from weftnet.cluster.reconciler import PeerListReconciler
 
 log = logging.getLogger(__name__)
@@ -37,6 +38,8 @@ log = logging.getLogger(__name__)
 _POLL_S: Final = scaled(30.0)
 #: Time until the watch reports a condition that was set.
 _ECHO_S: Final = 2.0
+#: The share of the ConfigMap's capacity from which on a node warns.
+_NEARLY_FULL: Final = 0.9
 
 
 class ClusterService:
@@ -70,6 +73,17 @@ class ClusterService:
     def problem(self) -> str:
         """Return the current problem with the API; "" if there is none."""
         return self._node_cache.problem() or self._reconciler.problem
+
+    def capacity_warnings(self) -> list[NodeWarning]:
+        """Return a warning if the ConfigMap has little room for more nodes."""
+        if self._reconciler.size_bytes < _NEARLY_FULL * ANNOTATIONS_LEN_MAX:
+            return []
+        text = (
+            f"the ConfigMap {NAME} is over {_NEARLY_FULL:.0%} full, and nobody takes over the "
+            "addresses of a removed node that did not fit"
+        )
+        remedy = "delete unused Nodes, and run 'weft rmpeer' after removing an unlisted one"
+        return [NodeWarning(WarningCode.PEER_LIST_FULL, text, remedy)]
 
     @property
     def node_address(self) -> str:

@@ -11,14 +11,14 @@ import anyio
 
 from weftnet.base.log import kv
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import ApiError
+from weftnet.cluster.definitions import is_defined, new_definition
+from weftnet.cluster.errors import NOT_FOUND, ApiError
 from weftnet.cluster.reflector import ApiRequest, Reflector
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 #: Time that the API server needs to serve a collection after its definition has changed.
 _SERVED_S: Final = 0.3
 
@@ -27,20 +27,25 @@ async def reflect(
     api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
 ) -> None:
     """Cache the collection at ``path`` until cancelled; call ``on_change`` after each change."""
+    async with api.session() as session:
+        await _reflect(session, path, reflector, on_change)
+
+
+async def _reflect(
+    api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
+) -> None:
     logged, definition = "", b""
     while True:
         if reflector.is_missing(now := anyio.current_time()):
             with anyio.move_on_after(reflector.wait_s(now)), suppress(ApiError):
-                definition = await _new_definition(api, path, definition)
+                definition = await new_definition(api, path, definition)
                 await anyio.sleep(_SERVED_S)
                 reflector.retry_now()
         await anyio.sleep(reflector.wait_s(anyio.current_time()))
         try:
-            await _request(api, path, reflector, on_change)
+            await _update(api, path, reflector, on_change)
         except ApiError as err:
-            now = anyio.current_time()
-            if reflector.failed(str(err), err.status, now, err.retry_after_s):
-                on_change()
+            reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
         if reflector.problem != logged:
             logged = reflector.problem
             if logged:
@@ -49,15 +54,18 @@ async def reflect(
                 log.info("API watch restored", extra=kv(path=path))
 
 
-async def _new_definition(api: Api, path: str, known: bytes) -> bytes:
-    """Wait for an event other than ``known`` about the definition of a custom resource."""
-    group, _, plural = path.split("/")[-3:]
-    query = {"watch": "true", "fieldSelector": f"metadata.name={plural}.{group}"}
-    async with api.watch(_DEFINITIONS, query) as lines:
-        async for line in lines:
-            if line != known:
-                return line
-    raise ApiError("the API server ended the watch")
+async def _update(
+    api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
+) -> None:
+    """Send the next request; if an optional collection is not found, find out why."""
+    try:
+        await _request(api, path, reflector, on_change)
+    except ApiError as err:
+        if err.status != NOT_FOUND or not reflector.optional:
+            raise
+        defined = await is_defined(api, path, thorough=bool(reflector.items))
+        if reflector.missing(anyio.current_time(), is_defined=defined):
+            on_change()
 
 
 async def _request(

@@ -45,6 +45,7 @@ from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Assignment, Attached, PodAddresses, PodRef
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.other_controllers import find_other_controllers
+from weftnet.policy.rules.cluster_policy import VERSION
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.status import PolicyCount, PolicyView
@@ -228,6 +229,13 @@ class PolicyService:
         elif problem := self._cache.problem():
             text = f"changes of network policy do not arrive: {problem}"
             yield NodeWarning(WarningCode.POLICY_STALE, text)
+        if self._cache.is_version_unknown:
+            yield NodeWarning(
+                WarningCode.POLICY_VERSION_UNKNOWN,
+                f"the cluster does not serve ClusterNetworkPolicies as {VERSION}, so only those "
+                "that this node has read before are enforced",
+                "let their CustomResourceDefinition serve this version, or upgrade Weftnet",
+            )
         if not self._filtered and self._result.tables.pods:
             yield NodeWarning(
                 WarningCode.POLICY_ISOLATES_PODS,

@@ -110,6 +110,7 @@ class KubeService:
         if problem := self._cluster.problem():
             text = f"the API server cannot be watched: {problem}"
             yield NodeWarning(WarningCode.API_UNREACHABLE, text)
+        yield from self._cluster.capacity_warnings()
         if (mtu := self.pod_mtu()) and (narrowest := self._cluster.lowest_mtu_peer) is not None:
             yield NodeWarning(
                 WarningCode.POD_MTU_REDUCED,

@@ -97,6 +97,11 @@ class ApiCache:
         """Return why the caches may be stale; "" if they are not."""
         return next((cache.problem for cache in self._all if cache.problem), "")
 
+    @property
+    def is_version_unknown(self) -> bool:
+        """True while ClusterNetworkPolicies are defined, but not served in a known version."""
+        return self._cluster_policies.is_unserved
+
     def snapshot(self) -> ClusterSnapshot:
         """Return a snapshot of the current content."""
         return ClusterSnapshot(
