@@ -1,8 +1,11 @@
 """Installation of a node's CNI files: executables, their names, the list of plugins. Blocking.
 
-The files in these directories decide what root runs. So nothing is written through a symbolic link,
-and each file appears whole (temporary file, fsync, rename, fsync of the directory). The list of
-plugins comes last, since a kubelet calls the network ready as soon as the list is there.
+The files in these directories decide what root runs. So no file is written through a symbolic link,
+and each appears whole (temporary file, fsync, rename, fsync of the directory). The list of plugins
+comes last, since a kubelet calls the network ready as soon as the list is there.
+
+Installers give these directories to other users and groups, and the runtime runs what it finds
+there whether we install or not. So only a directory that every user can write to is refused.
 
 Source of truth: docs/protocol/cni.md#installed-files.
 """
@@ -43,11 +46,14 @@ _SIGNATURE: Final = b"/run/weave/cni.sock"
 _SOCKET: Final = Path("/run/weave/cni.sock")
 _PENDING: Final = Path("/var/lib/weave/pending-del")
 #: Reference plugins that a runtime of Kubernetes needs as well.
-_OTHERS: Final = ("portmap", "loopback")
+OTHERS: Final = ("portmap", "loopback")
+#: Where the image has them.
+OTHERS_SOURCE: Final = Path("/usr/lib/cni")
 MARKER: Final = "weaveManaged"
 #: Remedy where plugins cannot be installed.
 WRITABLE: Final = (
-    "let the runtime use a directory that can be written to, and name it in WEAVE_CNI_PLUGIN_DIR"
+    "let the runtime use a directory that can be written to, and name it in WEAVE_CNI_PLUGIN_DIR, "
+    "or on Kubernetes as the path of the DaemonSet's volume cni-bin"
 )
 STUB: Final = Path(__file__).resolve().parent / "stub" / "weft-cni"
 _OURS: Final = ("weft-plugin-", "weave-plugin-")
@@ -101,7 +107,7 @@ def install_plugins(directory: Path, version: str, into: Installed, stub: Path =
     """
     if not stub.is_file():
         raise ConfigError(f"setup-cni: {stub} is missing; run tools/setup.sh, which builds it")
-    _make_directory(directory, "--plugin-dir")
+    _make_directory(directory, "--plugin-dir", into)
     target = directory / f"weft-plugin-{version}"
     content = stub.read_bytes()
     if not _is_same(target, content, 0o755):
@@ -111,7 +117,6 @@ def install_plugins(directory: Path, version: str, into: Installed, stub: Path =
         link = directory / name
         if link.is_symlink() and os.readlink(link) == target.name:  # noqa: PTH115
             continue
-        _guard(directory, "--plugin-dir")
         fresh = directory / f".{name}.{os.getpid()}"
         try:
             fresh.symlink_to(target.name)
@@ -134,7 +139,7 @@ def install_podman_plugin(directory: Path, into: Installed, stub: Path = STUB) -
         ConfigError: the directory cannot be used.
     """
     target, content = directory / _PODMAN_NAME, stub.read_bytes()
-    _make_directory(directory, "--podman-plugin-dir")
+    _make_directory(directory, "--podman-plugin-dir", into)
     if not _is_same(target, content, 0o755):
         _write(target, content, 0o755, "--podman-plugin-dir")
         into.done.append(f"{target} installed")
@@ -154,9 +159,9 @@ def install_others(directory: Path, source: Path, into: Installed) -> None:
     Raises:
         ConfigError: a plugin cannot be written.
     """
-    for name in _OTHERS:
+    for name in OTHERS:
         found, target = source / name, directory / name
-        if target.exists():
+        if os.path.lexists(target):  # in a pod, a link to a file of the host leads nowhere
             continue
         if not found.is_file():
             into.warnings.append(f"plugin {name} is missing, both in {directory} and in {source}")
@@ -248,9 +253,9 @@ def write_conflist(directory: Path, shape: Mapping[str, Any], into: Installed) -
     """Write the list of plugins, unless the user has put another one in its place.
 
     Raises:
-        ConfigError: the list cannot be written, or its path is a symbolic link.
+        ConfigError: the list cannot be written.
     """
-    _make_directory(directory, "--config-dir")
+    _make_directory(directory, "--config-dir", into)
     path = directory / CONFLIST
     content = json.dumps(shape, indent=4).encode() + b"\n"
     found = _read(path)
@@ -347,31 +352,31 @@ def _refused(option: str, path: Path, err: OSError) -> ConfigError:
     return ConfigError(f"{option}: {path}: {err.strerror or err}{remedy}")
 
 
-def _make_directory(directory: Path, option: str) -> None:
+def _make_directory(directory: Path, option: str, into: Installed) -> None:
+    """Create a directory if it is missing, and check who can write to it."""
     try:
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
+        found = directory.stat()
     except OSError as err:
         raise _refused(option, directory, err) from err
-    _guard(directory, option)
-
-
-def _guard(directory: Path, option: str) -> None:
-    """Refuse a directory that is a link, or that others than its owner may write to."""
-    found = directory.lstat()
-    if stat.S_ISLNK(found.st_mode):
-        raise ConfigError(f"{option}: {directory} is a symbolic link; name the directory itself")
-    if not stat.S_ISDIR(found.st_mode):
-        raise ConfigError(f"{option}: {directory} is not a directory")
-    if found.st_uid != os.geteuid() or found.st_mode & 0o022:
+    if found.st_mode & stat.S_IWOTH:
         raise ConfigError(
-            f"{option}: {directory} belongs to another user, or others may write to it; run chown "
-            "root and chmod go-w on it"
+            f"{option}: every user can write to {directory}, and so run programs as root; run "
+            f"'chmod o-w {directory}' on the host"
+        )
+    writers = [f"user {found.st_uid}"] if found.st_uid not in (0, os.geteuid()) else []
+    if found.st_mode & stat.S_IWGRP and found.st_gid not in (0, os.getegid()):
+        writers.append(f"group {found.st_gid}")
+    if writers:
+        into.warnings.append(
+            f"{' and '.join(writers)} can write to {directory}, and so run programs as root"
         )
 
 
 def _read(path: Path) -> bytes | None:
+    """Read a list of plugins; None if it is missing. A link is the user's, and reads as empty."""
     if path.is_symlink():
-        raise ConfigError(f"--config-dir: {path} is a symbolic link; remove it")
+        return b""
     try:
         with path.open("rb") as file:
             return file.read(_CONFIG_LEN_MAX)
@@ -389,8 +394,6 @@ def _is_same(path: Path, content: bytes, mode: int) -> bool:
 
 
 def _write(path: Path, content: bytes, mode: int, option: str) -> None:
-    if path.is_symlink():
-        raise ConfigError(f"{option}: {path} is a symbolic link; remove it")
     fresh = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         fresh.unlink(missing_ok=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -14,9 +15,11 @@ from weftnet.base.errors import ConfigError
 from weftnet.cni.install import (
     CONFLIST,
     NAMES,
+    OTHERS,
     ConflistOptions,
     Installed,
     conflist,
+    install_others,
     install_plugins,
     is_managed,
     plugin_directory,
@@ -89,18 +92,45 @@ def test_weaves_installation_is_taken_over(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} == {"weft-plugin-1.0", "loopback", *NAMES}
 
 
-def test_directories(tmp_path: Path) -> None:
+def test_a_directory_that_every_user_can_write_to_is_refused(tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    with pytest.raises(ConfigError, match="chmod o-w"):
+        install_plugins(tmp_path, "1.0", Installed())
+    with pytest.raises(ConfigError, match="chmod o-w"):
+        write_conflist(tmp_path, conflist(ConflistOptions(), None), Installed())
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("user", "group", "mode", "writers"),
+    [
+        (997, 0, 0o755, ["user 997"]),
+        (0, 0, 0o775, []),
+        (1001, 127, 0o775, ["user 1001 and group 127"]),
+    ],
+)
+def test_directories_of_installers_are_used(
+    tmp_path: Path, user: int, group: int, mode: int, writers: list[str]
+) -> None:
+    os.chown(tmp_path, user, group)
+    tmp_path.chmod(mode)
+    plugins, networks = Installed(), Installed()
+    install_plugins(tmp_path, "1.0", plugins)
+    write_conflist(tmp_path, conflist(ConflistOptions(), None), networks)
+    assert (tmp_path / "weave-net").is_file()
+    assert (tmp_path / CONFLIST).is_file()
+    assert plugins.warnings == networks.warnings
+    assert [each.partition(" can write")[0] for each in plugins.warnings] == writers
+
+
+def test_a_directory_may_be_a_link(tmp_path: Path) -> None:
     assert plugin_directory(tmp_path) == tmp_path
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
-    (tmp_path / "open").mkdir()
-    (tmp_path / "open").chmod(0o777)
-    for name in ("link", "open"):
-        with pytest.raises(ConfigError):
-            install_plugins(tmp_path / name, "1.0", Installed())
-        with pytest.raises(ConfigError):
-            write_conflist(tmp_path / name, conflist(ConflistOptions(), None), Installed())
-    assert list((tmp_path / "real").iterdir()) == []
+    install_plugins(tmp_path / "link", "1.0", Installed())
+    write_conflist(tmp_path / "link", conflist(ConflistOptions(), None), Installed())
+    assert {*NAMES, CONFLIST} < {path.name for path in (tmp_path / "real").iterdir()}
 
 
 def test_executable_is_not_written_through_a_link(tmp_path: Path) -> None:
@@ -109,9 +139,18 @@ def test_executable_is_not_written_through_a_link(tmp_path: Path) -> None:
     directory = tmp_path / "bin"
     directory.mkdir()
     (directory / "weft-plugin-1.0").symlink_to(victim)
-    with pytest.raises(ConfigError, match="symbolic link"):
-        install_plugins(directory, "1.0", Installed())
+    install_plugins(directory, "1.0", Installed())
+    assert not (directory / "weft-plugin-1.0").is_symlink()
     assert victim.read_text() == "precious"
+
+
+def test_links_to_the_hosts_reference_plugins_stay(tmp_path: Path, plugins: Path) -> None:
+    for name in OTHERS:
+        (tmp_path / name).write_text("of the image")
+    (plugins / "portmap").symlink_to(tmp_path / "only on the host")
+    install_others(plugins, tmp_path, Installed())
+    assert (plugins / "portmap").is_symlink()
+    assert (plugins / "loopback").read_text() == "of the image"
 
 
 def test_conflist() -> None:
@@ -204,10 +243,11 @@ def test_conflist_that_is_a_link(tmp_path: Path) -> None:
     directory = tmp_path / "net.d"
     directory.mkdir()
     (directory / CONFLIST).symlink_to(victim)
-    with pytest.raises(ConfigError, match="symbolic link"):
-        write_conflist(directory, conflist(ConflistOptions(), None), Installed())
-    with pytest.raises(ConfigError, match="symbolic link"):
-        uninstall(directory, directory, Installed())
+    into = Installed()
+    write_conflist(directory, conflist(ConflistOptions(), None), into)
+    uninstall(directory, directory, into)
+    assert ["stays as it is" in each for each in into.warnings] == [True, True]
+    assert (directory / CONFLIST).is_symlink()
     assert json.loads(victim.read_text()) == WEAVES
 
 
