@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import random
 import re
 import socket
 import struct
@@ -17,7 +19,12 @@ from tests.control.processes import weft
 from tests.native.namespace import in_new_netns
 from weftnet.cni.install import CONFLIST
 from weftnet.doctor.check import FAIL, OK
-from weftnet.doctor.kubernetes import examine_cluster, policy_controller, service_overlap
+from weftnet.doctor.kubernetes import (
+    examine_cluster,
+    first_network,
+    policy_controller,
+    service_overlap,
+)
 from weftnet.host.files import HostFiles
 
 RANGE = IPv4Network("10.32.0.0/12")
@@ -37,6 +44,39 @@ def test_the_first_network_by_name_counts(tmp_path: Path) -> None:
     (folder / "20-other.conf").touch()
     (found,) = examine_cluster(files, RANGE, {})
     assert found.state == OK
+
+
+OURS = {"name": "weave", "plugins": [{"type": "weave-net"}, {"type": "istio-cni"}]}
+FIRST_FILES = [
+    (OURS, ""),
+    ({"type": "weave-net"}, ""),
+    ({"type": "multus-shim", "clusterNetwork": f"/host/etc/cni/net.d/{CONFLIST}"}, ""),
+    ({"type": "multus-shim", "clusterNetwork": "/host/etc/cni/net.d/02-mesh.conflist"}, ""),
+    ({"type": "multus", "clusterNetwork": "an-attachment-definition"}, ""),
+    ({"plugins": [{"type": "multus", "delegates": [OURS]}]}, ""),
+    ({"type": "multus", "delegates": [{"type": "flannel"}]}, f"make {CONFLIST} the default"),
+    ({"type": "multus-shim", "clusterNetwork": "/x/10-calico.conflist"}, f"make {CONFLIST} the"),
+    ({"name": "weave-net", "plugins": [{"type": "bridge"}]}, "remove 00-first.conf"),
+]
+
+
+@pytest.mark.parametrize(("content", "remedy"), FIRST_FILES)
+def test_a_first_file_may_pass_pods_on_to_us(tmp_path: Path, content: object, remedy: str) -> None:
+    (tmp_path / "00-first.conf").write_text(json.dumps(content))
+    (tmp_path / "02-mesh.conflist").write_text(json.dumps(OURS))
+    found = first_network(tmp_path)
+    assert (found is not None) == bool(remedy)
+    assert found is None or found.remedy.startswith(remedy)
+
+
+def test_any_bytes_in_the_first_file_give_a_verdict(tmp_path: Path) -> None:
+    rng = random.Random(9)
+    for _ in range(500):
+        content = bytearray(json.dumps(rng.choice(FIRST_FILES)[0]).encode())
+        content[rng.randrange(len(content))] = rng.randrange(256)
+        (tmp_path / "00-first.conf").write_bytes(content)
+        found = first_network(tmp_path)
+        assert found is None or found.state == FAIL
 
 
 @pytest.mark.parametrize(

@@ -6,13 +6,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from weftnet.base.warnings import WarningCode
-from weftnet.cni.install import CONFLIST, WRITABLE, plugin_directory
+from weftnet.cni.install import CONFLIST, NAMES, WRITABLE, plugin_directory
 from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.host.files import HostFiles
 
@@ -22,6 +24,17 @@ _LOG_READERS: Final = Path("/proc/thread-self/net/netfilter/nfnetlink_log")
 #: The group of the packet log by which weave-npc learns of connections that it blocked.
 _LOG_GROUP: Final = "86"
 NETWORKS: Final = Path("/etc/cni/net.d")
+_MULTUS: Final = ("multus", "multus-shim")
+_FILE_LEN_MAX: Final = 1 << 20
+
+
+class _Network(msgspec.Struct, rename="camel"):
+    """The keys of a network list or of one plugin that say which plugins run."""
+
+    type: str = ""
+    plugins: list[_Network] | None = None
+    delegates: list[_Network] | None = None
+    cluster_network: str = ""
 
 
 def examine_cluster(
@@ -41,20 +54,54 @@ def examine_cluster(
 
 
 def first_network(directory: Path) -> Check | None:
-    """Return a check that fails if runtimes use another network: the first by name counts."""
+    """Return a check that fails if runtimes use another network: the first by name counts.
+
+    A file that passes pods on to our plugin is no fault, as that of Multus or a service mesh.
+    """
     try:
-        names = sorted(path.name for path in directory.iterdir() if path.suffix in _LISTS)
+        paths = [path for path in directory.iterdir() if path.suffix in _LISTS]
+        name = min((path.name for path in paths if not path.is_dir()), default=CONFLIST)
     except OSError:
         return None
-    if not names or names[0] >= CONFLIST:
+    if name >= CONFLIST:
         return None
+    plugins = _plugins(directory / name)
+    if _has_ours(plugins):
+        return None
+    remedy = f"remove {name} if it is left from another pod network, and start its pods again"
+    if multus := next((each for each in plugins if each.type in _MULTUS), None):
+        if _delegates_to_us(multus, directory):
+            return None
+        remedy = f"make {CONFLIST} the default network of Multus, and start the pods again"
     return Check(
         "CNI network",
         FAIL,
-        f"{names[0]} in {directory} comes before {CONFLIST}, so pods get the network of that file",
-        f"remove {names[0]} if it is left from another pod network, and start its pods again",
+        f"{name} in {directory} comes before {CONFLIST}, so pods get the network of that file",
+        remedy,
         WarningCode.OTHER_CNI_NETWORK,
     )
+
+
+def _plugins(path: Path) -> list[_Network]:
+    """Read the plugins of a network's file; none if it cannot be read."""
+    try:
+        with path.open("rb") as file:
+            network = msgspec.json.decode(file.read(_FILE_LEN_MAX), type=_Network)
+    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+        return []
+    return network.plugins or [network]
+
+
+def _has_ours(networks: Iterable[_Network]) -> bool:
+    return any(each.type == NAMES[0] or _has_ours(each.plugins or ()) for each in networks)
+
+
+def _delegates_to_us(multus: _Network, directory: Path) -> bool:
+    """Return whether the default network of Multus is ours, or is named where we cannot see it."""
+    default = Path(multus.cluster_network)
+    if default.suffix in _LISTS:  # a path in the pod of Multus, which mounts the same directory
+        return default.name == CONFLIST or _has_ours(_plugins(directory / default.name))
+    return bool(multus.cluster_network) or not multus.delegates or _has_ours(multus.delegates)
 
 
 def unwritable(directory: Path) -> Check | None:
