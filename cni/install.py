@@ -31,6 +31,8 @@ from weftnet.cni.result import SUPPORTED, at_least
 
 PLUGIN_DIRECTORIES: Final = (Path("/opt/cni/bin"), Path("/home/kubernetes/bin"))
 CONFLIST: Final = "10-weave.conflist"
+#: The directories with records of CNI calls, next to the node's state file.
+RECORDS: Final = ("cni", "cni-calls", "cni-pods", "pending-del")
 OLD_CONF: Final = "10-weave.conf"
 #: Names under which a runtime calls the executable.
 NAMES: Final = ("weave-net", "weave-ipam", "weft-host-local")
@@ -335,7 +337,7 @@ def remove_records(directory: Path) -> None:
     Raises:
         ConfigError: a record cannot be removed.
     """
-    for name in ("cni", "cni-calls", "cni-pods", "pending-del"):
+    for name in RECORDS:
         try:
             shutil.rmtree(directory / name)
         except FileNotFoundError:

@@ -261,3 +261,13 @@ def test_a_denied_connection_in_one_line() -> None:
     assert denial.text().partition(" ")[2] == (
         "TCP 80 x/a (10.32.0.1) → 192.0.2.1: egress denied; why"
     )
+
+
+@in_netns
+async def test_cluster_policies_of_an_unknown_version_are_reported() -> None:
+    with serving() as api:
+        api.policy_versions = ["v1beta1"]
+        async with running(api) as node:
+            await node.service.wait_enforced()
+            codes = [each.code for each in (await node.service.view()).warnings]
+            assert "policy-version-unknown" in codes

@@ -251,7 +251,7 @@ class MeshControl(Control):
             Part(self._serve_cni, awaited=True),
             *([] if docker is None else [Part(docker.run, awaited=True, stop=docker.stop)]),
             api,
-            Part(self.mesh.run, awaited=True),
+            self._mesh_part(),
         ]
 
     def tenants(self) -> Tenants:
@@ -314,6 +314,10 @@ class MeshControl(Control):
     def _container_mtu(self) -> int:
         """Return the MTU that new containers get; 0 while it is not known."""
         return self.bridge_mtu()
+
+    def _mesh_part(self) -> Part:
+        """Return the part that connects to peers."""
+        return Part(self.mesh.run, awaited=True)
 
     def _policy_parts(self) -> list[Part]:
         """List the parts that replace Weave Net's rules and enforce network policy."""

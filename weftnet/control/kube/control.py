@@ -6,15 +6,22 @@ Only such a node imports this module, so that others save the memory of the clus
 from __future__ import annotations
 
 import contextlib
+import os
 from functools import partial
 
+import anyio
 from msgspec.structs import replace
 
+from weftnet.base.errors import CniError
+from weftnet.cni.codes import Code
+from weftnet.cni.request import Request
 from weftnet.cni.service import CniService
 from weftnet.control.api.app import Tenants
 from weftnet.control.control import Part
 from weftnet.control.kube.policy import PolicyPart
 from weftnet.control.kube.service import KubeService
+from weftnet.control.kube.settings import KubeSettings
+from weftnet.control.kube.state_guard import StateGuard
 from weftnet.control.mesh_control import MeshControl, filters
 from weftnet.control.node import NodeView
 from weftnet.control.options.node import ControlOptions
@@ -24,6 +31,7 @@ class KubeControl(MeshControl):
     """A node in a mesh that also watches the cluster, and may enforce its network policies."""
 
     def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+        self._guard = StateGuard(options, KubeSettings.of(os.environ, options))
         super().__init__(options, held)
         mesh, host = self.mesh, self.host
         self._kube = KubeService(
@@ -35,7 +43,8 @@ class KubeControl(MeshControl):
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts of a node in a mesh, then the cluster's."""
-        return [*super().parts(api), Part(self._kube.run)]
+        cluster = [] if self._guard.is_suspicious else [Part(self._kube.run)]
+        return [*super().parts(api), Part(partial(self._guard.run, self._store)), *cluster]
 
     def tenants(self) -> Tenants:
         """Return the services of this node, with network policy."""
@@ -46,12 +55,22 @@ class KubeControl(MeshControl):
         """Gather the node's state, with the policies and the warnings about the cluster."""
         view = await super().observe(macs_max)
         policy = None if self._policy is None else await self._policy.service.view()
-        warnings = (*view.membership.warnings, *self._kube.warnings())
+        warnings = (*view.membership.warnings, *self._guard.warnings(), *self._kube.warnings())
         membership = replace(view.membership, warnings=warnings)
         return replace(view, membership=membership, policy=policy, in_pod=True)
 
     def _container_mtu(self) -> int:
         return (self._kube.pod_mtu() or self.bridge_mtu()) if self._kube.knows_mtus else 0
+
+    def _mesh_part(self) -> Part:
+        return Part(self._join_later) if self._guard.is_suspicious else super()._mesh_part()
+
+    async def _join_later(self) -> None:
+        """Join mesh and cluster once the state is known to be this node's."""
+        await self._guard.wait_confirmed()
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(self.mesh.run)
+            await self._kube.run()
 
     def _policy_parts(self) -> list[Part]:
         if self._policy is None:
@@ -62,5 +81,10 @@ class KubeControl(MeshControl):
         ]
 
     def _make_cni(self) -> CniService:
-        admission = None if self._policy is None else self._policy.admit
-        return self._cni_service(self._kube.pod_mtu, admission)
+        return self._cni_service(self._kube.pod_mtu, self._admit)
+
+    async def _admit(self, request: Request) -> None:
+        for warning in self._guard.warnings():
+            raise CniError(Code.TRY_AGAIN, warning.text)
+        if self._policy is not None:
+            await self._policy.admit(request)
