@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import time
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from weftnet.base.names import UNKNOWN_PEER, PeerName
+from weftnet.mesh.topology.peer import Peer
+from weftnet.mesh.topology.peers import Peers
+from weftnet.mesh.topology.route_table import RouteTable
 from weftnet.mesh.topology.routes import (
     Graph,
     Link,
-    broadcast_route,
     broadcast_routes,
     unicast_routes,
 )
@@ -58,8 +61,49 @@ def test_there_are_vectors() -> None:
 
 
 def test_broadcasts_of_an_unknown_source_are_not_forwarded() -> None:
-    graph = Graph.established([_name(1), _name(2)], [])
-    assert broadcast_route(graph, _name(1), _name(9)) == frozenset()
+    routes = RouteTable(Peers(Peer(_name(1)), random.Random(1)))
+    assert routes.gossip_broadcast(_name(9)) == frozenset()
+
+
+def _search(graph: Graph, ourself: PeerName, source: PeerName) -> frozenset[PeerName]:
+    """Find the broadcast route of one source as docs/protocol/mesh.md#routes defines it."""
+    reached, level = {source}, [source]
+    while level:
+        following: list[PeerName] = []
+        for peer in sorted(level):
+            fresh = graph.of(peer) - reached
+            if peer == ourself:
+                return fresh
+            reached |= fresh
+            following += fresh
+        level = following
+    return frozenset()
+
+
+@pytest.mark.parametrize("one_way", [0.0, 0.2, 1.0])
+@pytest.mark.parametrize("seed", range(4))
+def test_broadcast_routes_equal_a_search_from_each_source(seed: int, one_way: float) -> None:
+    rng = random.Random(seed)
+    for count in (*range(1, 20), 40, 70, 130):
+        peers = [_name(number) for number in rng.sample(range(1, 1 << 48), count)]
+        for degree in (0.7, 1.5, 3, min(count, 20)):  # from scattered parts to a dense mesh
+            links = []
+            for _ in range(int(count * degree)):
+                one, two = rng.choices(peers, k=2)  # a record may list its own peer
+                links.append(Link(one, two))
+                if rng.random() >= one_way:
+                    links.append(Link(two, one))
+            graph = Graph.all_connections(peers, links)
+            for ourself in rng.sample(peers, min(count, 2)):
+                expected = {source: _search(graph, ourself, source) for source in peers}
+                assert broadcast_routes(graph, ourself) == expected
+
+
+def test_peers_without_a_record_are_no_sources() -> None:
+    us, two, three, four = map(_name, range(1, 5))
+    graph = Graph({us: frozenset({two, three}), two: frozenset({us, four})})
+    assert broadcast_routes(graph, us) == {us: {two, three}, two: {three}}
+    assert broadcast_routes(graph, _name(9)) == {us: set(), two: set()}
 
 
 def _both_ways(edges: set[tuple[int, int]]) -> list[Link]:

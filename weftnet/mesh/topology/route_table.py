@@ -1,8 +1,8 @@
 """Routes over the current topology: one table for gossip, one for frames.
 
 Gossip uses every connection, frames only those that both ends report as established. Tables are
-made at their first use after :meth:`RouteTable.recalculate`; broadcast routes for gossip are made
-for each source at its first use.
+made at their first use after :meth:`RouteTable.recalculate`; so are their broadcast routes, for all
+sources at once.
 
 Source of truth: docs/protocol/mesh.md#random-neighbours, docs/protocol/mesh.md#routes, vectors
 ``routes.json``.
@@ -10,6 +10,7 @@ Source of truth: docs/protocol/mesh.md#random-neighbours, docs/protocol/mesh.md#
 
 from __future__ import annotations
 
+import functools
 import math
 import random
 from collections import Counter
@@ -18,25 +19,23 @@ from typing import Final
 
 from weftnet.base.names import UNKNOWN_PEER, PeerName
 from weftnet.mesh.topology.peers import Peers
-from weftnet.mesh.topology.routes import Graph, broadcast_route, broadcast_routes, unicast_routes
+from weftnet.mesh.topology.routes import Graph, broadcast_routes, unicast_routes
 
 DEFERRAL_S: Final = 0.1
 _NO_PEERS: Final[frozenset[PeerName]] = frozenset()
 
 
 class _Table:
-    """The unicast routes, and those broadcast routes that were used already."""
+    """The unicast routes, and the broadcast routes from their first use on."""
 
     def __init__(self, graph: Graph, ourself: PeerName) -> None:
         self.graph = graph
         self.ourself = ourself
         self.unicast = unicast_routes(graph, ourself)
-        self._broadcast: dict[PeerName, frozenset[PeerName]] = {}
 
-    def broadcast(self, source: PeerName) -> frozenset[PeerName]:
-        if source not in self._broadcast:
-            self._broadcast[source] = broadcast_route(self.graph, self.ourself, source)
-        return self._broadcast[source]
+    @functools.cached_property
+    def broadcast(self) -> dict[PeerName, frozenset[PeerName]]:
+        return broadcast_routes(self.graph, self.ourself)
 
 
 class _Bidirectional:
@@ -104,7 +103,7 @@ class RouteTable:
 
     def gossip_broadcast(self, source: PeerName) -> frozenset[PeerName]:
         """Return the neighbours to which we forward gossip that ``source`` broadcasts."""
-        return self._gossip_table().broadcast(source)
+        return self._gossip_table().broadcast.get(source, _NO_PEERS)
 
     def frame_hop(self, destination: PeerName) -> PeerName | None:
         """Return the first hop for frames to ``destination``; None if no route leads there."""
@@ -116,7 +115,7 @@ class RouteTable:
 
     def frame_broadcasts(self) -> dict[PeerName, frozenset[PeerName]]:
         """Return, by source, the neighbours to which we forward the frames that it floods."""
-        return broadcast_routes(self._frame_table().graph, self._peers.ourself.name)
+        return dict(self._frame_table().broadcast)
 
     def random_neighbours(
         self, rng: random.Random, exclude: PeerName | None = None

@@ -10,7 +10,10 @@ Source of truth: docs/protocol/mesh.md#routes, vectors ``routes.json``.
 
 from __future__ import annotations
 
+import bisect
+import functools
 import operator
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple, Self
@@ -80,39 +83,67 @@ def unicast_routes(graph: Graph, ourself: PeerName) -> dict[PeerName, PeerName]:
     return first_hop
 
 
-def broadcast_route(graph: Graph, ourself: PeerName, source: PeerName) -> frozenset[PeerName]:
-    """Return the neighbours to which we forward a broadcast of ``source``.
-
-    The tree is built from the source until our own turn comes. Peers that it has reached by then
-    get the broadcast from others. The result is empty if the source is unknown or cannot reach us.
-    """
-    if source not in graph.neighbours:
-        return _NO_PEERS
-    reached = {source}
-    for peer in _processing_order(graph, source, reached):
-        if peer == ourself:
-            return graph.of(ourself) - reached
-        if len(reached) == len(graph.neighbours):
-            return _NO_PEERS  # nothing left to forward; saves O(n^2) per source in a full mesh
-    return _NO_PEERS
-
-
-def _processing_order(graph: Graph, source: PeerName, reached: set[PeerName]) -> Iterator[PeerName]:
-    """Yield the peers in the order in which the tree grows.
-
-    A peer's neighbours are added to ``reached`` when the caller asks for the next peer.
-    """
-    level = [source]
-    while level:
-        following: list[PeerName] = []
-        for peer in sorted(level, key=_ORDER):
-            yield peer
-            fresh = graph.of(peer) - reached
-            reached |= fresh
-            following.extend(fresh)
-        level = following
-
-
 def broadcast_routes(graph: Graph, ourself: PeerName) -> dict[PeerName, frozenset[PeerName]]:
-    """Return the result of :func:`broadcast_route` for every known source."""
-    return {source: broadcast_route(graph, ourself, source) for source in graph.neighbours}
+    """Return, for every known source, the neighbours to which we forward its broadcasts.
+
+    The result is empty for a source that cannot reach us.
+    """
+    names = sorted(graph.neighbours.keys() | graph.of(ourself) | {ourself}, key=_ORDER)
+    numbers = {name: number for number, name in enumerate(names)}
+    leading_to: defaultdict[PeerName, list[int]] = defaultdict(list)
+    for number, name in enumerate(names):
+        for end in graph.of(name):
+            leading_to[end].append(number)
+    forwarded = _forwarded_sources(
+        [leading_to[name] for name in names],
+        numbers[ourself],
+        [numbers[name] for name in graph.of(ourself)],
+    )
+    via: defaultdict[PeerName, list[PeerName]] = defaultdict(list)
+    for neighbour, sources in forwarded.items():
+        for source in _members(sources):
+            via[names[source]].append(names[neighbour])
+    return {source: frozenset(via.get(source, ())) for source in graph.neighbours}
+
+
+def _forwarded_sources(leading_to: list[list[int]], us: int, ours: list[int]) -> dict[int, int]:
+    """Return, for each of the neighbours ``ours``, the sources whose broadcasts we forward to it.
+
+    Peers are numbered in name order, and a set of them is an integer with a bit for each.
+    ``leading_to[x]`` are the peers with a connection to x, ascending.
+
+    The trees of all sources grow together, one level in each round: ``reached_by[x]`` are the
+    sources whose tree includes x so far. In a tree that has just reached us, a neighbour is ours
+    unless the tree includes it, or a peer that leads to it and has its turn before us.
+    """
+    everybody = (1 << len(leading_to)) - 1
+    reached_by = [1 << number for number in range(len(leading_to))]
+    forwarded = dict.fromkeys(ours, 0)
+    arrived = reached_by[us]
+    while arrived:
+        for neighbour in ours:
+            if sources := arrived & ~reached_by[neighbour]:
+                rivals = leading_to[neighbour][: bisect.bisect_left(leading_to[neighbour], us)]
+                forwarded[neighbour] |= sources & ~_union(reached_by, rivals)
+        before = reached_by[us]
+        if before == everybody:
+            break
+        reached_by = [
+            sources if sources == everybody else sources | _union(reached_by, peers)
+            for sources, peers in zip(reached_by, leading_to, strict=True)
+        ]
+        arrived = reached_by[us] & ~before
+    return forwarded
+
+
+def _union(sets: list[int], chosen: Iterable[int]) -> int:
+    """Return the union of the bit sets at the ``chosen`` indexes."""
+    return functools.reduce(operator.or_, map(sets.__getitem__, chosen), 0)
+
+
+def _members(bits: int) -> Iterator[int]:
+    """Yield the numbers of the bits that are set."""
+    while bits:
+        highest = bits.bit_length() - 1
+        yield highest
+        bits ^= 1 << highest
