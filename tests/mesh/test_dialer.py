@@ -13,7 +13,6 @@ from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import Redial
 from weftnet.mesh.dialer import (
     ATTEMPTS_MAX,
-    DISCOVERED_MAX,
     INTERVAL_MAX_S,
     INTERVAL_UNREACHED_S,
     Attempt,
@@ -25,6 +24,7 @@ from weftnet.mesh.dialer import (
     parse_peer_text,
     split_addr,
 )
+from weftnet.mesh.discovery import DISCOVERED_MAX
 from weftnet.mesh.timers import RateLimits, Timers
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 
@@ -104,6 +104,32 @@ def test_discovered_targets_are_removed_with_their_gossip() -> None:
     dialer.attempt_failed("192.0.2.3:6783", "x", 0)
     dialer.evaluate([], [], 1)
     assert dialer.targets == {}
+
+
+def test_at_the_limit_only_unreachable_peers_are_dialled() -> None:
+    dialer = _dialer()
+    direct, found, lost, lost_direct = (f"192.0.2.{number}:6783" for number in (2, 3, 4, 5))
+    peers = [DirectPeer("two", "192.0.2.2"), DirectPeer("five", "192.0.2.5")]
+    dialer.add(peers, replace=False, now=0)
+    cached = {found, lost, lost_direct}  # a reachable peer has taken over the first address
+    attempts, due = dialer.evaluate([], [_told(True, found)], 0, cached, "full")
+    assert sorted(attempts) == [Attempt(lost, False), Attempt(lost_direct, True)]
+    assert due is None
+    assert found not in dialer.targets
+    assert dialer.targets[direct].last_error == "full"
+
+
+def test_with_room_again_targets_are_dialled_one_after_the_other() -> None:
+    dialer, peers = _dialer(), [_told(True, "192.0.2.3:6783")]
+    dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
+    assert dialer.evaluate([], peers, 0, full="full") == ([], None)
+    attempts, due = dialer.evaluate([], peers, 100)
+    assert attempts == []
+    for _ in range(2):
+        assert due is not None
+        assert due <= 100 + INTERVAL_UNREACHED_S
+        attempts, due = dialer.evaluate([], peers, due)
+        assert len(attempts) == 1
 
 
 def test_forged_addresses_cost_a_bounded_number_of_dials() -> None:

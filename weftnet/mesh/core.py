@@ -18,6 +18,7 @@ docs/protocol/mesh.md#topology.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import random
 from collections.abc import Iterable, Iterator
@@ -84,6 +85,8 @@ class MeshCore:
         self._timers.set(Due.DIAL, now)
         self._numbers = itertools.count(options.first_conn)
         self._connections: dict[int, Connection] = {}
+        #: Connections that may have bytes to send; asking all after each input would cost O(n).
+        self._ready: set[int] = set()
         #: Inbound connections that are not added: in their handshake, undecided, or guests.
         self._unadmitted: set[int] = set()
         #: New connections that wait until an old one responds or closes: new number → old number.
@@ -115,9 +118,12 @@ class MeshCore:
 
     def ready(self) -> Iterator[int]:
         """Yield the numbers of connections that have bytes to send."""
-        for ident, connection in self._connections.items():
-            if connection.wants_to_send:
+        for ident in sorted(self._ready):
+            connection = self._connections.get(ident)
+            if connection is not None and connection.wants_to_send:
                 yield ident
+            else:
+                self._ready.discard(ident)
 
     def bytes_to_send(self, ident: int, now: float) -> bytes:
         """Return the next bytes of a connection; call this when its socket has taken the last."""
@@ -240,6 +246,7 @@ class MeshCore:
         connection = self._connections.get(ident)
         if connection is None:
             return
+        self._ready.add(ident)  # the handshake responds without the queue
         try:
             for item in connection.receive(data, now):
                 if isinstance(item, IntroDone):
@@ -278,6 +285,8 @@ class MeshCore:
     ) -> None:
         connection = self._connections[ident] = self.factory.make(ident, addr, attempt, now)
         connection.source = source
+        connection.queue.on_add = functools.partial(self._ready.add, ident)
+        self._ready.add(ident)
         self._timers.set(ident, connection.deadline)
 
     # --- admission -------------------------------------------------------------------------------
@@ -476,7 +485,7 @@ class MeshCore:
                 self.local.remove(connection)
                 if not len(self.local) and connection.close_notice and connection.close_notice.full:
                     # the peer is at its limit, but sent its topology: dial the other peers in it
-                    self.address_cache.referrals = set(self.dialer.discovered((), self.peers))
+                    self.address_cache.referrals = self.dialer.discovered.all_addrs(self.peers)
                     redial = Redial.SOON
                 self._changes.collect(now)
                 self._changes.recalculate_soon(now)

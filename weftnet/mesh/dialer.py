@@ -13,6 +13,9 @@ the peer ourselves. After a failure a target waits between half and one and a ha
 interval, and the interval grows by half: up to six minutes if the connection was refused or closed,
 up to six seconds if the dial failed, the passwords differ, or the connection was aborted.
 
+At the connection limit only cached addresses of unreachable peers are dialled, which heals a
+partition. All other addresses are held back, without a timer, until there is room again.
+
 Source of truth: docs/protocol/mesh.md#dialling.
 """
 
@@ -32,8 +35,9 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import Redial
+from weftnet.mesh.discovery import Discovery
 from weftnet.mesh.options import DIALS_MAX
-from weftnet.mesh.topology.peer import Peer
+from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 
 INTERVAL_INITIAL_S: Final = 2.0
 INTERVAL_MAX_S: Final = 6 * 60.0
@@ -46,8 +50,7 @@ INTERVAL_CACHED_S: Final = 60.0
 RESET_AFTER_S: Final = 60.0
 #: Time after which the loss of a direct peer is reported.
 UNREACHABLE_AFTER_S: Final = 600.0
-#: Limits of discovered addresses and of simultaneous dials, since other peers supply the addresses.
-DISCOVERED_MAX: Final = 4096
+#: Limit of simultaneous dials of addresses that other peers supply.
 ATTEMPTS_MAX: Final = 64
 _BUSY_S: Final = 1.0
 
@@ -103,15 +106,10 @@ class DialerConnection(NamedTuple):
 
 
 class Attempt(NamedTuple):
-    """A request to dial ``addr`` now; behind ``direct`` targets there may be unknown peers.
-
-    ``cached``: the peer cannot be reached in any other way, so it is dialled even if the
-    connection limit is reached.
-    """
+    """A request to dial ``addr`` now; behind ``direct`` targets there may be unknown peers."""
 
     addr: str
     direct: bool
-    cached: bool = False
 
 
 def join_addr(ip: str, port: int) -> str:
@@ -171,13 +169,12 @@ class Dialer:
         self.targets: dict[str, Target] = {}
         #: Direct peers that we were connected to in this run.
         self.reached: set[str] = set()
-        #: Peers without a connection to us, by the address at which others reach them, as of the
-        #: last evaluation.
-        self.found: dict[str, PeerName] = {}
+        self.discovered = Discovery(ourself, self._dialable)
+        #: Addresses that would be dialled but for the connection limit.
+        self._held: set[str] = set()
         self._down_since: dict[str, float] = {}
         #: Direct peers whose names have to be looked up again.
         self.stale: set[str] = set()
-        self._ourself = ourself
         self._rng = rng
         self._dials_max = dials_max
 
@@ -190,6 +187,7 @@ class Dialer:
         for peer in peers:
             self.direct[peer.text] = peer
             for addr in self.addrs(peer):
+                self._held.discard(addr)
                 if (target := self.targets.get(addr)) is not None:
                     self._try_now(target, now)
 
@@ -300,22 +298,43 @@ class Dialer:
         peers: Iterable[Peer],
         now: float,
         cached: AbstractSet[str] = frozenset(),
+        full: str | None = None,
     ) -> tuple[list[Attempt], float | None]:
-        """Return the targets to dial now, marked as attempting, and the time of the next one."""
+        """Return the targets to dial now, marked as attempting, and the time of the next one.
+
+        ``cached`` are the addresses of unreachable peers. ``full`` is the error text of the
+        connection limit while that is reached.
+        """
         own = list(own)
         valid: set[str] = set()
         direct = self._direct_addrs(own, valid, now)
         if self.discovery:
-            self.found = self.discovered(own, peers)
-            valid |= self.found.keys()
-        cached -= valid | direct
+            self.discovered.update((one.peer for one in own), peers, full=full is not None)
+        found = self.discovered.found.keys()
+        lost = cached - found
+        cached = lost - direct
         valid |= cached
+        if full is None:
+            valid |= found
         valid -= {connection.addr for connection in own}
         for addr in valid - self.targets.keys():
             self.targets[addr] = Target(now)
-        attempts: list[Attempt] = []
-        earliest: float | None = None
-        busy = sum(target.state is TargetState.ATTEMPTING for target in self.targets.values())
+        waiting = self._waiting(valid, direct, cached, now)
+        if full is None:
+            self._release((self._held & valid) - lost, now)
+            self._held = set()
+        else:
+            held = {addr for addr in waiting if addr not in lost and self._is_due(addr, now)}
+            for addr in held:
+                waiting.pop(addr).last_error = full
+            self._held = held | found
+        return self._start(waiting, direct, now)
+
+    def _waiting(
+        self, valid: set[str], direct: set[str], cached: AbstractSet[str], now: float
+    ) -> dict[str, Target]:
+        """Return the ``valid`` targets that wait; suspend or remove those that are not valid."""
+        waiting: dict[str, Target] = {}
         targets = list(self.targets.items())
         if len(targets) > self._dials_max:  # in turn, or dead addresses would take every dial
             targets.sort(key=lambda each: each[1].try_after or 0.0)
@@ -332,22 +351,44 @@ class Dialer:
             if target.cached and addr not in cached:
                 self._try_now(target, now)  # another peer is connected there by now
             target.cached = addr in cached
-            if target.try_after is None:
+            waiting[addr] = target
+        return waiting
+
+    def _start(
+        self, waiting: dict[str, Target], direct: set[str], now: float
+    ) -> tuple[list[Attempt], float | None]:
+        """Start attempts for the targets that are due; also return the time of the next one."""
+        attempts: list[Attempt] = []
+        earliest: float | None = None
+        busy = sum(target.state is TargetState.ATTEMPTING for target in self.targets.values())
+        for addr, target in waiting.items():
+            if (due := target.try_after) is None:
                 continue
-            due = target.try_after
             most = self._dials_max if addr in direct else min(self._dials_max, ATTEMPTS_MAX)
             if due <= now and busy + len(attempts) >= most:
                 due = now + _BUSY_S
             if due <= now:
                 target.state = TargetState.ATTEMPTING
-                attempts.append(Attempt(addr, addr in direct, target.cached))
+                attempts.append(Attempt(addr, addr in direct))
             elif earliest is None or due < earliest:
                 earliest = due
         return attempts, earliest
 
+    def _is_due(self, addr: str, now: float) -> bool:
+        due = self.targets[addr].try_after
+        return due is not None and due <= now
+
+    def _release(self, held: AbstractSet[str], now: float) -> None:
+        """Schedule the targets that were held back; at once they would all compete for one slot."""
+        for addr in sorted(held):
+            if self._is_due(addr, now):
+                target = self.targets[addr]
+                target.try_after = now + self._rng.uniform(0, INTERVAL_UNREACHED_S)
+                target.interval_s = INTERVAL_UNREACHED_S
+
     def _direct_addrs(self, own: list[DialerConnection], valid: set[str], now: float) -> set[str]:
         """Return the addresses of direct peers; add those that may be tried to ``valid``."""
-        calling = {split[0] for one in own if not one.outbound and (split := split_addr(one.addr))}
+        calling = {one.addr.rpartition(":")[0].strip("[]") for one in own if not one.outbound}
         called = {one.addr for one in own if one.outbound}
         direct: set[str] = set()
         for peer in self.direct.values():
@@ -365,23 +406,11 @@ class Dialer:
                 self._down_since.pop(peer.text, None)
         return direct
 
-    def discovered(
-        self, own: Iterable[DialerConnection], peers: Iterable[Peer]
-    ) -> dict[str, PeerName]:
-        """Return the addresses at which others reach peers that we are not connected to."""
-        near = {connection.peer for connection in own} | {self._ourself}
-        found: dict[str, PeerName] = {}
-        for peer in peers:
-            if peer.name == self._ourself:
-                continue
-            for remote in peer.neighbours - near:
-                record = peer.connections[remote]
-                split = split_addr(record.addr)
-                if split is None or not split[1]:
-                    continue
-                if len(found) >= DISCOVERED_MAX:
-                    return found
-                # nothing listens on the port that an inbound connection came from
-                port = split[1] if record.outbound else self.port
-                found[join_addr(split[0], port)] = remote
-        return found
+    def _dialable(self, record: ConnectionRecord) -> str | None:
+        """Return the address at which the remote end of another peer's connection listens."""
+        split = split_addr(record.addr)
+        if split is None or not split[1]:
+            return None
+        # nothing listens on the port that an inbound connection came from
+        port = split[1] if record.outbound else self.port
+        return join_addr(split[0], port)

@@ -100,15 +100,12 @@ class OutgoingConnections:
         if dialer.discovery:
             alone = not own and dialer.unreached().keys() | dialer.reached >= set(dialer.direct)
             cached = self._address_cache.lost(self._peers, now, alone=alone)
-        attempts, earliest = dialer.evaluate(own, self._peers, now, cached)
-        self._address_cache.add_discovered(dialer.found)
+        full = self._local.limit_reached()
+        attempts, earliest = dialer.evaluate(own, self._peers, now, cached, full)
+        self._address_cache.add_discovered(dialer.discovered.found)
         if earliest is not None:
             self._timers.set(Due.DIAL, earliest)
         for attempt in attempts:
-            if (full := self._local.limit_reached()) is not None and not attempt.cached:
-                dialer.attempt_failed(attempt.addr, full, now)
-                self.evaluate_soon(now)
-                continue
             ident = next(self._numbers)
             self._attempts[ident] = attempt
             self._out.append(events.Dial(ident, attempt.addr))

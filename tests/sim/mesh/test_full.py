@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.mesh.net import Host, Net, ip_of
 from weftnet.mesh import events
+from weftnet.mesh.dialer import INTERVAL_UNREACHED_S, Dialer
 
 pytestmark = pytest.mark.sim
 
@@ -49,3 +50,57 @@ def test_a_connection_is_evicted_when_all_peers_are_at_their_limit(seed: int) ->
         net.run(30)
         assert _whole(net)
         assert all(len(host.neighbours()) <= 2 for host in net.alive())
+
+
+def _triangle_and_tail(net: Net, *, direct: bool) -> Host:
+    """Connect 1, 2 and 3 to each other, and 4 to 2. Return 3, which is at its limit.
+
+    With ``direct`` it has 4 as a direct peer, else it only discovers it. Its link to 2 is the one
+    that is not in the spanning tree.
+    """
+    net.add(1, discovery=False)
+    net.add(2, discovery=False).connect(1)
+    full = net.add(3, conn_limit=2)
+    full.connect(1, 2)
+    net.run(5)
+    net.add(4, discovery=False).connect(2)
+    if direct:
+        full.connect(4)
+    net.run(30)
+    assert full.neighbours() == [1, 2]
+    assert _whole(net)
+    return full
+
+
+@pytest.mark.parametrize("direct", [False, True])
+def test_a_full_node_looks_for_no_targets(direct: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    net = Net(1)
+    full = _triangle_and_tail(net, direct=direct)
+    assert full.mesh.is_target(f"{ip_of(4)}:6783") is direct
+    dials = full.dials
+    monkeypatch.setattr(Dialer, "evaluate", lambda *_: pytest.fail("targets were evaluated"))
+    net.run(600)
+    assert full.dials == dials
+
+
+@pytest.mark.parametrize("direct", [False, True])
+def test_a_node_dials_again_when_it_has_room(direct: bool) -> None:
+    net = Net(1)
+    full = _triangle_and_tail(net, direct=direct)
+    net.run(600)
+    net.stop(net.hosts[1])
+    net.run(INTERVAL_UNREACHED_S + 1)
+    assert full.neighbours() == [2, 4]
+
+
+@pytest.mark.parametrize("direct", [False, True])
+def test_a_full_node_heals_a_partition(direct: bool) -> None:
+    net = Net(1)
+    full = _triangle_and_tail(net, direct=direct)
+    net.hosts[4].connect(replace=True)  # only the full node is left to dial
+    net.part({1, 2, 3}, {4})
+    net.run(600)
+    assert _knows(full, 1, 2, 3)
+    net.heal()
+    assert net.run_until(lambda: _whole(net), 600, every_s=1) < 600
+    assert len(full.neighbours()) == 2

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, Protocol, runtime_checkable
 
 import msgspec
@@ -159,6 +159,8 @@ class SendQueue:
     """
 
     def __init__(self, ourself: PeerName) -> None:
+        #: Called whenever something is queued.
+        self.on_add: Callable[[], None] = lambda: None
         self._ourself = ourself
         self._direct: deque[bytes] = deque()
         self._direct_bytes = 0
@@ -174,12 +176,14 @@ class SendQueue:
             return False
         self._direct.append(bytes((tag,)) + payload)
         self._direct_bytes += 1 + len(payload)
+        self.on_add()
         return True
 
     def add_gossip(self, channel: str, data: GossipData) -> None:
         """Queue neighbours' gossip, merged with the data that waits already."""
         waiting = self._gossip.get(channel)
         self._gossip[channel] = data if waiting is None else waiting.merge(data)
+        self.on_add()
 
     def add_broadcast(self, channel: str, source: PeerName, data: GossipData) -> None:
         """Queue a broadcast of ``source``, or drop it if too many sources wait already."""
@@ -189,6 +193,7 @@ class SendQueue:
             self._broadcast[key] = waiting.merge(data)
         elif len(self._broadcast) < BROADCAST_SLOTS_MAX:
             self._broadcast[key] = data
+        self.on_add()
 
     def next_messages(self) -> Iterator[bytes]:
         """Encode and yield everything that is queued; the queue is empty afterwards."""
