@@ -169,6 +169,9 @@ def add_mesh(figures: Figures, result: MeshResult) -> None:
         key = f"control_cpu_percent_{cost.peers}{suffix}"
         figures.put(key, statistics.median(cost.cpu_percent), cost.cpu_percent)
         figures.put(f"control_rss_mb_{cost.peers}{suffix}", cost.rss_mb)
+    if (full := result.at_limit) is not None:
+        key = f"idle_{full.peers}_cpu_percent"
+        figures.put(key, statistics.median(full.cpu_percent), full.cpu_percent)
     scale = result.scale
     figures.put(
         "handshakes_per_s", statistics.median(scale.handshakes_per_s), scale.handshakes_per_s

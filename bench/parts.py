@@ -46,7 +46,7 @@ from bench.ipam.run import run as run_ipam
 from bench.kubernetes.run import KubernetesResult
 from bench.kubernetes.run import run as run_kubernetes
 from bench.mesh import scale
-from bench.mesh.node_cost import measure_all
+from bench.mesh.node_cost import measure_all, measure_at_limit
 from bench.mesh.result import MeshResult
 from bench.policy.run import PolicyResult
 from bench.policy.run import run as run_policy
@@ -97,7 +97,7 @@ def run_mesh() -> MeshResult:
     Raises:
         WeftError: the benchmark cannot run on this machine, or the lab failed.
     """
-    return MeshResult(node=anyio.run(measure_all), scale=scale.measure())
+    return MeshResult(anyio.run(measure_all), scale.measure(), anyio.run(measure_at_limit))
 
 
 @dataclass(slots=True, frozen=True)
@@ -153,7 +153,7 @@ PARTS: Final = {
         ),
         Part(
             "mesh",
-            "a real node among 100; handshakes, convergence, growth",
+            "a real node among 100 and 300; handshakes, convergence, growth",
             MeshResult,
             run_mesh,
             add_mesh,

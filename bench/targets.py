@@ -329,6 +329,13 @@ GOALS = (
         unit="%",
     ),
     Goal(
+        "idle_300_cpu_percent",
+        "CPU of an idle control among 300 peers, with default options, of one core",
+        reach=1,
+        at_least=False,
+        unit="%",
+    ),
+    Goal(
         "control_rss_mb_100",
         "highest resident memory of control among 100 peers",
         reach=120,

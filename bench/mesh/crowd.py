@@ -1,12 +1,15 @@
 """Simple neighbours that need little CPU, to measure one real node in a large mesh.
 
-    python -m bench.mesh.crowd NODE_IP COUNT PASSWORD_FILE {part|complete}
+    python -m bench.mesh.crowd NODE_IP PEERS PASSWORD_FILE {part|complete}
 
 The program runs in the node's network namespace. Each neighbour has its own address there, on the
 loopback device. It connects to the node over TCP with the password, answers and sends heartbeats
 over UDP, and gossips the topology of a full mesh in which nothing changes. The node gets this
 gossip as often as in a real mesh: ``part`` of the topology, as our routers send it, or the
 ``complete`` one, as Weave Net's do. The neighbours do not know each other.
+
+PEERS includes the node. If they are too many for a full mesh, each has as many connections as the
+default limit allows, and the peers that are not the node's neighbours exist only in the topology.
 
 The program prints ``ready`` on standard error once the node has acknowledged the heartbeats of all
 neighbours, and runs until it is killed.
@@ -37,6 +40,7 @@ from weftnet.mesh.connection.intro import Intro, IntroDone
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S
 from weftnet.mesh.gossip.gossip_router import PART_RECORDS
+from weftnet.mesh.options import CONN_LIMIT
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.topology import CHANNEL, encode_update
 
@@ -59,16 +63,22 @@ def name(number: int) -> PeerName:
     return PeerName.from_int(0xC20000000000 + number)
 
 
-def records(count: int, node: PeerName, node_address: str) -> list[Peer]:
-    """Return the topology records of all neighbours in a full mesh with the node."""
-    everybody = {node: node_address, **{name(n): address(n) for n in range(1, count + 1)}}
+def neighbours_of(number: int, peers: int) -> list[int]:
+    """Return the neighbours of a peer: the nearest on a circle of all. The node is number 0."""
+    reach = CONN_LIMIT // 2
+    nearest = {(number + step) % peers for step in range(-reach, reach + 1)}
+    return sorted(nearest - {number})
+
+
+def records(peers: int, node: PeerName, node_address: str) -> list[Peer]:
+    """Return the topology records of all peers but the node."""
+    everybody = [(node, node_address), *((name(n), address(n)) for n in range(1, peers))]
     found = []
-    for number in range(1, count + 1):
+    for number in range(1, peers):
         peer = Peer(name(number), f"crowd{number}", number, 5, number)
         links = {
             remote: ConnectionRecord(remote, f"{ip}:{PORT}", outbound=True, established=True)
-            for remote, ip in everybody.items()
-            if remote != peer.name
+            for remote, ip in (everybody[other] for other in neighbours_of(number, peers))
         }
         peer.set_connections(links)
         found.append(peer)
@@ -87,6 +97,7 @@ class Neighbour:
         self._told = False
         self._session: SleeveSession | None = None
         self._out: SocketStream | None = None
+        self._sending = anyio.Lock()
         self.node: PeerName | None = None
         self.established = anyio.Event()
 
@@ -125,9 +136,15 @@ class Neighbour:
             tasks.cancel_scope.cancel()
 
     async def send(self, message: bytes) -> None:
-        """Send a message over TCP. Only one task may call at a time."""
+        """Send a message over TCP."""
         if self._done is not None and self._out is not None:
-            await self._out.send(frame(self._done.sealer.seal(message)))
+            async with self._sending:
+                await self._out.send(frame(self._done.sealer.seal(message)))
+
+    async def gossip(self, peers: list[Peer]) -> None:
+        """Send a topology update about ``peers``."""
+        envelope = Envelope(CHANNEL, name(self.number), encode_update(peers))
+        await self.send(bytes((Tag.GOSSIP,)) + encode_envelope(envelope))
 
     async def _receive_messages(self, stream: SocketStream) -> None:
         if (done := self._done) is None:
@@ -178,27 +195,27 @@ class Neighbour:
         await self.send(bytes((Tag.OVERLAY_CONTROL, 0, kind)) + data)
 
 
-async def _gossip(crowd: list[Neighbour], node_ip: str, how: str) -> None:
-    """Send the node the gossip of a full mesh: 2·log2(N) neighbours choose it in each interval."""
+async def _gossip(crowd: list[Neighbour], peers: int, node_ip: str, how: str) -> None:
+    """Send the node the topology, then gossip: 2·log2(N) neighbours choose it in each interval."""
     node = crowd[0].node
     if node is None:
         return
     rng = random.Random(len(crowd))
-    mesh = records(len(crowd), node, f"{node_ip}:{PORT}")
+    mesh = records(peers, node, node_ip)
     length = len(mesh) if how == "complete" else min(len(mesh), PART_RECORDS)
-    senders = min(len(crowd), math.floor(2 * math.log2(len(crowd) + 1)))
+    senders = min(len(crowd), math.floor(2 * math.log2(peers)))
+    await crowd[0].gossip(mesh)
     while True:
         for neighbour in rng.sample(crowd, senders):
             first = rng.randrange(len(mesh))
             part = [mesh[(first + step) % len(mesh)] for step in range(length)]
-            envelope = Envelope(CHANNEL, name(neighbour.number), encode_update(part))
-            await neighbour.send(bytes((Tag.GOSSIP,)) + encode_envelope(envelope))
+            await neighbour.gossip(part)
             await anyio.sleep(GOSSIP_INTERVAL_S / senders)
 
 
-async def main(node_ip: str, count: int, password: bytes, how: str) -> None:
+async def main(node_ip: str, peers: int, password: bytes, how: str) -> None:
     """Connect all neighbours, report ``ready``, and gossip until cancelled."""
-    crowd = [Neighbour(number, node_ip, password) for number in range(1, count + 1)]
+    crowd = [Neighbour(number, node_ip, password) for number in neighbours_of(0, peers)]
     async with anyio.create_task_group() as tasks:
         for neighbour in crowd:
             tasks.start_soon(neighbour.run)
@@ -207,9 +224,9 @@ async def main(node_ip: str, count: int, password: bytes, how: str) -> None:
             await neighbour.established.wait()
         sys.stderr.write("ready\n")
         sys.stderr.flush()
-        await _gossip(crowd, node_ip, how)
+        await _gossip(crowd, peers, node_ip, how)
 
 
 if __name__ == "__main__":
-    _, _ip, _count, _file, _how = sys.argv
-    anyio.run(main, _ip, int(_count), Path(_file).read_bytes().strip(), _how)
+    _, _ip, _peers, _file, _how = sys.argv
+    anyio.run(main, _ip, int(_peers), Path(_file).read_bytes().strip(), _how)

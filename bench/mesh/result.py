@@ -40,7 +40,8 @@ class Scale(msgspec.Struct, frozen=True):
 
 
 class MeshResult(msgspec.Struct, frozen=True):
-    """The results of all mesh benchmarks."""
+    """The results of all mesh benchmarks; ``at_limit`` is a node at its connection limit."""
 
     node: list[NodeCost]
     scale: Scale
+    at_limit: NodeCost | None = None

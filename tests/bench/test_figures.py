@@ -113,7 +113,9 @@ def test_mesh_figures() -> None:
         NodeCost(100, "complete", [3.0, 3.0], [0.1, 0.1], 70.0),
     ]
     scale = Scale([600.0, 500.0, 700.0], 300, [1.0, 2.0, 1.5], [Stable(10, "part", 0.1, 5, 6, 7)])
-    add_mesh(figures, MeshResult(node, scale))
+    at_limit = NodeCost(300, "part", [0.4, 0.6], [0.1, 0.1], 90.0)
+    add_mesh(figures, MeshResult(node, scale, at_limit))
+    assert figures.values[goal("idle_300_cpu_percent").key] == pytest.approx(0.5)
     assert figures.values["control_cpu_percent_100"] == pytest.approx(1.2)
     assert figures.values["control_cpu_percent_100_complete"] == pytest.approx(3.0)
     assert figures.values["control_rss_mb_100"] == pytest.approx(60)
