@@ -62,6 +62,8 @@ class PeerListReconciler:
         self.lowest_mtu_peer: ListedPeer | None = None
         #: The size of the ConfigMap's annotations.
         self.size_bytes = 0
+        #: The Node that initialises the ring; "" while none is chosen.
+        self.seed_node = ""
         #: The last failure; "" after a success.
         self.problem = ""
 
@@ -108,6 +110,8 @@ class PeerListReconciler:
         for _ in range(_STEPS_MAX):
             peer_list = await self._read()
             self.lowest_mtu_peer, self.size_bytes = peer_list.lowest_mtu_peer, peer_list.size_bytes
+            seed = peer_list.entries.get(peer_list.seed)
+            self.seed_node = "" if seed is None else seed.node
             step = self._planner.next_step(
                 peer_list,
                 self._node_cache.nodes,

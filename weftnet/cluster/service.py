@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import random
+from collections.abc import Mapping
 from typing import Final
 
 import anyio
@@ -28,7 +29,7 @@ from weftnet.cluster.errors import BACKOFF_S, ApiError
 from weftnet.cluster.events import NodeEvents, timestamp
 from weftnet.cluster.local import LocalNode
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.nodes import PATH, UNAVAILABLE, peers_of
+from weftnet.cluster.nodes import PATH, UNAVAILABLE, ClusterNode, peers_of
 from weftnet.cluster.peer_list import ANNOTATIONS_LEN_MAX, NAME, ListedPeer
 from weftnet.cluster.reconciler import PeerListReconciler
 
@@ -84,6 +85,16 @@ class ClusterService:
         )
         remedy = "delete unused Nodes, and run 'weft rmpeer' after removing an unlisted one"
         return [NodeWarning(WarningCode.PEER_LIST_FULL, text, remedy)]
+
+    @property
+    def nodes(self) -> Mapping[str, ClusterNode]:
+        """All known Nodes by name."""
+        return self._node_cache.nodes
+
+    @property
+    def seed_node(self) -> str:
+        """The Node that initialises the ring; "" while none is chosen."""
+        return self._reconciler.seed_node
 
     @property
     def node_address(self) -> str:
