@@ -382,6 +382,51 @@ class WarningCode(StrEnum):
         ),
         "Delete unused Nodes. After the removal of an unlisted node, run `weft rmpeer`.",
     )
+    CNI_FILES_MISSING = (
+        "cni-files-missing",
+        _ERROR,
+        "The node's CNI configuration or a plugin was removed from the host, and is not restored.",
+        "The text of the warning names the file and the cause. The node keeps retrying.",
+    )
+    RANGE_OVERLAP = (
+        "range-overlap",
+        _ERROR,
+        "The pods' range contains a Node's address, or a network to which the host has a route.",
+        (
+            "Delete what another pod network has left on the host, or set `IPALLOC_RANGE` to a "
+            "free range. To accept an overlap, add `--allow-overlap NETWORK` to `EXTRA_ARGS`."
+        ),
+    )
+    RANGE_INSIDE_ROUTE = (
+        "range-inside-route",
+        _WARNING,
+        "The pods' range hides a part of a wider network to which the host has a route.",
+        (
+            "If no machine there has an address of the range, add `--allow-overlap NETWORK` to "
+            "`EXTRA_ARGS`. Otherwise set `IPALLOC_RANGE` to a free range."
+        ),
+    )
+    POD_CIDR_MISMATCH = (
+        "pod-cidr-mismatch",
+        _WARNING,
+        (
+            "The Node's `podCIDR` is outside the pods' range. If kube-proxy has that range too, it "
+            "masquerades connections to Services, and network policies deny allowed clients."
+        ),
+        (
+            "Set `IPALLOC_RANGE` to the cluster's pod range. Or set kube-proxy's `clusterCIDR` to "
+            "the pods' range, and `CHECK_POD_CIDR=0`, since a `podCIDR` cannot be changed."
+        ),
+    )
+    NODE_ADDRESS_UNUSABLE = (
+        "node-address-unusable",
+        _WARNING,
+        "The Node has no IPv4 address, or shares it with another Node, so peers cannot dial it.",
+        (
+            "Give each kubelet its host's own IPv4 address with `--node-ip`, and delete the Nodes "
+            "of hosts that are gone."
+        ),
+    )
     POD_MTU_REDUCED = (
         "pod-mtu-reduced",
         _INFO,
@@ -392,7 +437,10 @@ class WarningCode(StrEnum):
         "other-cni-network",
         _ERROR,
         "Another CNI configuration sorts before Weftnet's, so pods get that network.",
-        "Remove the file from `/etc/cni/net.d`, and restart the pods that it served.",
+        (
+            "Remove the file from `/etc/cni/net.d`, and restart the pods that it served. If it is "
+            "that of Multus, make `10-weave.conflist` its default network instead."
+        ),
     )
     WEAVE_NPC_RUNNING = (
         "weave-npc-running",

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from ipaddress import IPv4Address
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 import msgspec
@@ -20,13 +21,15 @@ class ClusterNode(msgspec.Struct, frozen=True):
     """A Node object. ``address`` is the IPv4 address that peers dial, "" if the Node has none.
 
     ``has_network`` is True if the Node's condition NetworkUnavailable is False, and None if the
-    Node lacks this condition.
+    Node lacks this condition. ``pod_cidr`` is the IPv4 range that the cluster has assigned to the
+    Node's pods, "" for none.
     """
 
     name: str
     uid: str
     address: str
     has_network: bool | None
+    pod_cidr: str = ""
 
 
 class _Meta(msgspec.Struct):
@@ -49,8 +52,14 @@ class _State(msgspec.Struct):
     conditions: list[_Condition] | None = None
 
 
+class _Spec(msgspec.Struct, rename={"first": "podCIDR", "ranges": "podCIDRs"}):
+    first: str = ""
+    ranges: list[str] | None = None
+
+
 class _Node(msgspec.Struct):
     metadata: _Meta
+    spec: _Spec = msgspec.field(default_factory=_Spec)
     status: _State = msgspec.field(default_factory=_State)
 
 
@@ -70,7 +79,15 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
         found.metadata.uid,
         _address(found.status.addresses or ()),
         None if status is None else status == "False",
+        _ipv4_range(found.spec.ranges or [found.spec.first]),
     )
+
+
+def _ipv4_range(given: Iterable[str]) -> str:
+    for text in given:
+        with suppress(ValueError):
+            return str(IPv4Network(text, strict=False))
+    return ""
 
 
 def _address(given: Iterable[_Address]) -> str:

@@ -11,6 +11,7 @@ import pytest
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
 from tests.netns.support import netns, until
+from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -139,3 +140,54 @@ async def test_pods_get_the_smallest_mtu_of_the_cluster(tmp_path: Path, pods: li
             assert first.mtu("weave") == 1438
             add(cluster, first, pods[0])
             assert "mtu 1338 " in pods[0].run("ip", "link", "show", "eth0")
+
+
+async def event(cluster: Cluster, host: Host, *words: str) -> None:
+    """Wait for an Event of the host's Node that has all these words."""
+
+    def is_sent() -> bool:
+        return any(
+            each["involvedObject"]["name"] == host.name
+            and all(word in each["message"] for word in words)
+            for each in cluster.api.events
+        )
+
+    await until(is_sent, f"an Event of {host.name}: {words}", 90, 0.1)
+
+
+@pytest.mark.usefixtures("short_timers")
+async def test_breaches_are_events_and_stop_no_cluster_that_works(tmp_path: Path) -> None:
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        listed = first.run_path / "net.d" / CONFLIST
+        for host in lab.hosts:
+            host.ip("link add lan0 type veth peer name far", "link set lan0 up", "link set far up")
+            host.ip("addr add 10.40.0.10/24 dev lan0")
+        with Cluster(lab, tmp_path) as cluster:
+            for host in lab.hosts:
+                cluster.api.add_node(host.name, "10.0.2.15")
+            cluster.api.nodes[first.name]["spec"] = {"podCIDR": "10.244.0.0/24"}
+
+            cluster.start(first)
+            await event(cluster, first, "10.40.0.0/24 on lan0", "[pods-not-served]")
+            await event(cluster, first, "10.244.0.0/24", "IPALLOC_RANGE", "[pod-cidr-mismatch]")
+            assert not listed.exists(), "a new cluster does not begin to use the range"
+            first.ip("addr flush dev lan0")
+            await cluster.serving(first)
+
+            first.ip("addr add 10.41.0.10/24 dev lan0")
+            listed.unlink()
+            cluster.start(second)
+            await event(cluster, first, "10.41.0.0/24 on lan0", "[range-overlap]")
+            await event(cluster, second, "10.0.2.15", "--node-ip", "[node-address-unusable]")
+            await event(cluster, second, f"has not arrived from the Node {first.name}")
+            await until(listed.exists, "the list is restored", 60)
+
+            for host in lab.hosts:
+                cluster.join(host)
+            await cluster.serving(second)  # a new node of a cluster that uses the range
+
+            await cluster.kill(first)
+            listed.unlink()
+            cluster.start(first)
+            await cluster.serving(first)  # an update

@@ -2,7 +2,7 @@
 
 A pod is configured by its environment, with Weave Net's variable names, so that existing manifests
 keep working. This module turns the variables into options of ``weft launch``. Control reads some of
-them itself (:mod:`weftnet.cluster.settings`).
+them itself (:mod:`weftnet.control.kube.settings`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ bridge and addresses are taken over (--adopt).
 Environment variables, all optional: NODE_NAME, IPALLOC_RANGE, IPALLOC_INIT, KUBE_PEERS,
 WEAVE_PASSWORD, WEAVE_MTU, WEAVE_PORT, CONN_LIMIT, NO_MASQ_LOCAL, EXPECT_NPC, HAIRPIN_MODE,
 PORT_SECURITY, CNI_EXTRA_PLUGINS, WEAVE_EXPOSE_IP, WEAVE_STATUS_ADDR, WEAVE_METRICS_ADDR,
-IPTABLES_BACKEND, EXTRA_ARGS.
+CHECK_POD_CIDR, IPTABLES_BACKEND, EXTRA_ARGS.
 
 Examples:
 

@@ -1,7 +1,10 @@
 """The check of a node's address range against the host's routes.
 
 If the default range overlaps a route, the node does not start. A range that the user gave is used
-with a warning, as in Weave Net. Source of truth: docs/protocol/node.md#overlap-check.
+with a warning, as in Weave Net. A node in a pod always starts, since its pods may depend on it, and
+checks the range itself (:mod:`weftnet.control.kube.range_check`).
+
+Source of truth: docs/protocol/node.md#overlap-check.
 """
 
 from __future__ import annotations
@@ -22,7 +25,12 @@ log = logging.getLogger(__name__)
 
 
 def resolve_range(
-    given: str | None, bridge: str, allowed: Sequence[str], db_prefix: str = DEFAULT_PREFIX
+    given: str | None,
+    bridge: str,
+    allowed: Sequence[str],
+    db_prefix: str = DEFAULT_PREFIX,
+    *,
+    in_pod: bool = False,
 ) -> str:
     """Return the address range after checking it; the default if ``given`` is None.
 
@@ -33,6 +41,7 @@ def resolve_range(
     Raises:
         ConfigError: the default overlaps a route, or one of ``allowed`` is not a network.
     """
+    accepted = [_network(each) for each in allowed]
     text = DEFAULT_RANGE if given is None else given
     try:
         network = IPv4Network(text)
@@ -40,12 +49,14 @@ def resolve_range(
         return text  # "" or an invalid range, which control refuses when it parses the option
     try:
         routes = third_party_routes(bridge, db_prefix)
-        check_range(network, routes, [_network(each) for each in allowed])
+        check_range(network, routes, accepted)
     except OverlapError as err:
         if given is None:
             _check_previous_bridge(network, routes, bridge, db_prefix)
-            raise
-        log.warning("address range overlaps a route of this host", extra=kv(reason=err))
+            if not in_pod:
+                raise
+        reason = err.detail if in_pod else err
+        log.warning("address range overlaps a route of this host", extra=kv(reason=reason))
     except PlatformError as err:
         log.warning("cannot read routes; address range not checked for overlap", extra=kv(err=err))
     return text

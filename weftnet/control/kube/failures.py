@@ -13,10 +13,8 @@ from weftnet.base.errors import ConfigError, OptionError, WeftError
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.events import NodeEvents
 from weftnet.control.kube.settings import node_name
-from weftnet.control.kube.variables import OPTIONS
+from weftnet.control.kube.variables import OPTIONS, SETTINGS, in_pod_terms
 
-#: The ConfigMap that has the variables of all pods.
-SETTINGS: Final = "weave-net-settings"
 _TIMEOUT_S: Final = 5.0
 
 
@@ -24,8 +22,8 @@ _TIMEOUT_S: Final = 5.0
 def reporting_failures() -> Iterator[None]:
     """Report an error that ends the enclosed code to the cluster, and pass the error on.
 
-    The message names an option that came from the pod's environment by its variable. Do not use
-    this inside an event loop, since it starts one.
+    The message names variables, volumes and Secrets in place of options. Do not use this inside an
+    event loop, since it starts one.
     """
     try:
         yield
@@ -44,6 +42,9 @@ def _in_pod(err: WeftError) -> WeftError:
                 return OptionError(
                     variable, f"{err.problem}; it is set in the ConfigMap {SETTINGS}"
                 )
+    text = in_pod_terms(str(err))
+    if text != str(err):
+        err.args = (text,)  # the type stays, since it decides the exit code
     return err
 
 

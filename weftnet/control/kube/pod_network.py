@@ -8,7 +8,6 @@ could be torn down. Each step is retried until it succeeds.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -18,14 +17,16 @@ import anyio.to_thread
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
-from weftnet.cni import install
+from weftnet.control.kube.cni_files import CniFiles
 from weftnet.control.kube.settings import KubeSettings
+from weftnet.control.kube.variables import in_pod_terms
 from weftnet.host.address_spec import AddressSpec
 
 log = logging.getLogger(__name__)
 
 _RETRY_FIRST_S: Final = 0.1
 _RETRY_MAX_S: Final = 5.0
+_RING_POLL_S: Final = 0.05
 #: While the node does not serve pods, the log gives the reason at this interval.
 _LOG_INTERVAL_S: Final = 30.0
 
@@ -35,14 +36,22 @@ Expose = Callable[[list[AddressSpec]], Awaitable[object]]
 class PodNetworkSetup:
     """The steps until a node serves pods.
 
-    ``problem`` returns what is wrong with the node, "" for nothing.
+    ``ring_wait`` returns why the node has no IPAM ring yet, and ``problem`` what is wrong with the
+    node; both return "" for nothing.
     """
 
     def __init__(
-        self, settings: KubeSettings, expose: Expose | None, problem: Callable[[], str]
+        self,
+        settings: KubeSettings,
+        files: CniFiles,
+        expose: Expose | None,
+        ring_wait: Callable[[], str],
+        problem: Callable[[], Awaitable[str]],
     ) -> None:
         self._settings = settings
+        self._files = files
         self._expose = expose
+        self._ring_wait = ring_wait
         self._problem = problem
         #: Why pods are not served yet; "" once they are.
         self.waits_for = "the node is starting"
@@ -50,20 +59,22 @@ class PodNetworkSetup:
 
     async def run(self) -> None:
         """Run all steps, however long they take."""
-        for step in (self._check, self._expose_bridge, self._check, self._write):
+        await self._retry(self._await_ring, _RING_POLL_S)
+        # only the ring says whether the cluster uses the range already
+        for step in (self._problem, self._expose_bridge, self._problem, self._write):
             await self._retry(step)
         self.waits_for = ""
         self.done.set()
         log.info("pods are served", extra=kv(node=self._settings.node))
 
-    async def _retry(self, step: Callable[[], Awaitable[str]]) -> None:
+    async def _retry(self, step: Callable[[], Awaitable[str]], max_s: float = _RETRY_MAX_S) -> None:
         """Repeat a step until it returns no reason for another attempt."""
-        backoff, logged_at = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S), anyio.current_time()
+        backoff, logged_at = Backoff(min(_RETRY_FIRST_S, max_s), max_s), anyio.current_time()
         while True:
             try:
                 reason = await step()
             except WeftError as err:
-                reason = str(err)
+                reason = in_pod_terms(str(err))
             if not reason:
                 return
             self.waits_for = reason
@@ -72,8 +83,8 @@ class PodNetworkSetup:
                 log.warning("pods are not served yet", extra=kv(reason=reason))
             await anyio.sleep(backoff.next_delay())
 
-    async def _check(self) -> str:
-        return self._problem()
+    async def _await_ring(self) -> str:
+        return self._ring_wait()
 
     async def _expose_bridge(self) -> str:
         """Give the bridge an address, by which the host reaches pods.
@@ -86,18 +97,5 @@ class PodNetworkSetup:
         return ""
 
     async def _write(self) -> str:
-        into = install.Installed()
-        await anyio.to_thread.run_sync(self._install, into)
-        for line in into.done:
-            log.info("network list", extra=kv(what=line))
-        for line in into.warnings:
-            log.warning("network list", extra=kv(what=line))
+        await anyio.to_thread.run_sync(self._files.write)
         return ""
-
-    def _install(self, into: install.Installed) -> None:
-        directory = install.plugin_directory(self._settings.plugins)
-        versions = install.portmap_versions(directory, os.environ.get("CNI_PATH", ""))
-        if not versions:
-            into.warnings.append(f"there is no portmap plugin in {directory}: no host ports")
-        shape = install.conflist(self._settings.wishes, versions)
-        install.write_conflist(self._settings.networks, shape, into)

@@ -8,29 +8,33 @@ from ipaddress import IPv4Network
 from typing import Final
 
 import anyio
+import anyio.to_thread
 
-from weftnet.base.warnings import NodeWarning, Severity, WarningCode
+from weftnet.base.timer_scale import scaled
+from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.cluster.service import ClusterService
+from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
 from weftnet.control.api.views.warnings import warnings
+from weftnet.control.kube.cni_files import CniFiles
+from weftnet.control.kube.event_filter import EventFilter
 from weftnet.control.kube.local import ClusterMember
+from weftnet.control.kube.node_checks import other_pod_range, unusable_address
 from weftnet.control.kube.pod_network import PodNetworkSetup
+from weftnet.control.kube.range_check import RangeCheck
 from weftnet.control.kube.settings import KubeSettings
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.node import Observe
 from weftnet.control.options.node import ControlOptions
 from weftnet.doctor.kubernetes import first_network, policy_controller, service_overlap
+from weftnet.host.address_spec import parse_specs
 from weftnet.host.service import HostService
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.service import IpamService
 
-#: No Events: the cluster knows of a dead Node, which all others would report, or cannot be reached.
-_NO_EVENT: Final = (
-    WarningCode.OWNER_UNREACHABLE,
-    WarningCode.API_UNREACHABLE,
-    WarningCode.POLICY_STALE,
-)
+#: Polling interval for the host's CNI files and routes.
+_POLL_S: Final = scaled(5.0)
 
 
 class KubeService:
@@ -55,18 +59,26 @@ class KubeService:
     ) -> None:
         self._observe = observe
         self._mtu = mtu
+        self._event_filter = EventFilter()
         settings = KubeSettings.of(os.environ, options)
         self._settings = settings
         self._expects_npc = options.expect_npc
-        overlap = None if ipam is None else service_overlap(_network(ipam.universe), os.environ)
-
-        def reason() -> str:
-            if overlap is not None:
-                return overlap.sentence()
-            return "" if (found := problem()) is None else found.reason
-
+        self._ipam = ipam
+        self._problem = problem
+        self._dials_nodes = not options.peers
+        #: False if the request for the bridge's address starts an election, or may need no ring.
+        self._awaits_ring = not options.ipalloc_init and list(settings.expose) == parse_specs([])
+        self._range = None if ipam is None else _network(ipam.universe)
+        allowed = [IPv4Network(each) for each in options.allow_overlap or ()]
+        self._range_check = (
+            None if self._range is None else RangeCheck(self._range, options.bridge, allowed)
+        )
+        plugins = plugin_directory(settings.plugins)
+        self._files = CniFiles(plugins, settings.networks, settings.wishes)
         expose = None if ipam is None else host.expose
-        self._setup = PodNetworkSetup(settings, expose, reason)
+        self._setup = PodNetworkSetup(
+            settings, self._files, expose, self._ring_wait, self._obstacle
+        )
         self.api = Api(settings.server)
         self._cluster = ClusterService(
             self.api,
@@ -82,6 +94,35 @@ class KubeService:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._cluster.run, self._setup.done)
             await self._setup.run()
+            while True:
+                await anyio.sleep(_POLL_S)
+                await anyio.to_thread.run_sync(self._files.repair)
+                if self._range_check is not None:
+                    await self._range_check.refresh()
+
+    async def _obstacle(self) -> str:
+        """Return why the node must not begin to serve pods; "" if it may."""
+        if self._range is not None and (found := service_overlap(self._range, os.environ)):
+            return found.sentence()
+        if self._ipam is not None and self._range_check is not None:
+            await self._range_check.refresh()
+            for overlap in self._range_check.overlaps(self._cluster.nodes.values()):
+                if overlap.holds_back(self._ipam.view().status):
+                    return str(overlap.warning)
+        return "" if (problem := self._problem()) is None else problem.reason
+
+    def _ring_wait(self) -> str:
+        """Return for whom the node waits to get the IPAM ring; "" if it does not wait."""
+        if self._ipam is None or self._ipam.allocator.has_ring or not self._awaits_ring:
+            return ""
+        if not self._cluster.nodes:
+            return "the list of Nodes has not arrived from the API server"
+        if (seed := self._cluster.seed_node) in ("", self._settings.node):
+            return "no node has initialised the IPAM ring, or sent it to this one"
+        return (
+            f"the IPAM ring has not arrived from the Node {seed}; check that its pod runs and can "
+            "be reached, or delete that Node if it is gone"
+        )
 
     @property
     def node_address(self) -> str:
@@ -103,6 +144,9 @@ class KubeService:
         if self._setup.waits_for:
             text = f"pods are not served yet: {self._setup.waits_for}"
             yield NodeWarning(WarningCode.PODS_NOT_SERVED, text)
+        yield from self._cluster_warnings()
+        if self._files.warning is not None:
+            yield self._files.warning
         if (other := first_network(self._settings.networks)) is not None:
             yield NodeWarning(WarningCode.OTHER_CNI_NETWORK, other.detail, other.remedy)
         if not self._expects_npc and (controller := policy_controller()) is not None:
@@ -118,13 +162,22 @@ class KubeService:
                 "WEAVE_MTU sets one for all",
             )
 
+    def _cluster_warnings(self) -> Iterator[NodeWarning]:
+        """Yield the breaches of what the pod network needs of the cluster."""
+        nodes = self._cluster.nodes
+        if self._range_check is not None:
+            yield from (each.warning for each in self._range_check.overlaps(nodes.values()))
+        if (own := nodes.get(self._settings.node)) is None:
+            return
+        if self._dials_nodes and (found := unusable_address(own, nodes.values())):
+            yield found
+        checks_range = self._settings.checks_pod_cidr
+        if checks_range and self._range and (found := other_pod_range(own, self._range)):
+            yield found
+
     async def _events(self) -> list[NodeWarning]:
         """Return the node's warnings that are worth an Event."""
-        return [
-            each
-            for each in warnings(await self._observe(0))
-            if each.code.severity is not Severity.INFO and each.code not in _NO_EVENT
-        ]
+        return self._event_filter.select(warnings(await self._observe(0)))
 
 
 def _network(universe: Cidr) -> IPv4Network:

@@ -35,7 +35,8 @@ class KubeSettings(msgspec.Struct, frozen=True):
     ``server`` is the API, ``namespace`` that of the pod, ``node`` the name of this host's Node
     object. ``expose`` lists the addresses that the bridge is to have. ``plugins`` is the directory
     of the CNI plugins, None for the default. ``networks`` is the directory of the network list,
-    ``wishes`` the list's desired content.
+    ``wishes`` the list's desired content. ``checks_pod_cidr`` is false if kube-proxy is known to
+    have the pods' range, whatever the Node's podCIDR is.
     """
 
     server: Server
@@ -45,6 +46,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
     plugins: Path | None
     networks: Path
     wishes: ConflistOptions
+    checks_pod_cidr: bool
 
     @classmethod
     def of(cls, environ: Mapping[str, str], options: ControlOptions) -> Self:
@@ -55,9 +57,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
         """
         plugins = environ.get("WEAVE_CNI_PLUGIN_DIR", "")
         expose = environ.get("WEAVE_EXPOSE_IP", "").split()
-        hairpin = parse_bool(environ.get("HAIRPIN_MODE", "").strip() or "true")
-        if hairpin is None:
-            raise ConfigError("HAIRPIN_MODE: the value is neither true nor false; give one of them")
+        hairpin = _flag(environ, "HAIRPIN_MODE")
         try:
             specs = tuple(parse_specs(expose))
         except ConfigError as err:
@@ -77,4 +77,13 @@ class KubeSettings(msgspec.Struct, frozen=True):
                 hairpin=hairpin,
                 extra=parse_plugins(environ.get("CNI_EXTRA_PLUGINS", ""), "CNI_EXTRA_PLUGINS"),
             ),
+            checks_pod_cidr=_flag(environ, "CHECK_POD_CIDR"),
         )
+
+
+def _flag(environ: Mapping[str, str], variable: str) -> bool:
+    """Read a variable that is true by default."""
+    value = parse_bool(environ.get(variable, "").strip() or "true")
+    if value is None:
+        raise ConfigError(f"{variable}: the value is neither true nor false; give one of them")
+    return value

@@ -1,6 +1,10 @@
 """The variables of a pod that stand for options, with the names of Weave Net's manifests."""
 
+import re
 from typing import Final
+
+#: The ConfigMap that has the variables of all pods.
+SETTINGS: Final = "weave-net-settings"
 
 #: Variable → the option that it stands for. The options themselves read all other variables.
 OPTIONS: Final = {
@@ -10,3 +14,24 @@ OPTIONS: Final = {
     "CONN_LIMIT": "--conn-limit",
     "WEAVE_METRICS_ADDR": "--metrics-addr",
 }
+#: Option → what stands for it in a pod.
+_IN_A_POD: Final = {
+    **{option: variable for variable, option in OPTIONS.items()},
+    "--mtu": "WEAVE_MTU",
+    "--port": "WEAVE_PORT",
+    "--status-addr": "WEAVE_STATUS_ADDR",
+    "--password-file": "the Secret weave-passwd",
+    "--plugin-dir": "the volume cni-bin",
+    "--config-dir": "the volume cni-conf",
+    "--db-prefix": "the volume state",
+}
+#: An option of ours, or a quoted command. Other programs' options are quoted, or have a ``=``.
+_OPTION: Final = re.compile(r"(?<!\w)'[^']*'|(?<![\w/-])--[a-z][a-z-]*+(?!=)")
+
+
+def in_pod_terms(text: str) -> str:
+    """Reword a message about options of ``weft launch`` for a pod, which has no command line."""
+    named = _OPTION.sub(lambda found: _IN_A_POD.get(found[0], found[0]), text)
+    if any(each.startswith("--") for each in _OPTION.findall(named)):
+        return f"{named}; a pod takes options from EXTRA_ARGS in the ConfigMap {SETTINGS}"
+    return named

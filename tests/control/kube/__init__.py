@@ -1,0 +1,1 @@
+"""Tests of the parts that a node has only in a pod."""
