@@ -140,7 +140,9 @@ def control(options: ControlOptions) -> None:
             held.enter_context(reporting_failures())
         if options.static is None:
             given, allowed = options.ipalloc_range, options.allow_overlap or ()
-            resolved = resolve_range(given, options.bridge, allowed, options.db_prefix)
+            resolved = resolve_range(
+                given, options.bridge, allowed, options.db_prefix, in_pod=options.kubernetes
+            )
             options = replace(options, ipalloc_range=resolved)
         anyio.run(run, options, backend_options={"use_uvloop": True})
 
