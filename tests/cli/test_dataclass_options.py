@@ -63,6 +63,7 @@ GIVEN = LaunchOptions(
     no_masq_local=True,
     expect_npc=True,
     docker_bridge="docker0",
+    no_docker_plugin=True,
     allow_pods_to_router=True,
     no_packet_filter=True,
     port_security=True,
