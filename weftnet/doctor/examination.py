@@ -93,7 +93,10 @@ async def _examine(options: DoctorOptions) -> list[Check]:
         checks += await _guarded("Weave Net", _weave_net, options)
     checks += examine_docker(options.files)
     checks += examine_docker_host(os.environ, options.api)
-    checks += await _guarded("overlap", _overlap, options)
+    overlaps = {WarningCode.RANGE_OVERLAP, WarningCode.RANGE_INSIDE_ROUTE}
+    # a node in a pod reports overlaps itself, with the remedy for a cluster
+    if overlaps.isdisjoint(each.code for each in from_report(options.node or {})):
+        checks += await _guarded("overlap", _overlap, options)
     checks += examine_cluster(options.files, options.range_, os.environ)
     node = options.node
     return [*checks, *_node_warnings(node, checks), *_offloads(node), *_fast_path(node)]

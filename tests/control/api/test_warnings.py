@@ -54,6 +54,12 @@ def test_in_a_pod_the_remedy_names_the_secret():
     assert "Secret weave-passwd" in warnings(replace(VIEW, in_pod=True))[1].remedy
 
 
+def test_in_a_pod_no_remedy_needs_a_command_line():
+    given = tuple(NodeWarning(code, "", "give --no-dns") for code in WarningCode)
+    for each in warnings(replace(node(member(warnings=given)), in_pod=True)):
+        assert "--" not in each.remedy or "EXTRA_ARGS" in each.remedy, each
+
+
 def test_addresses_of_unreachable_peers_do_not_count_as_free():
     ours, theirs = READY.entries
     nearly_full = replace(READY, entries=(replace(ours, free=101), theirs))

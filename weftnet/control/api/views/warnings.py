@@ -11,6 +11,7 @@ from weftnet.base.names import format_peer
 from weftnet.base.overlays import FAST
 from weftnet.base.warnings import NodeWarning, Severity, WarningCode
 from weftnet.control.api.views.connections import forwarders_by_peer
+from weftnet.control.kube.variables import in_pod_terms
 from weftnet.control.node import NodeView
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, IpamView
@@ -25,7 +26,13 @@ _LOW: Final = 0.1
 _REMEDIES_IN_A_POD: Final = {
     WarningCode.NO_PASSWORD: "create the Secret weave-passwd, and restart the DaemonSet",
     WarningCode.PASSWORD_MISMATCH: "give all nodes the same password, by the Secret weave-passwd",
-    WarningCode.PEER_UNREACHABLE: "if it is gone, delete its Node",
+    WarningCode.PEER_UNREACHABLE: (
+        "check that its pod of weave-net runs and its port is open; if it is gone, delete its Node"
+    ),
+    WarningCode.NAME_COLLISION: (
+        "drain the Node whose disk is a copy, empty /var/lib/weave on its host, and reboot it"
+    ),
+    WarningCode.ALLOCATION_BLOCKED: "in a cluster, delete pods and Nodes that are not needed",
     WarningCode.OWNER_UNREACHABLE: "if it never comes back, delete its Node",
     WarningCode.CONNECTION_LIMIT: "raise CONN_LIMIT",
     WarningCode.PEER_MTU: f"set WEAVE_MTU to {FAST_MTU}",
@@ -42,7 +49,10 @@ def warnings(view: NodeView) -> list[NodeWarning]:
         if part is not None:
             found += (_with_nicks(each, view) for each in part.warnings)
     if view.in_pod:
-        found = [replace(w, remedy=_REMEDIES_IN_A_POD.get(w.code, w.remedy)) for w in found]
+        found = [
+            replace(each, remedy=_REMEDIES_IN_A_POD.get(each.code) or in_pod_terms(each.remedy))
+            for each in found
+        ]
     order = list(Severity)
     return sorted(found, key=lambda each: order.index(each.code.severity))
 
