@@ -68,7 +68,7 @@ class Daemon(Running):
         code, said, error = weft(*words, "--http-addr", str(self.api))
         lines = error.splitlines(keepends=True)
         error = "".join(line for line in lines if not line.startswith("weft: waiting for "))
-        assert (code, error) == (0, ""), error
+        assert (code, error) == (0, ""), error or said
         return said
 
     def hints(self, *words: str) -> tuple[str, str]:

@@ -61,3 +61,15 @@ async def test_addresses_of_other_plugins_containers(tmp_path: Path) -> None:
             IpamRecord(container="c1", ifname="net1", network="n", ident="c1:net1", addresses=())
         )
         await node.clean()
+
+
+@on_a_host
+async def test_a_detach_in_progress_is_no_leak(tmp_path):
+    async with running(tmp_path) as node:
+        with new_netns() as one:
+            await node.attach("c1", one, "10.32.5.3/24")
+            async with node.attachments.registry.lock("c1"):
+                node.attachments.host.attacher.detach("c1", "ethwe")
+                await addresses(node).delete("c1")
+                assert await node.audit() == Audit()
+            assert (await node.audit()).leaks == ["record of c1 ethwe has no interface"]

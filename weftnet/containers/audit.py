@@ -18,6 +18,7 @@ import msgspec
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.inventory import HostEnd, container_end, host_ends, read_addresses
 from weftnet.containers.records import Attachment, Key
+from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import host_problems
 from weftnet.ipam.addresses import ANONYMOUS_IDENT, GATEWAY_IDENT, exposed_bridge
 from weftnet.linux import link_requests as req
@@ -68,7 +69,7 @@ async def audit(
     """
     registry, host = attachments.registry, attachments.host
     stored = await registry.stored()
-    result, ends = await host.run(_compare_with_kernel, host.netlink, registry.records, lasting)
+    result, ends = await host.run(_compare_with_kernel, host.netlink, _idle(registry), lasting)
     records = {record.key: record for record in registry.records}
     known = {record.host_ifname for record in records.values()}
     for end in ends:
@@ -93,6 +94,11 @@ async def audit(
     if owned is not None:
         await _compare_addresses(result, attachments, owned())
     return result
+
+
+def _idle(registry: AttachmentRegistry) -> list[Attachment]:
+    """Return the records of the containers that are not being attached or detached."""
+    return [record for record in registry.records if not registry.is_locked(record.container)]
 
 
 def _compare_with_kernel(
@@ -154,7 +160,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
         text = f"{', '.join(texts)} allocated to {ident}, which has no interface with it"
         # only Weftnet creates idents of the form <id>:<interface>
         (result.leaks if ":" in ident else result.unattached).append(text)
-    for record in registry.records:
+    for record in _idle(registry):
         if attachments.allocations.other_ipams.serve(record):
             continue
         missing = [
