@@ -52,7 +52,7 @@ class Memo(msgspec.Struct, frozen=True, kw_only=True):
     dns: dict[str, Any] = {}
     pod: dict[str, str] = {}
     names: tuple[str, ...] = ()
-    directory: str = msgspec.field(default="", name="folder")
+    directory: str = msgspec.field(default="", name="folder")  # the stored key
     ports: tuple[PortMapping, ...] = ()
     routed_here: bool = False
 

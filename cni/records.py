@@ -68,7 +68,7 @@ class LentRecord(msgspec.Struct, frozen=True, kw_only=True):
     container: str
     ifname: str
     network: str
-    directory: str = msgspec.field(name="folder")
+    directory: str = msgspec.field(name="folder")  # the stored key
     boot: str
 
     @property

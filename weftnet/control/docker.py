@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -70,7 +70,8 @@ class DockerDriver:
         self._server: ApiServer | None = None
         self._stopped = anyio.Event()
         self._sync: EngineSync | None = None
-        self.warnings: Callable[[], list[NodeWarning]] = list
+        self._sandboxes: Sandboxes | None = None
+        self._listen_failure: NodeWarning | None = None
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Serve until cancelled. On a host with Docker the task counts as started when it does."""
@@ -83,12 +84,11 @@ class DockerDriver:
                 sockets = [self._listen(name, held) for name in DRIVERS]
             except ConfigError as err:
                 log.warning("cannot start the Docker driver", extra=kv(err=err))
-                warning = NodeWarning(
+                self._listen_failure = NodeWarning(
                     WarningCode.DOCKER_DRIVER,
                     f"the Docker driver does not run: {err}",
                     "restart the node after correcting that, or give it --no-docker-plugin",
                 )
-                self.warnings = lambda: [warning]
                 task_status.started()
                 return
             async with anyio.create_task_group() as tasks:
@@ -104,6 +104,15 @@ class DockerDriver:
             self._server.stop()
             with anyio.move_on_after(_STOP_S):
                 await self._stopped.wait()
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield why the driver does not run, or what is wrong with its networks and containers."""
+        if self._listen_failure is not None:
+            yield self._listen_failure
+        if self._sync is not None:
+            yield from self._sync.warnings
+        if self._sandboxes is not None:
+            yield from self._sandboxes.warnings()
 
     async def remove_networks(self) -> None:
         """Remove the driver's networks from Docker. Raises ConfigError if Docker refuses."""
@@ -139,11 +148,10 @@ class DockerDriver:
         )
         rename = None if names is None else partial(rename_container, names)
         sync = EngineSync(self._engine, registry, pools, endpoints, rename, tasks)
-        self._sync = sync
+        self._sync, self._sandboxes = sync, sandboxes
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()
         registry.watch(sandboxes.keep_only)
         self._events.subscribe(self._engine.socket, sync.notify)
         tasks.start_soon(sync.run)
-        self.warnings = lambda: [*sync.warnings, *sandboxes.warnings()]
         return ApiServer(build_app(pools, self._networks, endpoints))

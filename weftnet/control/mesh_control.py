@@ -287,7 +287,7 @@ class MeshControl(Control):
         """Gather the state of the router and of all services."""
         view = await super().observe(macs_max)
         host, containers = self.host.view(), self._containers.view()
-        docker = [] if self._docker is None else self._docker.warnings()
+        docker = () if self._docker is None else self._docker.warnings()
         return replace(
             view,
             ipam=None if self.ipam is None else self.ipam.view(),

@@ -21,7 +21,7 @@ from weftnet.lab.host import Host, Role
 from weftnet.lab.lab import Lab
 
 #: Each with the addresses that it asks for.
-WISHES = (("net:default",), ("net:10.32.9.0/24",), ("net:default", "net:10.32.9.0/24"))
+ADDRESS_SPECS = (("net:default",), ("net:10.32.9.0/24",), ("net:default", "net:10.32.9.0/24"))
 INTERFACES = ("ethwe", "eth1")
 ROLES: tuple[Role, ...] = ("control", "router", "launch")
 _ATTACH_S = 10.0
@@ -91,7 +91,7 @@ class Churn:
                 used = INTERFACES[: rng.choice((1, 1, 1, 2))]
                 for ifname in used:
                     for _ in range(rng.choice((1, 1, 2))):
-                        await self._attach(asking, guest, ifname, rng.choice(WISHES))
+                        await self._attach(asking, guest, ifname, rng.choice(ADDRESS_SPECS))
                 await anyio.sleep(rng.uniform(0.0, 1.0))
                 if dies_first := rng.random() < 0.3:
                     guest.end()
@@ -104,12 +104,12 @@ class Churn:
                 self.counts["containers"] += 1
 
     async def _attach(
-        self, asking: httpx.AsyncClient, guest: Guest, ifname: str, wishes: tuple[str, ...]
+        self, asking: httpx.AsyncClient, guest: Guest, ifname: str, specs: tuple[str, ...]
     ) -> None:
         body = {
             "pid": guest.pid,
             "ifname": ifname,
-            "addresses": wishes,
+            "addresses": specs,
             "timeout_s": _ATTACH_S,
         }
         try:

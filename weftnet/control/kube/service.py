@@ -74,7 +74,7 @@ class KubeService:
             None if self._range is None else RangeCheck(self._range, options.bridge, allowed)
         )
         plugins = plugin_directory(settings.plugins)
-        self._files = CniFiles(plugins, settings.networks, settings.wishes)
+        self._files = CniFiles(plugins, settings.networks, settings.conflist)
         expose = None if ipam is None else host.expose
         self._setup = PodNetworkSetup(
             settings, self._files, expose, self._ring_wait, self._obstacle

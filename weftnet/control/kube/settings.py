@@ -35,7 +35,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
     ``server`` is the API, ``namespace`` that of the pod, ``node`` the name of this host's Node
     object. ``expose`` lists the addresses that the bridge is to have. ``plugins`` is the directory
     of the CNI plugins, None for the default. ``networks`` is the directory of the network list,
-    ``wishes`` the list's desired content. ``checks_pod_cidr`` is false if kube-proxy is known to
+    ``conflist`` the list's desired content. ``checks_pod_cidr`` is false if kube-proxy is known to
     have the pods' range, whatever the Node's podCIDR is.
     """
 
@@ -45,7 +45,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
     expose: tuple[AddressSpec, ...]
     plugins: Path | None
     networks: Path
-    wishes: ConflistOptions
+    conflist: ConflistOptions
     checks_pod_cidr: bool
 
     @classmethod
@@ -70,7 +70,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
             expose=specs,
             plugins=Path(plugins) if plugins else None,
             networks=Path(environ.get("WEAVE_CNI_CONFIG_DIR") or _NETWORKS),
-            wishes=ConflistOptions(
+            conflist=ConflistOptions(
                 router_socket=options.control_socket.with_name(CNI_SOCKET),
                 pending=Path(options.db_prefix).parent / "pending-del",
                 bridge=options.bridge,

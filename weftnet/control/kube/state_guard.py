@@ -94,7 +94,7 @@ class StateGuard:
     async def run(self, store: StateStore) -> None:
         """Confirm and store the state's owner, and again when the CAs change, until cancelled."""
         while True:
-            verdict = await self._settle(store)
+            verdict = await self._store_verdict(store)
             if verdict.foreign:
                 log.error("foreign state; stopping to set it aside", extra=kv(why=verdict.foreign))
                 self._stop_node()
@@ -132,7 +132,7 @@ class StateGuard:
                 self._problem = str(err)
         return None
 
-    async def _settle(self, store: StateStore) -> Verdict:
+    async def _store_verdict(self, store: StateStore) -> Verdict:
         """Return the API server's verdict once it is on disk, however long that takes."""
         backoff = Backoff(*BACKOFF_S, random.SystemRandom())
         stored = None if self._record is None else self._record.owner
