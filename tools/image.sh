@@ -5,12 +5,12 @@
 #   BASE=docker.io/library/debian:12-slim tools/image.sh  based on another image, local or of a registry
 #   ARCH=arm64 tools/image.sh                             for another CPU family: build/weftnet-arm64.tar
 #
-# Needs root. Run tools/setup.sh image first. podman keeps its files in build/image, apart from the
-# machine's other images, and its mounts in a namespace that ends with the script. Later runs reuse the
-# layers of the first.
+# Needs root. Run tools/setup.sh image first. podman keeps its layers in the user's cache, apart from the
+# machine's other images, and its mounts in a namespace that ends with the script.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
+source tools/cache.sh
 if [[ -z ${WEFT_IMAGE_MOUNTS:-} ]]; then
     [[ $(id -u) -eq 0 ]] || die "needs root: run it with sudo"
     export WEFT_IMAGE_MOUNTS=private
@@ -18,12 +18,13 @@ if [[ -z ${WEFT_IMAGE_MOUNTS:-} ]]; then
     exec unshare --mount --propagation private "$0" "$@"
 fi
 release=bookworm # the Containerfile names packages of this release
-store=$(realpath -m "build/image${cross:+-$arch}") # podman knows its store by one path only
 image=build/weftnet${cross:+-$arch}.tar
-podman() { podman_in "$store" "$@"; }
-mkdir -p "$store"
-exec 9>"$store/.lock"
-flock 9
+use_entry "image-$arch" "$month"
+store=$entry
+mkdir -p "$store" "$work"
+# podman's run-time state must not outlive the mounts, and its path may have 50 characters at most.
+mount -t tmpfs tmpfs /dev/shm
+podman() { podman_in "$store" --runroot /dev/shm/run --tmpdir /dev/shm/tmp "$@"; }
 
 # Print the address of a Debian archive from this machine's apt, or nothing if apt has none.
 archive_of() {
@@ -69,20 +70,29 @@ secrets=()
 certificates=/etc/ssl/certs/ca-certificates.crt
 [[ ! -r $certificates ]] || secrets+=(--secret "id=certificates,src=$certificates")
 
+build() {
+    podman build --layers --platform "linux/$arch" --build-arg BASE="$base" --build-arg BUILD_BASE="$build_base" \
+        --build-arg VERSION="$version" --build-arg COMMIT="$(commit)" ${GOPROXY:+--build-arg "GOPROXY=$GOPROXY"} \
+        --network host --isolation oci --ulimit nofile=1024:1024 --ulimit nproc=1000:1000 "${secrets[@]}" \
+        "$@" . >>"$work/image.log" 2>&1 || {
+        tail -n 30 "$work/image.log" >&2
+        die "the build failed; see $work/image.log"
+    }
+}
+
 name=localhost/weftnet:$version
 say "building $name for $arch"
-podman build --layers --platform "linux/$arch" --build-arg BASE="$base" --build-arg BUILD_BASE="$build_base" \
-    --build-arg VERSION="$version" --build-arg COMMIT="$(commit)" ${GOPROXY:+--build-arg "GOPROXY=$GOPROXY"} \
-    --network host --isolation oci --ulimit nofile=1024:1024 --ulimit nproc=1000:1000 "${secrets[@]}" \
-    --tag "$name" . >"$store/build.log" 2>&1 || {
-    tail -n 30 "$store/build.log" >&2
-    die "the build failed; see $store/build.log"
-}
+rm -f "$work/image.log"
+# A tag on each stage protects its layers when those of earlier builds are pruned.
+mapfile -t stages < <(sed -n 's/^FROM .* AS //p' Containerfile)
+for stage in "${stages[@]}"; do build --target "$stage" --tag "localhost/weftnet-stage:$stage"; done
+build --tag "$name"
+podman image prune --force --filter until=3h >/dev/null
 id=$(podman image inspect --format '{{.Id}}' "$name")
-if [[ ! -e $image ]] || ! stamp_is "$store/.saved" "$id"; then
+if [[ ! -e $image ]] || ! stamp_is "$work/.image" "$id"; then
     rm -f "$image"
     podman save --quiet --format oci-archive --output "$image" "$name" >/dev/null
-    echo "$id" >"$store/.saved"
+    echo "$id" >"$work/.image"
 fi
 size=$(podman image inspect --format '{{.Size}}' "$name")
 say "$image: $name, $((size / 1000000)) MB unpacked, $(($(stat -c %s "$image") / 1000000)) MB packed"
