@@ -13,7 +13,8 @@ import httpx
 
 from tests.cluster.server import NAMESPACES, PODS
 from tests.netns.kube import Cluster
-from tests.netns.support import http_get, until
+from tests.netns.support import http_get
+from tests.waiting import until
 from weftnet.host.firewall.ruleset import POLICY_TABLE
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
@@ -67,7 +68,7 @@ async def enforced(host: Host, count: int) -> float:
         except httpx.TransportError:  # it starts, or has much to do
             return False
 
-    return await until(done, f"{count} policies are enforced", _PATIENCE_S)
+    return await until(done, f"{count} policies are enforced", timeout_s=_PATIENCE_S, poll_s=0.02)
 
 
 async def tables_changed(events: NftEvents) -> None:

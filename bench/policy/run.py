@@ -34,7 +34,7 @@ from bench.policy.cluster import (
 from bench.system import load, usage
 from tests.cluster.server import POLICIES
 from tests.netns.kube import Cluster
-from tests.netns.support import until
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.packet_filter.nft_events import NftEvents

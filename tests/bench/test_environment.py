@@ -11,7 +11,7 @@ from collections import Counter
 
 from bench import environment
 from bench.system import usage
-from tests.control.processes import until
+from tests.waiting import until_sync
 
 
 def test_machine_names_everything_that_the_summary_promises() -> None:
@@ -67,5 +67,7 @@ def test_usage_keeps_the_cpu_time_of_a_thread_that_has_ended() -> None:
     worker = threading.Thread(target=work)
     worker.start()
     worker.join()
-    until(lambda: worker.native_id not in usage.usage([os.getpid()]).wakeups, "the thread ends")
+    until_sync(
+        lambda: worker.native_id not in usage.usage([os.getpid()]).wakeups, "the thread ends"
+    )
     assert (usage.usage([os.getpid()]) - before).cpu_ns >= 100_000_000

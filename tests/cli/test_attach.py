@@ -27,9 +27,10 @@ from tests.containers.wires import (
     responds_to_ping,
     routes_in,
 )
-from tests.control.processes import Running, until
+from tests.control.processes import Running
 from tests.http_clients import unix_transport
 from tests.native.namespace import in_new_netns
+from tests.waiting import until_sync
 from weftnet.cli.main import main
 from weftnet.containers.runtimes import names
 
@@ -109,7 +110,9 @@ def test_port_security(tmp_path: Path) -> None:
         try:
             node.says("attach", "--pid", str(process.pid), "c1")
             own = ("nft", "list", "set", "bridge", "weave", "own-addresses")
-            until(lambda: "10.32.1.1" in subprocess.check_output(own, text=True), "its address")
+            until_sync(
+                lambda: "10.32.1.1" in subprocess.check_output(own, text=True), "its address"
+            )
         finally:
             process.kill()
             process.wait()

@@ -10,8 +10,8 @@ import pytest
 
 from tests.cli.test_attach import ALLOCATE, BRIDGE_ADDRESS, Daemon, holder, weft
 from tests.containers.wires import make_bridge, new_netns
-from tests.control.processes import until
 from tests.native.namespace import in_new_netns
+from tests.waiting import until_sync
 
 WEB = "10.32.1.1"
 
@@ -40,7 +40,7 @@ def addresses(node: Daemon, name: str) -> list[str]:
 @pytest.mark.timeout(180)
 def test_add_look_up_and_remove_names(tmp_path: Path) -> None:
     with node_with_web(tmp_path) as node:
-        until(lambda: addresses(node, "web") == [WEB], "its default name")
+        until_sync(lambda: addresses(node, "web") == [WEB], "its default name")
         assert node.says("dns-add", "web", "-h", "shop") == ""
         assert addresses(node, "Shop.weave.local") == [WEB]
         assert node.says("dns-remove", "web", "-h", "shop") == ""
@@ -58,7 +58,7 @@ def test_add_look_up_and_remove_names(tmp_path: Path) -> None:
         assert addresses(node, "printer") == ["192.0.2.7"]
 
         node.says("expose", "-h", "gate", "10.32.9.9/16")
-        until(lambda: addresses(node, "gate") == ["10.32.9.9"], "the name of the host")
+        until_sync(lambda: addresses(node, "gate") == ["10.32.9.9"], "the name of the host")
         node.says("hide", "10.32.9.9/16")
         assert addresses(node, "gate") == []
         args = node.says("dns-args").split()

@@ -29,7 +29,7 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from tests.cluster.collection import Collection
-from tests.control.processes import until
+from tests.waiting import until_sync
 from weftnet.base.ip import Family
 
 Object = dict[str, Any]
@@ -155,7 +155,7 @@ class ApiServer:
 
     def __enter__(self) -> Self:
         self._thread.start()
-        until(lambda: self._server.started, "the API server runs")
+        until_sync(lambda: self._server.started, "the API server runs")
         return self
 
     def __exit__(

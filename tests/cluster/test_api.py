@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import anyio
 import pytest
 
 from tests.cluster.server import CLUSTER_POLICIES, ApiServer, listen
+from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.errors import ApiError
@@ -24,15 +25,6 @@ pytestmark = pytest.mark.anyio
 def server(tmp_path: Path) -> Iterator[ApiServer]:
     with ApiServer(tmp_path, listen()) as running:
         yield running
-
-
-async def until(condition: Callable[[], bool], what: str) -> None:
-    with anyio.move_on_after(20):
-        while True:
-            await anyio.sleep(0.01)
-            if condition():
-                return
-    pytest.fail(f"waited in vain: {what}")
 
 
 def node_cache(server: ApiServer) -> NodeCache:

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from tests.cluster.server import ApiServer, listen
-from tests.cluster.test_api import until
+from tests.waiting import until
 from weftnet.base.errors import TakeOverRefusedError
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster import planner, reconciler, service

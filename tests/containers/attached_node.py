@@ -174,13 +174,3 @@ async def running(
             await tasks.start(containers.run)
             yield Node(state, containers, service, records)
             tasks.cancel_scope.cancel()
-
-
-async def until(condition: Callable[[], bool] | Callable[[], Awaitable[bool]]) -> None:
-    """Wait until it holds."""
-    with anyio.fail_after(60):
-        while True:
-            answer = condition()
-            if answer if isinstance(answer, bool) else await answer:
-                return
-            await anyio.sleep(0.005)

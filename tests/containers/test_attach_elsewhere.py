@@ -11,8 +11,8 @@ import pytest
 
 from tests.cli.test_attach import ALLOCATE, Daemon, holder
 from tests.containers.wires import addresses_in, make_bridge, new_netns
-from tests.control.processes import until
 from tests.native.namespace import in_new_netns
+from tests.waiting import until_sync
 
 
 @in_new_netns
@@ -66,7 +66,7 @@ class Contained(Daemon):
     def close(self) -> None:
         self.process.kill()  # unshare takes no other signal; the daemon gets SIGTERM of it
         super().close()
-        until(lambda: not self.api.exists(), "the daemon's end")
+        until_sync(lambda: not self.api.exists(), "the daemon's end")
 
     def command(self, argv: list[str]) -> list[str]:
         script = 'mount --rbind / "$0" && mount --bind /proc "$1" && mount -t proc proc /proc'

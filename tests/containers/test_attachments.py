@@ -9,7 +9,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from tests.containers.attached_node import on_a_host, running, until
+from tests.containers.attached_node import on_a_host, running
 from tests.containers.test_attach_failures import Fault
 from tests.containers.wires import (
     addresses_in,
@@ -21,6 +21,7 @@ from tests.containers.wires import (
     responds_to_ping,
     routes_in,
 )
+from tests.waiting import until
 from weftnet.base.errors import AllocationError, ConfigError, NetlinkError, RequestCancelledError
 from weftnet.containers import interfaces as attach
 from weftnet.containers.attaching import AttachRequest

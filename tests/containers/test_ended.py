@@ -8,8 +8,9 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running, until
+from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import addresses_in, links_here, make_bridge, new_netns
+from tests.waiting import until
 from weftnet.base.errors import NetlinkError
 from weftnet.containers import ended as attachment_ended
 from weftnet.containers.ended import ENDED_S

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running, until
+from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import ip_json, make_bridge, new_netns
+from tests.waiting import until
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare

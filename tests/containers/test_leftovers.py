@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running, until
+from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import interface, new_netns
+from tests.waiting import until
 from weftnet.cni import leftovers as attachment_leftovers
 from weftnet.cni.hostlocal.store import HostLocalStore
 from weftnet.cni.records import AddressRecords, IpamRecord, LentRecord

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.containers.attached_node import BRIDGE_ADDRESS, on_a_host, running, until
+from tests.containers.attached_node import BRIDGE_ADDRESS, on_a_host, running
 from tests.containers.wires import (
     addresses_in,
     links_here,
@@ -18,6 +18,7 @@ from tests.containers.wires import (
     new_netns,
     responds_to_ping,
 )
+from tests.waiting import until
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.attaching import Attaching
 from weftnet.containers.interfaces import Attacher

@@ -12,7 +12,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running, until
+from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import (
     BRIDGE_MTU,
     addresses_in,
@@ -21,6 +21,7 @@ from tests.containers.wires import (
     run_in,
     sysctl_in,
 )
+from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.containers.attaching import AttachRequest

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.attached_node import BRIDGE_ADDRESS, Node, on_a_host, running, until
+from tests.containers.attached_node import BRIDGE_ADDRESS, Node, on_a_host, running
 from tests.containers.wires import BRIDGE_MTU, ip_json, make_bridge, new_netns, responds_to_ping
+from tests.waiting import until
 from weftnet.containers import watch as attachment_watch
 from weftnet.containers.ports import PortEvents, list_ports
 from weftnet.containers.repairs import OFTEN, Repairs

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -16,6 +16,7 @@ from typing import Self
 import httpx
 
 from tests.http_clients import unix_transport
+from tests.waiting import until_sync
 
 ROOT = Path(__file__).parents[2]
 
@@ -37,14 +38,6 @@ name = "ce:03:00:00:00:03"
 nickname = "host3"
 address = "10.0.0.3:7000"
 """
-
-
-def until(condition: Callable[[], bool], what: str, timeout_s: float = 30) -> None:
-    """Poll until true; fails the test when time is up."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain: {what}"
-        time.sleep(0.01)
 
 
 def weft(
@@ -105,14 +98,14 @@ class Running:
             except BlockingIOError:
                 return sum(text in each.splitlines() for each in self.notifications)
 
-    def until_told(self, text: str, times: int = 1, timeout_s: float = 30) -> None:
+    def until_told(self, text: str, times: int = 1) -> None:
         def done() -> bool:
             if self.told(text) >= times:
                 return True
             assert self.process.poll() is None, f"it ended early: {self.stderr}"
             return False
 
-        until(done, f"notification {text!r}; stderr: {self.stderr}", timeout_s)
+        until_sync(done, f"notification {text!r}; stderr: {self.stderr}")
 
     def signal(self, signum: int) -> None:
         self.process.send_signal(signum)

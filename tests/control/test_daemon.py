@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.processes import PEER_3, PEERS, Control, until, weft
+from tests.control.processes import PEER_3, PEERS, Control, weft
 from tests.control.router_link.fake_router import READY, FakeRouter, report
+from tests.waiting import until_sync
 from weftnet.base.ipc import (
     Connection,
     Delta,
@@ -302,6 +303,6 @@ def test_a_router_that_stops_reading_is_disconnected(control: Control) -> None:
                 router.send(NeedSnapshot(0, 0))
             except OSError:
                 break
-        until(lambda: "does not read what it is sent" in control.stderr, "cut off", 30)
+        until_sync(lambda: "does not read what it is sent" in control.stderr, "cut off")
     with FakeRouter(control.link) as fresh:
         assert isinstance(fresh.receive(), Snapshot)

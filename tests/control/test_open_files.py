@@ -8,8 +8,9 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.control.processes import Running, until
+from tests.control.processes import Running
 from tests.native.namespace import in_new_netns
+from tests.waiting import until_sync
 from weftnet.base.http_request import request
 from weftnet.linux.open_files import Budget
 
@@ -60,7 +61,7 @@ def test_greedy_clients_harm_nobody_else(tmp_path: Path) -> None:
         *(f"--status-addr=127.0.0.1:{STATUS}", f"--metrics-addr=127.0.0.1:{METRICS}"),
     ]
     with Limited(tmp_path, argv) as control:
-        control.until_told("READY=1", timeout_s=90)
+        control.until_told("READY=1")
         assert ("open-files-low", "") in warned(api)  # for the 200 of --conn-limit
         with ExitStack() as held:
             for number in range(150):  # a user cannot multiply its share by source addresses
@@ -68,21 +69,21 @@ def test_greedy_clients_harm_nobody_else(tmp_path: Path) -> None:
                 connect(held, STATUS, source="127.0.0.2")
                 connect(held, METRICS, source="127.0.0.2")
                 connect(held, MESH, source="127.0.0.3")
-            until(lambda: status(API, NOBODY) == 429, "the user's refusal")
-            until(lambda: status(STATUS, source="127.0.0.2") == 429, "the address's refusal")
+            until_sync(lambda: status(API, NOBODY) == 429, "the user's refusal")
+            until_sync(lambda: status(STATUS, source="127.0.0.2") == 429, "the address's refusal")
             assert [status(API), status(API, GAMES), status(STATUS), status(METRICS)] == [200] * 4
             limited = {
                 ("http-client-limited", f"user {NOBODY}"),
                 ("http-client-limited", "127.0.0.2"),
                 ("mesh-client-limited", "127.0.0.3"),
             }
-            until(lambda: limited <= warned(api), "the warnings")
+            until_sync(lambda: limited <= warned(api), "the warnings")
             assert len(list(Path(f"/proc/{control.pid}/fd").iterdir())) < FILES // 4
-        until(lambda: status(API, NOBODY) == 200, "the user's share to be free")
+        until_sync(lambda: status(API, NOBODY) == 200, "the user's share to be free")
         with ExitStack() as held:
             for _ in range(BUDGET.api_root):
                 held.enter_context(socket.socket(socket.AF_UNIX)).connect(str(api))
-            until(lambda: status(API) == 429, "root's refusal")
+            until_sync(lambda: status(API) == 429, "root's refusal")
             assert status(API, GAMES) == 200
-        until(lambda: status(API) == 200, "root's part to be free")
+        until_sync(lambda: status(API) == 200, "root's part to be free")
         assert "Traceback" not in control.stderr

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.processes import PEERS, ROOT, Running, until, weft
+from tests.control.processes import PEERS, ROOT, Running, weft
+from tests.waiting import until_sync
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.stop import stop
 from weftnet.control.run_lock import RunLock
@@ -126,7 +127,9 @@ def test_launch_and_stop(tmp_path: Path, sock: Path) -> None:
     argv += ["--control-socket", str(sock), "--http-addr", str(api)]
     # a bridge that cannot be made keeps the router from touching this host
     with Running(tmp_path, [*argv, "--weave-bridge", "a-name-longer-than-15"]) as node:
-        until(lambda: RunLock(sock).holder() is not None or node.process.poll() is not None, "lock")
+        until_sync(
+            lambda: RunLock(sock).holder() is not None or node.process.poll() is not None, "lock"
+        )
         assert RunLock(sock).holder() in (node.pid, None)
         node.wait()
     done = weft("stop", "--control-socket", str(sock))

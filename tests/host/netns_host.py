@@ -12,9 +12,6 @@ import anyio
 
 from tests.native.namespace import in_new_netns
 
-#: Generous: a loaded machine is no failure.
-PATIENCE_S = 20.0
-
 
 def in_netns(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     """Run an async test on a loop of its own inside a fresh network namespace."""
@@ -48,12 +45,3 @@ def rule_comments(family: str, table: str) -> list[str]:
     """Comments of a table's rules."""
     objects = json.loads(sh(f"nft -j list table {family} {table}"))["nftables"]
     return [each["rule"].get("comment", "") for each in objects if "rule" in each]
-
-
-async def until(condition: Callable[[], bool], what: str) -> None:
-    """Wait until something is so."""
-    with anyio.move_on_after(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110
-            await anyio.sleep(0.02)
-        return
-    raise AssertionError(f"in vain: {what}")

@@ -14,9 +14,10 @@ import anyio.to_thread
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
-from tests.host.netns_host import in_netns, rule_comments, sh, until
+from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.host.netns_host import ruleset as text
 from tests.native.namespace import in_new_netns
+from tests.waiting import until
 from weftnet.base.errors import ConfigError, NetlinkError, RequestCancelledError
 from weftnet.control.http_addr import loopback_ports
 from weftnet.host import bridge as bridges

@@ -7,7 +7,8 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.host.netns_host import in_netns, sh, until
+from tests.host.netns_host import in_netns, sh
+from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.host import bridge as bridges
 from weftnet.host import service as module

@@ -12,8 +12,9 @@ import anyio.to_thread
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
-from tests.host.netns_host import in_netns, rule_comments, ruleset, sh, until
+from tests.host.netns_host import in_netns, rule_comments, ruleset, sh
 from tests.host.test_service import BRIDGE, DEFAULT, _Elsewhere, running
+from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import NetlinkError
 from weftnet.base.warnings import WarningCode

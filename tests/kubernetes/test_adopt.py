@@ -15,7 +15,8 @@ from tests.control.processes import ROOT
 from tests.docs.pages import Page
 from tests.kubernetes import weave_net
 from tests.kubernetes.checks import all_answer
-from tests.netns.support import has_interface, until
+from tests.netns.support import has_interface
+from tests.waiting import until
 from weftnet.cni.install import CONFLIST, MARKER
 from weftnet.lab.kubernetes import programs, settings, web
 from weftnet.lab.kubernetes.cluster import Cluster
@@ -99,7 +100,7 @@ async def is_ours(node: KubeNode) -> bool:
 
 async def until_ours(node: KubeNode) -> None:
     """Wait for our network list; a pod may count as updated before it has taken over."""
-    await until(lambda: is_ours(node), f"{node.name} is ours", ROLLOUT_S)
+    await until(lambda: is_ours(node), f"{node.name} is ours", timeout_s=ROLLOUT_S)
 
 
 async def is_weaves(node: KubeNode) -> bool:
@@ -138,7 +139,7 @@ async def test_there_and_back_and_there_again(reader: Reader) -> None:
     await reader.follow(ROLLBACK, first, last=1)
     for node in cluster.nodes:
         assert await is_ours(node)
-        await until(lambda node=node: has_policy_tables(node), "the policy is enforced", 60.0)
+        await until(lambda node=node: has_policy_tables(node), "the policy is enforced")
     await reader.follow(ROLLBACK, first, first=1, last=-1)
     await reader.follow(ROLLBACK, second, first=1, last=3)
     await reader.follow(WITHOUT_PACKAGE, second)

@@ -11,8 +11,9 @@ import re
 from tests.docs.pages import Page
 from tests.kubernetes import other_networks
 from tests.kubernetes.checks import all_answer
-from tests.netns.support import netns, until
+from tests.netns.support import netns
 from tests.tree import ROOT
+from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.lab.kubernetes import programs, settings, web
 from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
@@ -59,7 +60,7 @@ async def publish_port(cluster: Cluster, node: KubeNode) -> None:
     async def published() -> bool:
         return bool(await traces(node, "CNI-DN-"))
 
-    await until(published, "the host port is forwarded", 120, 0.5)
+    await until(published, "the host port is forwarded", timeout_s=120, poll_s=0.5)
 
 
 async def new_pods_answer(cluster: Cluster) -> None:
@@ -72,7 +73,7 @@ async def new_pods_answer(cluster: Cluster) -> None:
         ]
         return states == [("Running", None)] * len(cluster.nodes)
 
-    await until(running, "the old pods have ended, and the new ones run", 240, 1)
+    await until(running, "the old pods have ended, and the new ones run", timeout_s=240, poll_s=1)
     await all_answer(cluster, await web.start(cluster))
 
 
@@ -105,7 +106,7 @@ async def come_from_flannel_and_calico(cluster: Cluster) -> None:
 async def check_status_is_called(cluster: Cluster) -> None:
     """Expect STATUS only on the second node: the first has an old portmap of its own."""
     old, new = (node.host.run_path / "weave" / "cni.sock.served" for node in cluster.nodes)
-    await until(new.exists, "containerd calls STATUS", 60)
+    await until(new.exists, "containerd calls STATUS")
     assert not old.exists()
 
 
@@ -117,7 +118,7 @@ async def check_refusals(cluster: Cluster) -> None:
     await cluster.kubectl("apply", MANIFEST)
     done = await cluster.ask("exec", *DAEMON_SET, "--", "weft", "reset", "--kubernetes", "--force")
     assert (done.returncode, "uninstall.yaml" in done.stderr) == (1, True)
-    await until(refused, "the uninstall is refused", 120, 1)
+    await until(refused, "the uninstall is refused", timeout_s=120, poll_s=1)
     await cluster.kubectl("delete", MANIFEST)
     for node in cluster.nodes:
         assert await traces(node, "10-weave.conflist")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
 
@@ -43,7 +44,7 @@ async def test_a_stateful_set_keeps_its_addresses(cluster: Cluster, servers: web
             return found == [(node, "10.40.1.200"), (node, "10.40.1.201")]
 
         await cluster.apply(STATEFUL_SET % (node, image))
-        await until(running, f"both pods have their addresses on {node}", 120, 0.5)
+        await until(running, f"both pods have their addresses on {node}", timeout_s=120, poll_s=0.5)
 
     async def refused() -> bool:
         return "AddressRefused" in await cluster.kubectl("events", SHOP, "--for=pod/rival")
@@ -54,7 +55,7 @@ async def test_a_stateful_set_keeps_its_addresses(cluster: Cluster, servers: web
     place = json.dumps({"spec": {"nodeName": third, "terminationGracePeriodSeconds": 0}})
     rival = ("run", "rival", SHOP, f"--image={image}", f"--overrides={place}")
     await cluster.kubectl(*rival, "--annotations=weft/ips=10.40.1.201")
-    await until(refused, "the second pod has an Event", 60, 0.5)
+    await until(refused, "the second pod has an Event", poll_s=0.5)
     await run_on(second)
     assert "podIP" not in (await cluster.get("pod/rival", SHOP))["status"]
 

@@ -8,7 +8,8 @@ from functools import partial
 import pytest
 
 from tests import cached_stream
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.base.version import VERSION
 from weftnet.cluster.reflector import MISSING_S
 from weftnet.lab.kubernetes import web
@@ -55,11 +56,12 @@ async def test_a_kind_of_policy_that_is_installed_later(cluster: Cluster, server
     command = ("exec", servers.pods[first], "--", "python3", "-c", connect)
     name = f"crd/clusternetworkpolicies.{GROUP}"
     await cluster.apply(json.dumps(DEFINITION))
-    await until(lambda: applied(cluster), "the API server knows the kind", 30, 0.5)
-    await until(lambda: enforcing(3), "all nodes enforce the policy", MISSING_S / 5, 0.2)
+    await until(lambda: applied(cluster), "the API server knows the kind", poll_s=0.5)
+    waited = await until(lambda: enforcing(3), "all nodes enforce the policy", poll_s=0.2)
+    assert waited < MISSING_S / 5
     assert "TimeoutError" in (await cluster.ask(*command)).stderr
     await cluster.kubectl("delete", name)
-    await until(lambda: enforcing(0), "the policy is gone", 30, 0.2)
+    await until(lambda: enforcing(0), "the policy is gone", poll_s=0.2)
     await cluster.kubectl(*command)
 
 
@@ -129,7 +131,7 @@ async def test_the_first_packets_of_init_containers(cluster: Cluster) -> None:
             *(pod(f"echo-{node}", "echo", node) for node in (near, far)),
         )
         for node in (near, far):
-            await until(partial(listens, f"echo-{node}"), "the server listens", 30, 0.2)
+            await until(partial(listens, f"echo-{node}"), "the server listens", poll_s=0.2)
         echoes = [each["status"]["podIP"] for each in (await cluster.get("pods", ours))["items"]]
         wanted = {"client": sorted(echoes), "jailed": [], "stranger": []}
         await start(*(pod(app, app, near, *echoes) for app in wanted))
@@ -158,7 +160,7 @@ async def check_cached_service(cluster: Cluster) -> None:
     await cluster.apply(json.dumps(item("Service", "echo", spec)))
     address = (await cluster.get("service", "echo"))["spec"]["clusterIP"]
     before = await counts()
-    await until(is_cached, "a cached stream to the Service", 60)
+    await until(is_cached, "a cached stream to the Service")
 
 
 async def applied(cluster: Cluster) -> bool:

@@ -12,7 +12,8 @@ import anyio
 
 from tests.docs.pages import Page
 from tests.kubernetes.checks import all_answer, owners
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.kubernetes import programs, settings, web
 from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from weftnet.lab.kubernetes.traffic import flowing
@@ -89,7 +90,7 @@ async def test_a_wrong_image_leaves_the_old_pods_running(
 
     async with flowing(cluster, servers) as silence:
         await cluster.kubectl("set", "image", *DAEMON_SET, "*=localhost/weftnet:typo")
-        await until(told, "an Event names the image", 60, 1)
+        await until(told, "an Event names the image", poll_s=1)
         await cluster.kubectl("rollout", "undo", *DAEMON_SET)
         await cluster.rolled_out()
     assert silence.lost == 0
@@ -102,7 +103,7 @@ async def test_a_wrong_setting_reaches_no_node(cluster: Cluster, servers: web.We
 
     before = {pod["metadata"]["name"] for pod in await cluster.network_pods()}
     await cluster.kubectl("set", "env", *DAEMON_SET, "HAIRPIN_MODE=perhaps")
-    await until(told, "the new pod's status has the error", 120, 2)
+    await until(told, "the new pod's status has the error", timeout_s=120, poll_s=2)
     pods = [pod["metadata"] for pod in await cluster.network_pods()]
     assert before <= {pod["name"] for pod in pods if "deletionTimestamp" not in pod}
     await cluster.kubectl("rollout", "undo", *DAEMON_SET)
@@ -134,9 +135,9 @@ async def test_the_api_server_is_away(cluster: Cluster, servers: web.Web) -> Non
         label = 'labels."io.kubernetes.pod.name"==lone'
         for task in (await node.ctr("containers", "list", "--quiet", label)).split():
             await node.ctr("tasks", "kill", "--signal=KILL", task, check=False)
-        await until(replaced, "the pod has a new sandbox", 60, 1)
+        await until(replaced, "the pod has a new sandbox", poll_s=1)
         await cluster.restart_api()
-        print("in order after", await until(in_order, "nodes follow the API again", 60, 1))
+        print("in order after", await until(in_order, "nodes follow the API again", poll_s=1))
     assert silence.lost == 0
     await cluster.kubectl("delete", "pod/lone")
     await all_answer(cluster, servers)
@@ -159,8 +160,8 @@ async def test_nodes_are_replaced_two_at_a_time(cluster: Cluster, servers: web.W
 
     for number in range(REPLACED_NODES // 2):
         await cluster.replace({second: second.name, third: f"new{number}"})
-        print(number, await until(serving, "the new nodes have pods", 240, 1))
+        print(number, await until(serving, "the new nodes have pods", timeout_s=240, poll_s=1))
         servers = await web.start(cluster)
         assert len(set(servers.addresses.values())) == len(cluster.nodes)
         await all_answer(cluster, servers)
-    await until(reclaimed, "the living nodes own the whole range", 150, 2)
+    await until(reclaimed, "the living nodes own the whole range", timeout_s=150, poll_s=2)

@@ -11,8 +11,8 @@ from anyio import from_thread, to_thread
 
 from tests.docs.pages import Page, Step
 from tests.helm import HELM, needs_helm
-from tests.netns.support import until
 from tests.tree import ROOT
+from tests.waiting import until
 from weftnet.lab.kubernetes import programs, settings
 from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 
@@ -45,7 +45,7 @@ async def test_helm_takes_over_and_evicts_nobody_from_a_full_node(fresh: Cluster
     async def has_three_places() -> bool:
         return (await fresh.get("node", full.name))["status"]["allocatable"]["pods"] == "3"
 
-    await until(has_three_places, "the kubelet has restarted", 120, 1)
+    await until(has_three_places, "the kubelet has restarted", timeout_s=120, poll_s=1)
     place = {"nodeSelector": {"kubernetes.io/hostname": full.name}}
     overrides = f"--overrides={json.dumps({'spec': place})}"
     await fresh.kubectl("run", "user", f"--image={settings.PAUSE_IMAGE}", overrides)
@@ -71,6 +71,8 @@ async def test_helm_takes_over_and_evicts_nobody_from_a_full_node(fresh: Cluster
             for pod in found["items"]
         ] == [("Running", {"cpu": "100m", "memory": "150Mi"})] * 2
 
-    await until(is_encrypted, "the nodes are connected with the password", 120, 1)
-    await until(placeholders_are_back, "the placeholders have the new requests", 120, 1)
+    await until(is_encrypted, "the nodes are connected with the password", timeout_s=120, poll_s=1)
+    await until(
+        placeholders_are_back, "the placeholders have the new requests", timeout_s=120, poll_s=1
+    )
     assert "deletionTimestamp" not in (await fresh.get("pod/user"))["metadata"]

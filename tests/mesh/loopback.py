@@ -68,10 +68,3 @@ async def running_nodes(count: int, password: bytes | None = None) -> AsyncItera
             await tasks.start(recorder.node.run)
         yield recorders
         tasks.cancel_scope.cancel()
-
-
-async def until(condition: object, limit_s: float = 15) -> None:
-    assert callable(condition)
-    with anyio.fail_after(limit_s):
-        while not condition():  # noqa: ASYNC110 - nothing signals when a core has changed
-            await anyio.sleep(0.02)

@@ -10,7 +10,8 @@ import anyio.lowlevel
 import pytest
 from anyio.abc import SocketStream
 
-from tests.mesh.loopback import HOST, Recorder, running_nodes, until
+from tests.mesh.loopback import HOST, Recorder, running_nodes
+from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.mesh import events, lookup
@@ -198,7 +199,8 @@ async def test_a_flood_from_one_address_does_not_keep_a_peer_out() -> None:
                 if count % 20 == 0:
                     await anyio.lowlevel.checkpoint()
             await peer.node.connect([HOST.format(1)])
-            await until(lambda: victim.established() == 1 and peer.established() == 1, 5)
+            waited = await until(lambda: victim.established() == 1 and peer.established() == 1)
+            assert waited < 5.0
             await until(lambda: victim.node.refused > 200)
 
 

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 import anyio
 import pytest
 
-from tests.mesh.loopback import HOST, until
+from tests.mesh.loopback import HOST
+from tests.waiting import until
 from weftnet.mesh.transport import MeshSocket
 
 pytestmark = pytest.mark.anyio

@@ -14,7 +14,7 @@ import dns.rcode
 import pytest
 
 from tests.nameserver.upstream import PORT, answer, is_silent, refuse, upstream
-from tests.netns.support import until
+from tests.waiting import until
 from weftnet.nameserver import resolvers
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import DnsForwarder

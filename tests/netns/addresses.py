@@ -13,7 +13,7 @@ import anyio
 import httpx
 
 from tests.http_clients import async_unix_transport
-from tests.netns.support import until
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -109,7 +109,7 @@ async def until_one_ring(hosts: Sequence[Host]) -> Ring:
         seen[:] = [await ring(host) for host in hosts]
         return bool(seen[0]) and all(each == seen[0] for each in seen)
 
-    await until(same, "one ring everywhere", PATIENCE_S, poll_s=0.2)
+    await until(same, "one ring everywhere", poll_s=0.2)
     return seen[0]
 
 
@@ -122,7 +122,7 @@ async def until_up(host: Host) -> None:
         except httpx.HTTPError:
             return False
 
-    await until(up, f"{host.name} is ready", PATIENCE_S, poll_s=0.1)
+    await until(up, f"{host.name} is ready")
 
 
 async def until_refused(hosts: Sequence[Host], reason: str) -> None:
@@ -131,7 +131,7 @@ async def until_refused(hosts: Sequence[Host], reason: str) -> None:
     async def said() -> bool:
         return any([reason in (await status(host, "connections")) for host in hosts])
 
-    await until(said, f"status says {reason!r}", PATIENCE_S, poll_s=0.2)
+    await until(said, f"status says {reason!r}", poll_s=0.2)
 
 
 async def kill(host: Host) -> None:
@@ -145,7 +145,7 @@ async def kill(host: Host) -> None:
     def dead() -> bool:
         return not any(host.pids(role) for role in ("launch", "control", "router"))
 
-    await until(dead, f"everything of {host.name} is dead", 20.0)
+    await until(dead, f"everything of {host.name} is dead")
 
 
 def seeds(hosts: Iterable[Host]) -> tuple[str, str]:
@@ -168,7 +168,7 @@ async def until_all_reach(guests: Sequence[Guest]) -> None:
         for other in guests:
             if one is not other:
                 what = f"{one.name} reaches {other.name}"
-                await until(partial(_reaches, one, other.ipv4), what, PATIENCE_S)
+                await until(partial(_reaches, one, other.ipv4), what)
 
 
 async def _reaches(one: Guest, address: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.netns.support import until
+from tests.waiting import until
 from weftnet.lab.host import Host
 
 _PACKAGES = Path(__file__).resolve().parents[2] / "build" / "packages"
@@ -31,7 +31,7 @@ async def start(host: Host) -> None:
     (run / "bus.conf").write_text(_BUS)
     shutil.copy(_ROOT / "etc/firewalld/firewalld.conf", run / "firewalld-settings")
     host.spawn("dbus-daemon", "--nofork", "--config-file=/run/bus.conf")
-    await until((run / "dbus/system_bus_socket").exists, "a message bus", 20)
+    await until((run / "dbus/system_bus_socket").exists, "a message bus")
     daemon = host.spawn(
         *(*_PYTHON, f"{_ROOT}/usr/sbin/firewalld", "--nofork", "--nopid"),
         *("--log-target=console", "--system-config=/run/firewalld-settings"),
@@ -42,7 +42,7 @@ async def start(host: Host) -> None:
         assert daemon.returncode is None, daemon.describe()
         return await command(host, "--state", check=False) == "running"
 
-    await until(is_running, "firewalld runs", 60, 0.3)
+    await until(is_running, "firewalld runs", poll_s=0.3)
     ports = [f"--add-port={each}" for each in ("6783/tcp", "6783-6784/udp")]
     await command(host, "--permanent", *ports)
     await command(host, *ports)

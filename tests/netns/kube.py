@@ -10,7 +10,7 @@ from typing import Any, Protocol, Self
 
 from tests.cluster.server import ApiServer, listen
 from tests.cni.calls.runtime import STUB, Outcome, Pod, run_plugin
-from tests.netns.support import until
+from tests.waiting import until
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
@@ -88,7 +88,7 @@ class Cluster:
             return written and self.api.condition(host.name) == "False"
 
         try:
-            await until(done, f"{host.name} serves pods", timeout_s)
+            await until(done, f"{host.name} serves pods", timeout_s=timeout_s)
         except AssertionError as err:
             said = "" if host.weft is None else host.weft.stderr()[-3000:]
             raise AssertionError(f"{err}\n{said}") from err

@@ -9,8 +9,6 @@ import os
 import re
 import signal
 import socket
-import time
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +23,7 @@ import msgspec
 import pytest
 
 from tests.http_clients import async_unix_transport
+from tests.waiting import until
 from weftnet.lab import plan
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host
@@ -55,29 +54,6 @@ def netns(timeout_s: float) -> list[pytest.MarkDecorator]:
         pytest.mark.anyio,
         pytest.mark.timeout(timeout_s),
     ]
-
-
-async def until(
-    condition: Callable[[], Awaitable[bool]] | Callable[[], bool],
-    what: str,
-    timeout_s: float = 5.0,
-    poll_s: float = 0.02,
-) -> float:
-    """Wait until ``condition`` holds; return the seconds that took.
-
-    Raises:
-        AssertionError: the condition did not hold in time; the message has ``what``.
-    """
-    begun = time.monotonic()
-    while True:
-        answer = condition()
-        if not isinstance(answer, bool):
-            answer = await answer
-        waited = time.monotonic() - begun
-        if answer:
-            return waited
-        assert waited < timeout_s, f"not within {timeout_s:g} s: {what}"
-        await anyio.sleep(poll_s)
 
 
 async def counters(host: Host) -> dict[str, int]:
@@ -182,7 +158,7 @@ class Pinging:
         await add_clsact_for(self._source, self._target)
         argv = ("ping", "-n", "-D", "-i", f"{PING_INTERVAL_S}", "-W", "1", self._target.ipv4)
         self._process = self._source.spawn(*argv)
-        await until(lambda: self.answers > 0, "the first answer", 3.0)
+        await until(lambda: self.answers > 0, "the first answer")
         return self
 
     async def __aexit__(
@@ -211,7 +187,7 @@ class Pinging:
         """The number of responses so far."""
         return len(_ANSWER.findall(self._process.stdout()))
 
-    async def back(self, timeout_s: float) -> float:
+    async def back(self) -> float:
         """Wait until ten answers arrive within 0.2 s; return the seconds that took."""
 
         async def flowing() -> bool:
@@ -219,7 +195,7 @@ class Pinging:
             await anyio.sleep(0.2)
             return self.answers - before >= 10
 
-        return await until(flowing, "answers flow again", timeout_s)
+        return await until(flowing, "answers flow again")
 
 
 @dataclass(slots=True, frozen=True)

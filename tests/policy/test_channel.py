@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from tests.mesh.loopback import HOST, running_nodes, until
+from tests.mesh.loopback import HOST, running_nodes
+from tests.waiting import until
 from weftnet.policy.knowledge import channel as module
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached

@@ -9,8 +9,9 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.host.netns_host import in_netns, ruleset, sh, until
+from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.test_ethernet import tables
+from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.linux.packet_filter import nft
 from weftnet.policy.kernel.enforcer import Enforcer

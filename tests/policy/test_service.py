@@ -22,8 +22,9 @@ from tests.cluster.server import (
     ApiServer,
     listen,
 )
-from tests.host.netns_host import in_netns, ruleset, sh, until
+from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.chance import both, twin
+from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.base.names import PeerName
 from weftnet.cluster.api import Api, Server

@@ -9,7 +9,8 @@ import anyio
 import anyio.to_thread
 
 from tests.advertisement import TRACES, advertise
-from tests.host.netns_host import in_netns, sh, until
+from tests.host.netns_host import in_netns, sh
+from tests.waiting import until
 from weftnet.capture.bridge import BridgeLayout
 from weftnet.router.bridge_repair import BridgeRepair, open_port
 from weftnet.router.pipeline.stages import PortRef
@@ -44,7 +45,8 @@ async def test_settings_of_the_port() -> None:
             )
         ):
             sh(tool)
-            await until(lambda wanted=number + 1: len(repairs) == wanted, tool)  # type: ignore[misc]
+            waited = await until(lambda wanted=number + 1: len(repairs) == wanted, tool)
+            assert waited < 5.0  # type: ignore[misc]
     assert repairs == ["vethwe-bridge: bcast_flood on", "vethwe-bridge: isolated off"]
 
 
@@ -53,9 +55,11 @@ async def test_a_renamed_bridge_keeps_its_containers() -> None:
     async with watching() as repairs:
         sh("ip link add c1 type veth peer name p1; ip link set p1 master weave up")
         sh("ip link set weave down name other up")
-        await until(lambda: len(repairs) == 1, "the name is back")
+        waited = await until(lambda: len(repairs) == 1, "the name is back")
+        assert waited < 5.0
         sh("ip link set vethwe-bridge down name other up")
-        await until(lambda: len(repairs) == 2, "the name is back")
+        waited = await until(lambda: len(repairs) == 2, "the name is back")
+        assert waited < 5.0
         ports = sh("ip -br link show master weave")
         assert "p1" in ports
         assert "vethwe-bridge" in ports
@@ -74,5 +78,6 @@ async def test_an_accepted_router_advertisement_triggers_a_repair() -> None:
         sh("echo 2 > /proc/sys/net/ipv6/conf/weave/accept_ra")
         advertise("c1")
         with anyio.fail_after(10):  # after 15 s the kernel reports on the bridge's ports anyway
-            await until(lambda: repairs == ["weave: accept_ra 0"], "mended")
+            waited = await until(lambda: repairs == ["weave: accept_ra 0"], "mended")
+            assert waited < 5.0
         assert sh(TRACES) == ""

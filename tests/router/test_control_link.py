@@ -13,6 +13,7 @@ import anyio.abc
 import pytest
 
 from tests.native.io.test_udp import free_port
+from tests.waiting import until
 from weftnet.base.backoff import Backoff
 from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.errors import RemoteProtocolError
@@ -146,14 +147,6 @@ async def dialling(
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
     return tmp_path / "router.sock"
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    for _ in range(3000):
-        if condition():
-            return
-        await anyio.sleep(0.001)
-    pytest.fail("did not happen")
 
 
 async def test_the_router_says_hello_first(path: Path) -> None:

@@ -8,8 +8,8 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.control.processes import until
 from tests.runtimes.cri import Cri
+from tests.waiting import until_sync
 from weftnet.containers.runtimes.cri.client import CriError
 
 IMAGE = "localhost/weft-pause:1"
@@ -63,7 +63,7 @@ class Containerd:
                 return cri.ready().get("RuntimeReady", False)
             return False
 
-        until(serves, "containerd serves", 60)
+        until_sync(serves, "containerd serves")
 
     def log(self) -> str:
         """Return the end of the log."""

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 
-from tests.netns.support import until
 from tests.runtimes.docker import IMAGE, Docker
+from tests.waiting import until
 
-WAIT_S = 90.0
 #: A container that serves its short id as /hostname.
 SERVER = ("--stop-timeout=0", IMAGE, "httpd", "-f", "-h", "/etc")
 
@@ -29,7 +28,7 @@ async def until_network(docker: Docker) -> None:
     async def exists() -> bool:
         return "weave" in (await docker("network", "ls", "--format={{.Name}}")).split()
 
-    await until(exists, "Docker has the network weave", WAIT_S)
+    await until(exists, "Docker has the network weave")
 
 
 async def until_named(docker: Docker, name: str, address: str) -> None:
@@ -45,7 +44,7 @@ async def until_named(docker: Docker, name: str, address: str) -> None:
         }
         return address in found if address else not found
 
-    await until(known, f"{name} is at {address or 'no address'}", WAIT_S)
+    await until(known, f"{name} is at {address or 'no address'}")
 
 
 async def allocated(docker: Docker) -> list[str]:
@@ -62,4 +61,4 @@ async def until_clean(docker: Docker) -> None:
         links = (await docker.host.run("ip", "-br", "link")).stdout
         return not await allocated(docker) and "vethwepl" not in links
 
-    await until(is_clean, "nothing of the containers is left", WAIT_S)
+    await until(is_clean, "nothing of the containers is left")

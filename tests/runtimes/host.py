@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from tests.cni.calls.runtime import REFERENCE, inside
-from tests.control.processes import until
 from tests.docs.pages import Page
+from tests.waiting import until_sync
 from weftnet.lab.host import Host, weft_argv, weft_environment
 
 SOURCE = Path(__file__).with_name("server.c")
@@ -134,7 +134,7 @@ def wait_for_cleanup(node: Node) -> None:
     It may outlast ``podman rm``, and would write to the storage while that is deleted.
     """
     users = ("pgrep", "--full", f"{node.folder}/storage")
-    until(lambda: node.run(*users, check=False).returncode == 1, "podman ends", TIMEOUT_S)
+    until_sync(lambda: node.run(*users, check=False).returncode == 1, "podman ends")
 
 
 class Podman:

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.cni.calls.runtime import REFERENCE
-from tests.control.processes import until
 from tests.runtimes.containerd import IMAGE, Containerd
 from tests.runtimes.cri import Cri, Sandbox
 from tests.runtimes.host import Node, build_root
+from tests.waiting import until_sync
 from weftnet.containers.runtimes.cri.sandboxes import list_sandboxes
 from weftnet.lab.lab import Lab
 from weftnet.lab.oci_image import build_image
@@ -60,7 +60,7 @@ async def test_sandbox_made_checked_and_removed(short: Path) -> None:
                 assert not cri.ready()["NetworkReady"]
                 await host.start_weft(peers=[], attach=False)
                 node.setup_cni()
-                until(lambda: cri.ready()["NetworkReady"], "network ready", 20)
+                until_sync(lambda: cri.ready()["NetworkReady"], "network ready")
                 sandboxes = [cri.run(Sandbox(f"pod{n}", f"uid{n}", 8080 + n)) for n in range(2)]
                 addresses = [cri.address(one) for one in sandboxes]
                 attached = await node.attached()

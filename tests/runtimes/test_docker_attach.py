@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
-import anyio
 import pytest
 
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, TIMEOUT_S, Docker, start_dockers
+from tests.waiting import until
 from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Completed
@@ -36,14 +36,6 @@ async def docker(shared: Docker) -> AsyncIterator[Docker]:
         return not any((await shared.host.audit()).values()) and not await names(shared)
 
     await until(is_clean)
-
-
-async def until(holds: Callable[[], Awaitable[object]]) -> None:
-    with anyio.fail_after(TIMEOUT_S):
-        while True:
-            if await holds():
-                return
-            await anyio.sleep(0.1)
 
 
 async def weft(docker: Docker, line: str) -> Completed:

@@ -11,17 +11,16 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 
 from tests.docs.pages import Page
-from tests.netns.support import until
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, prepare_host, start_dockers
 from tests.runtimes.docker_driver import (
     SERVER,
-    WAIT_S,
     address_of,
     fetch,
     until_clean,
     until_named,
     until_network,
 )
+from tests.waiting import until
 from weftnet.lab.lab import Lab
 
 pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio, pytest.mark.xdist_group("docker-driver")]
@@ -168,13 +167,13 @@ async def test_a_network_without_the_ipam_driver_gets_it(pair):
         await docker(
             "network", "create", "-d", "weave", "--label=test", "--subnet=10.40.5.0/24", "a"
         )
-        await until(lambda docker=docker: has_ours(docker, "a"), "the network is ours", WAIT_S)
+        await until(lambda docker=docker: has_ours(docker, "a"), "the network is ours")
         await docker("run", "-d", "--net=a", "--name=one", *SERVER)
         addresses.add(IPv4Address(await address_of(docker, "one", "a")))
     assert len(addresses) == 2
     assert all(each in IPv4Network("10.40.5.0/24") for each in addresses)
     await docker("network", "create", "-d", "weave", "--label=test", "b")
-    await until(lambda: has_ours(docker, "b"), "the network is ours", WAIT_S)
+    await until(lambda: has_ours(docker, "b"), "the network is ours")
     assert "10.32.0.0/12" in await docker("network", "inspect", "b")
 
 

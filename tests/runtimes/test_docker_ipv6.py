@@ -13,7 +13,6 @@ import pytest
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, Docker, start_dockers
 from tests.runtimes.docker_driver import (
     SERVER,
-    WAIT_S,
     address_of,
     fetch,
     until_clean,
@@ -39,7 +38,7 @@ async def relaunch(docker: Docker, other: Docker, *options: str) -> None:
     await docker.host.stop_weft()
     options = ("--ipalloc-range6", PREFIX, *options)
     await docker.host.start_weft(*options, peers=[other.host.address], attach=False)
-    await docker.host.wait_established(1, WAIT_S)
+    await docker.host.wait_established(1)
 
 
 async def remove_all(*dockers: Docker) -> None:

@@ -10,11 +10,9 @@ import sys
 
 import pytest
 
-from tests.netns.support import until
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, start_dockers
 from tests.runtimes.docker_driver import (
     SERVER,
-    WAIT_S,
     address_of,
     allocated,
     fetch,
@@ -22,6 +20,7 @@ from tests.runtimes.docker_driver import (
     until_named,
     until_network,
 )
+from tests.waiting import until
 from weftnet.base import timer_scale
 from weftnet.lab.lab import Lab
 
@@ -50,7 +49,7 @@ async def until_serves(docker, name):
     async def runs():
         return await docker("inspect", "-f", "{{.State.Running}}", name) == "true"
 
-    await until(runs, f"{name} runs", WAIT_S)
+    await until(runs, f"{name} runs")
     await until_named(docker, name, await address_of(docker, name))
     assert await docker("run", "--rm", "--net=weave", IMAGE, *fetch(f"{name}.weave.local"))
 
@@ -86,7 +85,7 @@ async def test_nothing_leaks_when_dockerd_is_killed(docker):
     async def only_db():
         return await allocated(docker) == [f"{await address_of(docker, 'db')}/12"]
 
-    await until(only_db, "only db has an address", WAIT_S)
+    await until(only_db, "only db has an address")
     await docker("rm", "-f", "db")
     await until_clean(docker)
 

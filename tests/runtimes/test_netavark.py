@@ -7,7 +7,7 @@ import shlex
 import shutil
 import socket
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from select import select
@@ -20,6 +20,7 @@ from tests.docs.pages import Page, Step
 from tests.runtimes.host import Node, wait_for_cleanup
 from tests.runtimes.netavark import IMAGE, NEEDS_PODMAN_5, Podman5, quadlet_commands
 from tests.tree import ROOT
+from tests.waiting import until
 from weftnet.lab.lab import Lab
 from weftnet.linux.netns import Netns
 
@@ -66,12 +67,6 @@ async def is_clean(podman: Podman5) -> None:
     assert podman.shell("cat /proc/sys/net/ipv4/conf/weave/route_localnet").stdout == "0\n"
     assert await podman.node.attached() == {}
     assert not any((await podman.host.audit()).values())
-
-
-async def until(condition: Callable[[], object]) -> None:
-    with anyio.fail_after(60):
-        while not condition():  # noqa: ASYNC110
-            await anyio.sleep(0.1)
 
 
 def run_in_network(podman: Podman5, container: str, *argv: str) -> None:

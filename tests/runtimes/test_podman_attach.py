@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.processes import ROOT, until
+from tests.control.processes import ROOT
 from tests.runtimes.host import TIMEOUT_S, Node, Podman, build_root
+from tests.waiting import until_sync
 from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
@@ -67,23 +68,23 @@ async def test_it_comes_back_until_it_is_removed() -> None:
                 return Path(f"/proc/{pid}/{path}").read_text()
 
             try:
-                until(lambda: "weave:expose" in weft("ps", check=False), "a node", TIMEOUT_S)
+                until_sync(lambda: "weave:expose" in weft("ps", check=False), "a node")
                 podman.run("web", root, "--network=none", "--hostname=shop", *AS_USER)
                 address = weft("attach", "--rewrite-hosts", "web")
                 listed = weft("ps", "web")
                 podman("restart", "-t", "0", "web")
-                until(lambda: "000000E0" in seen("net/route"), "the interface", TIMEOUT_S)
+                until_sync(lambda: "000000E0" in seen("net/route"), "the interface")
                 assert seen("root/etc/hosts").startswith(f"{address}\tshop")
                 assert weft("ps", "web") == listed
 
                 podman("stop", "-t", "0", "web")
-                until(lambda: not weft("ps", "web"), "it is not listed", TIMEOUT_S)
+                until_sync(lambda: not weft("ps", "web"), "it is not listed")
                 assert f"{address}/12 reserved" in weft("audit")
                 podman("start", "web")
-                until(lambda: weft("ps", "web") == listed, "it is listed", TIMEOUT_S)
+                until_sync(lambda: weft("ps", "web") == listed, "it is listed")
 
                 podman.remove("web")
-                until(lambda: "nothing" in weft("audit", check=False), "a release", TIMEOUT_S)
+                until_sync(lambda: "nothing" in weft("audit", check=False), "a release")
             finally:
                 launch.terminate()  # first, since the node runs podman too
                 launch.wait(TIMEOUT_S)

@@ -12,13 +12,13 @@ import os
 import shutil
 import signal
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
 import pytest
+
+from tests.waiting import until_sync
 
 NEEDS_MACHINES = [
     pytest.mark.netns,
@@ -51,14 +51,6 @@ Name=host0
 Address={address}/24
 IPv6AcceptRA=no
 """
-
-
-def until(condition: Callable[[], bool], what: str, timeout_s: float = 300) -> None:
-    """Poll until true; fails the test when time is up."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain: {what}"
-        time.sleep(0.1)
 
 
 class Switch:
@@ -147,7 +139,7 @@ class Machine:
             self._leader = int(found[0]) if found else 0
             return self._state() not in ("", "initializing", "starting", "offline", "unknown")
 
-        until(is_up, f"the boot of {self.name}")
+        until_sync(is_up, f"the boot of {self.name}", timeout_s=300)
 
     def _state(self) -> str:
         if not self._leader or not Path(f"/proc/{self._leader}/root/run/systemd/private").exists():

@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 
 from tests.cached_stream import CLIENT, SERVER, cached_packets
-from tests.systemd.machine import Machine, until
+from tests.systemd.machine import Machine
+from tests.waiting import until_sync
 
 #: The package depends on this interpreter; a bare host has no ``python3``.
 _PYTHON = f"python3.{sys.version_info.minor}"
@@ -24,4 +25,4 @@ def check_cached(client: tuple[Machine, str], server: tuple[Machine, str], addre
 
     ends = (server, client)
     before = counts()
-    until(is_cached, "a cached stream", 60)
+    until_sync(is_cached, "a cached stream")

@@ -18,8 +18,9 @@ from tests.docs.pages import Page
 from tests.systemd import roots
 from tests.systemd.docker import COMPOSE, inspect, start_docker_host
 from tests.systemd.examples import ADDRESSES, shell_on
-from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch, until
+from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.systemd.streams import check_cached
+from tests.waiting import until_sync
 from weftnet.base import timer_scale
 
 pytestmark = [
@@ -61,7 +62,11 @@ def counter(hosts: Hosts) -> Counter:
     compose(first, "up", "-d", "db")
     made.until_db_is_known()
     for host in hosts:
-        until(lambda host=host: "(1 established)" in host.run("weft", "status"), "the peer", WAIT_S)
+        until_sync(
+            lambda host=host: "(1 established)" in host.run("weft", "status"),
+            "the peer",
+            timeout_s=WAIT_S,
+        )
     compose(second, "up", "-d", "web")
     return made
 
@@ -77,7 +82,7 @@ def until_named(host: Machine, name: str, *addresses: str) -> None:
         rows = (line.split() for line in host.ask("weft", "status", "dns").stdout.splitlines())
         return {row[1] for row in rows if row[:1] == [name]} == set(addresses)
 
-    until(is_known, f"{host.name} knows {name} at {addresses}", WAIT_S)
+    until_sync(is_known, f"{host.name} knows {name} at {addresses}", timeout_s=WAIT_S)
 
 
 def address_of(host: Machine, container: str, network: str = "weave") -> str:
@@ -94,7 +99,9 @@ class Counter:
     def until_db_is_known(self) -> None:
         """Wait until Redis serves, and the other host has its name."""
         logs = ("docker", "logs", DB)
-        until(lambda: "Ready to accept" in self.db_host.run(*logs), "the database", WAIT_S)
+        until_sync(
+            lambda: "Ready to accept" in self.db_host.run(*logs), "the database", timeout_s=WAIT_S
+        )
         until_named(self.web_host, "db", address_of(self.db_host, DB))
 
     def visit(self) -> int:
@@ -106,7 +113,7 @@ class Counter:
             counts.extend(re.findall(r"Visits: (\d+)", self.db_host.ask(*argv).stdout))
             return bool(counts)
 
-        until(counted, "the page of the counter", WAIT_S)
+        until_sync(counted, "the page of the counter", timeout_s=WAIT_S)
         return int(counts[0])
 
     def check_first_attempt(self) -> None:
@@ -130,12 +137,14 @@ class Counter:
 
     def check_return(self, starts: list[str], visits: int) -> None:
         """Check that both containers start again by themselves, with their data and names."""
-        until(lambda: not set(starts) & set(self.starts()), "new starts", WAIT_S)
+        until_sync(lambda: not set(starts) & set(self.starts()), "new starts", timeout_s=WAIT_S)
         assert self.visit() > visits
         until_named(self.db_host, "web", address_of(self.web_host, WEB))
         self.recreate_web()
         for host in (self.db_host, self.web_host):
-            until(lambda host=host: len(allocated(host)) == 1, "no leaked address", WAIT_S)
+            until_sync(
+                lambda host=host: len(allocated(host)) == 1, "no leaked address", timeout_s=WAIT_S
+            )
 
 
 def allocated(host: Machine) -> list[str]:
@@ -225,7 +234,9 @@ def test_an_attached_container_is_restarted(counter: Counter) -> None:
         address = host.run("weft", "attach", "--rewrite-hosts", "broker").strip()
         host.run("docker", "restart", "broker")
         shown = ("docker", "exec", "broker", "ip", "address", "show", "ethwe")
-        until(lambda: f"inet {address}/" in host.ask(*shown).stdout, "its interface", WAIT_S)
+        until_sync(
+            lambda: f"inet {address}/" in host.ask(*shown).stdout, "its interface", timeout_s=WAIT_S
+        )
         assert host.run("docker", "exec", "broker", "hostname", "-i").split() == [address]
         until_named(counter.db_host, "broker", address)
         counter.db_host.shell("docker run --rm --net=weave busybox ping -c 1 -w 60 broker")
@@ -248,14 +259,14 @@ def test_a_stopped_docker_stays_stopped(counter: Counter) -> None:
     slow = inspect(host, "slow", ".State.Pid")
 
     host.run("systemctl", "stop", "--no-block", "docker")
-    until(lambda: state() == "deactivating", "the beginning of the stop", WAIT_S)
+    until_sync(lambda: state() == "deactivating", "the beginning of the stop", timeout_s=WAIT_S)
     time.sleep(4)  # the attached container ends, and a comparison of the endpoints falls due
     control = control_pid(host)
     host.shell(f"kill -9 {control}")
-    until(lambda: control_pid(host) not in ("", control), "another control", WAIT_S)
-    until(lambda: host.ask("weft", "status").returncode == 0, "its start", WAIT_S)
+    until_sync(lambda: control_pid(host) not in ("", control), "another control", timeout_s=WAIT_S)
+    until_sync(lambda: host.ask("weft", "status").returncode == 0, "its start", timeout_s=WAIT_S)
     host.shell(f"kill -9 {slow}")
-    until(lambda: state() != "deactivating", "the end of the stop", WAIT_S)
+    until_sync(lambda: state() != "deactivating", "the end of the stop", timeout_s=WAIT_S)
     time.sleep(2)  # the stream of events would be opened again
     assert host.is_active("docker.socket")
     assert state() == "inactive"

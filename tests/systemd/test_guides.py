@@ -22,7 +22,8 @@ from tests.runtimes.containerd import CONFIG, IMAGE
 from tests.runtimes.cri import Cri, Sandbox
 from tests.systemd import roots
 from tests.systemd.examples import ADDRESSES, follow, shell_on
-from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch, until
+from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
+from tests.waiting import until_sync
 from weftnet.base.version import described
 from weftnet.lab import syscalls
 from weftnet.lab.oci_image import layer_of, write_images
@@ -63,7 +64,7 @@ def pod(host: Machine, name: str) -> str:
     host.shell("mkdir -p /opt/cni/bin; cp -n /usr/lib/cni/* /opt/cni/bin/")
     host.shell("systemctl restart containerd; ctr -n k8s.io images import /root/image.tar")
     with Cri(host.path("/run/containerd/containerd.sock")) as cri:
-        until(lambda: cri.ready()["NetworkReady"], "containerd's network", 60)
+        until_sync(lambda: cri.ready()["NetworkReady"], "containerd's network")
         return cri.address(cri.run(Sandbox(name, f"uid-of-{name}")))
 
 
@@ -112,7 +113,9 @@ def drop(host: Machine, *matches: str) -> None:
 
 
 def shows(host: Machine, command: str, text: str) -> None:
-    until(lambda: text in host.ask(*command.split()).stdout, f"{text} in {command}", 120)
+    until_sync(
+        lambda: text in host.ask(*command.split()).stdout, f"{text} in {command}", timeout_s=120
+    )
 
 
 @guide
@@ -193,16 +196,22 @@ def test_peers(hosts: list[Machine]) -> None:
             follow(host, [command])
         else:
             host.start(command)
-        until(lambda: is_up(host), command, 120)
+        until_sync(lambda: is_up(host), command, timeout_s=120)
         if peer.address in command:
-            until(lambda: "established" in host.run("weft", "status"), "the connection", 120)
+            until_sync(
+                lambda: "established" in host.run("weft", "status"), "the connection", timeout_s=120
+            )
         host.run("weft", "stop")
     for each in hosts:
         each.shell("umask 077; echo a-long-password >/etc/weft/password")
     peer.shell("weft stop; weft launch --detach --password-file /etc/weft/password")
     host.start(last)
     connections = ("weft", "status", "connections")
-    until(lambda: "established encrypted" in host.ask(*connections).stdout, "encryption", 120)
+    until_sync(
+        lambda: "established encrypted" in host.ask(*connections).stdout,
+        "encryption",
+        timeout_s=120,
+    )
     *changes, stop = commands[len(launches) :]
     follow(host, changes)
     assert host.run("weft", "status", "targets").split() == ["192.0.2.11"]
@@ -248,7 +257,7 @@ def test_dns(hosts: list[Machine]) -> None:
     host.run("weft", "launch", "--detach")
     expose, *others = Page("guides/dns.md").commands()
     follow(host, [expose])
-    until(lambda: "--dns=" in host.run("weft", "dns-args"), "the DNS listener", 30)
+    until_sync(lambda: "--dns=" in host.run("weft", "dns-args"), "the DNS listener")
     container(host, "db1", *host.run("weft", "dns-args").split())
     host.run("weft", "attach", "db1")
     said = follow(host, others, IMAGE=IMAGE, **{"ping ": "/bin/ping -c 1 -w 20 "})
@@ -275,7 +284,7 @@ def test_peers_file(hosts: list[Machine]) -> None:
     host.write("/etc/weft/peers.toml", peers)
     (command,) = Page("guides/peers-file.md").commands()
     host.start(command)
-    until(lambda: is_up(host), command, 120)
+    until_sync(lambda: is_up(host), command, timeout_s=120)
     assert "ce:02:00:00:00:02(host2)" in host.run("weft", "status", "peers")
 
 
@@ -308,8 +317,10 @@ def test_policy(hosts: list[Machine], tmp_path: Path) -> None:
         settings = " ".join(f"{name}={value}" for name, value in api.environ.items())
         host.start(f"NODE_NAME={host.name} {settings} weft kube-node")
         explain, listing, watch = Page("guides/policy.md").commands()
-        until(lambda: "shop/db" in host.ask(*listing.split()).stdout, "the policy", 120)
-        until(lambda: host.ask(*explain.split()).returncode == 0, "the pods", 120)
+        until_sync(
+            lambda: "shop/db" in host.ask(*listing.split()).stdout, "the policy", timeout_s=120
+        )
+        until_sync(lambda: host.ask(*explain.split()).returncode == 0, "the pods", timeout_s=120)
         assert "TCP 5432: allowed" in follow(host, [explain])
         assert host.ask("timeout", "3", *watch.split()).returncode == 124  # it ran until ended
         host.ask("weft", "stop")
@@ -405,7 +416,7 @@ def test_web_ui(hosts: list[Machine]) -> None:
     address = follow(host, [each for each in commands if each != forward]).strip()
     assert "<svg" in host.shell("cat /root/network.svg")
     desktop.start(forward.replace("HOST", host.address))
-    until(lambda: "</html>" in desktop.ask("curl", "--silent", address).stdout, "the web UI", 60)
+    until_sync(lambda: "</html>" in desktop.ask("curl", "--silent", address).stdout, "the web UI")
 
 
 @pytest.mark.xdist_group("demo")

@@ -15,9 +15,10 @@ from pathlib import Path
 import pytest
 
 from tests.systemd import roots
-from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch, until
+from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.systemd.streams import check_cached
 from tests.tree import ROOT, tracked
+from tests.waiting import until_sync
 from weftnet.base.version import VERSION, described
 
 pytestmark = [*NEEDS_MACHINES, pytest.mark.xdist_group("package")]
@@ -107,7 +108,7 @@ def test_dns_is_served(hosts: tuple[Machine, Machine], units: str) -> None:
     host.shell(f"systemctl start {units}")
     assert "run 'weft expose'" in host.ask("weft", "dns-lookup", "gate.weave.local").stderr
     address = host.run("weft", "expose", "-h", "gate").strip()
-    until(lambda: resolves(host, "gate.weave.local", address), "a DNS response", 60)
+    until_sync(lambda: resolves(host, "gate.weave.local", address), "a DNS response")
     assert "cannot listen" not in host.run("weft", "status")
     for unit in units.split():
         assert host.run("systemctl", "show", "-P", "LimitNOFILESoft", unit) == "65536\n"
@@ -121,7 +122,7 @@ def test_a_unit_without_the_capability_for_dns_names_it(hosts: tuple[Machine, Ma
     host.write(override, "[Service]\nCapabilityBoundingSet=~CAP_NET_BIND_SERVICE\n")
     try:
         host.shell("systemctl daemon-reload; weft launch --detach; weft expose")
-        until(lambda: "CAP_NET_BIND_SERVICE" in host.run("weft", "status"), "the warning", 60)
+        until_sync(lambda: "CAP_NET_BIND_SERVICE" in host.run("weft", "status"), "the warning")
         said = host.ask("weft", "dns-lookup", "gate.weave.local").stderr
         assert "permission denied; give the node the capability CAP_NET_BIND_SERVICE" in said
         assert "weft expose" not in said
@@ -163,8 +164,8 @@ def test_what_the_operator_ends_stays_ended(hosts: tuple[Machine, Machine]) -> N
     main_pid = ("systemctl", "show", "-P", "MainPID", "weft")
     killed = host.run(*main_pid).strip()
     host.shell(f"kill -9 {killed}")
-    until(lambda: host.run(*main_pid).strip() not in (killed, "0"), "another start")
-    until(lambda: host.is_active("weft"), "the node after it was killed")
+    until_sync(lambda: host.run(*main_pid).strip() not in (killed, "0"), "another start")
+    until_sync(lambda: host.is_active("weft"), "the node after it was killed")
 
     host.run("weft", "drain")
     host.run("systemctl", "restart", "weft")
@@ -177,7 +178,7 @@ def test_what_the_operator_ends_stays_ended(hosts: tuple[Machine, Machine]) -> N
 
     host.run("weft", "stop")
     state = ("systemctl", "show", "-P", "SubState", "weft")
-    until(lambda: host.run(*state).strip() in ("dead", "auto-restart"), "the end of the unit")
+    until_sync(lambda: host.run(*state).strip() in ("dead", "auto-restart"), "the end of the unit")
     assert host.run(*state) == "dead\n"
 
     host.run("systemctl", "start", "weft")
@@ -204,7 +205,7 @@ def test_a_host_without_an_address_waits_for_it(hosts: tuple[Machine, Machine]) 
     assert two.is_active("weft")
     two.run("ip", "address", "add", f"{two.address}/24", "dev", "host0")
     connected = ("weft", "status", "connections")
-    until(lambda: "established" in two.run(*connected), "the connection")
+    until_sync(lambda: "established" in two.run(*connected), "the connection")
     assert "a name with 'quotes' and $" in two.run(*connected)
     two.set_address(two.address)
     for host in hosts:
@@ -214,7 +215,7 @@ def test_a_host_without_an_address_waits_for_it(hosts: tuple[Machine, Machine]) 
 def test_two_units(hosts: tuple[Machine, Machine]) -> None:
     other, host = hosts
     host.run("systemctl", "enable", "--now", "weft-control", "weft-router")
-    until(lambda: host.ask("weft", "status").returncode == 0, "the node of two units")
+    until_sync(lambda: host.ask("weft", "status").returncode == 0, "the node of two units")
     address = attach(host, "c1").partition("/")[0]
     other.run("weft", "launch", "--detach", host.address)
     attach(other, "c1")

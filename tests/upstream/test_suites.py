@@ -11,8 +11,9 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from tests.netns.support import netns, until
+from tests.netns.support import netns
 from tests.upstream import images
+from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.lab.kubernetes import programs, settings
 from weftnet.lab.kubernetes.cluster import Cluster
@@ -148,8 +149,10 @@ async def test_domain_names(cluster: Cluster) -> None:
         return not await connects(address)
 
     with first.call(lambda: socket.create_server(("", 8080), backlog=1024)):
-        await until(lambda: is_closed("198.18.0.1"), "the policy is enforced", 60, 0.5)
+        await until(lambda: is_closed("198.18.0.1"), "the policy is enforced", poll_s=0.5)
         assert {name: await connects(name) for name in NAMES} == NAMES
         assert await connects("198.18.0.8")
-        await until(lambda: is_closed("198.18.0.8"), "the address expires", 120, 10)
+        await until(
+            lambda: is_closed("198.18.0.8"), "the address expires", timeout_s=120, poll_s=10
+        )
         assert await connects("tcp.wild.example")

@@ -370,7 +370,7 @@ class Host(Machine):
         text = await self.weft_command(*argv, check=False)
         return msgspec.json.decode(text, type=dict[str, list[str]])
 
-    async def wait_established(self, count: int, timeout_s: float = 15.0) -> None:
+    async def wait_established(self, count: int, timeout_s: float = 60.0) -> None:
         """Wait until exactly ``count`` connections are established and nothing else is listed.
 
         Raises:

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli.launch.test_supervisor import Supervised, scripted
-from tests.control.processes import Running, until, weft
+from tests.control.processes import Running, weft
+from tests.waiting import until_sync
 from weftnet.cli.main import main
 
 
@@ -29,7 +30,7 @@ def node(directory: Path) -> Supervised:
 
 
 def until_known(spare: Running, times: int = 1) -> None:
-    until(lambda: spare.stderr.count("the node is ready") == times, "the spare knows the node", 30)
+    until_sync(lambda: spare.stderr.count("the node is ready") == times, "the spare knows the node")
 
 
 def test_the_spare_runs_a_killed_node_until_its_container_restarts(
@@ -38,8 +39,8 @@ def test_the_spare_runs_a_killed_node_until_its_container_restarts(
     with node(tmp_path) as first:
         until_known(spare)
         first.signal(signal.SIGKILL)
-        until(lambda: "child started child=router" in spare.stderr, "the spare runs the node", 30)
-        until(lambda: first.notes.count("control start") == 2, "its control runs", 30)
+        until_sync(lambda: "child started child=router" in spare.stderr, "the spare runs the node")
+        until_sync(lambda: first.notes.count("control start") == 2, "its control runs")
         control = spare.stderr.partition("child=control pid=")[2].split()[0]
         assert b"WEAVE_PASSWORD=hush-hush" in Path("/proc", control, "environ").read_bytes()
     with node(tmp_path) as second:
@@ -61,7 +62,7 @@ def test_a_restarted_container_gives_the_spare_a_head_start(
         assert main(["kube-node", "--version"]) == 0
         assert not capsys.readouterr().err
         first.signal(signal.SIGKILL)
-        until(lambda: "was killed" in spare.stderr, "the spare begins", 30)
+        until_sync(lambda: "was killed" in spare.stderr, "the spare begins")
         assert main(["kube-node", "--version"]) == 0
         assert "follows in a moment" in capsys.readouterr().err
 

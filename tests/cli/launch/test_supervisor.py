@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.processes import PEERS, Running, until
+from tests.control.processes import PEERS, Running
+from tests.waiting import until_sync
 
 #: A control that says it is ready, that the router is, and notes each SIGHUP and its end.
 CONTROL = """
@@ -95,7 +96,7 @@ def _gone(pid: int) -> bool:
 def test_control_first_then_router_and_the_reverse_on_stop(tmp_path: Path) -> None:
     with scripted(tmp_path, slow_s=0.3, stop_s=0.2) as weft:
         weft.until_told("READY=1")
-        until(lambda: "router start" in weft.notes, "router started")
+        until_sync(lambda: "router start" in weft.notes, "router started")
         weft.signal(signal.SIGTERM)
         assert weft.wait() == 0
         assert weft.notes == ["control start", "router start", "router stop", "control stop"]
@@ -105,13 +106,13 @@ def test_control_first_then_router_and_the_reverse_on_stop(tmp_path: Path) -> No
 def test_a_killed_router_restarts_at_once_without_control(tmp_path: Path) -> None:
     with scripted(tmp_path) as weft:
         weft.until_told("READY=1")
-        until(lambda: weft.notes.count("router start") == 1, "router started")
+        until_sync(lambda: weft.notes.count("router start") == 1, "router started")
         control = weft.child("control")
         for _ in range(2):
             starts = weft.notes.count("router start")
             killed_at = time.monotonic()
             os.kill(weft.child("router"), signal.SIGKILL)
-            until(partial(_started_again, weft, starts), "router back")
+            until_sync(partial(_started_again, weft, starts), "router back")
             assert time.monotonic() - killed_at < 1
         assert weft.child("control") == control
         assert "reason=SIGKILL" in weft.stderr
@@ -123,18 +124,18 @@ def test_a_killed_control_is_restarted(tmp_path: Path) -> None:
         weft.until_told("READY=1")
         router_starts = weft.notes.count("router start")
         os.kill(weft.child("control"), signal.SIGKILL)
-        until(lambda: weft.notes.count("control start") == 2, "control back")
+        until_sync(lambda: weft.notes.count("control start") == 2, "control back")
         assert weft.notes.count("router start") - router_starts <= 1
 
 
 def test_sighup_goes_to_control_even_before_it_listens(tmp_path: Path) -> None:
     with scripted(tmp_path, slow_s=0.5) as weft:
-        until(lambda: "child started child=control" in weft.stderr, "control started")
+        until_sync(lambda: "child started child=control" in weft.stderr, "control started")
         weft.signal(signal.SIGHUP)
-        until(lambda: "control hup" in weft.notes, "SIGHUP passed on")
+        until_sync(lambda: "control hup" in weft.notes, "SIGHUP passed on")
         weft.until_told("READY=1")
         weft.signal(signal.SIGHUP)
-        until(lambda: weft.notes.count("control hup") == 2, "SIGHUP passed on")
+        until_sync(lambda: weft.notes.count("control hup") == 2, "SIGHUP passed on")
         weft.until_told("STATUS=reread", times=2)
         assert weft.told("RELOADING=1") == 2
 
@@ -164,25 +165,25 @@ def test_exit_status_one_after_readiness_causes_a_restart(tmp_path: Path) -> Non
         "sys.exit(1)",
     )
     with Supervised(tmp_path, _python(CONTROL, notes, 0), _python(once, notes, 0)) as weft:
-        until(lambda: weft.notes.count("router start") == 2, "router started again")
+        until_sync(lambda: weft.notes.count("router start") == 2, "router started again")
         assert weft.process.poll() is None
 
 
 def test_children_do_not_survive_a_killed_supervisor(tmp_path: Path) -> None:
     with scripted(tmp_path) as weft:
         weft.until_told("READY=1")
-        until(lambda: "router start" in weft.notes, "router started")
+        until_sync(lambda: "router start" in weft.notes, "router started")
         children = [weft.child("control"), weft.child("router")]
         weft.signal(signal.SIGKILL)
         weft.wait()
-        until(lambda: all(_gone(pid) for pid in children), "children gone")
+        until_sync(lambda: all(_gone(pid) for pid in children), "children gone")
 
 
 def test_a_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     stubborn = ROUTER.replace("signal.SIGTERM, term", "signal.SIGTERM, signal.SIG_IGN")
     with Supervised(tmp_path, _python(CONTROL, notes, 0), _python(stubborn, notes, 0)) as weft:
-        until(lambda: "router start" in weft.notes, "router started")
+        until_sync(lambda: "router start" in weft.notes, "router started")
         weft.signal(signal.SIGTERM)
         assert weft.wait() == 0
         assert "child had to be killed" in weft.stderr
@@ -197,21 +198,21 @@ def test_keep_alives_go_on_while_control_refuses_to_start(tmp_path: Path) -> Non
     router = _python(ROUTER, tmp_path / "notes", 0)
     with Supervised(tmp_path, control, router, WATCHDOG_USEC="200000") as weft:
         weft.until_told("READY=1")
-        until(lambda: "router start" in weft.notes, "router started")
+        until_sync(lambda: "router start" in weft.notes, "router started")
         broken.touch()
         os.kill(weft.child("control"), signal.SIGKILL)
-        until(lambda: weft.stderr.count("child died") >= 3, "control has failed again")
+        until_sync(lambda: weft.stderr.count("child died") >= 3, "control has failed again")
         weft.until_told("WATCHDOG=1", times=weft.told("WATCHDOG=1") + 3)
         assert not _gone(weft.child("router"))
         broken.unlink()
-        until(lambda: weft.notes.count("control start") == 2, "control back")
+        until_sync(lambda: weft.notes.count("control start") == 2, "control back")
         assert weft.notes.count("router start") == 1
 
 
 def test_a_router_that_cannot_be_executed_is_tried_again(tmp_path: Path) -> None:
     control = _python(CONTROL, tmp_path / "notes", 0)
     with Supervised(tmp_path, control, ["/nonexistent"]) as weft:
-        until(lambda: weft.stderr.count("cannot start child") == 4, "several attempts")
+        until_sync(lambda: weft.stderr.count("cannot start child") == 4, "several attempts")
 
 
 def test_notifications_from_other_processes_are_ignored(tmp_path: Path) -> None:
@@ -222,7 +223,7 @@ def test_notifications_from_other_processes_are_ignored(tmp_path: Path) -> None:
     )
     control = CONTROL.replace('; Notifier().send(X_WEFT_ROUTER="ready")', "")
     with Supervised(tmp_path, _python(control, notes, 0), _python(liar, notes, 0)) as weft:
-        until(lambda: "router start" in weft.notes, "router started")
+        until_sync(lambda: "router start" in weft.notes, "router started")
         time.sleep(0.3)
         assert weft.told("READY=1") == 0
 
@@ -255,12 +256,12 @@ def test_the_real_control_with_a_router(tmp_path: Path) -> None:
         assert ready()
         killed_at = time.monotonic()
         os.kill(weft.child("router"), signal.SIGKILL)
-        until(lambda: weft.stderr.count("child started child=router") == 2, "router back")
-        until(ready, "ready again")
+        until_sync(lambda: weft.stderr.count("child started child=router") == 2, "router back")
+        until_sync(ready, "ready again")
         assert time.monotonic() - killed_at < 2
         os.kill(weft.child("control"), signal.SIGKILL)
-        until(lambda: weft.stderr.count("child started child=control") == 2, "control back")
-        until(ready, "ready again with the same router")
+        until_sync(lambda: weft.stderr.count("child started child=control") == 2, "control back")
+        until_sync(ready, "ready again with the same router")
         assert weft.stderr.count("child started child=router") == 2
         weft.signal(signal.SIGINT)
         assert weft.wait() == 0

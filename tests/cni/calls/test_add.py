@@ -13,7 +13,7 @@ import pytest
 
 from tests.cni.calls.runtime import Node, Pod
 from tests.cni.calls.shapes import check_result
-from tests.control.processes import until
+from tests.waiting import until_sync
 from weftnet.cni.result import SUPPORTED
 
 pytestmark = pytest.mark.netns
@@ -527,7 +527,7 @@ def test_a_killed_add_leaves_nothing_behind_del(node: Node, pod: Pod) -> None:
         )
         process.communicate(json.dumps(node.config()).encode())
         node.call("DEL", None, pod).nothing()
-        until(lambda: not node.host_links(), "everything gone")
+        until_sync(lambda: not node.host_links(), "everything gone")
         node.audit()
 
 
@@ -544,4 +544,4 @@ def test_no_descriptor_stays_open(node: Node, pod: Pod) -> None:
     before = len(list(directory.iterdir()))
     for _ in range(10):
         cycle()
-    until(lambda: len(list(directory.iterdir())) <= before + 2, "descriptors closed")
+    until_sync(lambda: len(list(directory.iterdir())) <= before + 2, "descriptors closed")

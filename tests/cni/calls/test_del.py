@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.cni.calls.runtime import Node, Pod
-from tests.control.processes import until
+from tests.waiting import until_sync
 from weftnet.cni.releases import file_name
 from weftnet.cni.request import Request
 
@@ -132,8 +132,8 @@ def test_file_that_appears_while_the_service_runs(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     config = node.config(routerSocket=str(node.folder / "nobody.sock"))
     node.call("DEL", config, pod).nothing()
-    until(lambda: pod.links() == {"lo"}, "released")
-    until(lambda: not list(node.pending.iterdir()), "taken up")
+    until_sync(lambda: pod.links() == {"lo"}, "released")
+    until_sync(lambda: not list(node.pending.iterdir()), "taken up")
 
 
 def test_add_runs_the_pending_release_first(node: Node, pod: Pod) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.cni.calls.runtime import Node, Pod
 from tests.containers.runtimes.cri.served import FakeRuntime, hosted
-from tests.control.processes import until
+from tests.waiting import until_sync
 from weftnet.cni.orphans import GRACE_S, SandboxWatch, query_sandboxes
 from weftnet.cni.releases import PendingReleases
 from weftnet.cni.request import Request
@@ -97,5 +97,5 @@ def test_a_pod_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
     # one whose DEL was lost, as the node finds it
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0
     os.rename(file, node.pending / file.name)  # noqa: PTH104
-    until(lambda: not list(node.pending.iterdir()), "the release is carried out")
+    until_sync(lambda: not list(node.pending.iterdir()), "the release is carried out")
     node.audit()

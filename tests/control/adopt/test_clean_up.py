@@ -9,7 +9,7 @@ import pytest
 
 from tests import weave_host
 from tests.host.netns_host import in_netns, sh
-from tests.netns.support import until
+from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.control.adopt.clean_up import clean_up
 from weftnet.host.firewall.firewall import Firewall
@@ -31,7 +31,7 @@ async def test_ipsec_waits_for_the_router_and_masquerade_for_the_nodes_own() -> 
         await anyio.sleep(0.5)
         assert "WEAVE-IPSEC-OUT-MARK" in sh("iptables-save")
         router_ready.set()
-        await until(lambda: sh("ip xfrm policy") == "", "the policy goes", 20.0)
+        await until(lambda: sh("ip xfrm policy") == "", "the policy goes")
         await anyio.sleep(0.5)
         assert "0x20000" not in sh("iptables-save")
         assert "MASQUERADE" in sh("iptables-save")

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.containers import attached_node
-from tests.containers.attached_node import Node, on_a_host, running, until
+from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import addresses_in, ip_json, links_here, links_in, new_netns
+from tests.waiting import until
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import Recovered, prepare

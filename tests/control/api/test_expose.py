@@ -19,8 +19,9 @@ from msgspec.structs import replace
 from tests.containers.fake_addresses import FakeAddresses
 from tests.control.api.views import node, sample
 from tests.control.processes import weft
-from tests.host.netns_host import in_netns, rule_comments, sh, until
+from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.http_clients import async_unix_transport
+from tests.waiting import until
 from weftnet.control.api.app import Tenants, build_app
 from weftnet.control.api.server import ApiServer
 from weftnet.control.http_addr import listen_all

@@ -16,7 +16,8 @@ import httpx
 import msgspec
 
 from tests.control.api.views import US, node, sample, samples
-from tests.host.netns_host import in_netns, until
+from tests.host.netns_host import in_netns
+from tests.waiting import until
 from weftnet.control.api import names as pages
 from weftnet.control.api.app import Tenants, build_app
 from weftnet.control.api.views import metrics, report, status

@@ -11,8 +11,9 @@ from typing import Any
 
 import httpx
 
-from tests.control.processes import Running, until
+from tests.control.processes import Running
 from tests.http_clients import unix_transport
+from tests.waiting import until_sync
 
 #: Every test process has its own hosts, so that several may run at once.
 _NET = f"127.{10 + os.getpid() % 200}.{os.getpid() // 200 % 250}"
@@ -54,7 +55,7 @@ class Member(Running):
 
     def until_ready(self) -> None:
         """Wait until the process says that it is ready."""
-        self.until_told("READY=1", timeout_s=60)
+        self.until_told("READY=1")
 
     def client(self, timeout_s: float = 30) -> httpx.Client:
         """For its API."""
@@ -101,9 +102,8 @@ def members(folder: Path, count: int, *more: str) -> Iterator[list[Member]]:
             member.until_ready()
             found.append(member)
         for member in found:
-            until(
+            until_sync(
                 lambda member=member: member.knows(*range(1, count + 1)),  # type: ignore[misc]
                 f"{member.name} to know all",
-                30,
             )
         yield found

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import anyio
 import pytest
 
+from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.base.ipc import (
     SCHEMA_VERSION,
@@ -200,12 +201,6 @@ async def _mesh(folder: Path, password: bytes | None = None) -> AsyncIterator[Me
         await mesh.stop()
 
 
-async def _until(condition: Callable[[], object], limit_s: float = 10) -> None:
-    with anyio.fail_after(limit_s):
-        while not condition():  # noqa: ASYNC110 - nothing signals when a service has changed
-            await anyio.sleep(0.01)
-
-
 @pytest.mark.parametrize(
     ("offers", "cipher"),
     [
@@ -220,7 +215,7 @@ async def test_both_ends_have_the_same_key_and_cipher(
     async with _mesh(tmp_path, b"correct horse") as mesh:
         one = await mesh.start(1, ciphers=offers[0])
         two = await mesh.start(2, 1, ciphers=offers[1])
-        await _until(lambda: one.to(two) and two.to(one))
+        await until(lambda: one.to(two) and two.to(one))
         here, there = one.to(two), two.to(one)
         assert here is not None
         assert there is not None
@@ -239,7 +234,7 @@ async def test_both_ends_have_the_same_key_and_cipher(
 async def test_without_a_password_nothing_is_sealed(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
-        await _until(lambda: one.to(two))
+        await until(lambda: one.to(two))
         assert one.to(two).key == b""  # type: ignore[union-attr]
 
 
@@ -249,28 +244,28 @@ async def test_only_subnets_that_both_trust_go_in_clear(tmp_path: Path, both: bo
     async with _mesh(tmp_path, b"correct horse") as mesh:
         one = await mesh.start(1, trusted_subnets=trusted)
         two = await mesh.start(2, 1, trusted_subnets=trusted if both else ())
-        await _until(lambda: one.to(two) and two.to(one))
+        await until(lambda: one.to(two) and two.to(one))
         assert bool(one.to(two).key) is not both  # type: ignore[union-attr]
 
 
 async def test_routes_appear_once_sleeve_is_established(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
-        await _until(lambda: one.to(two) and two.to(one))
+        await until(lambda: one.to(two) and two.to(one))
         for here, there in ((one, two), (two, one)):
             connection = here.to(there)
             assert connection is not None
             here.router.say(RemoteAddress(connection.peer, connection.conn, "192.0.2.9", 7))
             here.router.say(OverlayMessage(connection.peer, connection.conn, 1))
         for here, there in ((one, two), (two, one)):
-            await _until(lambda here=here, there=there: here.to(there).heard_us)  # type: ignore[misc]
+            await until(lambda here=here, there=there: here.to(there).heard_us)  # type: ignore[misc]
             # a router that was down just then learns of it as well
             here.router.join(1)
             said = here.to(there)
             assert said is not None
             assert said.heard_us
             here.router.say(OverlayEstablished(there.name.octets, said.conn))
-        await _until(lambda: one.router.snapshot.unicast and two.router.snapshot.unicast)
+        await until(lambda: one.router.snapshot.unicast and two.router.snapshot.unicast)
         connection = one.to(two)
         assert connection is not None
         assert (connection.addr, connection.port) == ("192.0.2.9", 7)
@@ -278,7 +273,7 @@ async def test_routes_appear_once_sleeve_is_established(tmp_path: Path) -> None:
         (route,) = one.router.snapshot.unicast
         assert (route.dst, route.via) == (two.name.octets, two.name.octets)
         one.router.say(OverlayFailed(connection.peer, connection.conn, "no heartbeat for 60 s"))
-        await _until(lambda: two.to(one) is None or two.to(one).conn != said.conn)  # type: ignore[union-attr]
+        await until(lambda: two.to(one) is None or two.to(one).conn != said.conn)  # type: ignore[union-attr]
         assert not [each for each in one.router.snapshot.unicast if not one.router.connections]
 
 
@@ -287,7 +282,7 @@ async def test_a_fresh_router_gets_new_keys(tmp_path: Path) -> None:
         one, two = await mesh.start(1), await mesh.start(2, 1)
         keys: set[bytes] = set()
         for instance in range(2, 4):
-            await _until(lambda: one.to(two) and two.to(one))
+            await until(lambda: one.to(two) and two.to(one))
             connection = one.to(two)
             assert connection is not None
             assert connection.key not in keys
@@ -302,16 +297,16 @@ async def test_established_connections_in_clear_survive_a_router_restart(
 ) -> None:
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
-        await _until(lambda: one.to(two))
+        await until(lambda: one.to(two))
         first = one.to(two)
         assert first is not None
         one.router.join(2)
-        await _until(lambda: one.to(two) and one.to(two).conn != first.conn)  # type: ignore[union-attr]
+        await until(lambda: one.to(two) and one.to(two).conn != first.conn)  # type: ignore[union-attr]
         second = one.to(two)
         assert second is not None
         one.router.say(OverlayMessage(second.peer, second.conn, 1))
         one.router.say(OverlayEstablished(second.peer, second.conn))
-        await _until(lambda: one.to(two) and one.to(two).established)  # type: ignore[union-attr]
+        await until(lambda: one.to(two) and one.to(two).established)  # type: ignore[union-attr]
         one.router.join(3)
         third = one.to(two)
         assert third is not None
@@ -372,7 +367,7 @@ async def test_its_own_address_is_no_peer_to_wait_for(tmp_path: Path) -> None:
         counts.clear()
         assert await one.service.connect([HOST.format(1)], replace=False) == []
         assert counts == [1]
-        await _until(lambda: not counts[-1], 30)
+        await until(lambda: not counts[-1])
 
 
 async def test_resume_takes_no_peers(tmp_path: Path) -> None:
@@ -432,18 +427,18 @@ async def test_stored_neighbours_are_dialled_when_direct_peers_are_down(
     monkeypatch.setattr(mesh_service, "_STORE_AFTER_S", 0.01)
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
-        await _until(lambda: one.to(two))
+        await until(lambda: one.to(two))
         link = one.to(two)
         assert link is not None
         one.router.say(OverlayEstablished(two.name.octets, link.conn))
-        await _until(lambda: one.store.neighbours() == {two.name: f"{HOST.format(2)}:{mesh.port}"})
+        await until(lambda: one.store.neighbours() == {two.name: f"{HOST.format(2)}:{mesh.port}"})
         one.service.stopped()
         port = mesh.port
     async with _mesh(tmp_path) as mesh:
         mesh.port = port
         two = await mesh.start(2)
         one = await mesh.start(1, 9)  # nobody is there
-        await _until(lambda: one.to(two))
+        await until(lambda: one.to(two))
         warnings = one.service.membership().warnings
         assert any(f"peer {HOST.format(9)} was never reached" in each.text for each in warnings)
 
@@ -465,7 +460,7 @@ async def test_a_resolver_outage_does_not_fail_the_start(
         two = await mesh.start(2)
         assert one.store.peers() == ["hub.example"]
         answer.append((0, 0, 0, "", (HOST.format(2), 0)))
-        await _until(lambda: one.to(two))
+        await until(lambda: one.to(two))
 
 
 class Names(Surrogate):
@@ -491,12 +486,12 @@ async def test_a_new_neighbour_receives_relayed_dns_records(tmp_path: Path) -> N
         names = Names(dns_wire.encode(int(time.time()), [entry]))
         one.service.node.channel(dns_wire.CHANNEL, names)
         two = await mesh.start(2, 1, discovery=False)
-        await _until(lambda: one.to(two) and two.to(one))
+        await until(lambda: one.to(two) and two.to(one))
         three = await mesh.start(3, discovery=False)
         heard = Names()
         three.service.node.channel(dns_wire.CHANNEL, heard)
         await three.service.connect([HOST.format(2)], replace=False)
-        await _until(lambda: heard.heard, 20)  # periodic gossip would take longer
+        await until(lambda: heard.heard)  # periodic gossip would take longer
         assert dns_wire.decode(heard.heard[0])[1] == [entry]
 
 

@@ -7,7 +7,8 @@ import socket
 import pytest
 
 from tests.host.firewall.programs import owner, watched
-from tests.host.netns_host import in_netns, rule_comments, sh, until
+from tests.host.netns_host import in_netns, rule_comments, sh
+from tests.waiting import until
 from weftnet.host.firewall import third_party
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import HostRules

@@ -10,8 +10,9 @@ import anyio
 import pytest
 
 from tests.host.firewall.programs import watched
-from tests.host.netns_host import in_netns, rule_comments, sh, until
+from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.host.netns_host import ruleset as text
+from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.base.ip import Family
 from weftnet.host.firewall import reconciler as module
@@ -136,7 +137,10 @@ async def test_any_damage_is_repaired() -> None:
         before = text()
         for number, damage in enumerate(DAMAGE, 1):
             sh(damage)
-            await until(lambda wanted=number: firewall.statistics.restored == wanted, damage)  # type: ignore[misc]
+            waited = await until(
+                lambda wanted=number: firewall.statistics.restored == wanted, damage
+            )
+            assert waited < 20.0, "by the notification, before the periodic check"
             assert text() == before, damage
     assert firewall.statistics.failures == 0
 

@@ -10,8 +10,8 @@ import pytest
 
 from tests.cli.test_attach import ALLOCATE, Daemon
 from tests.containers.wires import make_bridge, new_netns
-from tests.control.processes import until
 from tests.native.namespace import in_new_netns
+from tests.waiting import until_sync
 
 ROUTE = ("ip", "route", "add", "default", "via")
 
@@ -38,6 +38,10 @@ def test_gateways_stay_reserved_and_dead_containers_are_released(tmp_path: Path)
             assert gateway not in node.says("ps").split()
             assert node.says("expose").strip() == gateway
         with node.client() as client:
-            until(lambda: "c1" not in client.get("/ip").text, "c1's address is free", 120)
-            until(lambda: "c2" not in client.get("/ip").text, "c2's address is free", 120)
+            until_sync(
+                lambda: "c1" not in client.get("/ip").text, "c1's address is free", timeout_s=120
+            )
+            until_sync(
+                lambda: "c2" not in client.get("/ip").text, "c2's address is free", timeout_s=120
+            )
         assert node.says("audit") == "nothing is left over\n"

@@ -9,8 +9,9 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running, until
+from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import new_netns
+from tests.waiting import until
 from weftnet.base.errors import ClaimConflictError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.host.address_spec import FromSubnet

@@ -11,7 +11,8 @@ from ipaddress import IPv4Interface, IPv4Network
 import anyio
 import pytest
 
-from tests.host.netns_host import in_netns, sh, until
+from tests.host.netns_host import in_netns, sh
+from tests.waiting import until
 from weftnet.base.errors import ClaimConflictError, OutOfBoundsError
 from weftnet.base.names import PeerName
 from weftnet.host.address_spec import parse_specs

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.control.membership.meshed import Member, free_port, host, members
-from tests.control.processes import until, weft
+from tests.control.processes import weft
+from tests.waiting import until_sync
 from weftnet.control.run_lock import LOCK_NAME
 
 #: Whole processes, on a machine that may be busy.
@@ -34,9 +35,9 @@ def test_consensus_of_two_is_one_ring(tmp_path: Path) -> None:
         assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
         given = {member.text("POST", f"/ip/c{n}") for n in range(5) for member in (one, two)}
         assert len(given) == 10
-        until(lambda: one.ipam()["Entries"] is not None, "the ring at the other")
+        until_sync(lambda: one.ipam()["Entries"] is not None, "the ring at the other")
         assert [entry["Peer"] for entry in one.ipam()["Entries"]] == [one.name, two.name]
-        until(
+        until_sync(
             lambda: (
                 [entry["Token"] for entry in two.ipam()["Entries"]]
                 == [entry["Token"] for entry in one.ipam()["Entries"]]
@@ -54,7 +55,7 @@ def test_a_dead_peer_is_removed(tmp_path: Path) -> None:
         assert alive.stderr.startswith("weft: rmpeer: host2: peer host2 is reachable")
         assert alive.stderr.count("\n") == 1
         two.signal(signal.SIGKILL)
-        until(lambda: "unreachable!" in one.text_of("/status/ipam"), "its absence", 40)
+        until_sync(lambda: "unreachable!" in one.text_of("/status/ipam"), "its absence")
         assert "weave_ipam_unreachable_count 1\n" in one.text_of("/metrics")
         shown = weft("status", "ipam", *address)
         assert shown.returncode == 1  # there is no router
@@ -74,9 +75,9 @@ def test_an_address_outside_the_range_is_in_use_twice(tmp_path: Path) -> None:
             assert claimed.status_code == 204
         for member, other in ((one, two), (two, one)):
             line = f"192.168.7.7 of c{member.number} is in use at {other.name}"
-            until(partial(_says, member, line), "the warning", 30)
+            until_sync(partial(_says, member, line), "the warning")
         two.ask("DELETE", "/ip/c2")
-        until(lambda: not _says(one, "192.168.7.7"), "its end", 30)
+        until_sync(lambda: not _says(one, "192.168.7.7"), "its end")
 
 
 def _says(member: Member, line: str) -> bool:
@@ -97,7 +98,7 @@ def test_a_node_is_drained(tmp_path: Path) -> None:
         two.ask("DELETE", "/ip/c2")
         done = weft("drain", "--json", *address)
         assert json.loads(done.stdout) == {"Drained": True, "Abandoned": []}
-        until(lambda: _share(one, "host1") == 65536, "the range at the heir")
+        until_sync(lambda: _share(one, "host1") == 65536, "the range at the heir")
         assert two.text("POST", "/ip/c3") == "cancelled"
         assert weft("drain", "--undo", *address).returncode == 0
         assert two.text("POST", "/ip/c3").startswith("10.")
@@ -112,7 +113,7 @@ def test_a_host_is_reset(tmp_path: Path) -> None:
         done = weft("reset", *options)
         assert done.returncode == 1
         assert done.stderr.startswith("weft: reset: addresses were handed over; now stop the node")
-        until(lambda: _share(one, "host1") == 65536, "the range at the heir")
+        until_sync(lambda: _share(one, "host1") == 65536, "the range at the heir")
         two.signal(signal.SIGTERM)
         two.wait()
         gone = weft("reset", *options)
@@ -163,7 +164,7 @@ def test_nodes_that_seeded_their_rings_alone_become_one_cluster(tmp_path: Path) 
         one.ask("POST", "/connect", data={"peer": host(2)})
         for member, other in ((one, two), (two, one)):
             line = f"10.32.0.1 of c is in use at {other.name}"
-            until(partial(_says, member, line), "the warning", 30)
+            until_sync(partial(_says, member, line), "the warning")
         given = {member.text("POST", f"/ip/d{n}") for n in range(4) for member in (one, two)}
         assert len(given | {"10.32.0.1/16"}) == 9
         assert one.text("GET", "/ip/c") == two.text("GET", "/ip/c") == "10.32.0.1/16"
@@ -185,7 +186,7 @@ def test_two_clusters_refuse_each_other_and_say_how_to_join_them(tmp_path: Path)
         one, three = clusters[0][0], clusters[1][0]
         one.ask("POST", "/connect", data={"peer": host(3)})
         for member in (one, three):
-            until(partial(_says, member, "seeded by different peers"), "the reason", 30)
+            until_sync(partial(_says, member, "seeded by different peers"), "the reason")
             assert _says(member, "to join them, on each host of one side run 'weft stop'")
         for cluster in clusters:
             assert _share(cluster[0], f"host{cluster[0].number}") == 32768
@@ -199,13 +200,12 @@ def test_ranges_that_differ_do_not_mix(tmp_path: Path) -> None:
     ):
         for member in (one, two):
             member.until_ready()
-        until(
+        until_sync(
             lambda: (
                 "range" in one.text_of("/status/connections").lower()
                 or "range" in two.text_of("/status/connections").lower()
             ),
             "the reason",
-            30,
         )
         assert one.text("POST", "/ip/c") == "10.32.0.1/16"
         assert two.text("POST", "/ip/c") == "10.40.128.0/16"

@@ -17,7 +17,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.control.membership.meshed import Member, free_port
-from tests.control.processes import ROOT, until
+from tests.control.processes import ROOT
+from tests.waiting import until_sync
 
 #: Whole processes, on a machine that may be busy.
 pytestmark = pytest.mark.timeout(240)
@@ -103,8 +104,8 @@ def test_a_disconnect_cancels_the_request(tmp_path: Path) -> None:
             with socket.socket(socket.AF_UNIX) as client:
                 client.connect(str(member.api))
                 client.sendall(f"{method} {path} HTTP/1.1\r\nHost: weft\r\n\r\n".encode())
-                until(lambda: member.ipam()["PendingAllocates"] is not None, "the request")
-            until(lambda: member.ipam()["PendingAllocates"] is None, "its end")
+                until_sync(lambda: member.ipam()["PendingAllocates"] is not None, "the request")
+            until_sync(lambda: member.ipam()["PendingAllocates"] is None, "its end")
         answer = member.ask("POST", "/ip/c1?timeout=0.01")
         assert answer.status_code == 503
         assert answer.text.endswith("\n")
@@ -121,7 +122,7 @@ def test_cancelled_by_a_shutdown(tmp_path: Path) -> None:
             client.settimeout(20)
             client.connect(str(member.api))
             client.sendall(b"POST /ip/c1 HTTP/1.0\r\n\r\n")
-            until(lambda: member.ipam()["PendingAllocates"] is not None, "the request")
+            until_sync(lambda: member.ipam()["PendingAllocates"] is not None, "the request")
             assert member.ask("DELETE", "/peer").status_code == 204
             answer = b""
             while data := client.recv(4096):
@@ -142,7 +143,7 @@ def test_waiting_requests_fail_at_a_stop(tmp_path: Path) -> None:
                 client.settimeout(20)
                 client.connect(str(member.api))
                 client.sendall(f"{line} HTTP/1.0\r\n\r\n".encode())
-            until(lambda: len(member.ipam()["PendingAllocates"] or ()) == 2, "the requests")
+            until_sync(lambda: len(member.ipam()["PendingAllocates"] or ()) == 2, "the requests")
             member.process.terminate()
             for line, client in clients.items():
                 answer = b""

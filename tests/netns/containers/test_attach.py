@@ -11,7 +11,8 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
@@ -34,7 +35,7 @@ async def pings(one: Guest, address: str) -> bool:
 
 async def reaches(one: Guest, addresses: list[str]) -> None:
     for address in addresses:
-        await until(partial(pings, one, address), f"{one.name} reaches {address}", 20.0)
+        await until(partial(pings, one, address), f"{one.name} reaches {address}")
 
 
 async def clean(host: Host) -> None:
@@ -64,16 +65,16 @@ async def test_containers_of_two_hosts_reach_each_other() -> None:
         again = lab.new_guest(first, "again")
         words = ("--pid", str(again.pid), *fixed)
         assert await first.attach_guest("one", words) == here
-        await until(partial(pings, again, there[0]), "again → other", 20.0)
+        await until(partial(pings, again, there[0]), "again → other")
         await reaches(other, here)
 
         # either process of the node dies: the containers stay, and so do their records
         listed = await first.ask_weft("ps")
         for kill in (first.kill_control, first.kill_router):
             kill(signal.SIGKILL)
-            await until(lambda: _answers(first), "the API is back", 30.0)
-            await until(lambda: _lists(first, listed), "same list", 30.0)
-            await until(partial(pings, again, there[0]), "again → other", 30.0)
+            await until(lambda: _answers(first), "the API is back")
+            await until(lambda: _lists(first, listed), "same list")
+            await until(partial(pings, again, there[0]), "again → other")
         await clean(first)
         await clean(second)
 
@@ -106,7 +107,7 @@ async def test_nothing_waits_for_a_ring_that_never_comes() -> None:
                 ended.set()
 
             tasks.start_soon(attach)
-            await until(lambda: _waits(host), "somebody waits for an address", 30.0)
+            await until(lambda: _waits(host), "somebody waits for an address")
             assert await one.detach("--all") == []
             await ended.wait()
         assert await two.detach("--all") == ["192.168.7.1"]
@@ -126,7 +127,7 @@ async def test_a_bridge_made_anew_has_its_containers_back(*, with_router: bool) 
         host.ip(f"link del {BRIDGE}")
         if with_router:
             host.kill_router(signal.SIGKILL)
-        await until(partial(pings, one, address), "one → two", 40.0)
+        await until(partial(pings, one, address), "one → two")
         await clean(host)
 
 

@@ -11,7 +11,6 @@ import anyio
 import pytest
 
 from tests.netns.addresses import (
-    PATIENCE_S,
     ask,
     clean,
     host_reaches,
@@ -20,7 +19,8 @@ from tests.netns.addresses import (
     seeds,
     until_all_reach,
 )
-from tests.netns.support import has_interface, netns, until
+from tests.netns.support import has_interface, netns
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -108,7 +108,7 @@ async def test_a_reused_address_is_reachable_at_once() -> None:
         assert mac != before
         for guest in (near, far):
             # told, not asked: nobody has sent it anything meanwhile
-            await until(partial(_knows, guest, new.ipv4, mac), "the new MAC", PATIENCE_S)
+            await until(partial(_knows, guest, new.ipv4, mac), "the new MAC")
             assert (await guest.ping(new, count=1, wait_s=3.0)).ok
 
 
@@ -134,7 +134,7 @@ async def test_containers_that_stopped_while_the_node_was_down_release_their_add
         assert await host.stop_weft() == 0
         port = next(name for name in host.ports() if name.startswith("vethwepl"))
         goes.end()
-        await until(lambda: len(host.ports()) == 2, f"one of the ports, {port}, goes", PATIENCE_S)
+        await until(lambda: len(host.ports()) == 2, f"one of the ports, {port}, goes")
         await host.start_weft(*options, peers=[])
         known = await owned(host)
         assert known["stays"] == [f"{stays.ipv4}/24"]

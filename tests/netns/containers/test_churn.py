@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 
 from tests.netns.addresses import (
-    PATIENCE_S,
     RANGE,
     ask,
     attach_all,
@@ -29,7 +28,8 @@ from tests.netns.addresses import (
     until_up,
 )
 from tests.netns.containers.churn import Churn
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 
@@ -92,7 +92,7 @@ async def test_killed_at_any_time_nothing_is_left_over() -> None:
             assert clean(audit), audit
             assert not audit["Unattached"], audit
             try:
-                await until(partial(_nothing_left, host, wanted), "clean", PATIENCE_S, poll_s=0.5)
+                await until(partial(_nothing_left, host, wanted), "clean", poll_s=0.5)
             except AssertionError:
                 print(await _leftovers(host))
                 print("\n".join(await _rules(host)))

@@ -14,10 +14,11 @@ from typing import Any
 import pytest
 
 from tests.cni.calls.runtime import STUB, Outcome, Pod
-from tests.netns.addresses import PATIENCE_S, ask, clean, owned, seeds, status
+from tests.netns.addresses import ask, clean, owned, seeds, status
 from tests.netns.containers.test_cni_limits import call
-from tests.netns.support import netns, until
+from tests.netns.support import netns
 from tests.releases import OLD_ROUTER, built
+from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family
 from weftnet.lab.host import Host, weft_argv, weft_environment
@@ -92,9 +93,9 @@ async def test_a_double_outside_the_range_is_reported(lab: Lab) -> None:
     async def none() -> bool:
         return await reports() == 0
 
-    await until(both, "both hosts report the double", PATIENCE_S)
+    await until(both, "both hosts report the double")
     await guests[0].detach("fd00:99::5/64")
-    await until(none, "the reports end", PATIENCE_S)
+    await until(none, "the reports end")
 
 
 @pytest.mark.parametrize(("index", "everywhere"), [(0, ["0.0.0.0/0", "::/0"]), (1, ["::/0"])])
@@ -167,7 +168,7 @@ async def test_the_last_release_reads_the_state_file(tmp_path: Path) -> None:
                 )
 
             host.ip(f"address del {gateway}/120 dev blue")
-            await until(is_restored, "the IPv6 gateway is restored", PATIENCE_S)
+            await until(is_restored, "the IPv6 gateway is restored")
             before = (await ask(host, "GET", "/attach")).json()["Attachments"]
             await host.stop_weft()
             host.code = old_code

@@ -19,8 +19,9 @@ import pytest
 
 from tests.containers.runtimes.test_names import docker_at
 from tests.netns.node.test_adopt import RANGE, start, weave_net_was_here
-from tests.netns.support import TOOLS, http_get, netns, until
+from tests.netns.support import TOOLS, http_get, netns
 from tests.state.bolt_file import CONTAINER, VALUES, bolt_file
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -112,7 +113,8 @@ async def until_found(client: Node, name: str, addresses: Sequence[str]) -> None
     async def found() -> bool:
         return sorted(await dig(client, name)) == sorted(addresses)
 
-    await until(found, f"{client.name} finds all addresses of {name}", 10.0)
+    waited = await until(found, f"{client.name} finds all addresses of {name}")
+    assert waited < 10.0
 
 
 @pytest.mark.smoke
@@ -130,7 +132,7 @@ async def test_containers_of_three_hosts_find_each_other() -> None:
             async def knows_all(host: Host = host) -> bool:
                 return await names_of(host) == known
 
-            await until(knows_all, f"{host.name} knows all names", 10.0)
+            await until(knows_all, f"{host.name} knows all names")
         for client in web:
             for other in web:
                 for name in (other.name, f"{other.name.upper()}.Weave.Local."):
@@ -157,7 +159,8 @@ async def test_containers_of_three_hosts_find_each_other() -> None:
         async def is_gone() -> bool:
             return await dig(web[1], "web3") == []
 
-        await until(is_gone, "other hosts know that the name was removed", 5.0)
+        waited = await until(is_gone, "other hosts know that the name was removed")
+        assert waited < 5.0
 
 
 @pytest.mark.optional
@@ -219,7 +222,7 @@ async def test_with_systemd_resolved() -> None:
         async def asks_the_node() -> bool:
             return await dig(host, "@127.0.0.53", "web.weave.local") == [web.ipv4]
 
-        await until(asks_the_node, "programs on the host know containers, too", 10.0)
+        await until(asks_the_node, "programs on the host know containers, too")
         start = time.monotonic()
         failed = await web.run("dig", "+time=5", "+tries=1", "www.example.org", check=False)
         assert time.monotonic() - start < 5
@@ -240,18 +243,20 @@ async def test_names_go_with_their_container_and_their_host() -> None:
             except httpx.HTTPError:  # control restarts
                 return False
 
-        await until(lambda: all_know("web", "lost", "printer"), "all names everywhere", 10.0)
+        await until(lambda: all_know("web", "lost", "printer"), "all names everywhere")
         web.end()
-        took_s = await until(lambda: all_know("lost", "printer"), "it is gone", 10.0)
+        took_s = await until(lambda: all_know("lost", "printer"), "it is gone")
         print(f"the name of an ended container was gone after {took_s:.2f} s")
         assert took_s < 2.0
         # control restarts: names of the living, and those given by hand, are there again
         first.kill_control()
         third.kill_control()
-        await until(lambda: all_know("lost", "printer"), "the same names", 60.0)
+        await until(lambda: all_know("lost", "printer"), "the same names")
         lab.split([third], [first, second])  # as if its plug was pulled
         await third.kill_weft()
-        took_s = await until(lambda: all_know("printer"), "the host's names are gone", 90.0)
+        took_s = await until(
+            lambda: all_know("printer"), "the host's names are gone", timeout_s=90.0
+        )
         print(f"the names of a dead host were gone after {took_s:.0f} s")
         assert took_s < 65.0
 
@@ -279,5 +284,5 @@ async def test_a_replaced_weave_net_host_resolves_names_as_before() -> None:
             async def known() -> bool:
                 return await names_of(second) == {"db", "proud_name"}
 
-            await until(known, "its names are known elsewhere", 30.0)
+            await until(known, "its names are known elsewhere")
         assert "10.40.0.2" in await dig(first, "@172.17.0.1", "db.weave.local")

@@ -14,8 +14,9 @@ from tests.netns.containers.test_names import (
     resolv_conf,
     start_upstream,
 )
-from tests.netns.support import http_get, netns, until
+from tests.netns.support import http_get, netns
 from tests.releases import OLD_ROUTER, built
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -29,7 +30,8 @@ async def until_resolved(host: Host, name: str, *addresses: str) -> None:
     async def resolves() -> bool:
         return (await host.ask_weft("dns-lookup", name)).split() == list(addresses)
 
-    await until(resolves, f"{host.name} has {name} at {addresses}", 10.0)
+    waited = await until(resolves, f"{host.name} has {name} at {addresses}")
+    assert waited < 10.0
 
 
 async def test_names_of_both_families_and_of_ipv6_alone() -> None:

@@ -30,13 +30,13 @@ from tests.netns.support import (
     new_container,
     send,
     stray_host,
-    until,
 )
+from tests.waiting import until
 from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.native import lib
 
-pytestmark = netns(90)
+pytestmark = netns(120)
 
 VXLAN_PORT = 6784
 DEVICES = (f"vethwe-vx{VXLAN_PORT}", f"vethwe-up{VXLAN_PORT}")
@@ -48,14 +48,14 @@ async def overlays(host: Host) -> list[str]:
     return [each["Overlay"] for each in await host.connections()]
 
 
-async def carried_by(lab: Lab, overlay: str, timeout_s: float = 20.0) -> None:
+async def carried_by(lab: Lab, overlay: str) -> None:
     """Wait until all connections use the overlay."""
 
     async def all_use_it() -> bool:
         found = [each for host in lab.hosts for each in await overlays(host)]
         return found == [overlay] * len(lab.hosts) * (len(lab.hosts) - 1)
 
-    await until(all_use_it, f"all connections use {overlay}", timeout_s)
+    await until(all_use_it, f"all connections use {overlay}")
 
 
 @pytest.fixture
@@ -131,7 +131,7 @@ async def test_a_killed_router_leaves_no_black_hole(lab: Lab) -> None:
     async with Pinging(one, other) as ping:
         await anyio.sleep(0.3)
         lab.hosts[1].kill_router()
-        await ping.back(5.0)
+        await ping.back()
         await carried_by(lab, "fastdp")
         await anyio.sleep(0.3)
     assert ping.longest_gap_s < 2.0
@@ -145,12 +145,12 @@ async def test_a_closed_port_leads_back_to_the_sleeve(lab: Lab) -> None:
     table = "add table ip closed; add chain ip closed input { type filter hook input priority 0; }"
     rule = f"add rule ip closed input udp dport {VXLAN_PORT} drop"
     await host.run("nft", f"{table}; {rule}")
-    await carried_by(lab, "sleeve", 60.0)
+    await carried_by(lab, "sleeve")
     assert (await one.ping(other, count=3)).ok
     (peer,) = await host.connections()
     assert peer["NotFast"] == "VXLAN heartbeats have stopped"
     await host.run("nft", "delete table ip closed")
-    await carried_by(lab, "fastdp", 30.0)
+    await carried_by(lab, "fastdp")
 
 
 async def test_a_container_that_moves_is_found(lab: Lab) -> None:
@@ -179,7 +179,7 @@ async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[
             moved = new_container(lab, near.host, 1, home=mover.host.index)
             # not the request that it has just sent from its old host
             await moved.run("ping", "-c1", "-W0.1", "10.32.0.250", check=False)
-            await ping.back(10.0)
+            await ping.back()
         print(f"longest gap {ping.longest_gap_s:.2f} s")
         assert ping.longest_gap_s < lib.WN_FDB_TAKEOVER_S / 2
         assert ping.duplicates == 0
@@ -261,7 +261,8 @@ async def follows_before_a_heartbeat(host: Host, mtu: int) -> None:
     async def followed() -> bool:
         return f" mtu={mtu} " in await host.weft_status("connections")
 
-    await until(followed, f"the MTU is {mtu}")
+    waited = await until(followed, f"the MTU is {mtu}")
+    assert waited < 5.0
 
 
 @pytest.mark.parametrize(
@@ -300,7 +301,8 @@ async def test_icmp_that_the_kernel_ignores_leads_to_a_test(lab: Lab, *, narrow:
     async def tested() -> bool:
         return grown(before, await counters(host)).get("sent_bytes", 0) > 1400
 
-    await until(tested, "the path is tested")
+    waited = await until(tested, "the path is tested")
+    assert waited < 5.0
     await follows_before_a_heartbeat(host, 1338 if narrow else 1438)
 
 

@@ -15,8 +15,9 @@ from ipaddress import ip_address
 
 import pytest
 
-from tests.netns.support import counters, netns, until
+from tests.netns.support import counters, netns
 from tests.releases import OLD_ROUTER, built
+from tests.waiting import until
 from weftnet.base.names import Mac
 from weftnet.lab import plan
 from weftnet.lab.frames import describe
@@ -72,7 +73,7 @@ class Network:
                 return any(each.data[12:14] == MARKER_TYPE for each in capture.packets())
 
             yield found
-            await until(has_marker, "a broadcast reaches the bystander", WAIT_S)
+            await until(has_marker, "a broadcast reaches the bystander")
             frames = (each.data for each in capture.packets() if not each.outgoing)
             found += [
                 describe(one)
@@ -92,7 +93,7 @@ class Network:
             grew = (after[name] > before[name] for name in ("contained_frames", "directed_frames"))
             return tuple(grew) == (True, False)
 
-        await until(stays_here, "all hosts have learned their listeners", 2 * WAIT_S, 0.3)
+        await until(stays_here, "all hosts have learned their listeners", poll_s=0.3)
 
 
 @pytest.fixture(scope="module")
@@ -160,7 +161,7 @@ async def delivered(sender: Guest, sock: socket.socket) -> float:
         send(sender, sock.getsockname()[0])
         return has_received(sock)
 
-    return await until(arrives, f"datagrams reach {sock.getsockname()[0]}", WAIT_S)
+    return await until(arrives, f"datagrams reach {sock.getsockname()[0]}")
 
 
 async def reaches(client: Guest, *addresses: str) -> bool:
@@ -177,7 +178,7 @@ async def settled(guest: Guest) -> None:
     async def has_link_local() -> bool:
         return "fe80" in (await guest.run("ip", "-6", "addr", "show", "-tentative")).stdout
 
-    await until(has_link_local, "duplicate address detection ends", WAIT_S, 0.2)
+    await until(has_link_local, "duplicate address detection ends", poll_s=0.2)
 
 
 @pytest.mark.parametrize("index", [3, 4], ids=["seeded space", "donated space"])
@@ -245,7 +246,7 @@ async def test_a_reused_address_is_announced_only_after_another_mac(network: Net
     async def is_updated() -> bool:
         return (await client.run("ip", "neigh")).stdout.count(str(derived)) >= 2
 
-    await until(is_updated, "the client has the new MAC address without asking", WAIT_S)
+    await until(is_updated, "the client has the new MAC address without asking")
     await settled(pod)
     await pod.detach()
     async with network.watching(client) as seen:
@@ -306,7 +307,7 @@ async def test_a_join_floods_nothing_and_one_flood_finds_a_listener(network: Net
     with listening(silent, silent.ipv4) as sock:
         async with network.watching(sender) as seen:
             send(sender, silent.ipv4)
-            await until(is_located, "the listener's router has answered", WAIT_S)
+            await until(is_located, "the listener's router has answered")
             await delivered(sender, sock)
     assert len(seen) == 1
 
@@ -326,7 +327,7 @@ async def test_a_joined_lan_gets_every_group_and_no_query(network: Network) -> N
             send(sender, "239.7.7.7")
             return any("239.7.7.7" in describe(each.data) for each in capture.packets())
 
-        await until(arrives, "the LAN gets a group that nobody has joined", WAIT_S)
+        await until(arrives, "the LAN gets a group that nobody has joined")
         capture.clear()
         await host.stop_weft()
         await host.start_weft(*OPTIONS, peers=[network.hosts[0].address])
@@ -335,7 +336,7 @@ async def test_a_joined_lan_gets_every_group_and_no_query(network: Network) -> N
             return await count(host, "contained_frames") > 0
 
         await network.start_pod(host)
-        await until(is_limiting, "the new router limits floods", WAIT_S)
+        await until(is_limiting, "the new router limits floods")
         assert [each for each in capture.packets() if each.data[6:12] == QUERIER] == []
 
 
@@ -356,7 +357,7 @@ async def test_an_old_router_relays_requests_and_gets_every_group() -> None:
                 asked = f"who has {other.ipv4}, tell {one.ipv4}"
                 return not any(asked in describe(each.data) for each in capture.packets())
 
-        await until(is_directed, "a request passes the old router by", WAIT_S, 4.0)
+        await until(is_directed, "a request passes the old router by", poll_s=4.0)
         assert await count(one.host, "directed_frames")
         assert await reaches(one, old.ipv4)
         with listening(old, "239.1.2.3") as near, listening(other, "239.1.2.3") as far:

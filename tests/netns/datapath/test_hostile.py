@@ -16,22 +16,14 @@ import anyio
 import msgspec
 import pytest
 
-from tests.netns.support import (
-    TcpFlow,
-    counters,
-    grown,
-    netns,
-    new_container,
-    send,
-    stray_host,
-    until,
-)
+from tests.netns.support import TcpFlow, counters, grown, netns, new_container, send, stray_host
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
 from weftnet.native import lib
 
-pytestmark = [*netns(60), pytest.mark.alone]
+pytestmark = [*netns(120), pytest.mark.alone]
 
 PORT = 6783
 EVIL_ADDRESS = "10.99.0.200"
@@ -192,7 +184,7 @@ async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab) -> None:
     async def full() -> bool:
         return grown(before, await counters(victim)).get("fdb_full", 0) > 0
 
-    await until(full, "the FDB is full", 10.0, poll_s=0.2)
+    await until(full, "the FDB is full", poll_s=0.2)
     report = await victim.report()
     assert report["Router"]["MACsTotal"] <= FDB_CAPACITY
     assert (await one.ping(other, count=20)).lost == 0

@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from tests.netns.support import PASSWORD, TcpFlow, counters, grown, netns, send, until
+from tests.netns.support import PASSWORD, TcpFlow, counters, grown, netns, send
+from tests.waiting import until
 from weftnet.base.ip import IPV6_MTU_MIN
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host
@@ -25,7 +26,7 @@ async def until_mtus(host: Host, *mtus: int) -> None:
     async def found() -> bool:
         return sorted(each["MTU"] for each in (await host.report())["Forwarders"]) == sorted(mtus)
 
-    await until(found, f"{host.name} has the MTUs {mtus}", 35.0, poll_s=0.2)
+    await until(found, f"{host.name} has the MTUs {mtus}", poll_s=0.2)
 
 
 async def check_tcp(tool: Path, one: Container, other: Container) -> None:

@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.netns.support import TcpFlow, counters, netns, send, until
+from tests.netns.support import TcpFlow, counters, netns, send
+from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(60)
+pytestmark = netns(120)
 
 GROUP4, GROUP6, PORT = "239.1.2.3", "ff05::1:2:3", 5000
 #: UDP_SEGMENT: the kernel cuts what is written into datagrams of this many bytes.

@@ -8,7 +8,8 @@ from functools import partial
 
 import pytest
 
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.lab import Lab
 
 pytestmark = netns(120)

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.netns.datapath import underlay
-from tests.netns.support import Pinging, TcpFlow, UdpFlow, attachment, counters, netns, send, until
+from tests.netns.support import Pinging, TcpFlow, UdpFlow, attachment, counters, netns, send
+from tests.waiting import until
 from weftnet.lab.host import weft_environment
 from weftnet.lab.lab import Lab
 
@@ -75,7 +76,7 @@ async def test_a_killed_router_is_back_soon() -> None:
         before = attachment(one)
         async with Pinging(one, other) as ping:
             lab.hosts[0].kill_router()
-            await ping.back(5.0)
+            await ping.back()
         assert 0 < ping.longest_gap_s < 2.0
         assert attachment(one) == before
 
@@ -96,7 +97,7 @@ async def test_a_damaged_port_is_repaired(damage: str) -> None:
         host = lab.hosts[0]
         async with Pinging(one, other) as ping:
             host.ip(damage)
-            await ping.back(5.0)
+            await ping.back()
         assert ping.longest_gap_s < 2.0
         assert (await host.report())["BridgeRepairs"] >= 1
 
@@ -109,7 +110,7 @@ async def test_an_interface_that_blinks() -> None:
         one, other = lab.containers
         async with Pinging(one, other) as ping:
             lab.hosts[0].ip("link set vethwe-pcap down", "link set vethwe-pcap up")
-            await ping.back(5.0)
+            await ping.back()
         assert ping.longest_gap_s < 2.0
 
 

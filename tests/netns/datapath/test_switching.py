@@ -14,7 +14,8 @@ from contextlib import ExitStack
 import anyio
 import pytest
 
-from tests.netns.support import add_clsact_for, counters, grown, netns, new_container, until
+from tests.netns.support import add_clsact_for, counters, grown, netns, new_container
+from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
@@ -155,7 +156,9 @@ async def _moves(lab: Lab, old: Container, host_index: int, witness: Container) 
         back = await witness.ping(moved, count=1, wait_s=0.3)
         return there.ok and back.ok
 
-    return await until(reached, "the moved container is reached", MOVED_S)
+    waited = await until(reached, "the moved container is reached")
+    assert waited < MOVED_S
+    return waited
 
 
 @pytest.mark.parametrize("topology", ["mesh", "line"])
@@ -173,4 +176,5 @@ async def test_a_container_that_moves_is_found(topology: str) -> None:
         async def by_the_old_neighbour() -> bool:
             return (await beside.ping(moved_ip, count=1, wait_s=0.3)).ok
 
-        await until(by_the_old_neighbour, "its old neighbour reaches it", MOVED_S)
+        waited = await until(by_the_old_neighbour, "its old neighbour reaches it")
+        assert waited < MOVED_S

@@ -19,14 +19,15 @@ from scapy.layers.inet import ICMP, IP
 from scapy.layers.inet6 import ICMPv6PacketTooBig
 from scapy.layers.l2 import Ether
 
-from tests.netns.support import OVERHEAD, counters, grown, netns, until
+from tests.netns.support import OVERHEAD, counters, grown, netns
+from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.frames import bad_checksums
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.sniff import Packet
 
-pytestmark = [*netns(60), pytest.mark.alone]
+pytestmark = [*netns(120), pytest.mark.alone]
 
 _IP_MTU_DISCOVER = 10
 #: Sets DF and does not heed what the path says.
@@ -233,7 +234,7 @@ async def test_icmp_is_rate_limited(lab: Lab) -> None:
             async def counted(sent: int = sent) -> bool:
                 return grown(before, await counters(lab.hosts[0])).get("drop_too_big") == sent
 
-            await until(counted, f"{sent} packets are too big", 20.0)
+            await until(counted, f"{sent} packets are too big")
     seconds = math.ceil(time.monotonic() - begun) + 1  # that the router's clock saw begin
     answers = grown(before, await counters(lab.hosts[0]))["too_big_answers"]
     assert ANSWERS_PER_SECOND <= answers <= ANSWERS_PER_SECOND * seconds

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.netns.support import PASSWORD, http_get, netns, proc_file, until
+from tests.netns.support import PASSWORD, http_get, netns, proc_file
+from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 

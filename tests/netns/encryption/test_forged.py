@@ -13,7 +13,8 @@ from contextlib import ExitStack
 import anyio
 import pytest
 
-from tests.netns.support import counters, grown, netns, until
+from tests.netns.support import counters, grown, netns
+from tests.waiting import until
 from weftnet.lab.decode import Datagram, decode
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab

@@ -11,7 +11,8 @@ from pathlib import Path
 import anyio
 
 from tests.netns.encryption.keys import KeyTap, open_sealed
-from tests.netns.support import CIPHERS, PASSWORD, netns, until
+from tests.netns.support import CIPHERS, PASSWORD, netns
+from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.decode import decode
 from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
@@ -93,11 +94,11 @@ async def _talk(one: Container, other: Container, host: Host) -> None:
         done = await host.run(*argv, check=False, env=weft_environment())
         return " established " in done.stdout
 
-    await until(established, "the connection is there", 45.0, poll_s=0.1)
+    await until(established, "the connection is there")
     if one.port not in host.ports():
         host.attach()
 
     async def reached() -> bool:
         return (await one.ping(other, count=1, wait_s=0.3)).ok
 
-    await until(reached, "a ping is answered", 20.0)
+    await until(reached, "a ping is answered")

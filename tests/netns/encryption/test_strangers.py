@@ -11,7 +11,8 @@ import sys
 import anyio
 import pytest
 
-from tests.netns.support import PASSWORD, netns, proc_file, until
+from tests.netns.support import PASSWORD, netns, proc_file
+from tests.waiting import until
 from weftnet.lab.lab import Lab
 
 pytestmark = netns(120)

@@ -21,7 +21,8 @@ from tests.netns.flow_cache.network import (
 )
 from tests.netns.flow_cache.streams import drain, receive, transfer_cached
 from tests.netns.flow_cache.twins import Twins, find_broken
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.base.ip import Family
 
 pytestmark = [*netns(120), pytest.mark.alone]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from tests.cached_stream import CLIENT, SERVER
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.lab import Lab
 
 pytestmark = netns(120)
@@ -35,7 +36,7 @@ async def test_counters_reasons_and_reset() -> None:
             assert 600_000 < passed + cached < 750_000
             return cached > passed
 
-        await until(stream_is_cached, "most of a stream is cached", 60)
+        await until(stream_is_cached, "most of a stream is cached")
         assert (await cache())["Packets"] > 0
         assert " cached=true" in await host.weft_status("connections")
 

@@ -12,8 +12,9 @@ from functools import partial
 
 import anyio
 
-from tests.netns.addresses import PATIENCE_S, kill, until_up
-from tests.netns.support import has_interface, until
+from tests.netns.addresses import kill, until_up
+from tests.netns.support import has_interface
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
@@ -83,7 +84,7 @@ class HostFaults:
             return not apart
 
         try:
-            return await until(together, "all containers reach each other", limit_s, poll_s=0.1)
+            return await until(together, "all containers reach each other", timeout_s=limit_s)
         finally:
             if apart:
                 print("apart:", ", ".join(apart))
@@ -132,7 +133,7 @@ class HostFaults:
         """Rename the bridge or the port, and wait until the router has repaired that."""
         name = self._rng.choice(_DEVICES)
         await self._run(f"ip link set {name} down name renamed up", host)
-        await until(lambda: has_interface(host, name), f"{name} is back", PATIENCE_S)
+        await until(lambda: has_interface(host, name), f"{name} is back")
 
     async def _kill_control(self, host: Host) -> None:
         for pid in host.pids("control"):

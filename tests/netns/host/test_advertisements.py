@@ -15,7 +15,8 @@ from contextlib import suppress
 import pytest
 
 from tests.advertisement import advertise
-from tests.netns.host.hosted import World, until
+from tests.netns.host.hosted import World
+from tests.waiting import until_sync
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostSettings
 from weftnet.lab.namespaces import Namespace
@@ -70,32 +71,36 @@ def test_containers_advertise_to_each_other_and_to_no_host(world: World) -> None
     world.sh("ip link set eth0 up", guest)
     world.serve()
     world.spaces.call(world.host, lambda: join_bridges("weave", "lan"))
-    until(lambda: "joined bridges" in world.sh("nft list table bridge weave"), "rules for the LAN")
-    until(lambda: "veth9" in world.sh("nft list set bridge weave uplinks"), "rules for the cable")
+    until_sync(
+        lambda: "joined bridges" in world.sh("nft list table bridge weave"), "rules for the LAN"
+    )
+    until_sync(
+        lambda: "veth9" in world.sh("nft list set bridge weave uplinks"), "rules for the cable"
+    )
     accept_all(world)
 
     def all_hear() -> bool:
         speak(world, speaker)
         return gateways(world, listener) == gateways(world, guest) == ["eth0"]
 
-    until(all_hear, "containers hear it, on both bridges")
+    until_sync(all_hear, "containers hear it, on both bridges")
     assert gateways(world) == []
     assert gateways(world, world.outside) == []
     # the host's own router is behind its uplink
     world.spaces.call(world.outside, lambda: advertise("eth1"))
-    until(lambda: gateways(world) == ["lan"], "the host hears its own router")
+    until_sync(lambda: gateways(world) == ["lan"], "the host hears its own router")
 
 
 def test_links_on_the_bridge_refuse_them_without_a_packet_filter(world: World) -> None:
     """This covers links that were there before the node, and those that come later."""
     speaker = world.container(1)
     world.sh("echo 0 > /proc/sys/net/ipv6/conf/weave/accept_ra")
-    until(lambda: _heard_by(world, speaker) == ["mv0", "veth8"], "accepted without us")
+    until_sync(lambda: _heard_by(world, speaker) == ["mv0", "veth8"], "accepted without us")
     world.sh("ip link set veth9 nomaster; ip -6 route flush dev veth8")
     world.serve(settings=HostSettings(packet_filter=False))
-    until(lambda: gateways(world) == [], "taken away")
+    until_sync(lambda: gateways(world) == [], "taken away")
     world.sh("ip link add mv1 link weave type macvlan; ip link set mv1 up")
-    until(lambda: world.sh("cat /proc/sys/net/ipv6/conf/mv1/accept_ra") == "0\n", "refused")
+    until_sync(lambda: world.sh("cat /proc/sys/net/ipv6/conf/mv1/accept_ra") == "0\n", "refused")
     assert _heard_by(world, speaker) == []
 
 

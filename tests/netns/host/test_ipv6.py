@@ -12,8 +12,9 @@ import pytest
 
 from tests.advertisement import advertise
 from tests.containers.fake_addresses import FakeAddresses
-from tests.netns.host.hosted import SILENCE_S, Served, World, until
+from tests.netns.host.hosted import SILENCE_S, Served, World
 from tests.netns.host.test_traffic import expose, hide
+from tests.waiting import until_sync
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family
 from weftnet.host.firewall.ports import Port, Published
@@ -65,7 +66,7 @@ def test_masquerade_in_both_directions(world: World, tool: str) -> None:
     if tool:  # as Docker and ufw do
         world.sh(f"{tool} -P FORWARD DROP")
     served = serve(world)
-    until(lambda: "nf_call_ip6tables 1" in world.sh("ip -d link show weave"), "bridge set up")
+    until_sync(lambda: "nf_call_ip6tables 1" in world.sh("ip -d link show weave"), "bridge set up")
     expose(served)
     assert world.source_seen(outer, pod, OUTSIDE, 80) == HOST
     assert world.source_seen(inner, world.outside, POD, 80) == GATEWAY
@@ -90,7 +91,7 @@ def test_owned_ranges_keep_the_clients_address(world: World) -> None:
     assert seen() == [GATEWAY, GATEWAY]
     start = int(IPv4Address("10.32.0.0"))
     served.tell(served.service.set_local_ranges, [(start, start + (1 << 19))])
-    until(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
+    until_sync(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
 
 
 def test_published_ports(world: World) -> None:
@@ -220,7 +221,7 @@ def test_who_receives_a_group(world: World) -> None:
         return made
 
     for each in (sender, near, far):
-        until(lambda: "ff00::/8" in world.sh("ip -6 route show table local", each), "up")  # noqa: B023
+        until_sync(lambda: "ff00::/8" in world.sh("ip -6 route show table local", each), "up")  # noqa: B023
     with (
         world.spaces.call(sender, member) as mouth,
         world.spaces.call(near, member) as same,
@@ -234,7 +235,7 @@ def test_who_receives_a_group(world: World) -> None:
         assert mouth.recv(99) == b"reply"
     checks = served.service.view().counters["reconciles"]
     world.sh("nft add table ip x")  # makes the node check its tables
-    until(lambda: served.service.view().counters["reconciles"] > checks, "checked")
+    until_sync(lambda: served.service.view().counters["reconciles"] > checks, "checked")
     served.call(served.service.apply_ports, ports)  # waits for the check
     assert served.service.view().counters["restored"] == 0
 
@@ -244,17 +245,17 @@ def test_a_reverse_path_filter_is_reported_until_the_host_is_exposed(world: Worl
     world.listen(pod, POD, 80)
     served = serve(world)
     served.call(served.service.apply_ports, {"vethwepl1": Port("", (IPv6Interface(POD),))})
-    until(lambda: "nf_call_ip6tables 1" in world.sh("ip -d link show weave"), "bridge set up")
+    until_sync(lambda: "nf_call_ip6tables 1" in world.sh("ip -d link show weave"), "bridge set up")
     world.sh(
         "nft 'add table inet x; add chain inet x p { type filter hook prerouting priority 10; };"
         " add rule inet x p meta nfproto ipv6 fib saddr . mark . iif oif missing drop'"
     )
-    until(lambda: "run 'weft expose'" in str(served.service.filter_problems()), "reported")
+    until_sync(lambda: "run 'weft expose'" in str(served.service.filter_problems()), "reported")
     assert not world.connect(other, POD, 80, SILENCE_S)
     expose(served)
     assert world.connect(other, POD, 80)
     world.sh("nft add chain inet x y")  # any change makes the node check
-    until(lambda: not served.service.filter_problems(), "no longer reported")
+    until_sync(lambda: not served.service.filter_problems(), "no longer reported")
 
 
 @pytest.mark.parametrize("by", ["kube-init", "the remedy", "sysctl alone"])
@@ -269,7 +270,7 @@ def test_a_host_that_starts_to_forward_keeps_its_advertised_route(world: World, 
         world.spaces.call(world.outside, lambda: advertise("eth0"))
         return has_route()
 
-    until(hears, "a route by advertisement")
+    until_sync(hears, "a route by advertisement")
     if by == "kube-init":
         world.spaces.call(world.host, lambda: enable_forwarding(Family.IPV6))
     elif by == "the remedy":
@@ -283,4 +284,4 @@ def test_a_host_that_starts_to_forward_keeps_its_advertised_route(world: World, 
     settings = "all/forwarding eth0/accept_ra weave/accept_ra docker0/accept_ra"
     assert world.sh(f"cd /proc/sys/net/ipv6/conf; cat {settings}").split() == ["1", "2", "1", "1"]
     world.sh("ip -6 route flush default")
-    until(hears, "it still listens to its router")
+    until_sync(hears, "it still listens to its router")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.host import weft_environment
 from weftnet.lab.lab import Lab
 
@@ -53,4 +54,4 @@ async def test_a_host_without_any_ipv4_address() -> None:
 
         await host.stop_weft()
         await host.start_weft(peers=())
-        await until(has_only_the_number, "the twin is gone with the prefix", 20)
+        await until(has_only_the_number, "the twin is gone with the prefix")

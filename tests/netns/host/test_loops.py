@@ -16,7 +16,8 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -93,13 +94,13 @@ async def test_one_connection_stays_and_the_other_takes_over(lab: Lab) -> None:
     async def settled() -> bool:
         return [await forwards(host) for host in lab.hosts].count(True) == 1
 
-    await until(settled, "one of them forwards", 30.0)
+    await until(settled, "one of them forwards")
     winner, loser = lab.hosts if await forwards(lab.hosts[0]) else reversed(lab.hosts)
 
     async def said() -> bool:
         return "bridge lan is not joined" in await loser.weft_status()
 
-    await until(said, "the other says why", 30.0)
+    await until(said, "the other says why")
     (warning,) = [each for each in (await loser.report())["Warnings"] if "LAN" in each]
     assert f"{winner.peer_name}({winner.name}) joins the same LAN" in warning
     assert f"ip link delete {CABLE}" in warning
@@ -116,7 +117,7 @@ async def test_one_connection_stays_and_the_other_takes_over(lab: Lab) -> None:
     async def took_over() -> bool:
         return await forwards(loser) and "LAN" not in await loser.weft_status()
 
-    await until(took_over, "the other takes over", 30.0)
+    await until(took_over, "the other takes over")
     assert await copies(*lab.containers) == 1
 
 
@@ -130,11 +131,11 @@ async def test_uplinks_that_the_user_has_put_on_the_bridge(lab: Lab) -> None:
         return "frames go round in a loop: lan0" in text and f"({peer.name}) joins" in text
 
     one, other = lab.hosts
-    await until(partial(said, one, other), "one says so", 30.0)
-    await until(partial(said, other, one), "the other says so", 30.0)
+    await until(partial(said, one, other), "one says so")
+    await until(partial(said, other, one), "the other says so")
     one.ip("link set lan0 nomaster")
 
     async def calm() -> bool:
         return "frames go round" not in await other.weft_status()
 
-    await until(calm, "no loop any more", 30.0)
+    await until(calm, "no loop any more")

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.netns.host.hosted import OUTSIDE, PATIENCE_S, SILENCE_S, Served, World, until
-from tests.netns.support import until as eventually
+from tests.netns.host.hosted import OUTSIDE, SILENCE_S, Served, World
+from tests.waiting import until, until_sync
 from weftnet.base.errors import NftError
 from weftnet.host.exposure import HostExposure, withdraw
 from weftnet.host.gateways import add_gateway
@@ -68,7 +68,7 @@ def test_the_default_route_leads_out(world: World) -> None:
     served.start(exposure.run)
     world.sh("nft flush ruleset && iptables -P FORWARD DROP")
     for pod in pods.values():
-        until(partial(world.connect, pod, OUTSIDE, 80, 1), "a way out again")
+        until_sync(partial(world.connect, pod, OUTSIDE, 80, 1), "a way out again")
     served.stop()
     world.sh("ip link del storage")  # what was there for it goes all the same
     world.serve().call(withdraw)
@@ -93,7 +93,7 @@ def test_rules_that_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -
             served.call(exposure.expose, "storage", address)
         (warning,) = exposure.warnings()
         assert warning.text.startswith("packet filter of bridge storage: ")
-    until(lambda: not exposure.warnings(), "the rules")
+    until_sync(lambda: not exposure.warnings(), "the rules")
     assert "masquerade" in world.sh("nft list table ip weave-storage")
 
 
@@ -136,5 +136,5 @@ async def test_a_node_takes_over_what_an_earlier_run_gave() -> None:
         host.call(give)
         await host.start_weft(peers=[])
         for _ in range(2):
-            await eventually(has_rules, "rules of the other bridge", PATIENCE_S)
+            await until(has_rules, "rules of the other bridge")
             await host.run("nft", "flush", "ruleset")

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
-from tests.netns.host.hosted import HOST, OUTSIDE, PATIENCE_S, SILENCE_S, Served, World, until
+from tests.netns.host.hosted import HOST, OUTSIDE, PATIENCE_S, SILENCE_S, Served, World
+from tests.waiting import until_sync
 from weftnet.base.ip import Interface
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.firewall.ports import Port
@@ -161,9 +162,9 @@ def test_owned_ranges_keep_the_clients_address(world: World) -> None:
     assert seen() == [GATEWAY, GATEWAY]
     start = int(IPv4Interface("10.32.0.0/13").ip)
     served.tell(served.service.set_local_ranges, [(start, start + (1 << 19))])
-    until(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
+    until_sync(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
     served.tell(served.service.set_local_ranges, [(start + (1 << 19), start + (1 << 20))])
-    until(lambda: seen() == [GATEWAY, OUTSIDE], "the other half")
+    until_sync(lambda: seen() == [GATEWAY, OUTSIDE], "the other half")
 
 
 #: What Docker 28 writes for its default bridge.
@@ -239,7 +240,9 @@ def test_ipv6_next_to_docker(world: World) -> None:
     world.serve()
 
     def arrives(source: Namespace, target: Namespace, address: str, seen: str) -> None:
-        until(lambda: datagram_from(world, source, target, address) == seen, f"{seen} at {address}")
+        until_sync(
+            lambda: datagram_from(world, source, target, address) == seen, f"{seen} at {address}"
+        )
 
     arrives(pod, other, "fd32::2", "fd32::1")
     arrives(other, world.outside, "fd99::2", "fd32::2")
@@ -248,7 +251,7 @@ def test_ipv6_next_to_docker(world: World) -> None:
     arrives(guest, pod, "fd17::1", "fd17::5")
     arrives(pod, guest, "fd17::5", "fd17::1")
     world.sh("ip link del vethwebldocker0")
-    until(lambda: "joined" not in world.sh("nft list table ip6 weave"), "rules removed")
+    until_sync(lambda: "joined" not in world.sh("nft list table ip6 weave"), "rules removed")
 
 
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
@@ -279,14 +282,14 @@ def test_a_joined_bridge_is_not_masqueraded(world: World, tool: str) -> None:
     assert seen(SILENCE_S) is None  # without us: answers go to the host's address, nowhere
     served = world.serve(FakeAddresses())
     expose(served)
-    until(lambda: seen() == "172.17.0.5", "its own address")
+    until_sync(lambda: seen() == "172.17.0.5", "its own address")
     world.sh("nft flush chain ip weave joined")
-    until(lambda: "joined bridges" in world.sh("nft list table ip weave"), "restored")
+    until_sync(lambda: "joined bridges" in world.sh("nft list table ip weave"), "restored")
     assert seen() == "172.17.0.5"
     publish(world, 8080, f"{POD}:80")
     assert world.source_seen(servers[1], world.outside, HOST, 8080) == GATEWAY
     world.sh("ip link del vethwebldocker0")
-    until(lambda: "joined bridges" not in world.sh("nft list table ip weave"), "cable gone")
+    until_sync(lambda: "joined bridges" not in world.sh("nft list table ip weave"), "cable gone")
 
 
 @pytest.mark.parametrize("exposed", [True, False])
@@ -305,7 +308,7 @@ def test_deleted_rules_are_restored(world: World, exposed: bool) -> None:
         "nft flush chain ip weave postrouting; nft delete chain ip weave postrouting",
     ):
         world.sh(damage)
-        until(lambda: world.sh("nft list ruleset") == before, damage)
+        until_sync(lambda: world.sh("nft list ruleset") == before, damage)
         if exposed:
             assert world.source_seen(server, pod, OUTSIDE, 80) == HOST
 
@@ -322,7 +325,7 @@ def test_killed_with_the_bridge_down_and_without_rules(world: World) -> None:
     world.sh("nft delete table ip weave; ip link set weave down; ip link set weave up")
     world.serve(addresses)
     assert world.sh("nft list ruleset") == before
-    until(lambda: world.source_seen(server, pod, OUTSIDE, 80, 2) == HOST, "as before")
+    until_sync(lambda: world.source_seen(server, pod, OUTSIDE, 80, 2) == HOST, "as before")
 
 
 @pytest.mark.weave_smoke(191)
@@ -333,7 +336,7 @@ def test_a_bridge_made_anew_gets_its_addresses(world: World) -> None:
     served.stop()
     world.sh("ip link delete weave; ip link add weave type bridge; ip link set weave up")
     world.serve(addresses)
-    until(lambda: "inet 10.32.0.1/12" in world.sh("ip addr show dev weave"), "address")
+    until_sync(lambda: "inet 10.32.0.1/12" in world.sh("ip addr show dev weave"), "address")
     pod = world.container(1, f"{POD}/12")
     world.listen(pod, POD, 80)
     assert world.connect(world.host, POD, 80)
@@ -358,7 +361,7 @@ def test_hide_never_waits(world: World) -> None:
     addresses = NoConsensus()
     addresses.held[EXPOSE_IDENT] = [IPv4Interface("10.32.0.1/12")]
     served = world.serve(addresses)
-    until(lambda: "inet 10.32.0.1/12" in world.sh("ip addr show dev weave"), "restored")
+    until_sync(lambda: "inet 10.32.0.1/12" in world.sh("ip addr show dev weave"), "restored")
     assert expose(served, "10.2.0.1/16") == ["10.2.0.1/16"]
     assert hide(served, "net:default", "10.2.0.1/16") == ["10.32.0.1/12", "10.2.0.1/16"]
     assert "inet 10." not in world.sh("ip addr show dev weave")
@@ -378,8 +381,10 @@ def test_hairpin_on_the_port_is_logged(world: World, caplog: pytest.LogCaptureFi
     line = 'Hairpin mode enabled on "vethwe-bridge"'
     world.serve()
     for times in (1, 2):
-        until(lambda wanted=times: caplog.messages.count(line) == wanted, "logged")  # type: ignore[misc]
-        until(lambda: "hairpin off" in world.sh("bridge -d link show dev vethwe-bridge"), "off")
+        until_sync(lambda wanted=times: caplog.messages.count(line) == wanted, "logged")  # type: ignore[misc]
+        until_sync(
+            lambda: "hairpin off" in world.sh("bridge -d link show dev vethwe-bridge"), "off"
+        )
         world.sh("bridge link set dev vethwe-bridge hairpin on")
 
 
@@ -465,7 +470,7 @@ def test_a_container_sends_as_itself_only(world: World) -> None:
     world.sh("ip addr add 10.32.0.9/12 dev eth0", pods[1])
     assert reached("10.32.0.9"), "so it would be"
     served.tell(served.service.set_ports, ports)
-    until(lambda: not reached("10.32.0.9", SILENCE_S), "another address is refused")
+    until_sync(lambda: not reached("10.32.0.9", SILENCE_S), "another address is refused")
     assert reached("10.32.0.1")
     # by ARP: the address of a neighbour claimed, at our MAC
     world.sh("ip neigh flush dev eth0", pods[2])
@@ -516,21 +521,21 @@ def test_multicast_keeps_to_its_subnet(world: World) -> None:
                 found[number] = False
         return found
 
-    until(lambda: heard() == {2: True, 3: True}, "no isolation before it is asked for")
+    until_sync(lambda: heard() == {2: True, 3: True}, "no isolation before it is asked for")
     ports = {
         f"vethwepl{n}": Port(addresses=(IPv4Interface(f"{each}/16"),))
         for n, each in addresses.items()
     }
     served.tell(served.service.set_ports, ports)
-    until(lambda: heard() == {2: True, 3: False}, "isolated")
+    until_sync(lambda: heard() == {2: True, 3: False}, "isolated")
     # a container in both subnets hears both
     ports["vethwepl3"] = Port(
         addresses=(IPv4Interface("10.1.0.12/16"), *ports["vethwepl3"].addresses)
     )
     served.tell(served.service.set_ports, ports)
-    until(lambda: heard() == {2: True, 3: True}, "a member of both")
+    until_sync(lambda: heard() == {2: True, 3: True}, "a member of both")
     world.sh("nft delete table bridge weave")
-    until(lambda: "table bridge weave" in world.sh("nft list ruleset"), "restored")
+    until_sync(lambda: "table bridge weave" in world.sh("nft list ruleset"), "restored")
 
 
 def test_two_hosts_side_by_side() -> None:
@@ -541,7 +546,7 @@ def test_two_hosts_side_by_side() -> None:
             expose(world.serve(FakeAddresses()))
         before = other.sh("nft list ruleset")
         one.sh("nft delete table ip weave")
-        until(lambda: one.source_seen(servers[0], pods[0], OUTSIDE, 80, 2) == HOST, "healed")
+        until_sync(lambda: one.source_seen(servers[0], pods[0], OUTSIDE, 80, 2) == HOST, "healed")
         assert other.source_seen(servers[1], pods[1], OUTSIDE, 80) == HOST
         assert other.sh("nft list ruleset") == before
 
@@ -557,5 +562,5 @@ def test_services_of_one_bridge_need_bridge_netfilter(world: World) -> None:
     expose(served)
     assert world.connect(client, GATEWAY, 8080)
     world.sh("ip link set weave type bridge nf_call_iptables 0")
-    until(lambda: served.service.bridge_changes >= 2, "set again")
+    until_sync(lambda: served.service.bridge_changes >= 2, "set again")
     assert world.connect(client, GATEWAY, 8080)

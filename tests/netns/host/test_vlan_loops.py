@@ -15,7 +15,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.netns.host.hosted import Served, until
+from tests.netns.host.hosted import Served
+from tests.waiting import until_sync
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostService, HostSettings
 from weftnet.lab.namespaces import Namespace, Namespaces
@@ -55,10 +56,10 @@ def test_the_loop_is_found_as_soon_as_there_are_such_frames(spaces: Namespaces) 
     try:
         for host in hosts:
             spaces.call(host, lambda: join_bridges("weave", "lan"))
-        until(lambda: joined(spaces, hosts) == 2, "both joined, as nothing returns yet")
+        until_sync(lambda: joined(spaces, hosts) == 2, "both joined, as nothing returns yet")
         spaces.call(one, send)
-        until(lambda: joined(spaces, hosts) == 1, "one of them closed")
-        until(
+        until_sync(lambda: joined(spaces, hosts) == 1, "one of them closed")
+        until_sync(
             lambda: (
                 [
                     "bridge lan is not joined to the network" in text

@@ -13,7 +13,7 @@ import anyio
 import httpx
 
 from tests.netns.addresses import PATIENCE_S, kill, status, until_one_ring, until_up
-from tests.netns.support import until
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -77,7 +77,7 @@ class Operators:
             return all(page.count(" established ") == others for page in pages)
 
         try:
-            await until(connected, "no host is alone", 2 * PATIENCE_S, poll_s=0.5)
+            await until(connected, "no host is alone", timeout_s=2 * PATIENCE_S, poll_s=0.5)
             await until_one_ring(self._lab.hosts)
         except AssertionError:
             for host in self._lab.hosts:

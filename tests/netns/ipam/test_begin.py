@@ -12,7 +12,6 @@ import anyio
 import pytest
 
 from tests.netns.addresses import (
-    PATIENCE_S,
     RANGE,
     allocate,
     attach_all,
@@ -24,7 +23,8 @@ from tests.netns.addresses import (
     until_all_reach,
     until_one_ring,
 )
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -83,9 +83,7 @@ async def test_an_observer_has_no_vote_but_can_start_the_consensus() -> None:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(guest.attach)
             await until(
-                partial(_says, first, "awaiting consensus (quorum: 2, known: 1)"),
-                "asked to elect",
-                PATIENCE_S,
+                partial(_says, first, "awaiting consensus (quorum: 2, known: 1)"), "asked to elect"
             )
             assert " Status: priming" in await status(observer)
             assert await ring(observer) == []
@@ -137,7 +135,7 @@ async def test_expose_at_once_everywhere() -> None:
         assert len(set(addresses)) == len(addresses) == 4
         for host in lab.hosts:
             for address in addresses:
-                await until(partial(host_reaches, host, address), f"{host.name} {address}", 30.0)
+                await until(partial(host_reaches, host, address), f"{host.name} {address}")
             assert await host.expose() == exposed[host]
         await until_one_ring(lab.hosts)
 

@@ -32,7 +32,8 @@ from tests.netns.addresses import (
     until_all_reach,
     until_one_ring,
 )
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -100,11 +101,12 @@ async def test_rmpeer_frees_a_dead_nodes_addresses_on_all_nodes() -> None:
         await allocate_many(third, [f"c{number}" for number in range(10)])
         await kill(third)
         for host in (first, second):
-            await until(partial(_unreachable, host), "its absence", PATIENCE_S, poll_s=0.2)
+            await until(partial(_unreachable, host), "its absence", poll_s=0.2)
         said = await first.ask_weft("rmpeer", third.name)
         assert said == f"{lost} IPs taken over from {third.name}\n"
         for host in (first, second):
-            waited = await until(partial(_without, host, dead), "nothing is its", TAKE_OVER_S)
+            waited = await until(partial(_without, host, dead), "nothing is its")
+            assert waited < TAKE_OVER_S
             print(f"{host.name}: {waited:.2f} s after the command")
         # all of it can be given out
         async with anyio.create_task_group() as tasks:
@@ -144,7 +146,7 @@ async def test_allocations_on_both_sides_of_a_partition() -> None:
             async def enough() -> bool:
                 return all([len(await owned(host)) >= 30 for host in lab.hosts])
 
-            await until(enough, "both sides give out", PATIENCE_S, poll_s=0.2)
+            await until(enough, "both sides give out", poll_s=0.2)
             lab.heal()
         addresses = [address for each in given.values() for address in each.values()]
         assert len(set(addresses)) == len(addresses) == 210
@@ -205,9 +207,7 @@ async def test_state_deleted_everywhere() -> None:
         assert len(await late.attach("net:default")) == 1
         await until_one_ring(lab.hosts)
         for guest in guests:
-            await until(
-                partial(_holds, guest.host, guest.name, f"{guest.ipv4}/27"), "claimed", PATIENCE_S
-            )
+            await until(partial(_holds, guest.host, guest.name, f"{guest.ipv4}/27"), "claimed")
         given = [await allocate(host, f"{host.name}-{n}") for host in lab.hosts for n in range(13)]
         assert not {f"{guest.ipv4}/27" for guest in guests} & set(given)
         assert len(set(given)) == 26

@@ -10,7 +10,6 @@ from functools import partial
 import pytest
 
 from tests.netns.addresses import (
-    PATIENCE_S,
     allocate,
     ask,
     attach_all,
@@ -23,7 +22,8 @@ from tests.netns.addresses import (
     until_refused,
     until_up,
 )
-from tests.netns.support import Pinging, netns, until
+from tests.netns.support import Pinging, netns
+from tests.waiting import until
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
@@ -49,7 +49,7 @@ async def test_hosts_with_separately_initialised_rings_become_one_cluster() -> N
         await until_one_ring(lab.hosts)
         for host, other in ((first, second), (second, first)):
             said = partial(_names_double, host, "10.32.0.1", other.peer_name)
-            await until(said, "the address that both use", PATIENCE_S)
+            await until(said, "the address that both use")
         assert [guest.ipv4 for guest in guests] == ["10.32.0.1", "10.32.0.1"]
         more = {await allocate(host, "more") for host in lab.hosts}
         assert len(more - {"10.32.0.1/12"}) == 2
@@ -185,9 +185,9 @@ async def test_a_disk_that_has_become_read_only() -> None:
         async with Pinging(guests[0], near) as ping:
             first.kill_control()
             remount = partial(_remounted, first, folder)
-            await until(remount, "nobody writes there", PATIENCE_S)
+            await until(remount, "nobody writes there")
             said = partial(_has_said, first, "weft: --db-prefix: ", "Read-only file system")
-            await until(said, "the reason", PATIENCE_S)
+            await until(said, "the reason")
             await first.run("mount", "-o", "remount,rw", folder)
             await until_up(first)
         assert ping.missing == []

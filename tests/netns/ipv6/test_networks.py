@@ -14,8 +14,9 @@ import pytest
 from tests.netns.containers.test_names import dig, new_container, resolv_conf, start_upstream
 from tests.netns.ipv6.traffic import check_group, check_pairs, outside_server, transfer
 from tests.netns.mesh.test_topology import full
-from tests.netns.support import PASSWORD, netns, until
+from tests.netns.support import PASSWORD, netns
 from tests.releases import OLD_ROUTER, built
+from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.lab import plan
 from weftnet.lab.guest import Guest
@@ -55,7 +56,7 @@ async def start(lab: Lab, families: str, password: str | None) -> list[Guest]:
 
 async def check_traffic(lab: Lab, guests: list[Guest]) -> None:
     if lab.topology == "mesh":  # a flood may be lost while the routes change
-        await until(lambda: full(lab.hosts), "the mesh is complete", 30.0)
+        await until(lambda: full(lab.hosts), "the mesh is complete")
     await check_pairs(guests)
     await check_group(guests)
     server, address = outside_server(lab)
@@ -67,7 +68,7 @@ async def until_paths(host: Host, expected: list[tuple[str, int]]) -> None:
     async def has_them() -> bool:
         return [(each["Overlay"], each["MTU"]) for each in await host.connections()] == expected
 
-    await until(has_them, f"{host.name} has the paths {expected}", 30.0)
+    await until(has_them, f"{host.name} has the paths {expected}")
 
 
 @pytest.mark.parametrize(
@@ -113,7 +114,7 @@ async def test_without_any_ipv4_address(password, path):
         async def is_found() -> bool:
             return await dig(one, far.name, "AAAA") == [far.ipv6]
 
-        await until(is_found, "a name of another host", 10.0)
+        await until(is_found, "a name of another host")
         assert await dig(one, far.name, "A") == []
         assert await dig(one, "-x", far.ipv6) == [f"{far.name}.weave.local."]
 

@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import permutations
 
-from tests.netns.support import add_clsact_for, until
+from tests.netns.support import add_clsact_for
+from tests.waiting import until
 from weftnet.base.ip import Family, pack
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
@@ -42,7 +43,7 @@ async def until_reaches(one: Container, address: str) -> None:
     async def replies() -> bool:
         return (await one.ping(address, count=1, wait_s=0.5)).ok
 
-    await until(replies, f"{one.name} reaches {address}", 30.0)
+    await until(replies, f"{one.name} reaches {address}")
 
 
 async def check_pairs(containers: Sequence[Container]) -> None:

@@ -12,7 +12,8 @@ import pytest
 from tests.cluster.server import NAMESPACES, PODS
 from tests.cni.calls.runtime import Outcome, Pod
 from tests.netns.kube import Cluster
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.cni.codes import Code
 from weftnet.control.kube.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
 from weftnet.control.kube.addressing.cache import FILE
@@ -100,9 +101,7 @@ def pod() -> Iterator[Workloads]:
 
 async def saved(host: Host, text: str) -> None:
     path = host.run_path / FILE
-    await until(
-        lambda: path.exists() and text.encode() in path.read_bytes(), f"{text} is saved", 60
-    )
+    await until(lambda: path.exists() and text.encode() in path.read_bytes(), f"{text} is saved")
 
 
 async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Workloads) -> None:
@@ -146,7 +145,7 @@ async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Wor
                 statuses = [await host.weft_status("peers") for host in (first, second)]
                 return all(f"({third.name})" not in each for each in statuses)
 
-            await until(is_gone, "the node is unreachable", 60)
+            await until(is_gone, "the node is unreachable")
             db = pod(second, "default/db-1", ips)
             assert "still Ready" in db.refusal(Code.ADDRESS_IN_USE)
             cluster.api.add_node(third.name, third.address)
@@ -192,7 +191,7 @@ async def test_a_namespace_has_its_subnet_without_policy_watch_or_api(
             cluster.api.refuses = 503
             await host.stop_weft()
             cluster.start(host, "--expect-npc")
-            await until(lambda: not fixed.call("STATUS", statusGrace=0).status, "it serves", 60)
+            await until(lambda: not fixed.call("STATUS", statusGrace=0).status, "it serves")
             fixed.call("DEL").nothing()
             assert fixed.start() == "10.33.0.2"
             assert IPv4Address(pod(host, "shop/d").start()) in subnet

@@ -12,7 +12,8 @@ import pytest
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes import weave_net
 from tests.netns.kubernetes.test_nodes import event
-from tests.netns.support import http_get, netns, until
+from tests.netns.support import http_get, netns
+from tests.waiting import until
 from weftnet.base import timer_scale
 from weftnet.base.ip import Family
 from weftnet.control.kube.outside_peers import ANNOTATION
@@ -35,7 +36,7 @@ async def is_greeted(client: Host, node: Host, source: str = "") -> bool:
     with client.call(lambda: socket.socket(Family.of(node.address).af)) as raw:
         raw.settimeout(30)
         raw.bind((source or client.address, 0))
-        await until(lambda: raw.connect_ex((node.address, 6783)) == 0, "the port is open", 60, 0.1)
+        await until(lambda: raw.connect_ex((node.address, 6783)) == 0, "the port is open")
         return bool(await anyio.to_thread.run_sync(raw.recv, 5))
 
 
@@ -47,7 +48,9 @@ async def connected(host: Host, *others: Host) -> None:
         lines = [line for line in text.splitlines() if " established " in line]
         return len(lines) == len(others) and all(f"({each.name})" in str(lines) for each in others)
 
-    await until(are_all, f"{host.name} has {[each.name for each in others]}", 90, 0.2)
+    await until(
+        are_all, f"{host.name} has {[each.name for each in others]}", timeout_s=90, poll_s=0.2
+    )
 
 
 def second_address(host: Host) -> str:
@@ -112,7 +115,7 @@ async def test_an_outside_peer_stays_through_an_update(tmp_path: Path, earlier: 
             await connected(node, outside)
             if earlier == "release":
                 wal = node.run_path / f"{Path(node.state_prefix).name}data.db-wal"
-                await until(lambda: outside.address.encode() in wal.read_bytes(), "stored", 30, 0.1)
+                await until(lambda: outside.address.encode() in wal.read_bytes(), "stored")
                 await node.stop_weft()
                 cluster.start(node)
             else:
@@ -120,7 +123,7 @@ async def test_an_outside_peer_stays_through_an_update(tmp_path: Path, earlier: 
                 cluster.start(node, HOST_ROOT=weave_net.root_of(node))
             await cluster.serving(node)
             await connected(node, outside)
-            await until(lambda: ANNOTATION in cluster.api.annotations(), "it is shared", 60, 0.1)
+            await until(lambda: ANNOTATION in cluster.api.annotations(), "it is shared")
             assert cluster.api.annotations()[ANNOTATION] == outside.address
             assert f"{outside.address}; list those" in await node.weft_status()
             if earlier == "release":

@@ -22,8 +22,9 @@ import pytest
 from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, SLICES, SYSTEM_SERVICES
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
-from tests.netns.support import add_clsact, http_get, netns, until
+from tests.netns.support import add_clsact, http_get, netns
 from tests.policy.domains.packets import framed, response
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.netns import Netns
@@ -250,7 +251,7 @@ async def _check_limits(scene: Scene, web: Pod, job: Pod) -> None:
     async def is_counted() -> bool:
         return await scene.metric('weft_policy_dns_packets_total{result="over_limit"}') > 0
 
-    await until(is_counted, "the node has read the counter", 10, 0.5)
+    await until(is_counted, "the node has read the counter", poll_s=0.5)
 
 
 async def _check_outages(scene: Scene, web: Pod) -> None:
@@ -273,7 +274,7 @@ async def _check_outages(scene: Scene, web: Pod) -> None:
         assert scene.reaches(web, "7.a.example")
         return scene.reaches(web, "9.a.example", SERVICE)
 
-    await until(learns_again, "another control runs", 60)
+    await until(learns_again, "another control runs")
     assert scene.reaches(web, "7.a.example")
     assert not scene.reaches(web, "8.a.example")
 

@@ -12,7 +12,8 @@ import pytest
 
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.weave_net import root_of
-from tests.netns.support import PASSWORD, netns, until
+from tests.netns.support import PASSWORD, netns
+from tests.waiting import until
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -36,7 +37,7 @@ async def told(cluster: Cluster, host: Host, cause: str, remedy: str, **pod: str
         )
 
     try:
-        await until(by_event, f"an Event of {host.name}: {cause}", TOLD_S, 0.1)
+        await until(by_event, f"an Event of {host.name}: {cause}", timeout_s=TOLD_S)
     except AssertionError as err:
         raise AssertionError(f"{err}\n{cluster.api.events}") from err
     assert host.weft is not None
@@ -77,7 +78,9 @@ async def test_a_node_without_the_secret(tmp_path: Path) -> None:
             for host in lab.hosts:
                 await told(cluster, host, "refused for another password", "Secret weave-passwd")
             reason = second.run_path / "ready.reason"
-            await until(lambda: "put their password" in reason.read_text(), "it says why", TOLD_S)
+            await until(
+                lambda: "put their password" in reason.read_text(), "it says why", timeout_s=TOLD_S
+            )
             assert [(host.run_path / "ready").exists() for host in lab.hosts] == [True, False]
 
 
@@ -103,7 +106,7 @@ async def test_services_in_the_range_and_two_network_lists(tmp_path: Path) -> No
             await cluster.kill(host)
             (networks / "05-other.conflist").write_text("{}")
             cluster.start(host, **inside)
-            await until((networks / CONFLIST).exists, "the node serves pods", 60.0)
+            await until((networks / CONFLIST).exists, "the node serves pods")
             await told(cluster, host, "05-other.conflist", "remove 05-other.conflist")
 
 

@@ -10,7 +10,8 @@ import pytest
 from tests.cluster.server import NAMESPACES
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -26,7 +27,7 @@ async def start_without_the_api(cluster: Cluster, host: Host, **environ: str) ->
     await host.stop_weft()
     cluster.api.refuses = 503
     cluster.start(host, **environ)
-    await until(lambda: bool(host.pids("router")), "a router", 90)
+    await until(lambda: bool(host.pids("router")), "a router", timeout_s=90)
     assert host.weft is not None
     assert "[state-unconfirmed]" in host.weft.stderr()
 
@@ -55,7 +56,7 @@ async def test_a_state_is_set_aside_only_on_proof(
             assert b"may not be this node's" in cluster.call(host, "ADD", pod).stdout
             cluster.api.refuses = 0
             await cluster.serving(host, 90)
-            await until(lambda: "weft/seed" in cluster.api.annotations(), "it is listed", 60)
+            await until(lambda: "weft/seed" in cluster.api.annotations(), "it is listed")
             assert cluster.api.annotations()["weft/seed"] == first
             assert not list(host.run_path.glob("set-aside-*"))
 
@@ -66,12 +67,12 @@ async def test_a_state_is_set_aside_only_on_proof(
             cluster.api.refuses = 0
             stopping = host.weft
             assert stopping is not None
-            await until(lambda: stopping.returncode is not None, "the node stops", 90)
+            await until(lambda: stopping.returncode is not None, "the node stops", timeout_s=90)
             assert not cluster.api.annotations()
             await host.stop_weft()
             cluster.start(host)
             await cluster.serving(host, 90)
-            await until(lambda: bool(reasons(cluster)), "an Event", 60)
+            await until(lambda: bool(reasons(cluster)), "an Event")
             assert "belongs to another cluster" in reasons(cluster)[0]
             second = cluster.api.annotations()["weft/seed"]
             assert second != first
@@ -82,8 +83,10 @@ async def test_a_state_is_set_aside_only_on_proof(
             await host.stop_weft()
             cluster.api.add_node("copy", "192.0.2.77")
             cluster.start(host, NODE_NAME="copy")
-            await until(lambda: "uid-of-copy" in str(cluster.api.annotations()), "listed", 90)
-            await until(lambda: len(reasons(cluster)) == 2, "an Event", 60)
+            await until(
+                lambda: "uid-of-copy" in str(cluster.api.annotations()), "listed", timeout_s=90
+            )
+            await until(lambda: len(reasons(cluster)) == 2, "an Event")
             assert f"belongs to the Node {host.name}" in reasons(cluster)[1]
             assert f'"{second}":"uid-of-{host.name}"' in cluster.api.annotations()["weft/nodes"]
 

@@ -18,8 +18,9 @@ from tests.helm import needs_helm
 from tests.monitoring.programs import ALERTS, DASHBOARD, program, rendered
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.test_policy import Shop, reaches
-from tests.netns.support import netns, until
+from tests.netns.support import netns
 from tests.tree import ROOT
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -94,7 +95,7 @@ async def has_result(host: Host, query: str, wanted: dict[str, float] | None = N
         found = await values(host, query)
         return bool(found) if wanted is None else found == wanted
 
-    await until(is_there, f"{query} gives {wanted or 'a value'}", 60, 0.2)
+    await until(is_there, f"{query} gives {wanted or 'a value'}", poll_s=0.2)
 
 
 async def test_prometheus_scrapes_a_cluster(tmp_path: Path) -> None:

@@ -10,7 +10,8 @@ import pytest
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -78,7 +79,7 @@ async def test_the_api_is_unreachable(tmp_path: Path, pods: list[Pod]) -> None:
                 cluster.call(host, "STATUS", pods[0]).nothing()
                 cluster.start(host)
             for host in lab.hosts:
-                await until(lambda host=host: bool(host.pids("router")), "a router", 30)
+                await until(lambda host=host: bool(host.pids("router")), "a router")
                 await host.wait_established(1, 30)
             addresses.append(add(cluster, first, pods[2]))
             cluster.call(second, "DEL", pods[1]).nothing()
@@ -90,7 +91,7 @@ async def test_the_api_is_unreachable(tmp_path: Path, pods: list[Pod]) -> None:
                 async def in_order(host: Host = host) -> bool:
                     return "API" not in await host.weft_status()
 
-                await until(in_order, "the API is followed again", 90)
+                await until(in_order, "the API is followed again", timeout_s=90)
 
 
 @pytest.mark.usefixtures("short_timers")
@@ -113,7 +114,7 @@ async def test_a_node_is_replaced(tmp_path: Path, pods: list[Pod]) -> None:
             async def taken_over() -> bool:
                 return second.name not in await owners(first)
 
-            await until(taken_over, "nobody has left addresses behind", 90, 0.5)
+            await until(taken_over, "nobody has left addresses behind", timeout_s=90, poll_s=0.5)
             await until(
                 lambda: second.peer_name not in str(cluster.api.annotations()), "it is forgotten"
             )
@@ -134,7 +135,6 @@ async def test_pods_get_the_smallest_mtu_of_the_cluster(tmp_path: Path, pods: li
                 await until(
                     lambda host=host: host.peer_name in cluster.api.annotations()["weft/mtus"],
                     "it has told its MTU",
-                    60,
                 )
             assert f"MTU 1338 of the node {second.name}" in await first.weft_status()
             assert first.mtu("weave") == 1438
@@ -152,7 +152,7 @@ async def event(cluster: Cluster, host: Host, *words: str) -> None:
             for each in cluster.api.events
         )
 
-    await until(is_sent, f"an Event of {host.name}: {words}", 90, 0.1)
+    await until(is_sent, f"an Event of {host.name}: {words}", timeout_s=90)
 
 
 @pytest.mark.usefixtures("short_timers")
@@ -181,7 +181,7 @@ async def test_breaches_are_events_and_stop_no_cluster_that_works(tmp_path: Path
             await event(cluster, first, "10.41.0.0/24 on lan0", "[range-overlap]")
             await event(cluster, second, "10.0.2.15", "--node-ip", "[node-address-unusable]")
             await event(cluster, second, f"has not arrived from the Node {first.name}")
-            await until(listed.exists, "the list is restored", 60)
+            await until(listed.exists, "the list is restored")
 
             for host in lab.hosts:
                 cluster.join(host)

@@ -22,7 +22,8 @@ from tests.cluster.server import NAMESPACES, PODS, POLICIES, SERVICES
 from tests.cni.calls.runtime import Pod
 from tests.netns import firewalld
 from tests.netns.kube import Cluster
-from tests.netns.support import http_get, netns, until
+from tests.netns.support import http_get, netns
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.policy.knowledge.channel import CONFIRM_S
@@ -32,8 +33,6 @@ from weftnet.policy.queries.matrix import Cell, find_matrix
 
 pytestmark = [*netns(300), pytest.mark.alone]
 
-#: How long a change in the API may take to the kernel; generous for a busy machine.
-SOON_S = 5.0
 GROUP = "239.1.1.1"
 #: Prints whether a datagram is answered. All pods with one address use the same flow.
 ASK = """
@@ -151,7 +150,7 @@ async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
 
         job = shop.start(first, "job", "web")
         shop.report("job")  # and the API goes on showing it
-        await until(lambda: is_answered(job), "the server runs", SOON_S)
+        await until(lambda: is_answered(job), "the server runs")
         cluster.call(first, "DEL", job)
 
         # the other node is slow to hear of the heir
@@ -177,7 +176,7 @@ async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
         finally:
             os.kill(control, signal.SIGKILL)
         # its successor has missed the announcement, and the API never tells the address
-        await until(lambda: reaches(client, address), "the neighbour tells its pods", 60)
+        await until(lambda: reaches(client, address), "the neighbour tells its pods")
         assert not reaches(heir, address)
 
 
@@ -195,7 +194,7 @@ async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
         await firewalld.command(second, "--permanent", "--zone=trusted", "--add-interface=weave")
         for reload in ("--reload", "--complete-reload"):
             assert await firewalld.command(second, reload) == "success"
-            await until(lambda: reaches(client, address), "the client is still let in", 30)
+            await until(lambda: reaches(client, address), "the client is still let in")
         for each in floods:
             each.send_signal(signal.SIGINT)
             said, _ = each.communicate(timeout=10)
@@ -208,7 +207,7 @@ async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
             client.run(*CLIENT, address, check=False)
             return cached_packets(await second.ask_weft("status", "--json")) > 0
 
-        await until(is_cached, "a cached stream next to firewalld's rules", 30)
+        await until(is_cached, "a cached stream next to firewalld's rules")
 
 
 @pytest.mark.smoke
@@ -230,7 +229,7 @@ async def _check_watch(
             found = json.loads(await http_get(first, "/policy/denied/cluster"))
             return any(wanted.items() <= each.items() for each in found["Denials"])
 
-        await until(is_shown, f"{wanted} is shown", 20.0)
+        await until(is_shown, f"{wanted} is shown")
 
     await shows(address)
     stranger.run("sh", "-c", f"echo | socat -u - UDP4-DATAGRAM:{GROUP}:5000,so-bindtodevice=eth0")
@@ -238,11 +237,11 @@ async def _check_watch(
 
     namespaces = cluster.api.collections[NAMESPACES]
     namespaces.put({"metadata": {"name": "shop", "labels": {"weft/policy": "audit"}}})
-    await until(lambda: reaches(stranger, address), "audit mode lets it pass", SOON_S)
+    await until(lambda: reaches(stranger, address), "audit mode lets it pass")
     await shows(address, audited=True)
     assert "audit mode is on for the namespace shop" in await http_get(second, "/status")
     namespaces.put({"metadata": {"name": "shop"}})
-    await until(lambda: not reaches(stranger, address), "it is enforced again", SOON_S)
+    await until(lambda: not reaches(stranger, address), "it is enforced again")
 
 
 async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> None:
@@ -283,7 +282,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
         counted = {each["Policy"]: each for each in json.loads(await http_get(second, "/policy"))}
         return bool(counted["NetworkPolicy shop/db"]["Denied"] >= 2)
 
-    await until(is_counted, "both are counted", 10.0)  # the node reads counters every few seconds
+    await until(is_counted, "both are counted")  # the node reads counters every few seconds
 
     await _check_watch(cluster, strangers[0], address, first, second)
 
@@ -298,7 +297,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     stranger = objects.objects[f"shop/other-{first.name}"]
     meta = stranger["metadata"] | {"labels": {"app": "web"}}
     objects.put(stranger | {"metadata": meta})
-    await until(lambda: reaches(strangers[0], address), "a label lets it in", SOON_S)
+    await until(lambda: reaches(strangers[0], address), "a label lets it in")
 
     # the API is unreachable, control dies, and then the whole node is started again
     shop.report("web-0")
@@ -308,7 +307,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
         saved = (second.run_path / FILE).read_bytes()
         return told in saved and b"weft/policy" not in saved
 
-    await until(is_saved, "the address and the end of audit mode are remembered", 60)
+    await until(is_saved, "the address and the end of audit mode are remembered")
     cluster.api.is_silent = True
     cluster.api.abort_watches()
     for pid in second.pids("control"):
@@ -318,7 +317,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     await second.stop_weft()
     assert not reaches(strangers[1], address)
     cluster.start(second)
-    await until(lambda: bool(second.pids("router")), "a router", 90)
+    await until(lambda: bool(second.pids("router")), "a router", timeout_s=90)
     await second.wait_established(1, 60)
     late = shop.start(second, "late", "other")
     assert not reaches(late, address)

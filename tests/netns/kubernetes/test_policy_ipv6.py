@@ -10,10 +10,11 @@ import pytest
 
 from tests.cluster.server import CLUSTER_POLICIES
 from tests.cni.calls.runtime import Pod
-from tests.netns.kubernetes.test_policy import SOON_S, open_shop, reaches
-from tests.netns.support import http_get, netns, until
+from tests.netns.kubernetes.test_policy import open_shop, reaches
+from tests.netns.support import http_get, netns
 from tests.policy.domains.packets import resolved
 from tests.releases import OLD_ROUTER, built
+from tests.waiting import until
 from weftnet.linux.netns import Netns
 
 pytestmark = [*netns(300), pytest.mark.alone]
@@ -40,7 +41,7 @@ def resolve(pod: Pod, resolver: Pod, address: str) -> None:
     def open_socket(inside: Pod) -> socket.socket:
         with Netns.open(inside.netns) as namespace:
             made = namespace.run(lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
-        made.settimeout(SOON_S)
+        made.settimeout(5.0)
         return made
 
     with open_socket(pod) as client, open_socket(resolver) as server:
@@ -83,10 +84,10 @@ async def test_policies_hold_for_ipv6_from_the_first_packet(tmp_path: Path) -> N
             found = json.loads(await http_get(first, "/policy/denied/cluster"))["Denials"]
             return any(denial.items() <= each.items() for each in found)
 
-        await until(is_watched, "the other node shows the denial", 3 * SOON_S)
+        await until(is_watched, "the other node shows the denial")
 
         shop.policy("all", podSelector={}, ingress=[{"from": [{"ipBlock": {"cidr": "::/0"}}]}])
-        await until(lambda: reaches(other, twin), "the block is allowed", SOON_S)
+        await until(lambda: reaches(other, twin), "the block is allowed")
         assert not reaches(other, shop.addresses["db-0"])
         asked = f"/policy/explain?source=shop/other-{second.name}&port=icmp&destination="
         assert "IPv4 and IPv6 differ" in await http_get(second, f"{asked}shop/db-0")
@@ -94,7 +95,7 @@ async def test_policies_hold_for_ipv6_from_the_first_packet(tmp_path: Path) -> N
 
         resolver = shop.start(second, "dns", "dns", RESOLVER)
         cluster.api.collections[CLUSTER_POLICIES].put(ONLY_BY_NAME)
-        await until(lambda: not reaches(other, twin), "other destinations are denied", SOON_S)
+        await until(lambda: not reaches(other, twin), "other destinations are denied")
         resolve(other, resolver, twin)
         assert reaches(other, twin)
         assert 'weft_policy_dns_packets_total{result="read"} 1' in await http_get(
@@ -105,4 +106,4 @@ async def test_policies_hold_for_ipv6_from_the_first_packet(tmp_path: Path) -> N
             lines = (await http_get(second, "/status")).splitlines()
             return any("can evade network policy" in each and old.name in each for each in lines)
 
-        await until(is_warned, "the old node is named", 60, 0.5)
+        await until(is_warned, "the old node is named", poll_s=0.5)

@@ -13,7 +13,8 @@ import pytest
 from tests.cluster.server import PODS
 from tests.cni.calls.runtime import Pod
 from tests.netns.kubernetes.test_policy import open_shop
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.linux.netns import Netns
 
@@ -65,7 +66,7 @@ async def test_connections_end_with_their_right(tmp_path: Path) -> None:
                 pods.put(pod | {"metadata": pod["metadata"] | {"labels": {"app": "other"}}})
 
             async def ended(ends: list[socket.socket]) -> None:
-                await until(lambda: select.select(ends, [], [], 0)[0] == ends, "an error", 20)
+                await until(lambda: select.select(ends, [], [], 0)[0] == ends, "an error")
                 for each in ends:
                     with pytest.raises(ConnectionError):
                         each.recv(9)
@@ -101,4 +102,4 @@ async def test_connections_end_with_their_right(tmp_path: Path) -> None:
                     return True
                 return False
 
-            await until(is_reset, "a reset", 20)
+            await until(is_reset, "a reset")

@@ -12,7 +12,8 @@ import pytest
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
-from tests.netns.support import netns, until
+from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.cni.codes import Code
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host
@@ -60,7 +61,7 @@ class NodePod:
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:
         try:
-            await until(condition, what, 90.0)
+            await until(condition, what, timeout_s=90.0)
         except AssertionError as err:
             raise AssertionError(f"{err}\n{self.process.stderr()[-3000:]}") from err
 
@@ -124,7 +125,7 @@ async def test_only_a_pod_that_can_serve_replaces_the_old_one(tmp_path: Path) ->
                 (now,) = cluster.api.nodes[host.name]["status"]["conditions"]
                 return bool(now["lastHeartbeatTime"])
 
-            await until(has_confirmed, "the new pod confirms that it serves", 90.0)
+            await until(has_confirmed, "the new pod confirms that it serves", timeout_s=90.0)
             await other.wait_established(1)
             status = await host.weft_command("status", "--http-addr", host.http_socket)
             assert "have only the old password" in status

@@ -14,7 +14,8 @@ import pytest
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
 from tests.netns.kubernetes import weave_net
-from tests.netns.support import PASSWORD, has_interface, netns, until
+from tests.netns.support import PASSWORD, has_interface, netns
+from tests.waiting import until
 from weftnet.cni.install import CONFLIST, MARKER
 from weftnet.cni.orphans import PODS_DIRECTORY
 from weftnet.lab.host import Host
@@ -45,7 +46,7 @@ async def reach(pods: dict[str, Pod], why: str) -> None:
         def answer(pod: Pod = pod) -> bool:
             return not pod.run("sh", "-c", asked)
 
-        await until(answer, f"{pod.container[:7]} reaches all pods {why}", 60.0)
+        await until(answer, f"{pod.container[:7]} reaches all pods {why}")
 
 
 async def division(host: Host) -> dict[str, int]:
@@ -67,7 +68,7 @@ async def rules_removed(host: Host) -> None:
     async def are_gone() -> bool:
         return "WEAVE" not in (await host.run("iptables-save")).stdout
 
-    await until(are_gone, f"Weave Net's rules are removed from {host.name}", 30.0, 0.2)
+    await until(are_gone, f"Weave Net's rules are removed from {host.name}", poll_s=0.2)
 
 
 async def test_a_cluster_is_taken_over_node_by_node(tmp_path: Path, pods: list[Pod]) -> None:

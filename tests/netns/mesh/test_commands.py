@@ -13,7 +13,8 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.netns.support import PASSWORD, has_interface, netns, until
+from tests.netns.support import PASSWORD, has_interface, netns
+from tests.waiting import until
 from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
@@ -52,7 +53,7 @@ async def test_connect_replace_and_forget() -> None:
         assert await targets(first) == [second.address]
         await first.connect(NOBODY)
         assert await targets(first) == [second.address, NOBODY]
-        await until(lambda: _failed(first, f"{NOBODY}:6783"), "the stranger failed", 10.0)
+        await until(lambda: _failed(first, f"{NOBODY}:6783"), "the stranger failed")
 
         await first.connect(third.address, replace=True)
         assert await targets(first) == [third.address]
@@ -123,7 +124,7 @@ async def test_peers_are_remembered_for_resume_and_after_a_crash() -> None:
         # a crash of control alone, and of everything: what the user asked for last is kept
         killed = first.kill_control()
         await until(lambda: first.pids("control") not in ([], [killed]), "another control runs")
-        await until(lambda: _answers(first), "the API is back", 30.0)
+        await until(lambda: _answers(first), "the API is back")
         assert await targets(first) == [second.address]
         await _kill(first)
         await first.start_weft(peers=[])

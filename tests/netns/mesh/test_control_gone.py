@@ -5,7 +5,8 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from tests.netns.support import PASSWORD, Pinging, netns, until
+from tests.netns.support import PASSWORD, Pinging, netns
+from tests.waiting import until
 from weftnet.lab.lab import Lab
 
 pytestmark = [*netns(120), pytest.mark.alone]
@@ -34,8 +35,8 @@ async def test_control_killed(password: str | None) -> None:
                 argv = ("status", "--http-addr", host.http_socket)
                 return await host.weft_command(*argv, check=False) != ""
 
-            await until(replaced, "another control runs", 20.0)
-            await until(serves, "its API is back", 20.0)
+            await until(replaced, "another control runs")
+            await until(serves, "its API is back")
             for each in (host, near, far):
                 await each.wait_established(2)
             await anyio.sleep(1.0)

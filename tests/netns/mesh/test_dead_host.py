@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import anyio
 
-from tests.netns.support import http_get, netns, until
+from tests.netns.support import http_get, netns
+from tests.waiting import until
 from weftnet.lab.lab import Lab
 from weftnet.mesh.transport import DEAD_HOST_S
 
@@ -23,4 +24,6 @@ async def test_status_names_it_and_the_remedy() -> None:
         async def named() -> bool:
             return f"weft rmpeer {second.peer_name}" in await http_get(first, "/status")
 
-        await until(named, "status names the dead owner of addresses", DEAD_HOST_S + 17, 1)
+        await until(
+            named, "status names the dead owner of addresses", timeout_s=DEAD_HOST_S + 17, poll_s=1
+        )

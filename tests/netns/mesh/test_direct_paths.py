@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from tests.netns.node.test_handover import ENDED_S, GAP_S, stand_by
-from tests.netns.support import PASSWORD, Pinging, TcpFlow, http_get, netns, send, until
+from tests.netns.support import PASSWORD, Pinging, TcpFlow, http_get, netns, send
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.nat import public_address, put_behind_nat
 
 pytestmark = netns(240)
 
-PATIENCE_S = 30.0
 STREAM_BYTES = 30_000_000
 
 
@@ -39,7 +39,7 @@ async def until_route(one: Host, other: Host, *routes: str, overlay: str = "") -
             (found["Path"] or {}).get("Overlay"),
         )
 
-    await until(takes_it, f"{one.name} reaches {other.name} by {routes}", PATIENCE_S, 0.1)
+    await until(takes_it, f"{one.name} reaches {other.name} by {routes}")
     return found
 
 
@@ -80,7 +80,7 @@ async def test_through_two_nats(password, drops_strangers, stream_tool):
         async with Pinging(one.containers[0], other.containers[0]) as ping:
             path = (await until_route(one, other, "direct"))["Path"]
             await until_route(other, one, "direct")
-            await ping.back(PATIENCE_S)
+            await ping.back()
         assert (ping.missing, ping.duplicates) == ([], 0)
         assert (path["Address"], path["NAT"]) == (f"{public_address(other)}:6783", True)
         assert (path["Overlay"], path["MTU"]) == ("sleeve", 1414 if password else 1438)
@@ -102,7 +102,7 @@ async def test_random_ports_are_relayed_and_a_shared_lan_is_not(stream_tool):
             return "random ports" in ((await one.path_to(far))["Reason"] or "")
 
         async with Pinging(one.containers[0], far.containers[0]) as ping:
-            await until(has_given_up, "the attempt fails", PATIENCE_S, 0.2)
+            await until(has_given_up, "the attempt fails", poll_s=0.2)
         assert ping.missing == []
         assert f"via={relay.peer_name}(h1) reason=" in await one.weft_status("connections")
 
@@ -130,11 +130,11 @@ async def test_the_kernel_forwards_and_silence_falls_back(trusted, stream_tool):
             await check_stream_avoids(relay, one, other, stream_tool)
             return (await other.report())["FlowCache"]["Packets"] > 0
 
-        await until(is_cached, "the flow cache takes the path's flows", PATIENCE_S)
+        await until(is_cached, "the flow cache takes the path's flows")
         async with Pinging(one.containers[0], other.containers[0]) as ping:
             lab.partition(one, other)
             await until_route(one, other, "relayed")
-            await ping.back(PATIENCE_S)
+            await ping.back()
             lab.heal()
             await until_route(one, other, "direct")
         assert ping.longest_gap_s < 3 + GAP_S
@@ -151,7 +151,7 @@ async def test_a_path_outlives_control_and_router(stream_tool):
             assert await old.stop(signal.SIGTERM, ENDED_S) == 0
             assert "handed over" in old.stderr()
             old.close()
-            await ping.back(PATIENCE_S)
+            await ping.back()
         print(f"longest gap {ping.longest_gap_s:.3f} s")
         assert ping.longest_gap_s < GAP_S
         path = (await until_route(other, one, "direct"))["Path"]
@@ -164,5 +164,5 @@ async def test_a_path_outlives_control_and_router(stream_tool):
                 path = (await other.path_to(one)).get("Path")
                 return bool(path) and path["ReceivedBytes"] < STREAM_BYTES
 
-            await until(is_replaced, "a new router gets a new key", PATIENCE_S, 0.1)
-            await ping.back(PATIENCE_S)
+            await until(is_replaced, "a new router gets a new key")
+            await ping.back()

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.netns.support import PASSWORD, TIMER_SCALE, TcpFlow, netns, send, until
+from tests.netns.support import PASSWORD, TIMER_SCALE, TcpFlow, netns, send
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -44,7 +45,8 @@ async def test_a_path_that_drops_large_packets(password: str | None) -> None:
         async def found() -> bool:
             return [(await forwarder(host))["MTU"] for host in lab.hosts] == [room, room]
 
-        waited = await until(found, "the path's MTU is found", FOUND_S, poll_s=0.2)
+        waited = await until(found, "the path's MTU is found", poll_s=0.2)
+        assert waited < FOUND_S
         print(f"found after {waited:.1f} s")
         answers = [(await one.ping(other, count=1, size=10_000, wait_s=2.0)).ok for _ in range(2)]
         assert answers[1]
@@ -61,7 +63,7 @@ async def test_a_path_mtu_that_shrinks_without_icmp(stream_tool: Path) -> None:
         async def at_full() -> bool:
             return bool((await forwarder(lab.hosts[0]))["MTU"] == 1500 - OVERHEAD)
 
-        await until(at_full, "the first MTU is found", 10.0)
+        await until(at_full, "the first MTU is found")
         lab.set_switch_mtu(1000)
 
         async def large() -> bool:
@@ -69,7 +71,8 @@ async def test_a_path_mtu_that_shrinks_without_icmp(stream_tool: Path) -> None:
 
         assert not await large()
         # at most a heartbeat's interval, four probes, the search
-        waited = await until(large, "packets of 1400 bytes pass again", 20.0)
+        waited = await until(large, "packets of 1400 bytes pass again")
+        assert waited < 20.0
         print(f"large packets pass again after {waited:.1f} s")
         sent = await send(stream_tool, TcpFlow(one, other, other.ipv4, bytes_=2_000_000), 60.0)
         assert sent.bytes == 2_000_000
@@ -119,12 +122,14 @@ async def test_a_silent_neighbour_is_given_up() -> None:
             async def warned() -> bool:
                 return 'degraded="no heartbeat for' in await first.weft_status("connections")
 
-            await until(warned, "status says that it is silent", 25 * TIMER_SCALE + 15, poll_s=0.5)
+            waited = await until(warned, "status says that it is silent", poll_s=0.5)
+            assert waited < 25 * TIMER_SCALE + 15
 
             async def ended() -> bool:
                 return int((await first.report())["Router"]["TerminationCount"]) >= 1
 
-            await until(ended, "the connection is ended", 35 * TIMER_SCALE + 10, poll_s=0.5)
+            waited = await until(ended, "the connection is ended", poll_s=0.5)
+            assert waited < 35 * TIMER_SCALE + 10
         finally:
             second.kill_router(signal.SIGCONT)
         await lab.wait_connected(20.0)

@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator
 import anyio
 import pytest
 
-from tests.netns.support import Pinging, netns, until
+from tests.netns.support import Pinging, netns
+from tests.waiting import until
 from weftnet.lab import plan
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab

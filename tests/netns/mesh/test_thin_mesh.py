@@ -16,8 +16,9 @@ from itertools import permutations
 import anyio
 import pytest
 
-from tests.netns.support import PASSWORD, netns, until
+from tests.netns.support import PASSWORD, netns
 from tests.releases import OLD_ROUTER, built
+from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -95,7 +96,7 @@ async def test_all_reach_each_other_also_after_a_third_has_died():
                 "direct",
             }
 
-        await until(is_thin, "the last node has few connections", PATIENCE_S, 1.0)
+        await until(is_thin, "the last node has few connections", timeout_s=PATIENCE_S, poll_s=1.0)
         with ExitStack() as stack:
             sockets = Sockets(lab.containers, stack)
             await sockets.until_all_reach(PATIENCE_S)
@@ -104,7 +105,7 @@ async def test_all_reach_each_other_also_after_a_third_has_died():
                 await sockets.exchange((last.containers[0].ipv4, each) for each in sockets.of)
                 return (await routes()).keys() == {"connection", "direct"}
 
-            await until(is_direct, "no frame of the last node is relayed", PATIENCE_S)
+            await until(is_direct, "no frame of the last node is relayed", timeout_s=PATIENCE_S)
             print(await last.weft_status(), await last.weft_status("connections"))
             for host in lab.hosts[:-1:3]:  # with the one that all were given, and an old one
                 await host.kill_weft()

@@ -15,7 +15,8 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.netns.support import Pinging, counters, has_interface, http_get, netns, until
+from tests.netns.support import Pinging, counters, has_interface, http_get, netns
+from tests.waiting import until
 from weftnet.lab import plan
 from weftnet.lab.container import Container
 from weftnet.lab.host import BRIDGE, Host, weft_environment
@@ -112,7 +113,8 @@ async def test_a_line_without_discovery_relays_frames_and_gossip() -> None:
         assert (await counters(middle))["relayed_frames"] >= before["relayed_frames"] + 10
 
         assert await middle.stop_weft() == 0
-        await until(lambda: alone(first), "the first has forgotten the others")
+        waited = await until(lambda: alone(first), "the first has forgotten the others")
+        assert waited < 15.0
         assert not await reaches(lab.containers[0], lab.containers[2])
         assert [each["Name"] for each in await peers_of(first)] == [first.peer_name]
         assert all(each["State"] != "established" for each in await first.connections())
@@ -131,19 +133,20 @@ async def test_a_line_with_discovery_survives_its_middle() -> None:
         await first.start_weft(peers=[])
         await middle.start_weft(peers=[first.address])
         await last.start_weft(peers=[middle.address])
-        await until(lambda: full(lab.hosts), "the line has become a mesh", 10.0)
+        await until(lambda: full(lab.hosts), "the line has become a mesh")
         async with Pinging(lab.containers[0], lab.containers[2]) as ping:
             assert middle.weft is not None
             await middle.weft.stop(signal.SIGKILL)
             await anyio.sleep(1.0)
         assert ping.missing == []
-        await until(lambda: full([first, last]), "the middle is forgotten")
+        waited = await until(lambda: full([first, last]), "the middle is forgotten")
+        assert waited < 15.0
 
 
 async def test_twelve_at_once() -> None:
     async with Lab(12) as lab:
         await lab.start_weft(mesh=True, connect_timeout_s=None)
-        waited = await until(lambda: full(lab.hosts), "all twelve agree", 30.0, poll_s=0.2)
+        waited = await until(lambda: full(lab.hosts), "all twelve agree", poll_s=0.2)
         print(f"all agree {waited:.1f} s after the last was ready")
         for other in lab.containers[1:]:
             assert await reaches(lab.containers[0], other)
@@ -166,7 +169,7 @@ async def test_a_node_restarted_with_its_name_is_taken_back() -> None:
             second.weft.close()
             second.weft = None
             await second.start_weft(peers=[first.address])
-            await until(lambda: full(lab.hosts), "it is back", 10.0)
+            await until(lambda: full(lab.hosts), "it is back")
             after = uid_of_second(await peers_of(third))
             assert after == uid_of_second(await peers_of(first)) != before
             for container in (lab.containers[0], lab.containers[2]):
@@ -181,7 +184,7 @@ async def test_control_dies_and_frames_go_on() -> None:
         routers = host.pids("router")
         killed = host.kill_control()
         await until(lambda: host.pids("control") not in ([], [killed]), "another control runs")
-        await until(lambda: full(lab.hosts), "the mesh is whole again", 20.0)
+        await until(lambda: full(lab.hosts), "the mesh is whole again")
         assert host.pids("router") == routers
         assert await reaches(one, other)
 
@@ -209,14 +212,14 @@ async def test_two_nodes_with_one_name() -> None:
         await third.weft_command("connect", first.address, "--http-addr", third.http_socket)
         where = f"{second.address} and {third.address}"
         text = f"routers at {where} share the name {second.peer_name}"
-        await until(lambda: _says(first, text), "status names the two", 60.0, poll_s=0.5)
+        await until(lambda: _says(first, text), "status names the two", poll_s=0.5)
 
         async def told() -> bool:
             # the one that is refused just now
             said = [await host.weft_status("connections") for host in (second, third)]
             return any(f"has the name {second.peer_name}" in text for text in said)
 
-        await until(told, "who is refused is told why", 30.0)
+        await until(told, "who is refused is told why")
 
 
 async def _says(host: Host, text: str) -> bool:
@@ -229,7 +232,7 @@ async def test_two_nodes_with_one_name_learn_of_each_other() -> None:
         await lab.start_weft(mesh=True, connect_timeout_s=None)
         text = "another router in this network has the name of this one"
         for host in (lab.hosts[0], lab.hosts[3]):
-            await until(lambda host=host: _says(host, text), "status names it", 60.0, poll_s=0.5)
+            await until(lambda host=host: _says(host, text), "status names it", poll_s=0.5)
         assert not await _says(lab.hosts[1], text)
 
 
@@ -240,7 +243,7 @@ async def test_both_dial_each_other_at_once() -> None:
             for host in lab.hosts:
                 others = [address for address in everybody if address != host.address]
                 group.start_soon(partial(host.start_weft, peers=others))
-        await until(lambda: full(lab.hosts), "one connection between any two", 10.0)
+        await until(lambda: full(lab.hosts), "one connection between any two")
         for host in lab.hosts:
             await host.wait_established(3)
         # both ends mean the same connection: each is outbound at one end and inbound at the other
@@ -261,7 +264,7 @@ async def test_both_dial_each_other_at_once() -> None:
 async def test_a_partition_heals() -> None:
     async with Lab(5) as lab:
         await lab.start_weft(mesh=True)
-        await until(lambda: full(lab.hosts), "everybody is connected to everybody", 10.0)
+        await until(lambda: full(lab.hosts), "everybody is connected to everybody")
         left, right = lab.hosts[:2], lab.hosts[2:]
         lab.split(left, right)
         async with anyio.create_task_group() as group:
@@ -270,12 +273,14 @@ async def test_a_partition_heals() -> None:
         assert not await reaches(lab.containers[0], lab.containers[4])
         lab.heal()
         one, other = lab.containers[0], lab.containers[4]
-        waited = await until(lambda: reaches(one, other), "a ping between the parts", HEAL_S)
+        waited = await until(lambda: reaches(one, other), "a ping between the parts")
+        assert waited < HEAL_S
         print(f"ping between the parts {waited:.1f} s after healing")
-        waited += await until(lambda: full(lab.hosts), "one topology everywhere", HEAL_S)
+        waited += await until(lambda: full(lab.hosts), "one topology everywhere")
+        assert waited < 2 * HEAL_S
         print(f"topology equal everywhere {waited:.1f} s after healing")
 
 
 async def _until_full(hosts: Sequence[Host]) -> None:
     # nobody tells of a path that drops everything: that takes the time-out of the connection
-    await until(lambda: full(hosts), "each part knows only itself", 75.0, poll_s=0.5)
+    await until(lambda: full(hosts), "each part knows only itself", timeout_s=75.0, poll_s=0.5)

@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from tests import weave_host
-from tests.netns.support import has_interface, netns, until
+from tests.netns.support import has_interface, netns
 from tests.state.bolt_file import CONTAINER, VALUES, bolt_file
+from tests.waiting import until
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
@@ -74,7 +75,7 @@ async def until_no_rules_of_weave_net(host: Host) -> str:
     async def are_gone() -> bool:
         return "WEAVE" not in (await host.run("iptables-save")).stdout
 
-    await until(are_gone, "the rules are removed", 30.0)
+    await until(are_gone, "the rules are removed")
     return (await host.run("iptables-save")).stdout
 
 
@@ -104,7 +105,7 @@ async def test_a_weave_net_node_is_replaced_in_place() -> None:
         async def settled() -> bool:
             return (await ipam(first))["PendingClaims"] is None
 
-        await until(settled, "its addresses are its own", 30.0)
+        await until(settled, "its addresses are its own")
         owned = {
             address
             for each in json.loads(await api(first, "GET", "/ip"))["owned"]
@@ -185,14 +186,14 @@ async def test_there_and_back_with_one_mtu_for_all() -> None:
         old.ip(f"addr add {USED}/16 dev ethwe", "link set ethwe up")
         await host.start_weft("--adopt", "--ipalloc-range", "", peers=[], attach=False)
         await new.attach("10.40.0.3/16")
-        await until(lambda: old.mtu("ethwe") == 1438, "the adopted container follows", 10.0)
+        await until(lambda: old.mtu("ethwe") == 1438, "the adopted container follows")
         assert (await new.ping(USED, size=3000)).ok
         await narrow.attach("--mtu", "1300", "10.40.0.4/16")
         assert "its MTU is 1300 and that of others 1438" in await host.weft_status()
 
         await host.stop_weft()
         await host.start_weft("--ipalloc-range", "", mtu=1400, peers=[], attach=False)
-        await until(lambda: {old.mtu("ethwe"), new.mtu("ethwe")} == {1400}, "both follow", 10.0)
+        await until(lambda: {old.mtu("ethwe"), new.mtu("ethwe")} == {1400}, "both follow")
         assert narrow.mtu("ethwe") == 1300
 
         places = ("--db-prefix", host.state_prefix, "--control-socket", host.control_socket)

@@ -12,16 +12,8 @@ import pytest
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
-from tests.netns.support import (
-    PASSWORD,
-    Pinging,
-    TcpFlow,
-    attachment,
-    netns,
-    received_bytes,
-    send,
-    until,
-)
+from tests.netns.support import PASSWORD, Pinging, TcpFlow, attachment, netns, received_bytes, send
+from tests.waiting import until
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
@@ -56,7 +48,7 @@ async def stand_by(lab: Lab, host: Host, *options: str) -> Process:
         *("--standby", "--ready-file", f"/run/{host.name}/ready", *options),
         env=weft_environment(),
     )
-    await until(ready.exists, "the second node stands by", 60.0)
+    await until(ready.exists, "the second node stands by")
     return node
 
 
@@ -77,7 +69,7 @@ async def test_a_node_is_replaced_while_it_works(lab: Lab, stream_tool: Path) ->
         assert "handed over" in old.stderr()
         old.close()
         came = received_bytes(other)
-        await until(lambda: received_bytes(other) > came + 1_000_000, "TCP goes on", 10.0)
+        await until(lambda: received_bytes(other) > came + 1_000_000, "TCP goes on")
     print(f"longest gap {ping.longest_gap_s:.3f} s, {len(ping.missing)} of {ping.sent} lost")
     assert ping.longest_gap_s < GAP_S
     assert [attachment(container) for container in lab.containers] == before
@@ -96,7 +88,7 @@ async def test_a_killed_node_is_replaced_at_once(lab: Lab) -> None:
     async with Pinging(one, other) as ping:
         await old.stop(signal.SIGKILL)
         old.close()
-        await ping.back(30.0)
+        await ping.back()
     print(f"longest gap {ping.longest_gap_s:.2f} s")
     await host.wait_established(1)
 
@@ -133,7 +125,7 @@ async def test_a_pod_of_kubernetes_is_replaced(tmp_path: Path) -> None:
             old, ready = host.weft, host.run_path / "ready"
             assert old is not None
             cluster.start(host, "--standby", "--ready-file", f"/run/{host.name}/ready")
-            await until(ready.exists, "the second pod stands by", 60.0)
+            await until(ready.exists, "the second pod stands by")
             old.kill(signal.SIGTERM)
             while old.returncode is None:
                 cluster.call(host, "STATUS", two).nothing()

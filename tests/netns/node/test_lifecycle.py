@@ -10,7 +10,6 @@ from functools import partial
 import pytest
 
 from tests.netns.addresses import (
-    PATIENCE_S,
     RANGE,
     allocate,
     attach_all,
@@ -24,7 +23,8 @@ from tests.netns.addresses import (
     until_all_reach,
     until_one_ring,
 )
-from tests.netns.support import has_interface, netns, until
+from tests.netns.support import has_interface, netns
+from tests.waiting import until
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 
@@ -50,7 +50,7 @@ async def test_ipam_works_along_a_line_without_discovery() -> None:
         async def cut() -> bool:
             return not (await guests[0].ping(guests[2], count=1, wait_s=0.5)).ok
 
-        await until(cut, "the ends are cut off", PATIENCE_S)
+        await until(cut, "the ends are cut off")
         # what is one's own can still be given out
         given = [await allocate(host, "more") for host in (first, last) if await _owns(host)]
         assert len(set(given)) == len(given)
@@ -86,7 +86,7 @@ async def test_an_exposed_node_restores_its_rules_and_bridge_after_damage_and_a_
         assert await host.expose() == [gateway]
         guests[0].ip(f"route add default via {gateway}")
         for each in (host, outside):
-            await until(partial(host_reaches, each, inside), f"{each.name} reaches it", PATIENCE_S)
+            await until(partial(host_reaches, each, inside), f"{each.name} reaches it")
         await until_all_reach(guests)
         rules = await _rules(host)
         assert "masquerade fully-random" in rules
@@ -94,8 +94,9 @@ async def test_an_exposed_node_restores_its_rules_and_bridge_after_damage_and_a_
         # 135
         for damage in (("delete", "table", "ip", BRIDGE), ("flush", "ruleset")):
             await host.run("nft", *damage)
-            await until(partial(_same_rules, host, rules), "the rules are back", RULES_BACK_S)
-        await until(partial(host_reaches, outside, inside), "as before", PATIENCE_S)
+            waited = await until(partial(_same_rules, host, rules), "the rules are back")
+            assert waited < RULES_BACK_S
+        await until(partial(host_reaches, outside, inside), "as before")
 
         # 191
         await kill(host)
@@ -105,14 +106,14 @@ async def test_an_exposed_node_restores_its_rules_and_bridge_after_damage_and_a_
         assert await _rules(host) == rules
         assert "vethwe-bridge" in host.ports()
         for each in (host, outside):
-            await until(partial(host_reaches, each, inside), f"{each.name} reaches it", PATIENCE_S)
+            await until(partial(host_reaches, each, inside), f"{each.name} reaches it")
         await until_all_reach(guests)
 
         # 191, with the bridge gone: containers are put back, by whoever attached them
         await kill(host)
         host.ip(f"link del {BRIDGE}")
         await host.start_weft(*ALONE, peers=[])
-        await until(partial(host_reaches, host, inside), "the host reaches it", PATIENCE_S)
+        await until(partial(host_reaches, host, inside), "the host reaches it")
         await until_all_reach(guests)
         assert await host.hide() == [gateway]
         assert await host.hide() == []
@@ -148,7 +149,7 @@ async def test_both_nodes_reset_one_after_the_other() -> None:
             given.append(await allocate(host, f"before {host.name}"))
             await _reset(host)
             # all of it is the other's
-            await until(partial(_has_all, other), "the heir has it", PATIENCE_S)
+            await until(partial(_has_all, other), "the heir has it")
             await host.start_weft(*options, peers=[other.address])
             await until_one_ring(lab.hosts)
             given.append(await allocate(host, f"after {host.name}"))

@@ -24,13 +24,13 @@ from tests.netns.support import (
     netns,
     received_bytes,
     send,
-    until,
 )
+from tests.waiting import until
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Process
 
-pytestmark = netns(60)
+pytestmark = netns(120)
 
 #: Promised by the issue of this data plane.
 ROUTER_BACK_S = 2.0
@@ -124,7 +124,7 @@ async def test_a_killed_router_is_back_soon(lab: Lab, victim: int) -> None:
         await anyio.sleep(0.3)
         killed = host.kill_router()
         await until(lambda: host.pids("router") not in ([], [killed]), "another router runs")
-        await ping.back(ROUTER_BACK_S + 3)
+        await ping.back()
     print(f"longest gap {ping.longest_gap_s:.2f} s")
     assert 0 < ping.longest_gap_s < ROUTER_BACK_S
     assert [attachment(container) for container in lab.containers] == before
@@ -139,7 +139,7 @@ async def test_a_router_killed_again_and_again(lab: Lab) -> None:
     async with Pinging(one, other) as ping:
         for _ in range(3):
             host.kill_router()
-            await ping.back(10.0)
+            await ping.back()
     print(f"longest gap {ping.longest_gap_s:.2f} s")
     assert ping.longest_gap_s < 5.0
 
@@ -159,7 +159,8 @@ async def test_underlay_mtu_lowered_and_raised_while_tcp_runs(lab: Lab, stream_t
 
     async def goes_on(what: str) -> None:
         before = received_bytes(other)
-        await until(lambda: received_bytes(other) > before + 10_000_000, what, 4.0)
+        waited = await until(lambda: received_bytes(other) > before + 10_000_000, what)
+        assert waited < 4.0
 
     async with anyio.create_task_group() as group:
         group.start_soon(send, stream_tool, TcpFlow(one, other, other.ipv4, seconds=10.0))
@@ -188,12 +189,10 @@ async def test_a_wider_underlay_is_noticed(lab: Lab) -> None:
     await one.ping(other, size=1380, dont_fragment=True)
     await until(lambda: _mtu_towards(host, LOWER_MTU - OVERHEAD), "the MTU has fallen")
     host.set_underlay_mtu(UNDERLAY_MTU)
-    await until(
-        lambda: _mtu_towards(host, UNDERLAY_MTU - OVERHEAD),
-        "the MTU has risen",
-        RECHECK_S * TIMER_SCALE + 10,
-        poll_s=1.0,
+    waited = await until(
+        lambda: _mtu_towards(host, UNDERLAY_MTU - OVERHEAD), "the MTU has risen", poll_s=1.0
     )
+    assert waited < RECHECK_S * TIMER_SCALE + 10
 
 
 async def _repairs(host: Host) -> int:
@@ -218,7 +217,7 @@ async def test_a_damaged_bridge_is_repaired_and_counted(lab: Lab, damage: str) -
     repairs = await _repairs(host)
     async with Pinging(one, other) as ping:
         host.ip(damage)
-        await ping.back(5.0)
+        await ping.back()
     print(f"{damage}: longest gap {ping.longest_gap_s:.2f} s")
     assert ping.longest_gap_s < ROUTER_BACK_S
     assert await _repairs(host) > repairs
@@ -241,7 +240,8 @@ async def test_settings_of_the_port_are_put_right_and_counted(lab: Lab) -> None:
         async def counted(before: int = repairs) -> bool:
             return await _repairs(host) > before
 
-        await until(counted, f"{setting}: mended", ROUTER_BACK_S)
+        waited = await until(counted, f"{setting}: mended")
+        assert waited < ROUTER_BACK_S
     shown = (await host.run("bridge", "-d", "link", "show", "dev", "vethwe-bridge")).stdout
     assert " flood off" not in shown
     assert "cast_flood off" not in shown

@@ -18,8 +18,9 @@ import pytest
 from anyio.abc import ByteReceiveStream, ByteSendStream, ByteStream
 
 from tests.http_clients import async_unix_transport
-from tests.netns.support import netns, until
+from tests.netns.support import netns
 from tests.ui.browser import browser, missing
+from tests.waiting import until
 from weftnet.lab.demo.addresses import divide
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -100,7 +101,7 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
         async def is_owner() -> bool:
             return victim.name in {each["NickName"] for each in (await first.addresses())["Peers"]}
 
-        await until(is_owner, "the victim's range is known", 60, 0.5)
+        await until(is_owner, "the victim's range is known", poll_s=0.5)
         await victim.kill_weft()
         await fill(lab.hosts[:4])
         receiver = await guests[1].serve_iperf()
@@ -118,7 +119,7 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
                 and 'class="used warn"' in text
             )
 
-        await until(is_drawn, "all faults in the picture", 90, 1)
+        await until(is_drawn, "all faults in the picture", timeout_s=90, poll_s=1)
         async with on_loopback(first) as address:
             await anyio.to_thread.run_sync(look, address, tmp_path)
         assert server.returncode is receiver.returncode is None

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.processes import Running, until, weft
+from tests.control.processes import Running, weft
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
+from tests.waiting import until_sync
 
 
 class _Node(Running):
@@ -56,18 +57,20 @@ def _tables() -> str:
 @pytest.mark.smoke
 def test_launch_expose_crash_reset(tmp_path: Path) -> None:
     with _Node(tmp_path, "--no-masq-local") as node:
-        until(node.ready, f"ready: {node.stderr}", 60)
+        until_sync(node.ready, f"ready: {node.stderr}")
         assert node.does("prime") == ""
         assert node.does("expose") == "10.32.0.1\n"
         assert "10.32.0.1/12" in sh("ip -4 -br addr show weave")
         assert "(1 active)" in node.does("status", "ipam")
-        until(lambda: "10.32.0.0/12 }" in sh("nft list set ip weave weaver-no-masq-local"), "set")
+        until_sync(
+            lambda: "10.32.0.0/12 }" in sh("nft list set ip weave weaver-no-masq-local"), "set"
+        )
         sh("nft delete table ip weave")
-        until(lambda: "exposed 10.32.0.0/12" in sh("nft list ruleset"), "the rules again", 20)
+        until_sync(lambda: "exposed 10.32.0.0/12" in sh("nft list ruleset"), "the rules again")
 
         control = node.control_pid()
         os.kill(control, signal.SIGKILL)
-        until(lambda: node.ready() and node.control_pid() != control, "another control", 60)
+        until_sync(lambda: node.ready() and node.control_pid() != control, "another control")
         assert node.does("expose") == "10.32.0.1\n"
         assert "(1 active)" in node.does("status", "ipam")
 
@@ -84,7 +87,7 @@ def test_launch_expose_crash_reset(tmp_path: Path) -> None:
 @pytest.mark.timeout(120)
 def test_a_host_whose_packet_filter_is_left_alone(tmp_path: Path) -> None:
     with _Node(tmp_path, "--no-packet-filter") as node:
-        until(node.ready, f"ready: {node.stderr}", 60)
+        until_sync(node.ready, f"ready: {node.stderr}")
         assert _tables() == ""
         assert node.does("expose") == "10.32.0.1\n"
         assert "10.32.0.1/12" in sh("ip -4 -br addr show weave")

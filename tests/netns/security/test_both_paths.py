@@ -13,7 +13,8 @@ import anyio
 import pytest
 
 from tests.netns.security.senders import COUNT, carried_by, injected
-from tests.netns.support import PASSWORD, counters, grown, netns, stray_host, until
+from tests.netns.support import PASSWORD, counters, grown, netns, stray_host
+from tests.waiting import until
 from weftnet.lab.host import weft_environment
 from weftnet.lab.lab import Lab
 
@@ -124,7 +125,7 @@ async def test_removed_filters_and_changed_devices_are_restored(lab, path) -> No
         return (await host.report())["Forwarders"][0]["KernelTxFrames"] > before
 
     if path == "fastdp":
-        await until(kernel_forwards, "the hook is back", 10.0)
+        await until(kernel_forwards, "the hook is back")
         await until(lambda: host.mtu(VXLAN) > 60_000, "the MTU is back")
 
 
@@ -151,7 +152,7 @@ async def start_without_host(lab: Lab, *more: str) -> None:
         argv = host.launch_argv(peers=lab.targets(host), password=PASSWORD)
         del argv[argv.index("--host") : argv.index("--host") + 2]
         host.weft = host.spawn(*argv, *more, env=weft_environment())
-        await until(lambda host=host: "forwarding" in host.weft.stderr(), "it starts", 60.0)
+        await until(lambda host=host: "forwarding" in host.weft.stderr(), "it starts")
         host.attach()
 
 
@@ -200,7 +201,7 @@ async def test_a_neighbour_behind_nat_whose_mapping_changes(way) -> None:
         async def followed() -> bool:
             return "10.99.0.9" in str((await first.report())["Forwarders"])
 
-        await until(followed, "a heartbeat shows the address", 20.0)
+        await until(followed, "a heartbeat shows the address")
         await talk(lab)
         await carried_by(lab, way)
 
@@ -246,7 +247,7 @@ async def test_containers_reach_no_router_on_another_port_nor_by_a_joined_bridge
             rules = (await second.run("nft", "list", "table", "ip", "weave")).stdout
             return "other ports" in rules and "spoofed" in rules
 
-        await until(are_applied, "the rules follow", 20.0)
+        await until(are_applied, "the rules follow")
         assert (await container.ping(first.address, wait_s=5.0)).ok
         for router in ((first.address, 7000), ("172.20.0.1", 6783)):
             with pytest.raises(TimeoutError):

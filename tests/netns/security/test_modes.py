@@ -8,7 +8,8 @@ from dataclasses import dataclass
 import pytest
 
 from tests.netns.security.senders import COUNT, PORTS, carried_by, injected
-from tests.netns.support import PASSWORD, netns, stray_host, until
+from tests.netns.support import PASSWORD, netns, stray_host
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
@@ -86,7 +87,7 @@ async def test_a_stranger_on_the_underlay(network: Network) -> None:
     async def is_decided() -> bool:
         return any(each["State"] in ("established", "failed") for each in await third.connections())
 
-    await until(is_decided, "the first host admits or refuses it", 30.0)
+    await until(is_decided, "the first host admits or refuses it")
     names = {each["Name"] for each in (await first.report())["Router"]["Peers"]}
     assert (third.peer_name in names) == (mode.password is None)
     await third.stop_weft()

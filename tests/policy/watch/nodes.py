@@ -15,8 +15,9 @@ import anyio
 from tests.cluster.server import ApiServer as KubeApi
 from tests.cluster.server import listen
 from tests.control.api.views import node as node_view
-from tests.mesh.loopback import HOST, Recorder, free_port, until
+from tests.mesh.loopback import HOST, Recorder, free_port
 from tests.policy.watch.samples import Shop
+from tests.waiting import until
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.node_cache import NodeCache
 from weftnet.control.api.app import Tenants, build_app, build_metrics_app, build_status_app

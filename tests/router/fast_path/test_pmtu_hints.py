@@ -10,7 +10,8 @@ import anyio
 from scapy.layers.inet import ICMP, IP, UDP
 from scapy.layers.inet6 import IPv6
 
-from tests.host.netns_host import in_netns, sh, until
+from tests.host.netns_host import in_netns, sh
+from tests.waiting import until
 from weftnet.base.ip import pack
 from weftnet.router.fast_path import pmtu_hints
 

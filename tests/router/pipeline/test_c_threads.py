@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import anyio
 import pytest
 
+from tests.waiting import until
 from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.errors import CaptureError
 from weftnet.base.ip import Family
@@ -173,12 +174,6 @@ def send_to(node: Node, data: bytes, times: int = 1) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outside:
         for _ in range(times):
             outside.sendto(data, ("127.0.0.1", node.sock.port))
-
-
-async def until(holds: Callable[[], object]) -> None:
-    with anyio.fail_after(10):
-        while not holds():  # noqa: ASYNC110
-            await anyio.sleep(0.001)
 
 
 def passes_without_python(sender: Node, receiver: Node) -> bool:

@@ -10,6 +10,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
+from tests.waiting import until
 from weftnet.native.datapath import Batch
 from weftnet.router.pipeline.channel import Pool
 from weftnet.router.pipeline.reader import POLLS_MAX, Owner, Reader
@@ -57,12 +58,8 @@ def ends() -> Iterator[Ends]:
         yield with_pump, far
 
 
-async def until(source: FakeSource, count: int) -> None:
-    for _ in range(2000):
-        if len(source.got) >= count:
-            return
-        await anyio.sleep(0.001)
-    pytest.fail(f"{len(source.got)} of {count} arrived")
+async def until_read(source: FakeSource, count: int) -> None:
+    await until(lambda: len(source.got) >= count, f"{count} arrive")
 
 
 async def quiet() -> None:
@@ -80,7 +77,7 @@ async def test_what_arrives_is_taken_in_order(ends: Ends) -> None:
         far.send(b"%d" % number)
         if number % 13 == 0:
             await anyio.lowlevel.checkpoint()
-    await until(source, 200)
+    await until_read(source, 200)
     assert source.got == [b"%d" % number for number in range(200)]
     reader.stop()
 
@@ -94,7 +91,7 @@ async def test_a_lone_message_costs_one_poll(ends: Ends) -> None:
     await quiet()
     assert source.bursts == [], "turns without traffic"
     far.send(b"x")
-    await until(source, 1)
+    await until_read(source, 1)
     await quiet()
     assert source.bursts == [False]
     reader.stop()
@@ -108,7 +105,7 @@ async def test_a_busy_source_is_read_in_bursts(ends: Ends) -> None:
     reader.start()
     for _ in range(50):
         far.send(b"x")
-    await until(source, 50)
+    await until_read(source, 50)
     assert source.bursts[0] is False
     assert True in source.bursts[1:]
     reader.stop()
@@ -129,7 +126,7 @@ async def test_a_busy_source_does_not_starve_the_event_loop(ends: Ends) -> None:
     reader.start()
     far.send(b"x")
     far.send(b"x")
-    await until(source, 2)
+    await until_read(source, 2)
     before = len(source.bursts)
     assert before <= 2 * POLLS_MAX
     reader.stop()
@@ -145,18 +142,18 @@ async def test_an_empty_pool_stops_the_watch_and_a_refill_resumes_it(ends: Ends)
     reader.start()
     for number in range(5):
         far.send(b"%d" % number)
-    await until(source, 2)
+    await until_read(source, 2)
     await quiet()
     polls = len(source.bursts)
     await quiet()
     assert len(source.bursts) == polls, "polled without a batch to fill"
     assert source.got == [b"0", b"1"]
     source.pool.give(source.kept.pop())
-    await until(source, 3)
+    await until_read(source, 3)
     source.keep = False
     for batch in source.kept:
         source.pool.give(batch)
-    await until(source, 5)
+    await until_read(source, 5)
     assert source.got == [b"%d" % number for number in range(5)]
     reader.stop()
 
@@ -173,10 +170,10 @@ async def test_one_starving_source_leaves_the_other_alone(ends: Ends) -> None:
         reader.start()
         for _ in range(3):
             far.send(b"x")
-        await until(starving, 1)
+        await until_read(starving, 1)
         for _ in range(100):
             other_far.send(b"y")
-        await until(fed, 100)
+        await until_read(fed, 100)
         assert starving.got == [b"x"]
         reader.stop()
 
@@ -197,7 +194,7 @@ async def test_a_source_is_read_only_while_the_event_loop_owns_it(ends: Ends) ->
     await quiet()
     assert source.got == []
     reader.assign(source, Owner.EVENT_LOOP)
-    await until(source, 1)
+    await until_read(source, 1)
     reader.stop()
 
 
@@ -212,7 +209,7 @@ async def test_the_start_leaves_a_source_with_its_owner(ends: Ends) -> None:
     await quiet()
     assert source.got == []
     reader.assign(source, Owner.EVENT_LOOP)
-    await until(source, 1)
+    await until_read(source, 1)
     reader.stop()
 
 
@@ -244,7 +241,7 @@ async def test_a_new_descriptor_is_watched_instead(ends: Ends) -> None:
         reader.rewatch()
         far.send(b"old")
         new_far.send(b"new")
-        await until(source, 1)
+        await until_read(source, 1)
         await quiet()
         assert source.got == [b"new"]
         reader.stop()
@@ -283,5 +280,5 @@ async def test_an_error_on_the_descriptor_is_fetched_and_reading_goes_on() -> No
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as far:
             far.bind(place)
             far.sendto(b"x", near.getsockname())
-            await until(source, 1)
+            await until_read(source, 1)
         reader.stop()
