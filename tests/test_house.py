@@ -16,7 +16,7 @@ from tests.tree import METADATA, ROOT, tracked
 ARROWS: dict[str, set[str]] = {
     "base": set(),
     "cluster": {"base"},
-    "lab": {"base"},
+    "lab": {"base", "linux"},
     "linux": {"base"},
     "native": {"base"},
     "capture": {"base", "linux", "native"},

@@ -21,6 +21,7 @@ from weftnet.base.ip import Family
 from weftnet.base.ipc import Snapshot
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import progress
+from weftnet.linux.syscalls import memfd_create
 from weftnet.native.datapath import Datapath
 from weftnet.native.sockets import SocketPair
 from weftnet.router.handover import (
@@ -93,7 +94,7 @@ async def old_router(
             return stack.enter_context(socket.socket(family.af, socket.SOCK_DGRAM)).fileno()
 
         pairs = {family: SocketPair(opened(family), opened(family)) for family in families}
-        tap = os.memfd_create("tap")
+        tap = memfd_create("tap")
         stack.callback(os.close, tap)
 
         async def give() -> None:

@@ -19,6 +19,7 @@ import anyio
 
 from weftnet.base.errors import WeftError
 from weftnet.lab.namespaces import Namespace, Namespaces
+from weftnet.linux.syscalls import memfd_create, pidfd_open
 
 
 class CommandError(WeftError):
@@ -53,9 +54,9 @@ class Process:
     ) -> None:
         self.argv = tuple(argv)
         self._where = namespace.name
-        self._out = os.memfd_create("lab-stdout")
-        self._err = os.memfd_create("lab-stderr")
-        source = os.memfd_create("lab-stdin")
+        self._out = memfd_create("lab-stdout")
+        self._err = memfd_create("lab-stderr")
+        source = memfd_create("lab-stdin")
         try:
             os.write(source, stdin)
             os.lseek(source, 0, os.SEEK_SET)
@@ -95,7 +96,7 @@ class Process:
             TimeoutError: the program still runs after ``timeout_s``.
         """
         if self._popen.poll() is None:
-            pidfd = os.pidfd_open(self._popen.pid)
+            pidfd = pidfd_open(self._popen.pid)
             try:
                 with anyio.fail_after(timeout_s):
                     await anyio.wait_readable(pidfd)

@@ -14,6 +14,7 @@ from typing import Final
 from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.cli import pod
 from weftnet.control.run_lock import RunLock
+from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 QUIET_S: Final = 1.0
 TIMEOUT_S: Final = 20.0
@@ -39,7 +40,7 @@ def stop(
         if pid <= 0:
             raise ConfigError("stop: the node runs in another pid namespace; stop it from there")
         try:
-            pidfd = os.pidfd_open(pid)
+            pidfd = pidfd_open(pid)
         except ProcessLookupError:
             continue  # it has just exited
         try:
@@ -100,7 +101,7 @@ def _terminate(
     pid: int, pidfd: int, notify: Callable[[str], None], quiet_s: float, timeout_s: float
 ) -> None:
     try:
-        signal.pidfd_send_signal(pidfd, signal.SIGTERM)
+        pidfd_send_signal(pidfd, signal.SIGTERM)
     except ProcessLookupError:
         return
     except PermissionError as err:

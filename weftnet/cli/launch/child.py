@@ -17,6 +17,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.standby import STANDBY
+from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 _PR_SET_PDEATHSIG: Final = 1
 _libc: Final = ctypes.CDLL(None, use_errno=True)
@@ -27,7 +28,7 @@ class Child:
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
-        self._pidfd = os.pidfd_open(process.pid)
+        self._pidfd = pidfd_open(process.pid)
 
     @classmethod
     def start(
@@ -87,7 +88,7 @@ class Child:
     def signal(self, signum: signal.Signals) -> None:
         """Send a signal, unless the child has exited."""
         if self._process.returncode is None:
-            signal.pidfd_send_signal(self._pidfd, signum)
+            pidfd_send_signal(self._pidfd, signum)
 
     async def stop(self, grace_s: float) -> int:
         """Send SIGTERM, and SIGKILL after ``grace_s``; return the same as :meth:`wait`."""

@@ -23,6 +23,7 @@ from weftnet.cli.launch import service
 from weftnet.control.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.control.options.node import LaunchOptions
 from weftnet.control.run_lock import RunLock
+from weftnet.linux.syscalls import pidfd_open
 
 #: The log of a node without systemd.
 LOG: Final = Path("/var/log/weft.log")
@@ -96,7 +97,7 @@ def _start(argv: Sequence[str]) -> None:
 def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver) -> bool:
     """Wait until the node is ready, or its process has ended; return whether it is ready."""
     notified = False
-    ended = os.pidfd_open(process.pid)
+    ended = pidfd_open(process.pid)
     try:
         while process.poll() is None:
             timeout_s = None if notified else _QUIET_S

@@ -22,6 +22,8 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from weftnet.linux.syscalls import pidfd_open
+
 #: Variable with the path of the spare's socket, in a directory that only the pod's containers
 #: share.
 VARIABLE: Final = "WEFT_SPARE_SOCKET"
@@ -89,7 +91,7 @@ def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, s
     _log("the node's container was killed; starting the node here")
     while True:
         pid = os.posix_spawn(argv[0], argv, environment | {STANDS_IN: "1"})
-        ended = os.pidfd_open(pid)
+        ended = pidfd_open(pid)
         try:
             select.select([listener.fileno(), ended], [], [])
         finally:

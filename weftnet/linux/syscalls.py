@@ -1,0 +1,46 @@
+"""System calls that portable builds of Python lack.
+
+Python has these functions only if the headers of its build machine had them. The builds of
+conda-forge and uv are made for an old glibc, so every Python calls the host's C library here.
+Each function raises OSError as its namesake in ``os`` or ``signal`` does, and no descriptor is
+inherited by a new program.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from typing import Final
+
+#: By number, since glibc has wrappers only from 2.36 on. Only Alpha and MIPS have other numbers.
+_PIDFD_SEND_SIGNAL: Final = 424
+_PIDFD_OPEN: Final = 434
+_MFD_CLOEXEC: Final = 1
+
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor of a process, which becomes readable when the process ends."""
+    return _syscall(_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, signal_number: int) -> None:
+    """Send a signal to the process of a descriptor from :func:`pidfd_open`."""
+    _syscall(_PIDFD_SEND_SIGNAL, pidfd, signal_number, 0, 0)
+
+
+def memfd_create(name: str) -> int:
+    """Return a descriptor of a new file in memory; ``name`` shows only in /proc."""
+    return _checked(_libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC))
+
+
+def _syscall(*words: int) -> int:
+    return _checked(_libc.syscall(*map(ctypes.c_long, words)))
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        errno = ctypes.get_errno()
+        raise OSError(errno, os.strerror(errno))
+    return result
