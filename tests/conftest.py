@@ -1,13 +1,9 @@
-"""Fixtures for all tests: the event loops, and the rule that nothing is skipped in silence.
+"""Fixtures for all tests: the event loops, and the markers that follow from others.
 
 Markers choose the tier of a test: docs/internals/testing.md#markers.
 
 Async tests carry ``@pytest.mark.anyio`` and run on plain asyncio and on uvloop. Tests marked
 ``netns`` start real routers, which choose their own loop, so those run once.
-
-A test that is skipped where everything can be had (as root, or with ``CI`` set) is a hole in the
-set-up: the run then fails and prints the reasons. What needs a package that not every system has is
-marked ``optional`` and may be skipped unless ``CI`` is set.
 """
 
 from __future__ import annotations
@@ -20,9 +16,11 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-ROOT = Path(__file__).resolve().parent.parent
-#: The directories of tests that start whole nodes, runtimes or labs.
-SYSTEM = tuple(ROOT / "tests" / name for name in ("bench", "lab", "netns", "runtimes"))
+from tests.tiers.suites import SYSTEM_DIRECTORIES
+from tests.tree import ROOT
+
+# programs that the set-up has unpacked, behind those of the machine
+os.environ["PATH"] += f"{os.pathsep}{ROOT / 'build' / 'bin'}"
 
 # a busy machine needs more than Hypothesis' 0.2 s for an example
 settings.register_profile("unhurried", deadline=None)
@@ -30,8 +28,6 @@ settings.load_profile("unhurried")
 
 _UVLOOP = pytest.param(("asyncio", {"use_uvloop": True}), id="uvloop")
 _ASYNCIO = pytest.param(("asyncio", {"use_uvloop": False}), id="asyncio")
-
-_skipped: list[tuple[str, str]] = []
 
 
 @pytest.fixture(params=[_UVLOOP, _ASYNCIO], scope="session")
@@ -48,18 +44,10 @@ def _collected() -> Iterator[None]:
     gc.collect()
 
 
-def in_ci() -> bool:
-    """Whether this run has to run everything."""
-    return os.environ.get("CI", "").lower() in ("1", "true", "yes")
-
-
-def skips_fail() -> bool:
-    """Whether this run has no excuse for a skipped test."""
-    return os.geteuid() == 0 or in_ci()
-
-
 def pytest_configure(config: pytest.Config) -> None:
-    """Refuse a sanitizer run that would test the ordinary build."""
+    """Load our plugins, and refuse a sanitizer run that would test the ordinary build."""
+    for plugin in ("tests.tiers.node_logs", "tests.tiers.skips"):
+        config.pluginmanager.import_plugin(plugin)
     if os.environ.get("WEFT_SANITIZED"):
         from weftnet.native import _datapath
 
@@ -74,10 +62,23 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.no_cover)
     if item.get_closest_marker("netns"):
         item.add_marker(pytest.mark.root)
-    if item.get_closest_marker("root"):
-        item.add_marker(pytest.mark.skipif(os.geteuid() != 0, reason="needs root"))
-        if any(directory in item.path.parents for directory in SYSTEM):
-            item.add_marker(pytest.mark.system)
+    if not item.get_closest_marker("root"):
+        return
+    if any(item.nodeid.startswith(f"{each}/") for each in SYSTEM_DIRECTORIES):
+        item.add_marker(pytest.mark.system)
+    if not item.get_closest_marker("xdist_group") and (owner := _find_shared_fixture(item)):
+        item.add_marker(pytest.mark.xdist_group(owner))
+
+
+def _find_shared_fixture(item: pytest.Item) -> str:
+    """Return the package or module with which a test shares a fixture, such as a lab; or "".
+
+    Such tests run in one worker and in their order, so that the lab starts once.
+    """
+    scopes = {each[-1].scope for each in item._fixtureinfo.name2fixturedefs.values()}
+    if "package" in scopes:
+        return str(item.path.parent)
+    return str(item.path) if "module" in scopes else ""
 
 
 def pytest_collection_finish() -> None:
@@ -99,34 +100,3 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         gone = set(dropped)
         items[:] = [item for item in items if item not in gone]
         config.hook.pytest_deselected(items=dropped)
-
-
-def _remember(nodeid: str, report: pytest.TestReport | pytest.CollectReport) -> None:
-    excused = "optional" in getattr(report, "keywords", ()) and not in_ci()
-    if report.skipped and not excused and not hasattr(report, "wasxfail"):
-        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
-        _skipped.append((nodeid, reason))
-
-
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Note each skipped test."""
-    _remember(report.nodeid, report)
-
-
-def pytest_collectreport(report: pytest.CollectReport) -> None:
-    """Note each module that skipped itself as a whole."""
-    _remember(report.nodeid, report)
-
-
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Turn skips into a failed run where nothing may be skipped."""
-    if _skipped and skips_fail() and session.exitstatus == pytest.ExitCode.OK:
-        session.exitstatus = pytest.ExitCode.TESTS_FAILED
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Say which skips made the run fail."""
-    if _skipped and skips_fail():
-        terminalreporter.section("skipped, which counts as failed here", red=True, bold=True)
-        for nodeid, reason in _skipped:
-            terminalreporter.line(f"{nodeid}: {reason}")

@@ -17,7 +17,6 @@ _SCENARIO_TIMEOUT_S = 1500.0 + ESP_S
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.optional,
     pytest.mark.timeout(_SCENARIO_TIMEOUT_S + 60),
     pytest.mark.skipif(not installed(), reason=f"{KERNEL} is missing: install user-mode-linux"),
 ]

@@ -123,7 +123,6 @@ def _podman_has_cni() -> bool:
 
 #: Marks of tests in which podman calls our plugins. Debian 13 has no podman that does.
 PODMAN_WITH_CNI = [
-    pytest.mark.optional,
     pytest.mark.skipif(not _podman_has_cni(), reason="needs podman 4: later ones have no CNI"),
 ]
 

@@ -22,7 +22,6 @@ IMAGE = "docker.io/library/busybox"
 
 NEEDS_PODMAN_5 = [
     pytest.mark.netns,
-    pytest.mark.optional,
     pytest.mark.timeout(600),
     pytest.mark.skipif(
         not QUADLET.exists() or "busybox-static" in missing(),

@@ -22,7 +22,6 @@ from tests.waiting import until_sync
 
 NEEDS_MACHINES = [
     pytest.mark.netns,
-    pytest.mark.optional,
     pytest.mark.timeout(1800),
     pytest.mark.skipif(
         shutil.which("systemd-nspawn") is None or shutil.which("debootstrap") is None,

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from coverage import Coverage, CoverageException
 
+from tests.tiers import reports, skips
 from tests.tiers.runner import Runner
 from tests.tiers.suites import TIERS
 from tests.tree import ROOT
@@ -42,17 +43,20 @@ def main() -> int:
     coverage = Coverage()
     if options.coverage and options.tier != "rest":  # which adds to the coverage of "test"
         coverage.erase()
+    directory = reports.begin_run(reports.STORE, options.tier)
     runner = Runner(
         TIERS[options.tier],
-        ROOT / "build" / "tests",
-        is_root=os.geteuid() == 0,
+        directory,
+        why_no_nodes=skips.why_no_nodes(),
         coverage=options.coverage,
     )
     with suppress(KeyboardInterrupt):
         runner.run()
     if options.coverage:
         print(_report(coverage))
-    print(runner.summary())
+    summary = runner.summary()
+    (directory / "summary.txt").write_text(f"{summary}\n")
+    print(f"reports and the logs of nodes: {directory}\n{summary}")
     return 0 if runner.passed else 1
 
 

@@ -14,8 +14,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
-from xml.etree import ElementTree as ET
 
+from tests.tiers import skips
+from tests.tiers.reports import read_cases
 from tests.tiers.suites import Stage, Suite
 
 _COVERAGE = ("--cov", "--cov-append", "--cov-report=")
@@ -31,37 +32,48 @@ class Result:
     seconds: float = 0.0
     counts: Counter[str] = field(default_factory=Counter)
     failures: list[str] = field(default_factory=list)
+    #: How many tests were skipped, by reason.
+    skips: Counter[str] = field(default_factory=Counter)
 
     def read(self, junit: Path) -> None:
         """Count the tests of a JUnit report."""
-        for case in ET.parse(junit).iter("testcase"):
-            kinds = {child.tag for child in case}
-            if kinds & {"failure", "error"}:
-                self.counts["failed"] += 1
-                self.failures.append(f"{case.get('classname')}::{case.get('name')}")
-            else:
-                self.counts["skipped" if "skipped" in kinds else "passed"] += 1
+        for case in read_cases(junit):
+            self.counts[case.outcome] += 1
+            if case.outcome == "failed":
+                self.failures.append(case.name)
+            elif case.outcome == "skipped":
+                self.skips[case.reason] += 1
 
 
 class Runner:
-    """One run of some stages, with reports and logs in ``directory``."""
+    """One run of some stages, with reports and logs in ``directory``.
+
+    ``why_no_nodes`` is the reason for leaving out the suites that need root; "" runs them.
+    """
 
     def __init__(
-        self, stages: Sequence[Stage], directory: Path, *, is_root: bool, coverage: bool = False
+        self,
+        stages: Sequence[Stage],
+        directory: Path,
+        *,
+        why_no_nodes: str = "",
+        coverage: bool = False,
     ) -> None:
         self._directory = directory
         self._coverage = coverage
+        self._why_no_nodes = why_no_nodes
         self._begun = time.monotonic()
         self._stages = [[Result(suite) for suite in stage] for stage in stages]
         self._results = [result for stage in self._stages for result in stage]
         for result in self._results:
-            if result.suite.needs_root and not is_root:
+            if result.suite.needs_root and why_no_nodes:
                 result.state = "left out"
 
     @property
     def passed(self) -> bool:
-        """Whether every suite passed that this user can run."""
-        return all(result.state in ("passed", "left out") for result in self._results)
+        """Whether every suite passed that this user can run, or has to."""
+        good = ("passed",) if skips.are_forbidden() else ("passed", "left out")
+        return all(result.state in good for result in self._results)
 
     def run(self) -> None:
         """Run all stages."""
@@ -115,9 +127,10 @@ class Runner:
             counts = ", ".join(f"{count} {kind}" for kind, count in result.counts.most_common())
             detail = f"{_minutes(result.seconds):>6}  {counts}" if result.seconds else ""
             if result.state == "left out":
-                detail = "needs root"
+                detail = self._why_no_nodes
             lines.append(f"{result.suite.name:<14}{result.state:<10}{detail}".rstrip())
             lines += [f"    {name}" for name in result.failures[:_FAILURES_SHOWN]]
+            lines += [f"    {count} left out: {reason}" for reason, count in result.skips.items()]
             total += result.counts
             if result.state in ("FAILED", "not finished") and not result.failures:
                 total["failed"] += 1  # lint, a build or a crash: the totals must not look clean

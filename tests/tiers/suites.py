@@ -26,11 +26,17 @@ _PYTEST: Final = (sys.executable, "-m", "pytest", "-q", "--durations=10")
 _CORES: Final = len(os.sched_getaffinity(0))
 
 
+#: Root's tests here start whole nodes, runtimes or labs.
+SYSTEM_DIRECTORIES: Final = ("tests/netns", "tests/runtimes", "tests/bench", "tests/lab")
+
+
 def _pytest(name: str, markers: str, workers: int, *, needs_root: bool = True) -> Suite:
-    parallel = ("-n", str(workers), "--dist", "worksteal") if workers > 1 else ()
-    # system tests spend their time in other processes, which are not traced
-    coverable = not markers.startswith("system")
-    return Suite(name, (*_PYTEST, "-m", markers, *parallel), needs_root, coverable)
+    scheduler = "loadgroup" if needs_root else "worksteal"
+    parallel = ("-n", str(workers), "--dist", scheduler) if workers > 1 else ()
+    command = (*_PYTEST, "-m", markers, *parallel)
+    if markers.startswith("system"):  # its time goes to other processes, which are not traced
+        return Suite(name, (*command, *SYSTEM_DIRECTORIES), needs_root)
+    return Suite(name, command, needs_root, coverable=True)
 
 
 def _make(target: str, *, needs_root: bool = True) -> Suite:
@@ -57,26 +63,34 @@ CHECK: Final[tuple[Stage, ...]] = (
 )
 ROOT: Final[tuple[Stage, ...]] = (
     (_pytest("root", "root and not system or smoke and not alone", _SOME_WAIT),),
-    (_pytest("smoke", "smoke and alone", 1),),
+    (_pytest("smoke", "system and smoke and alone", 1),),
 )
-REST: Final[tuple[Stage, ...]] = (
+CI: Final[tuple[Stage, ...]] = (
     (_pytest("system", "system and not smoke and not alone", _MOST_WAIT), _idle(_make("image"))),
-    (
-        _pytest("system-alone", "system and not smoke and alone", 1),
-        _idle(Suite("kernel", (*_PYTEST, "tests/kernel"), needs_root=True)),
-        _idle(_make("test-arm64")),
-    ),
+    (_pytest("system-alone", "system and not smoke and alone", 1),),
     (
         _make("test-kubernetes"),
+        _make("test-package"),
         _idle(Suite("sanitizers", ("tools/sanitize.sh",))),
-        _idle(Suite("fuzz", ("tools/fuzz.sh",))),
     ),
-    (_make("test-package"), _make("test-delivery")),
+)
+#: Emulated kernels have timers too, so nothing runs beside them.
+BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
+    (_make("test-delivery"), _idle(_make("test-arm64")), _idle(Suite("fuzz", ("tools/fuzz.sh",)))),
+    (_make("test-versions"),),
+    (Suite("kernel", (*_PYTEST, "tests/kernel"), needs_root=True),),
+    (_make("test-vm"),),
+)
+SYSTEM: Final[tuple[Stage, ...]] = (
+    (_pytest("system", "system and not alone", _MOST_WAIT),),
+    (_pytest("system-alone", "system and alone", 1),),
 )
 
 TIERS: Final = {
     "check": CHECK,
     "test": (*CHECK, *ROOT),
-    "rest": REST,
-    "all": (*CHECK, *ROOT, *REST),
+    "ci": CI,
+    "system": SYSTEM,
+    "rest": (*CI, *BEFORE_RELEASE),
+    "all": (*CHECK, *ROOT, *CI, *BEFORE_RELEASE),
 }

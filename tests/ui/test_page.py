@@ -13,7 +13,6 @@ from tests.ui.network import Network, container, name_of
 from weftnet.ipam.address import Cidr
 
 pytestmark = [
-    pytest.mark.optional,
     pytest.mark.skipif(bool(missing()), reason=f"needs the Debian packages {missing()}"),
     pytest.mark.timeout(240),
 ]

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import TypeVar
 
 from weftnet.lab.namespaces import Namespace, Namespaces
@@ -24,6 +27,9 @@ SYSCTLS: dict[str, int] = {
     "net/ipv6/conf/default/router_solicitations": 0,
 }
 
+#: Names a directory that keeps the standard error of all programs that :meth:`Node.spawn` starts.
+LOGS_VARIABLE = "WEFT_LAB_LOGS"
+
 _OFFLOADS = ("tx", "rx", "sg", "tso", "gso", "gro", "tx-udp-segmentation")
 
 
@@ -41,7 +47,7 @@ class Node:
     async def run(
         self,
         *argv: str,
-        timeout_s: float = 10.0,
+        timeout_s: float = 60.0,
         check: bool = True,
         stdin: bytes = b"",
         env: Mapping[str, str] | None = None,
@@ -70,7 +76,15 @@ class Node:
         Raises:
             PlatformError: the program cannot be started.
         """
-        return Process(self.namespaces, self.namespace, argv, stdin=stdin, env=env)
+        return Process(
+            self.namespaces, self.namespace, argv, stdin=stdin, env=env, log=self._log_of(argv[0])
+        )
+
+    def _log_of(self, program: str) -> Path | None:
+        if not (directory := os.environ.get(LOGS_VARIABLE)):
+            return None
+        Path(directory).mkdir(parents=True, exist_ok=True)
+        return Path(directory, f"{self.name}-{Path(program).name}-{time.time_ns()}.log")
 
     def ip(self, *lines: str) -> None:
         """Run ``ip`` commands here, each without the leading "ip".

@@ -14,6 +14,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 import anyio
 
@@ -39,6 +40,8 @@ class Completed:
 class Process:
     """A running program and its process group, which end with the lab at the latest.
 
+    With ``log``, its standard error goes to that new file, which stays.
+
     Raises:
         PlatformError: the program cannot be started.
     """
@@ -51,11 +54,13 @@ class Process:
         *,
         stdin: bytes = b"",
         env: Mapping[str, str] | None = None,
+        log: Path | None = None,
     ) -> None:
         self.argv = tuple(argv)
         self._where = namespace.name
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
+        self._err = memfd_create("lab-stderr") if log is None else os.open(log, flags, 0o644)
         self._out = memfd_create("lab-stdout")
-        self._err = memfd_create("lab-stderr")
         source = memfd_create("lab-stdin")
         try:
             os.write(source, stdin)

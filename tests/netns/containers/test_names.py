@@ -163,7 +163,6 @@ async def test_containers_of_three_hosts_find_each_other() -> None:
         assert waited < 5.0
 
 
-@pytest.mark.optional
 @pytest.mark.skipif(shutil.which("musl-gcc") is None, reason="musl-tools are not installed")
 async def test_programs_of_alpine_find_names(tmp_path: Path) -> None:
     tool = tmp_path / "lookup"
@@ -203,7 +202,6 @@ def start_resolved(host: Host, server: str) -> Process:
     return host.spawn("sh", "-c", script, RESOLVED, server)
 
 
-@pytest.mark.optional
 @pytest.mark.skipif(RESOLVED is None, reason="systemd-resolved is not installed")
 async def test_with_systemd_resolved() -> None:
     async with Lab(1, containers=0) as lab:

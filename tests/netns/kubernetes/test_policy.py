@@ -31,7 +31,7 @@ from weftnet.policy.knowledge.snapshot import FILE
 from weftnet.policy.queries.cluster import decode_cluster
 from weftnet.policy.queries.matrix import Cell, find_matrix
 
-pytestmark = [*netns(300), pytest.mark.alone]
+pytestmark = netns(300)
 
 GROUP = "239.1.1.1"
 #: Prints whether a datagram is answered. All pods with one address use the same flow.
@@ -139,6 +139,7 @@ async def open_shop(
                 shop.close()
 
 
+@pytest.mark.alone
 async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
     async with open_shop(tmp_path) as (cluster, shop, first, second):
         database = shop.start(second, "db-0", "db")
@@ -180,7 +181,6 @@ async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
         assert not reaches(heir, address)
 
 
-@pytest.mark.optional
 @pytest.mark.skipif(not firewalld.IS_THERE, reason="firewalld is not unpacked")
 async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
     async with open_shop(tmp_path) as (_, shop, first, second):

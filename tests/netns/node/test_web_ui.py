@@ -27,9 +27,7 @@ from weftnet.lab.lab import Lab
 
 pytestmark = [
     *netns(240),
-    pytest.mark.optional,
     pytest.mark.skipif(bool(missing()), reason=f"needs the Debian packages {missing()}"),
-    pytest.mark.alone,
 ]
 
 _SLOW_MBITS = 5

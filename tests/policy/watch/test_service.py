@@ -165,7 +165,6 @@ async def test_other_users_of_the_host_see_no_denials() -> None:
             assert await anyio.to_thread.run_sync(ask, where, 65534, 65534, requests) == {"403"}
 
 
-@pytest.mark.optional
 @pytest.mark.skipif(bool(missing()), reason=f"needs the Debian packages {missing()}")
 @pytest.mark.timeout(240)
 async def test_the_link_opens_the_denials_in_a_browser(tmp_path: Path) -> None:
