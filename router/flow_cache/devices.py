@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from weftnet.base.errors import PlatformError
+from weftnet.base.flow_cache import BUSY_BYTES
 from weftnet.linux import link_requests, tc, traffic
 from weftnet.linux.links import Link, find_link, find_link_of, read_link
 from weftnet.linux.routes import route
@@ -25,8 +26,6 @@ from weftnet.router.flow_cache.hooks import Hooks
 
 #: Longer than a runtime waits for the node's CNI plugin.
 SETTLED_S: Final = 30.0
-#: More than ARP, neighbour discovery and multicast reports of a new interface amount to.
-BUSY_BYTES: Final = 4096
 _ETHERNET_ADDRESS_LEN: Final = len("00:00:00:00:00:00")
 
 

@@ -13,7 +13,7 @@ from bench.system.paths import CONTAINER_MTU
 from tests.netns.support import netns
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(900), pytest.mark.alone]
+pytestmark = netns(900)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -32,7 +32,6 @@ SHORT = Settings(
 
 
 @pytest.mark.netns
-@pytest.mark.alone
 @pytest.mark.timeout(150)
 @pytest.mark.anyio
 async def test_every_path_is_measured(tmp_path: Path) -> None:
@@ -69,7 +68,6 @@ async def test_every_path_is_measured(tmp_path: Path) -> None:
 
 
 @pytest.mark.netns
-@pytest.mark.alone
 @pytest.mark.timeout(150)
 @pytest.mark.anyio
 async def test_every_cipher_is_measured(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ async def test_every_field_is_known(cluster: Cluster) -> None:
     said = await cluster.kubectl(
         *("apply", "--dry-run=server", "--validate=strict", "--filename=-"), stdin=MANIFEST
     )
-    assert said.count("created") == MANIFEST.count("\nkind: ")
+    assert said.count("(server dry run)") == MANIFEST.count("\nkind: ")
 
 
 @pytest.mark.parametrize(

@@ -109,6 +109,7 @@ def pod(name: str, app: str, node: str, *init: str) -> dict[str, object]:
 
 
 @pytest.mark.usefixtures("servers")
+@pytest.mark.usefixtures("servers")
 async def test_the_first_packets_of_init_containers(cluster: Cluster) -> None:
     async def start(*items: dict[str, object]) -> None:
         await cluster.apply(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))

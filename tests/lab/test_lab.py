@@ -20,7 +20,6 @@ from weftnet.lab.process import CommandError
 pytestmark = [
     pytest.mark.netns,
     pytest.mark.anyio,
-    pytest.mark.alone,
 ]
 
 
@@ -31,6 +30,7 @@ async def lab() -> AsyncIterator[Lab]:
         yield built
 
 
+@pytest.mark.alone
 async def test_five_nodes_are_built_quickly() -> None:
     begun = time.monotonic()
     async with Lab(5, containers=2) as lab:
@@ -65,6 +65,7 @@ async def test_raw_pair(lab: Lab) -> None:
     assert (await one.iperf(other)).gbps > 0.1
 
 
+@pytest.mark.alone
 async def test_vxlan_pair(lab: Lab) -> None:
     one, other = lab.vxlan_pair()
     assert one.mtu("eth0") == 1450
@@ -95,6 +96,7 @@ async def test_partition(lab: Lab) -> None:
     await h1.run("ping", "-c1", "-W1", h2.address)
 
 
+@pytest.mark.alone
 async def test_rate_limit(lab: Lab) -> None:
     one, other = lab.vxlan_pair()
     lab.hosts[1].set_rate(50)
@@ -186,6 +188,7 @@ async def test_a_failed_command_raises_with_its_output(lab: Lab) -> None:
         await lab.hosts[0].run("sh", "-c", "echo broken >&2; exit 3")
 
 
+@pytest.mark.alone
 async def test_a_command_that_hangs_is_killed(lab: Lab) -> None:
     begun = time.monotonic()
     with pytest.raises(CommandError, match=r"no end within 0\.2 s"):

@@ -12,6 +12,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
 from collections.abc import Iterator
@@ -20,12 +21,13 @@ from typing import Any
 
 import pytest
 
-from tests.lab.leftovers import GRACE_S, environment, eventually, processes
+from tests.lab.leftovers import environment, processes
+from tests.tree import ROOT
+from tests.waiting import TIMEOUT_S, until_sync
 from weftnet.lab.namespaces import Namespaces
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.alone,
 ]
 
 LAB = """
@@ -59,7 +61,9 @@ def _outside() -> tuple[str, str, list[str], str]:
     links = subprocess.run(["ip", "-o", "link"], capture_output=True, text=True, check=True).stdout
     mounts = Path("/proc/self/mounts").read_text()
     own = sorted(
-        str(path) for directory in ("/tmp", "/run") for path in Path(directory).glob("*weft*")
+        str(path)
+        for directory in (tempfile.gettempdir(), "/run")
+        for path in Path(directory).glob("*weft*")
     )
     return names, links, own, mounts
 
@@ -85,7 +89,7 @@ class Running:
         self.here = witness.create("witness")
         peer = f"name twin netns /proc/{facts['child']}/ns/net"
         witness.ip(self.here, [f"link add witness type veth peer {peer}"])
-        assert len(processes(self.token)) >= 7
+        until_sync(lambda: len(processes(self.token)) >= 7, "the children have forked")
 
     def witnessed(self) -> bool:
         """Whether the lab's namespace still exists."""
@@ -99,7 +103,7 @@ class Running:
             assert self.process.stdin is not None
             self.process.stdin.write(how + "\n")
             self.process.stdin.flush()
-        return self.process.wait(GRACE_S)
+        return self.process.wait(TIMEOUT_S)
 
     def close(self) -> None:
         """Leave nothing even when the test failed."""
@@ -132,19 +136,28 @@ def running() -> Iterator[Running]:
 def test_nothing_stays(running: Running, how: str, status: set[int]) -> None:
     assert running.witnessed()
     assert running.end(how) in status
-    assert eventually(lambda: not processes(running.token)), processes(running.token)
-    assert eventually(lambda: not running.witnessed())
+    until_sync(lambda: not processes(running.token))
+    until_sync(lambda: not running.witnessed())
 
 
 @pytest.mark.parametrize("how", ["leave", "SIGKILL"])
-def test_the_lab_is_invisible_outside(how: str) -> None:
+def test_the_lab_is_invisible_outside(how: str, tmp_path: Path) -> None:
+    """The outside is a machine of its own, which other tests do not change meanwhile."""
+    machine = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "--net")
+    script = 'mount -t tmpfs run /run && "$0" -c "$1"'
+    code = f"from {__name__} import check_invisible; check_invisible({how!r})"
+    env = os.environ | {"TMPDIR": str(tmp_path), "PYTHONPATH": str(ROOT)}
+    subprocess.run([*machine, "sh", "-c", script, sys.executable, code], env=env, check=True)
+
+
+def check_invisible(how: str) -> None:
     before = _outside()
     witness = Namespaces()
     lab = Running(witness)
     try:
         assert _outside() == before  # not even while it runs
         lab.end(how)
-        assert eventually(lambda: not processes(lab.token))
+        until_sync(lambda: not processes(lab.token))
         assert _outside() == before
     finally:
         lab.close()
@@ -173,8 +186,8 @@ def test_interrupted_while_it_builds(delay_s: float, number: signal.Signals) -> 
         assert process.stdout.readline() == b"begun\n"
         time.sleep(delay_s)
         process.send_signal(number)
-        assert process.wait(GRACE_S) != 0
-        assert eventually(lambda: not processes(token)), processes(token)
+        assert process.wait(TIMEOUT_S) != 0
+        until_sync(lambda: not processes(token))
     finally:
         process.kill()
         process.communicate()
@@ -189,7 +202,7 @@ def test_killing_the_guardian_removes_the_lab(running: Running) -> None:
     assert len(guardians) == 2
     os.kill(min(guardians), signal.SIGKILL)
     alone = [running.process.pid]
-    assert eventually(lambda: processes(running.token) == alone), processes(running.token)
+    until_sync(lambda: processes(running.token) == alone)
 
 
 def test_control_groups_end_with_the_lab() -> None:

@@ -7,6 +7,9 @@ from typing import Any, Final
 
 from weftnet.base.ipc import RouterReport
 
+#: A port is hooked, and so appears in the report, once its container has sent this much: more than
+#: ARP, neighbour discovery and multicast reports of a new interface amount to.
+BUSY_BYTES: Final = 4096
 #: Most ports whose reason a summary names.
 _PORTS_NAMED: Final = 3
 

@@ -255,7 +255,7 @@ class Host(Machine):
             CommandError: the command fails.
         """
         done = await self.run(
-            *weft_argv(), *arguments, check=check, env=weft_environment(self.code), timeout_s=20.0
+            *weft_argv(), *arguments, check=check, env=weft_environment(self.code)
         )
         return done.stdout
 

@@ -34,7 +34,7 @@ from anyio import to_thread
 
 from weftnet.base.address_plan import FAMILIES
 from weftnet.base.errors import WeftError
-from weftnet.lab import plan, preflight, references
+from weftnet.lab import convergence, plan, preflight, references
 from weftnet.lab.container import Container
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
@@ -47,6 +47,7 @@ SWITCH = "sw0"
 
 _LOSS_STEPS = 1_000_000
 _LOG_LINES = 15
+_TIMEOUT_S = 60.0
 
 
 class Lab:
@@ -233,7 +234,7 @@ class Lab:
         self,
         *options: str,
         mtu: int | Literal["auto"] = "auto",
-        connect_timeout_s: float | None = 15.0,
+        connect_timeout_s: float | None = _TIMEOUT_S,
         mesh: bool = False,
         password: str | None = None,
         cipher: str | None = None,
@@ -283,7 +284,7 @@ class Lab:
         shared = (next(one for one in each if one in host.underlay) for each in theirs)
         return list(map(plan.underlay_address, numbers, shared))
 
-    async def wait_connected(self, timeout_s: float = 15.0) -> None:
+    async def wait_connected(self, timeout_s: float = _TIMEOUT_S) -> None:
         """Wait until each container reaches all others.
 
         Raises:
@@ -293,6 +294,23 @@ class Lab:
         for number, container in enumerate(containers):
             for other in containers[number + 1 :]:
                 await _until_reachable(container, other, timeout_s)
+
+    async def converged(
+        self, *hosts: Host, overlay: str | None = None, timeout_s: float = _TIMEOUT_S
+    ) -> float:
+        """Wait until topology, routes, paths and hooks are final; return the seconds that took.
+
+        ``hosts``, by default all, have to form one mesh without other peers, and a full mesh if
+        they discover peers. With ``overlay``, "fastdp" or "sleeve", every connection has to use it.
+
+        Raises:
+            CommandError: the wait takes too long; the message says what is pending.
+        """
+        begun = anyio.current_time()
+        while pending := await convergence.find_pending(hosts or self.hosts, overlay):
+            if anyio.current_time() - begun > timeout_s:
+                raise CommandError(f"not converged within {timeout_s:g} s: {pending}")
+        return anyio.current_time() - begun
 
     def set_loss(self, fraction: float) -> None:
         """Drop this fraction of all packets on the switch, in both directions."""

@@ -20,7 +20,7 @@ from tests.cni.calls.runtime import STUB, Outcome, Pod
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(600), pytest.mark.alone]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 
 BATCHES = 20
 CALLS = 50

@@ -48,22 +48,12 @@ async def overlays(host: Host) -> list[str]:
     return [each["Overlay"] for each in await host.connections()]
 
 
-async def carried_by(lab: Lab, overlay: str) -> None:
-    """Wait until all connections use the overlay."""
-
-    async def all_use_it() -> bool:
-        found = [each for host in lab.hosts for each in await overlays(host)]
-        return found == [overlay] * len(lab.hosts) * (len(lab.hosts) - 1)
-
-    await until(all_use_it, f"all connections use {overlay}")
-
-
 @pytest.fixture
 async def lab() -> AsyncIterator[Lab]:
     """Connect two hosts whose kernels carry frames."""
     async with Lab(2) as built:
         await built.start_weft(mesh=True)
-        await carried_by(built, "fastdp")
+        await built.converged(overlay="fastdp")
         yield built
 
 
@@ -132,7 +122,7 @@ async def test_a_killed_router_leaves_no_black_hole(lab: Lab) -> None:
         await anyio.sleep(0.3)
         lab.hosts[1].kill_router()
         await ping.back()
-        await carried_by(lab, "fastdp")
+        await lab.converged(overlay="fastdp")
         await anyio.sleep(0.3)
     assert ping.longest_gap_s < 2.0
 
@@ -145,12 +135,12 @@ async def test_a_closed_port_leads_back_to_the_sleeve(lab: Lab) -> None:
     table = "add table ip closed; add chain ip closed input { type filter hook input priority 0; }"
     rule = f"add rule ip closed input udp dport {VXLAN_PORT} drop"
     await host.run("nft", f"{table}; {rule}")
-    await carried_by(lab, "sleeve")
+    await lab.converged(overlay="sleeve")
     assert (await one.ping(other, count=3)).ok
     (peer,) = await host.connections()
     assert peer["NotFast"] == "VXLAN heartbeats have stopped"
     await host.run("nft", "delete table ip closed")
-    await carried_by(lab, "fastdp")
+    await lab.converged(overlay="fastdp")
 
 
 async def test_a_container_that_moves_is_found(lab: Lab) -> None:
@@ -172,7 +162,7 @@ async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[
     """The new host has heard from the container until the last moment, as it would in a loop."""
     async with Lab(3) as lab:
         await lab.start_weft(*options, mesh=True)
-        await carried_by(lab, "sleeve" if options else "fastdp")
+        await lab.converged(overlay="sleeve" if options else "fastdp")
         far, mover, near = lab.containers
         async with Pinging(near, mover), Pinging(far, mover) as ping:
             mover.host.ip(f"link del {mover.port}")
@@ -216,7 +206,7 @@ async def test_rules_of_the_host_apply_on_the_fast_path() -> None:
     """Port security at the sender, and another controller's policy at the receiver."""
     async with Lab(2) as lab:
         await lab.start_weft("--expect-npc", "--port-security", mesh=True)
-        await carried_by(lab, "fastdp")
+        await lab.converged(overlay="fastdp")
         one, other = (lab.new_guest(host, f"pod{host.index}") for host in lab.hosts)
         for guest in (one, other):
             await guest.attach()

@@ -28,8 +28,7 @@ from weftnet.linux.devices import PORT
 from weftnet.linux.gratuitous_arp import announcement
 from weftnet.router.floods.querier import igmp_query
 
-# the tests build on each other, and a node that is slow to stop is killed without its history
-pytestmark = [*netns(180), pytest.mark.alone]
+pytestmark = netns(180)
 
 SEEDS = ",".join(plan.peer_name(index) for index in range(1, 5))
 RANGE = ("--ipalloc-range=10.32.0.0/12", "--no-dns")

@@ -23,7 +23,7 @@ from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
 from weftnet.native import lib
 
-pytestmark = [*netns(120), pytest.mark.alone]
+pytestmark = netns(120)
 
 PORT = 6783
 EVIL_ADDRESS = "10.99.0.200"
@@ -75,6 +75,7 @@ def _argv(tool: Path, lab: Lab, seconds: float, per_second: int) -> list[str]:
     return [str(tool), *target, neighbour, victim, third]
 
 
+@pytest.mark.alone
 async def test_everything_is_counted_under_its_reason(lab: Lab, hostile_tool: Path) -> None:
     neighbour, victim, _ = lab.hosts
     before = await counters(victim)
@@ -101,6 +102,7 @@ async def test_everything_is_counted_under_its_reason(lab: Lab, hostile_tool: Pa
     assert found["delivered_frames"] < 100, "only what the hosts' own stacks chat about"
 
 
+@pytest.mark.alone
 async def test_real_traffic_goes_on_beside_a_flood(
     lab: Lab, evil: Node, hostile_tool: Path, stream_tool: Path
 ) -> None:

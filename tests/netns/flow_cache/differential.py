@@ -11,7 +11,6 @@ import itertools
 import os
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from tests.netns.flow_cache.changes import (
@@ -26,7 +25,7 @@ from tests.netns.flow_cache.changes import (
 )
 from tests.netns.flow_cache.flows import VXLAN_PORT, Plan
 from tests.netns.flow_cache.network import HOSTS, Outcome
-from tests.netns.flow_cache.twins import FOLLOWS_S, Twins, find_broken
+from tests.netns.flow_cache.twins import Twins, find_broken
 from weftnet.base.ip import Family
 
 SEED: Final = int(os.environ.get("WEFT_FLOW_SEED", "1"))
@@ -156,22 +155,10 @@ class _Chooser:
 
 
 def _compare(twins: Twins, rewrites: list[Change], obstacles: list[Change]) -> Outcome:
-    """Make the changes, compare the networks, and undo the obstacles.
-
-    With the cache, a flush of conntrack takes effect when a period ends. Now and then that is
-    between a client's message and the server's, which conntrack then sees first and cannot
-    translate. Without the cache a flush at that moment does the same, so it gets a second try.
-    """
+    """Make the changes, compare the networks, and undo the obstacles."""
     twins.apply(rewrites + obstacles)
-    flushes = [each for each in obstacles if isinstance(each, Flush)]
     try:
-        if flushes:
-            with suppress(AssertionError):
-                return twins.compare()
-            twins.undo(flushes)
-            twins.run(FOLLOWS_S)
-            twins.apply(flushes)
-        return twins.compare()
+        return twins.compare(flushed=[each.host for each in obstacles if isinstance(each, Flush)])
     finally:
         twins.undo(obstacles)
 

@@ -142,11 +142,7 @@ class Network:
 
     async def wait_for_fast_path(self) -> None:
         """Wait until the hosts reach each other by VXLAN."""
-        with anyio.fail_after(30.0):
-            for host in self.lab.hosts:
-                wanted = ["fastdp"] * (len(self.hosts) - 1 if host.index == 1 else 1)
-                while [each["Overlay"] for each in await host.connections()] != wanted:
-                    pass  # each report takes a tenth of a second
+        await self.lab.converged(overlay="fastdp", timeout_s=PATIENCE_S)
 
     def run(self, node: str, command: str, stdin: str = "") -> str:
         """Run a command on a node. Pod a has the addresses ``$a`` and ``$a6``, and ``$port_a``."""
@@ -163,6 +159,11 @@ class Network:
         port = self.flows[plan].client_port
         lines = self.nodes[host].read("/proc/net/nf_conntrack").splitlines()
         return next((line for line in lines if f" sport={port} " in line), "")
+
+    def is_tracked_from_server(self, host: str, plan: Plan) -> bool:
+        """Return whether a host's conntrack has an entry that the flow's server began."""
+        entries = self.nodes[host].read("/proc/net/nf_conntrack")
+        return str(plan.port) in re.findall(r"(?m)^.*? sport=(\d+) ", entries)
 
     def count_uncached(self) -> Counter[tuple[str, int]]:
         """Return how many packets have entered a bridge since the last call, by host and flow."""

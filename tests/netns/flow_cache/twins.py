@@ -155,20 +155,41 @@ class Traffic:
 class Twins(Traffic):
     """A network with the cache, and one without."""
 
-    def compare(self, plans: Container[Plan] = PLANS) -> Outcome:
-        """Check that the same messages arrive with the same headers, a second from now."""
+    def compare(self, plans: Container[Plan] = PLANS, flushed: Container[str] = ()) -> Outcome:
+        """Check that the same messages arrive with the same headers, a second from now.
+
+        ``flushed`` are the hosts whose conntrack table has just been flushed.
+        """
         # after a flush of conntrack, a period must not end between a message and the other end's
         with _ahead_of_others():
             self.run(FOLLOWS_S)
         cached, plain = self.observe()
         plain = {key: arrivals for key, arrivals in plain.items() if key[0] in plans}
+        differing = {key[0] for key in plain if cached[key] != plain[key]}
+        untranslated = {each for each in differing if self._lost_translation(each, flushed, cached)}
+        reset = [str(each) for each in untranslated if each.protocol == "tcp"]
+        assert len(reset) <= 1, f"too many for chance were reset by a flush: {reset}"
         differences = [
             f"{key[0]}, direction {key[1]}:\n  with the cache {cached[key]}\n  without {plain[key]}"
             for key in plain
-            if cached[key] != plain[key]
+            if cached[key] != plain[key] and key[0] not in untranslated
         ]
         assert not differences, "\n".join(differences)
         return plain
+
+    def _lost_translation(self, plan: Plan, flushed: Container[str], cached: Outcome) -> bool:
+        """Return whether a flush hit a flow to a Service between its client's and server's message.
+
+        With the cache, a flush takes effect when the flow's period ends, which may be at that
+        moment. Conntrack then sees the server first and cannot translate, as it would without the
+        cache. UDP leaves an entry in the reverse direction, and TCP is reset.
+        """
+        host = HOSTS[plan.client]
+        if not plan.service or host not in flushed:
+            return False
+        if plan.protocol == "udp":
+            return self.cached.is_tracked_from_server(host, plan)
+        return cached[plan, 0].count == cached[plan, 1].count == 0
 
 
 @contextmanager

@@ -13,7 +13,6 @@ import pytest
 
 from tests.netns.containers.test_names import dig, new_container, resolv_conf, start_upstream
 from tests.netns.ipv6.traffic import check_group, check_pairs, outside_server, transfer
-from tests.netns.mesh.test_topology import full
 from tests.netns.support import PASSWORD, netns
 from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
@@ -55,8 +54,7 @@ async def start(lab: Lab, families: str, password: str | None) -> list[Guest]:
 
 
 async def check_traffic(lab: Lab, guests: list[Guest]) -> None:
-    if lab.topology == "mesh":  # a flood may be lost while the routes change
-        await until(lambda: full(lab.hosts), "the mesh is complete")
+    await lab.converged()  # a flood may be lost while the routes change
     await check_pairs(guests)
     await check_group(guests)
     server, address = outside_server(lab)

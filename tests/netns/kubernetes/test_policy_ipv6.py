@@ -6,8 +6,6 @@ import json
 import socket
 from pathlib import Path
 
-import pytest
-
 from tests.cluster.server import CLUSTER_POLICIES
 from tests.cni.calls.runtime import Pod
 from tests.netns.kubernetes.test_policy import open_shop, reaches
@@ -17,7 +15,7 @@ from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
 from weftnet.linux.netns import Netns
 
-pytestmark = [*netns(300), pytest.mark.alone]
+pytestmark = netns(300)
 
 RESOLVER = "fd00:32::a20:935"
 SETTINGS = {"IPALLOC_RANGE6": "fd00:32::/56", "POLICY_RESOLVERS": RESOLVER}

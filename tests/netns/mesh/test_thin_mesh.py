@@ -14,7 +14,6 @@ from contextlib import ExitStack, suppress
 from itertools import permutations
 
 import anyio
-import pytest
 
 from tests.netns.support import PASSWORD, netns
 from tests.releases import OLD_ROUTER, built
@@ -27,7 +26,7 @@ NODES = int(os.environ.get("WEFT_THIN_NODES", "16"))
 PATIENCE_S = 120.0
 _PORT = 7200
 
-pytestmark = [*netns(600), pytest.mark.alone]
+pytestmark = netns(600)
 
 
 class Sockets:

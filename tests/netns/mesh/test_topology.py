@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -21,7 +20,6 @@ from weftnet.lab import plan
 from weftnet.lab.container import Container
 from weftnet.lab.host import BRIDGE, Host, weft_environment
 from weftnet.lab.lab import Lab
-from weftnet.lab.process import CommandError
 
 pytestmark = netns(120)
 
@@ -44,28 +42,6 @@ async def topology(host: Host) -> set[tuple[str, str, bool]]:
     }
 
 
-async def _floods_directly(host: Host, names: Sequence[str]) -> bool:
-    """Return True if a node has the routes of a full mesh, which follow the topology by 0.1 s."""
-    routes = (await host.report())["Router"]["BroadcastRoutes"]
-    found = {(each["Source"], hop) for each in routes for hop in each["Via"] or ()}
-    return found == {(host.peer_name, name) for name in names if name != host.peer_name}
-
-
-async def full(hosts: Sequence[Host]) -> bool:
-    """Return True if each of these hosts sees and uses a full mesh of them, and no other peer."""
-    names = [host.peer_name for host in hosts]
-    wanted = {(one, other, True) for one in names for other in names if one != other}
-    try:
-        return all(
-            [
-                await topology(host) == wanted and await _floods_directly(host, names)
-                for host in hosts
-            ]
-        )
-    except CommandError:
-        return False  # one of them is just being restarted
-
-
 async def reaches(one: Container, other: Container) -> bool:
     """Return True if a single ping is answered soon."""
     return (await one.ping(other, count=1, wait_s=0.4)).ok
@@ -77,7 +53,7 @@ async def test_three_nodes_from_one_target() -> None:
     """Nodes that know only the first one connect to each other (row 101)."""
     async with Lab(3) as lab:
         await lab.start_weft(mesh=True)
-        await until(lambda: full(lab.hosts), "everybody is connected to everybody")
+        await lab.converged()
         _, second, third = lab.hosts
         # the third was told of the first alone, and so was the second
         assert (await second.weft_status("targets")).split() == [lab.hosts[0].address]
@@ -133,20 +109,20 @@ async def test_a_line_with_discovery_survives_its_middle() -> None:
         await first.start_weft(peers=[])
         await middle.start_weft(peers=[first.address])
         await last.start_weft(peers=[middle.address])
-        await until(lambda: full(lab.hosts), "the line has become a mesh")
+        await lab.converged()
         async with Pinging(lab.containers[0], lab.containers[2]) as ping:
             assert middle.weft is not None
             await middle.weft.stop(signal.SIGKILL)
             await anyio.sleep(1.0)
         assert ping.missing == []
-        waited = await until(lambda: full([first, last]), "the middle is forgotten")
+        waited = await lab.converged(first, last)
         assert waited < 15.0
 
 
 async def test_twelve_at_once() -> None:
     async with Lab(12) as lab:
         await lab.start_weft(mesh=True, connect_timeout_s=None)
-        waited = await until(lambda: full(lab.hosts), "all twelve agree", poll_s=0.2)
+        waited = await lab.converged()
         print(f"all agree {waited:.1f} s after the last was ready")
         for other in lab.containers[1:]:
             assert await reaches(lab.containers[0], other)
@@ -156,7 +132,7 @@ async def test_twelve_at_once() -> None:
 async def test_a_node_restarted_with_its_name_is_taken_back() -> None:
     async with Lab(3) as lab:
         await lab.start_weft(mesh=True)
-        await until(lambda: full(lab.hosts), "everybody is connected to everybody")
+        await lab.converged()
         first, second, third = lab.hosts
 
         def uid_of_second(peers: list[dict[str, Any]]) -> int:
@@ -169,7 +145,7 @@ async def test_a_node_restarted_with_its_name_is_taken_back() -> None:
             second.weft.close()
             second.weft = None
             await second.start_weft(peers=[first.address])
-            await until(lambda: full(lab.hosts), "it is back")
+            await lab.converged()
             after = uid_of_second(await peers_of(third))
             assert after == uid_of_second(await peers_of(first)) != before
             for container in (lab.containers[0], lab.containers[2]):
@@ -184,7 +160,7 @@ async def test_control_dies_and_frames_go_on() -> None:
         routers = host.pids("router")
         killed = host.kill_control()
         await until(lambda: host.pids("control") not in ([], [killed]), "another control runs")
-        await until(lambda: full(lab.hosts), "the mesh is whole again")
+        await lab.converged()
         assert host.pids("router") == routers
         assert await reaches(one, other)
 
@@ -205,7 +181,7 @@ async def test_two_nodes_with_one_name() -> None:
         assert len(lines) == 1
         assert f"--name: another router at {second.address}:6783" in lines[0]
         assert not has_interface(third, BRIDGE)
-        await until(lambda: full([first, second]), "the two are as before")
+        await lab.converged(first, second)
 
         # somebody else is asked, who sees both: its status names them
         await third.start_weft(peers=[])  # a refusal before it is ready would end it, as above
@@ -243,7 +219,7 @@ async def test_both_dial_each_other_at_once() -> None:
             for host in lab.hosts:
                 others = [address for address in everybody if address != host.address]
                 group.start_soon(partial(host.start_weft, peers=others))
-        await until(lambda: full(lab.hosts), "one connection between any two")
+        await lab.converged()
         for host in lab.hosts:
             await host.wait_established(3)
         # both ends mean the same connection: each is outbound at one end and inbound at the other
@@ -264,23 +240,17 @@ async def test_both_dial_each_other_at_once() -> None:
 async def test_a_partition_heals() -> None:
     async with Lab(5) as lab:
         await lab.start_weft(mesh=True)
-        await until(lambda: full(lab.hosts), "everybody is connected to everybody")
+        await lab.converged()
         left, right = lab.hosts[:2], lab.hosts[2:]
         lab.split(left, right)
-        async with anyio.create_task_group() as group:
-            for part in (left, right):
-                group.start_soon(_until_full, part)
+        for part in (left, right):  # a path that drops everything is noticed by a time-out
+            await lab.converged(*part, timeout_s=75.0)
         assert not await reaches(lab.containers[0], lab.containers[4])
         lab.heal()
         one, other = lab.containers[0], lab.containers[4]
         waited = await until(lambda: reaches(one, other), "a ping between the parts")
         assert waited < HEAL_S
         print(f"ping between the parts {waited:.1f} s after healing")
-        waited += await until(lambda: full(lab.hosts), "one topology everywhere")
+        waited += await lab.converged()
         assert waited < 2 * HEAL_S
         print(f"topology equal everywhere {waited:.1f} s after healing")
-
-
-async def _until_full(hosts: Sequence[Host]) -> None:
-    # nobody tells of a path that drops everything: that takes the time-out of the connection
-    await until(lambda: full(hosts), "each part knows only itself", timeout_s=75.0, poll_s=0.5)

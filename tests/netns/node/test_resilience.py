@@ -32,7 +32,7 @@ from weftnet.lab.process import Process
 
 pytestmark = netns(120)
 
-#: Promised by the issue of this data plane.
+#: How long traffic may pause when the router is killed.
 ROUTER_BACK_S = 2.0
 UNDERLAY_MTU = 1500
 LOWER_MTU = 1400
@@ -144,7 +144,6 @@ async def test_a_router_killed_again_and_again(lab: Lab) -> None:
     assert ping.longest_gap_s < 5.0
 
 
-@pytest.mark.alone
 async def test_tcp_survives_a_killed_router(lab: Lab, stream_tool: Path) -> None:
     one, other = lab.containers
     async with anyio.create_task_group() as group:

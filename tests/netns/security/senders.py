@@ -7,7 +7,6 @@ import socket
 import anyio
 
 from tests import forged
-from tests.waiting import TIMEOUT_S, until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
@@ -15,17 +14,6 @@ from weftnet.lab.node import Node
 #: The two paths by their names in status, with their UDP ports.
 PORTS = {"sleeve": 6783, "fastdp": 6784}
 COUNT = 5
-
-
-async def carried_by(lab: Lab, path: str, timeout_s: float = TIMEOUT_S) -> None:
-    """Wait until the first two hosts use this path to each other."""
-
-    async def both_use_it() -> bool:
-        found = [each for host in lab.hosts[:2] for each in await host.connections()]
-        used = [each["Overlay"] for each in found if each["State"] == "established"]
-        return used == [path, path]
-
-    await until(both_use_it, f"both hosts use {path}", timeout_s=timeout_s)
 
 
 async def injected(

@@ -12,7 +12,7 @@ import socket
 import anyio
 import pytest
 
-from tests.netns.security.senders import COUNT, carried_by, injected
+from tests.netns.security.senders import COUNT, injected
 from tests.netns.support import PASSWORD, counters, grown, netns, stray_host
 from tests.waiting import until
 from weftnet.lab.host import weft_environment
@@ -50,7 +50,7 @@ async def lab(path, anyio_backend):
             trusted = ("--trusted-subnets", "203.0.113.0/24")
             await host.start_weft(*options(path), *trusted, peers=peers, password=PASSWORD)
         await built.wait_connected()
-        await carried_by(built, path)
+        await built.converged(overlay=path)
         built.stranger = built.new_node("stranger")
         stray_host(built.switch, built.stranger, STRANGER)
         built.stranger.ip(f"route add default via {first.public}")
@@ -106,7 +106,8 @@ async def test_marks_of_frames_and_of_datagrams_do_not_mix(lab, path) -> None:
     )
     host.ip("rule add pref 1 fwmark 7 blackhole")
     await talk(lab)
-    await carried_by(lab, path, 0.0)
+    for each in lab.hosts:
+        assert [one["Overlay"] for one in await each.connections()] == [path]
     host.ip("rule del pref 1")
     await host.run("nft", "delete table bridge marks; delete table ip marks")
 
@@ -137,13 +138,13 @@ async def test_a_third_party_tc_filter_leads_to_the_sleeve(lab, path, side) -> N
     place = ("dev", VXLAN if (side, path) == ("ingress", "fastdp") else "vethwe-bridge")
     await host.run("tc", "qdisc", "add", *place, "clsact", check=False)
     await host.run("tc", "filter", "add", *place, side, "pref", "1", "bpf", "bytecode", "1,6 0 0 1")
-    await carried_by(lab, "sleeve", 10.0)
+    assert await lab.converged(overlay="sleeve") < 10.0
     await talk(lab)
     if path == "fastdp":
         (connection,) = await host.connections()
         assert f"comes first on {place[1]} {side} (bpf, pref 1)" in connection["NotFast"]
     await host.run("tc", "filter", "del", *place, side, "pref", "1")
-    await carried_by(lab, path)
+    await lab.converged(overlay=path)
 
 
 async def start_without_host(lab: Lab, *more: str) -> None:
@@ -160,12 +161,12 @@ async def start_without_host(lab: Lab, *more: str) -> None:
 async def test_a_neighbour_moves_but_not_out_of_the_trusted_subnets(way) -> None:
     async with Lab(2) as lab:
         await start_without_host(lab, *options(way), "--trusted-subnets", "10.99.0.0/29")
-        await carried_by(lab, way)
+        await lab.converged(overlay=way)
         await lab.wait_connected()
         first, second = lab.hosts
         second.ip(f"addr del {second.address}/24 dev eth0", "addr add 10.99.0.5/24 dev eth0")
         await talk(lab)
-        await carried_by(lab, way)
+        await lab.converged(overlay=way)
 
         second.ip("addr del 10.99.0.5/24 dev eth0", "addr add 10.99.0.77/24 dev eth0")
         await anyio.sleep(1.5)
@@ -182,7 +183,7 @@ async def test_a_neighbour_behind_nat_whose_mapping_changes(way) -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts
         await lab.start_weft(*options(way), mesh=True)
-        await carried_by(lab, way)
+        await lab.converged(overlay=way)
         second.ip("addr add 10.99.0.9/24 dev eth0")
         await second.run(
             "nft",
@@ -203,7 +204,7 @@ async def test_a_neighbour_behind_nat_whose_mapping_changes(way) -> None:
 
         await until(followed, "a heartbeat shows the address")
         await talk(lab)
-        await carried_by(lab, way)
+        await lab.converged(overlay=way)
 
 
 @pytest.mark.parametrize("way", ["sleeve", "fastdp"])
@@ -217,7 +218,7 @@ async def test_long_packets_without_df_reach_a_narrow_weave_net(way, monkeypatch
         monkeypatch.setenv("PYTHONPATH", f"/run/{second.name}")
         await second.start_weft(mtu=1376, peers=[first.address])
         await lab.wait_connected()
-        await carried_by(lab, way)
+        await lab.converged(overlay=way)
         one, other = lab.containers
         other.sysctl({"net/ipv4/icmp_echo_ignore_broadcasts": 0})
         before = await counters(second)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.netns.security.senders import COUNT, PORTS, carried_by, injected
+from tests.netns.security.senders import COUNT, PORTS, injected
 from tests.netns.support import PASSWORD, netns, stray_host
 from tests.waiting import until
 from weftnet.lab.guest import Guest
@@ -59,7 +59,7 @@ async def network(request, anyio_backend):
         first, second, _ = lab.hosts
         for host, peers in ((first, []), (second, [first.address])):
             await host.start_weft(*mode.options, peers=peers, password=mode.password)
-        await carried_by(lab, "fastdp" if mode.in_clear else "sleeve")
+        await lab.converged(first, second, overlay="fastdp" if mode.in_clear else "sleeve")
         victim, container = (lab.new_guest(host, f"c{host.index}") for host in (first, second))
         await victim.attach()
         await container.attach()

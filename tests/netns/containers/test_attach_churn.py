@@ -50,7 +50,6 @@ def churn(node: Daemon, number: int, netns: Netns, rng: random.Random) -> None:
 @pytest.mark.usefixtures("_collected")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
-@pytest.mark.system
 @in_new_netns
 @pytest.mark.timeout(240)
 def test_killed_while_containers_come_and_go(tmp_path: Path) -> None:
