@@ -32,7 +32,7 @@ SHORT = Settings(
 
 
 @pytest.mark.netns
-@pytest.mark.timeout(150)
+@pytest.mark.timeout(300)
 @pytest.mark.anyio
 async def test_every_path_is_measured(tmp_path: Path) -> None:
     async with Lab(nodes=paths.HOSTS) as lab:
@@ -68,7 +68,7 @@ async def test_every_path_is_measured(tmp_path: Path) -> None:
 
 
 @pytest.mark.netns
-@pytest.mark.timeout(150)
+@pytest.mark.timeout(300)
 @pytest.mark.anyio
 async def test_every_cipher_is_measured(tmp_path: Path) -> None:
     result = await ciphers.measure(tmp_path, SHORT, rivals=())
@@ -79,7 +79,7 @@ async def test_every_cipher_is_measured(tmp_path: Path) -> None:
 
 
 @pytest.mark.netns
-@pytest.mark.timeout(150)
+@pytest.mark.timeout(300)
 @pytest.mark.anyio
 async def test_both_families_are_measured() -> None:
     figures = Figures()

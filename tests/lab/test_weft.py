@@ -16,6 +16,14 @@ pytestmark = [
 ]
 
 
+@pytest.fixture(scope="module")
+async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
+    """Start two nodes for the tests that only read."""
+    async with Lab(2, underlay_mtu=1400) as built:
+        await built.start_weft()
+        yield built
+
+
 @pytest.fixture
 async def lab() -> AsyncIterator[Lab]:
     """Two hosts with routers."""
@@ -24,8 +32,8 @@ async def lab() -> AsyncIterator[Lab]:
         yield built
 
 
-async def test_mtu_follows_the_underlay(lab: Lab) -> None:
-    one, other = lab.containers
+async def test_mtu_follows_the_underlay(shared_lab: Lab) -> None:
+    one, other = shared_lab.containers
     assert (one.mtu("eth0"), other.mtu("eth0")) == (1338, 1338)
     assert (await one.ping(other, size=1310, dont_fragment=True)).received == 3
 
@@ -38,9 +46,9 @@ async def test_mtu_by_option() -> None:
             assert container.port in host.ports()
 
 
-async def test_report(lab: Lab) -> None:
-    report = await lab.hosts[0].report()
-    assert report["Router"]["Name"] == lab.hosts[0].peer_name
+async def test_report(shared_lab: Lab) -> None:
+    report = await shared_lab.hosts[0].report()
+    assert report["Router"]["Name"] == shared_lab.hosts[0].peer_name
     assert report["Router"]["NickName"] == "h1"
     assert report["Counters"]["captured_frames"] > 0
 
@@ -51,7 +59,7 @@ async def test_processes_are_found_and_killed(lab: Lab) -> None:
     assert host.pids("launch") == [host.weft.pid if host.weft else 0]
     assert not {router, control} & {*lab.hosts[1].pids("router"), *lab.hosts[1].pids("control")}
     assert host.kill_router() == router
-    await lab.wait_connected(5.0)
+    await lab.wait_connected()
     assert host.pids("router") != [router]
     assert host.kill_control() == control
 

@@ -47,7 +47,7 @@ _STREAM_PORT = "7001"
 _PICTURE_NOISE = ("qdisc", "stats64", "stats")
 
 
-def netns(timeout_s: float) -> list[pytest.MarkDecorator]:
+def netns(timeout_s: float = 300) -> list[pytest.MarkDecorator]:
     """Return the marks for a module whose tests start routers and take up to ``timeout_s``."""
     return [
         pytest.mark.netns,

@@ -87,6 +87,7 @@ async def until_unlisted(docker: Docker, name: str) -> None:
     await until(is_unlisted)
 
 
+@pytest.mark.smoke
 async def test_it_comes_back_as_it_was_until_it_is_detached(docker: Docker) -> None:
     await start(docker, "web1")
     await says(docker, "attach --mtu 1300 -h shop 10.2.1.3/24 net:10.44.2.0/24 web1")

@@ -136,6 +136,7 @@ async def test_options_of_networks(pair: Pair) -> None:
     assert "8081" not in second.shell("nft list table ip weave").stdout
 
 
+@pytest.mark.smoke
 async def test_life_of_a_container(pair: Pair) -> None:
     first, second = pair
     for podman in pair:

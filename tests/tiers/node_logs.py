@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import time
+import zlib
 from collections.abc import Generator
 from pathlib import Path
 from typing import Final
@@ -28,6 +29,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Choose the directory for the logs of a test."""
     if report := item.config.getoption("xmlpath"):
         name = re.sub(r"[^\w.-]+", "_", item.nodeid.removeprefix("tests/"))[:_NAME_MAX]
+        name += f"-{zlib.crc32(item.nodeid.encode()):08x}"  # two tests may have come to one name
         _directories.append(Path(report).resolve().parent / "logs" / name)
         os.environ[LOGS_VARIABLE] = str(_directories[-1])
     item.stash[_BEGUN] = time.time()
@@ -40,8 +42,19 @@ def pytest_runtest_makereport(
     """Add the logs to the report of a failure."""
     report = yield
     if report.failed:
-        for log in sorted(log for each in _directories for log in each.glob("*.log")):
+        for log in _list_logs():
             if log.stat().st_mtime >= item.stash.get(_BEGUN, 0.0) and log.stat().st_size:
                 lines = log.read_text(errors="replace").splitlines()[-_LINES_SHOWN:]
                 report.sections.append((f"the end of {log}", "\n".join(lines)))
     return report
+
+
+def pytest_sessionfinish() -> None:
+    """Remove the logs of programs that wrote nothing."""
+    for log in _list_logs():
+        if not log.stat().st_size:
+            log.unlink()
+
+
+def _list_logs() -> list[Path]:
+    return sorted({log for each in _directories for log in each.glob("*.log")})

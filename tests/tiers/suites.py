@@ -26,8 +26,9 @@ _PYTEST: Final = (sys.executable, "-m", "pytest", "-q", "--durations=10")
 _CORES: Final = len(os.sched_getaffinity(0))
 
 
-#: Root's tests here start whole nodes, runtimes or labs.
-SYSTEM_DIRECTORIES: Final = ("tests/netns", "tests/runtimes", "tests/bench", "tests/lab")
+#: Root's tests here start whole nodes, runtimes or labs. The quickest come last, so that no
+#: worker waits long for another at the end.
+SYSTEM_DIRECTORIES: Final = ("tests/bench", "tests/runtimes", "tests/netns", "tests/lab")
 
 
 def _pytest(name: str, markers: str, workers: int, *, needs_root: bool = True) -> Suite:

@@ -94,7 +94,7 @@ def test_second(program):
 def test_the_logs_of_a_shared_lab_are_kept_and_shown_with_a_failure(tmp_path, capfd):
     suite = pytest_of(tmp_path, SHARED_LAB, "-p", "tests.tiers.node_logs", "--assert=plain")
     Runner([(suite,)], tmp_path).run()
-    (log,) = tmp_path.glob("logs/*test_first/h1-sh-*.log")
+    (log,) = tmp_path.glob("logs/*test_first-*/h1-sh-*.log")
     assert "42 lost" in log.read_text()
     assert "42 lost" in capfd.readouterr().out
 

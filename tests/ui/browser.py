@@ -17,6 +17,8 @@ from typing import Any, Final
 
 import httpx
 
+from tests.waiting import until_sync
+
 _ARGUMENTS: Final = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
@@ -67,10 +69,13 @@ class Browser:
 
     def until(self, script: str, *arguments: object) -> Any:
         """Wait until a script returns something true, and return that."""
-        limit = time.monotonic() + _WAIT_S
-        while not (found := self.run(script, *arguments)):
-            assert time.monotonic() < limit, f"never true: {script} {arguments}"
-            time.sleep(0.05)
+        found = None
+
+        def holds() -> object:
+            nonlocal found
+            return (found := self.run(script, *arguments))
+
+        until_sync(holds, f"{script} {arguments}", poll_s=0.05)
         return found
 
     def until_text(self, selector: str, text: str) -> None:

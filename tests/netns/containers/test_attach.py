@@ -17,7 +17,7 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(150)
+pytestmark = netns()
 
 RANGE = ("--ipalloc-range", "10.77.0.0/16", "--ipalloc-default-subnet", "10.77.1.0/24")
 

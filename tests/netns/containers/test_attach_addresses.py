@@ -25,7 +25,7 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(180)
+pytestmark = netns()
 
 RANGE = ("--ipalloc-range", "10.32.0.0/16", "--ipalloc-default-subnet", "10.32.1.0/24")
 #: Dead for so long, a container of the original lost its addresses.
@@ -35,7 +35,7 @@ GRACE_S = 31.0
 async def refused(host: Host, *words: str) -> str:
     """Run a ``weft`` command that has to fail, and return its only line of output."""
     argv = [*weft_argv(), words[0], "--http-addr", host.http_socket, *words[1:]]
-    done = await host.run(*argv, check=False, env=weft_environment(), timeout_s=20.0)
+    done = await host.run(*argv, check=False, env=weft_environment())
     assert done.returncode == 1, done
     assert done.stdout == ""
     (line,) = done.stderr.splitlines()

@@ -17,6 +17,7 @@ import anyio.to_thread
 import pytest
 
 from tests.cni.calls.runtime import STUB, Outcome, Pod
+from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -174,9 +175,7 @@ async def _nothing_left(host: Host) -> None:
         waiting = list((host.run_path / "pending-del").iterdir())
         return bool(waiting) or any(port.startswith("vethwepl") for port in host.ports())
 
-    with anyio.fail_after(60):
-        while busy():  # noqa: ASYNC110 - another process works
-            await anyio.sleep(0.1)
+    await until(lambda: not busy(), "all pods are removed")
     await host.weft_command("audit", "--http-addr", host.http_socket)  # fails if it finds any
     shown = await host.weft_command("ps", "--http-addr", host.http_socket)
     assert [line for line in shown.splitlines() if not line.startswith("weave:expose")] == []

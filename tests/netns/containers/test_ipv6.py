@@ -24,7 +24,7 @@ from weftnet.base.ip import Family
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.xdist_group("containers-ipv6")]
+pytestmark = [*netns(), pytest.mark.xdist_group("containers-ipv6")]
 
 PREFIX = "fd00:32::/56"
 PLAN = parse_plan(PREFIX)
@@ -142,7 +142,7 @@ async def test_cni_takes_addresses_of_either_family(lab: Lab, tmp_path: Path, pl
 
 async def test_a_node_with_ipv6_refuses_a_small_mtu(lab: Lab) -> None:
     argv = (*weft_argv(), "launch", "--ipalloc-range6", PREFIX, "--mtu", "1279")
-    done = await lab.hosts[0].run(*argv, check=False, env=weft_environment(), timeout_s=20.0)
+    done = await lab.hosts[0].run(*argv, check=False, env=weft_environment())
     assert "--mtu: 1279 is too small for IPv6" in done.stderr
     assert done.returncode != 0
 

@@ -28,7 +28,7 @@ from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
 from weftnet.lab.process import Process
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 PACKAGES = Path(__file__).resolve().parents[3] / "build" / "packages"
 #: A server on each host that knows all names of example.org, as the host's own resolver would be.
@@ -277,7 +277,7 @@ async def test_a_replaced_weave_net_host_resolves_names_as_before() -> None:
         }
         with docker_at(lab.namespaces.run_path / "docker.sock", {CONTAINER: found}):
             await start(first, second.address, adopt=True)
-            await first.wait_established(1, 30.0)
+            await first.wait_established(1)
 
             async def known() -> bool:
                 return await names_of(second) == {"db", "proud_name"}

@@ -20,7 +20,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 OLD = ("--no-discovery", "--ipalloc-init", "consensus=2")
 COMMON = (*OLD, "--ipalloc-range6", "fd00:32::/56")

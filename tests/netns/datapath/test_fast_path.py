@@ -36,7 +36,7 @@ from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.native import lib
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 VXLAN_PORT = 6784
 DEVICES = (f"vethwe-vx{VXLAN_PORT}", f"vethwe-up{VXLAN_PORT}")
@@ -194,7 +194,7 @@ async def test_it_is_refused_without_the_right_to_load_programs() -> None:
         argv = second.launch_argv(peers=[first.address])
         without = ("setpriv", "--bounding-set=-bpf,-sys_admin", "--inh-caps=-all")
         second.weft = second.spawn(*without, *argv, env=weft_environment())
-        await first.wait_established(1, 45.0)
+        await first.wait_established(1)
         second.attach()
         await lab.wait_connected()
         (peer,) = await second.connections()

@@ -28,7 +28,7 @@ from weftnet.linux.devices import PORT
 from weftnet.linux.gratuitous_arp import announcement
 from weftnet.router.floods.querier import igmp_query
 
-pytestmark = netns(180)
+pytestmark = netns()
 
 SEEDS = ",".join(plan.peer_name(index) for index in range(1, 5))
 RANGE = ("--ipalloc-range=10.32.0.0/12", "--no-dns")
@@ -38,7 +38,6 @@ OPTIONS = (
     f"--ipalloc-init=seed={SEEDS}",
     "--flood-limit=4",
 )
-WAIT_S = 30.0
 UDP_PORT = 5001
 MARKER_TYPE = b"\x88\xb6"
 QUERIER = igmp_query()[6:12]
@@ -99,8 +98,7 @@ class Network:
 async def network(anyio_backend: object) -> AsyncIterator[Network]:
     async with Lab(6, containers=0) as lab:
         await lab.start_weft(*OPTIONS, mesh=True)
-        for host in lab.hosts:
-            await host.wait_established(5, WAIT_S)
+        await lab.converged()
         found = Network(lab)
         found.pods = [await found.start_pod(host) for host in lab.hosts[:3]]
         await found.wait_for_listeners(found.pods[0])
@@ -288,7 +286,7 @@ async def test_a_join_floods_nothing_and_one_flood_finds_a_listener(network: Net
         listener.ip("neigh flush dev ethwe")
         async with network.watching(listener) as seen:
             await sender.host.start_weft(*OPTIONS, peers=[network.hosts[0].address])
-            await sender.host.wait_established(5, WAIT_S)
+            await sender.host.wait_established(5)
             await network.wait_for_listeners(listener)
         # its two listeners may report before the joining host has all records
         assert [one for one in seen if "224.0.0.22" not in one and "ff02::16" not in one] == []
@@ -339,6 +337,22 @@ async def test_a_joined_lan_gets_every_group_and_no_query(network: Network) -> N
         assert [each for each in capture.packets() if each.data[6:12] == QUERIER] == []
 
 
+@pytest.mark.smoke
+async def test_three_hosts_limit_their_floods() -> None:
+    async with Lab(3, containers=0) as lab:
+        seeds = "--ipalloc-init=seed=" + ",".join(host.peer_name for host in lab.hosts)
+        await lab.start_weft(*RANGE, seeds, "--flood-limit=2", mesh=True)
+        await lab.converged()
+        network = Network(lab)
+        client, server = [await network.start_pod(host) for host in lab.hosts[:2]]
+        await network.wait_for_listeners(client)
+        async with network.watching(client) as seen:
+            assert await reaches(client, server.ipv4)
+            with listening(server, "239.1.2.3") as sock:
+                await delivered(client, sock)
+        assert [each for each in seen if f"tell {client.ipv4}" in each or "239.1.2.3" in each] == []
+
+
 async def test_an_old_router_relays_requests_and_gets_every_group() -> None:
     async with Lab(3, "line", containers=0) as lab:
         lab.hosts[1].code = await built(OLD_ROUTER)
@@ -346,7 +360,7 @@ async def test_an_old_router_relays_requests_and_gets_every_group() -> None:
         for host in lab.hosts:
             limit = () if host.code else ("--flood-limit=2",)
             await host.start_weft(*RANGE, seeds, "--no-discovery", *limit, peers=lab.targets(host))
-        await lab.hosts[1].wait_established(2, WAIT_S)
+        await lab.hosts[1].wait_established(2)
         one, old, other = [await Network(lab).start_pod(host) for host in lab.hosts]
 
         async def is_directed() -> bool:

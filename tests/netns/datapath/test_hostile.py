@@ -23,7 +23,7 @@ from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
 from weftnet.native import lib
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 PORT = 6783
 EVIL_ADDRESS = "10.99.0.200"

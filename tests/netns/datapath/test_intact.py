@@ -18,7 +18,7 @@ from tests.netns.support import PASSWORD, TcpFlow, UdpFlow, counters, netns, sen
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(180)
+pytestmark = netns()
 
 LARGE_BYTES = int(os.environ.get("WEFT_TEST_STREAM_MB", "1000")) * 1_000_000
 SMALL_BYTES = int(os.environ.get("WEFT_TEST_SMALL_STREAM_MB", "64")) * 1_000_000

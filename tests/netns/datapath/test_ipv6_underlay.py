@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.netns.support import PASSWORD, TcpFlow, counters, grown, netns, send
 from tests.waiting import until
 from weftnet.base.ip import IPV6_MTU_MIN
@@ -15,7 +17,7 @@ from weftnet.lab.container import Container
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 OVERHEAD = 82
 #: A bridge passes four bytes more than its MTU, for a VLAN tag.
@@ -61,6 +63,7 @@ async def test_paths_that_leave_less_than_1280(stream_tool: Path) -> None:
         assert too_big_errors(one) == too_big_errors(other) == 0
 
 
+@pytest.mark.smoke
 async def test_a_host_with_both_families_relays(stream_tool: Path) -> None:
     """It keeps IPv4's MTU. The threads forward there, and the pipeline on the IPv6 host."""
     async with Lab(3, "line", underlay=["ipv4", "both", "ipv6"]) as lab:

@@ -17,7 +17,7 @@ from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 GROUP4, GROUP6, PORT = "239.1.2.3", "ff05::1:2:3", 5000
 #: UDP_SEGMENT: the kernel cuts what is written into datagrams of this many bytes.

@@ -12,7 +12,7 @@ from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 
 @pytest.mark.parametrize(("loops", "sealed"), [("one", False), ("two", True)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -13,9 +14,17 @@ from tests.waiting import until
 from weftnet.lab.host import weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 STREAM_BYTES = 64_000_000
+
+
+@pytest.fixture(scope="module")
+async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
+    """Start two nodes for the tests whose damage the node repairs."""
+    async with Lab(2) as built:
+        await built.start_weft("--capture", "packet")
+        yield built
 
 
 @pytest.mark.parametrize("offloads", [True, False], ids=["offloads", "no-offloads"])
@@ -69,16 +78,14 @@ async def test_both_kinds_in_one_cluster(stream_tool: Path, other_capture: str) 
 
 
 @pytest.mark.alone
-async def test_a_killed_router_is_back_soon() -> None:
-    async with Lab(2) as lab:
-        await lab.start_weft("--capture", "packet")
-        one, other = lab.containers
-        before = attachment(one)
-        async with Pinging(one, other) as ping:
-            lab.hosts[0].kill_router()
-            await ping.back()
-        assert 0 < ping.longest_gap_s < 2.0
-        assert attachment(one) == before
+async def test_a_killed_router_is_back_soon(shared_lab: Lab) -> None:
+    one, other = shared_lab.containers
+    before = attachment(one)
+    async with Pinging(one, other) as ping:
+        shared_lab.hosts[0].kill_router()
+        await ping.back()
+    assert 0 < ping.longest_gap_s < 2.0
+    assert attachment(one) == before
 
 
 @pytest.mark.parametrize(
@@ -90,28 +97,25 @@ async def test_a_killed_router_is_back_soon() -> None:
     ],
 )
 @pytest.mark.alone
-async def test_a_damaged_port_is_repaired(damage: str) -> None:
-    async with Lab(2) as lab:
-        await lab.start_weft("--capture", "packet")
-        one, other = lab.containers
-        host = lab.hosts[0]
-        async with Pinging(one, other) as ping:
-            host.ip(damage)
-            await ping.back()
-        assert ping.longest_gap_s < 2.0
-        assert (await host.report())["BridgeRepairs"] >= 1
+async def test_a_damaged_port_is_repaired(shared_lab: Lab, damage: str) -> None:
+    one, other = shared_lab.containers
+    host = shared_lab.hosts[0]
+    repairs = (await host.report())["BridgeRepairs"]
+    async with Pinging(one, other) as ping:
+        host.ip(damage)
+        await ping.back()
+    assert ping.longest_gap_s < 2.0
+    assert (await host.report())["BridgeRepairs"] > repairs
 
 
 @pytest.mark.alone
-async def test_an_interface_that_blinks() -> None:
+async def test_an_interface_that_blinks(shared_lab: Lab) -> None:
     """The packet socket reports an error even if the interface is down only for a moment."""
-    async with Lab(2) as lab:
-        await lab.start_weft("--capture", "packet")
-        one, other = lab.containers
-        async with Pinging(one, other) as ping:
-            lab.hosts[0].ip("link set vethwe-pcap down", "link set vethwe-pcap up")
-            await ping.back()
-        assert ping.longest_gap_s < 2.0
+    one, other = shared_lab.containers
+    async with Pinging(one, other) as ping:
+        shared_lab.hosts[0].ip("link set vethwe-pcap down", "link set vethwe-pcap up")
+        await ping.back()
+    assert ping.longest_gap_s < 2.0
 
 
 @pytest.mark.parametrize(("first", "then"), [("tap", "packet"), ("packet", "tap")])
@@ -122,7 +126,7 @@ async def test_the_other_kind_on_the_same_host(first: str, then: str) -> None:
         host = lab.hosts[0]
         await host.stop_weft()
         argv = (*host.launch_argv(), "--capture", then)
-        done = await host.run(*argv, check=False, env=weft_environment(), timeout_s=30.0)
+        done = await host.run(*argv, check=False, env=weft_environment())
         assert done.returncode == 1
         remedy = re.search(r"`ip (link delete [a-z-]+)`", done.stderr)
         assert remedy is not None, done.stderr

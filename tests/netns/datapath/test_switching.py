@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack
 
 import anyio
@@ -19,7 +19,7 @@ from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 #: IEEE's for experiments.
 ETHERTYPE = bytes.fromhex("88b5")
@@ -62,6 +62,14 @@ async def _arrivals(
         }
 
 
+@pytest.fixture(scope="module")
+async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
+    """Start two nodes for the tests that only send frames and count."""
+    async with Lab(2, containers=2) as built:
+        await built.start_weft()
+        yield built
+
+
 @pytest.mark.parametrize(
     ("nodes", "topology"), [(3, "mesh"), (3, "line"), (4, "ring"), (5, "line")]
 )
@@ -84,17 +92,15 @@ async def test_groups_reach_everybody_once(nodes: int, topology: str) -> None:
                     assert set(frames.values()) == {1}, f"{what} at {name}"
 
 
-async def test_spanning_tree_frames_stay_on_the_host() -> None:
+async def test_spanning_tree_frames_stay_on_the_host(shared_lab: Lab) -> None:
     """The bridge passes spanning tree frames on to its ports, but the router drops them."""
-    async with Lab(2, containers=2) as lab:
-        await lab.start_weft()
-        before = await counters(lab.hosts[0])
-        kept = await _arrivals(lab, lab.containers[0], "01:80:c2:00:00:00")
-        assert not kept["c2.1"]
-        assert not kept["c2.2"]
-        assert grown(before, await counters(lab.hosts[0]))["drop_stp"] == COUNT
-        other_group = await _arrivals(lab, lab.containers[0], "01:80:c2:00:00:30")
-        assert len(other_group["c2.1"]) == COUNT
+    before = await counters(shared_lab.hosts[0])
+    kept = await _arrivals(shared_lab, shared_lab.containers[0], "01:80:c2:00:00:00")
+    assert not kept["c2.1"]
+    assert not kept["c2.2"]
+    assert grown(before, await counters(shared_lab.hosts[0]))["drop_stp"] == COUNT
+    other_group = await _arrivals(shared_lab, shared_lab.containers[0], "01:80:c2:00:00:30")
+    assert len(other_group["c2.1"]) == COUNT
 
 
 @pytest.mark.parametrize("topology", ["mesh", "line"])
@@ -109,16 +115,14 @@ async def test_a_known_address_reaches_one_only(topology: str) -> None:
 
 
 @pytest.mark.smoke
-async def test_local_traffic_stays_local() -> None:
-    async with Lab(2, containers=2) as lab:
-        await lab.start_weft()
-        one, neighbour = lab.hosts[0].containers
-        await add_clsact_for(one, neighbour)
-        assert (await one.ping(neighbour)).lost == 0
-        before = await counters(lab.hosts[0])
-        assert (await one.ping(neighbour, count=50)).lost == 0
-        found = grown(before, await counters(lab.hosts[0]))
-        assert found.get("sent_frames", 0) < 10
+async def test_local_traffic_stays_local(shared_lab: Lab) -> None:
+    one, neighbour = shared_lab.hosts[0].containers
+    await add_clsact_for(one, neighbour)
+    assert (await one.ping(neighbour)).lost == 0
+    before = await counters(shared_lab.hosts[0])
+    assert (await one.ping(neighbour, count=50)).lost == 0
+    found = grown(before, await counters(shared_lab.hosts[0]))
+    assert found.get("sent_frames", 0) < 10
 
 
 async def test_a_relay_learns_nothing_of_what_is_not_for_it() -> None:

@@ -27,7 +27,7 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.sniff import Packet
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 _IP_MTU_DISCOVER = 10
 #: Sets DF and does not heed what the path says.

@@ -24,7 +24,7 @@ from weftnet.lab.frames import ethernet
 from weftnet.lab.lab import Lab
 from weftnet.lab.sniff import Capture, Packet
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 MTU = 1500
 BROADCAST = b"\xff" * 6

@@ -19,7 +19,7 @@ from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 MARK = b"known to all but not to be seen "
 PAYLOAD_BYTES = 1_000_000

@@ -19,7 +19,7 @@ from weftnet.lab.decode import Datagram, decode
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 
 class Injector:

@@ -18,7 +18,7 @@ from weftnet.lab.decode import decode
 from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(300)
+pytestmark = netns()
 
 RESTARTS = 10
 

@@ -15,7 +15,7 @@ from tests.netns.support import PASSWORD, netns, proc_file
 from tests.waiting import until
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 
 async def test_a_wrong_password_is_refused_and_named_without_a_storm() -> None:

@@ -30,7 +30,7 @@ from tests.netns.node.test_handover import stand_by
 from tests.netns.support import netns
 from weftnet.base.ip import Family
 
-pytestmark = [*netns(120), pytest.mark.alone]
+pytestmark = [*netns(), pytest.mark.alone]
 
 _ON_H1 = {plan for plan in PLANS if "h1" in (HOSTS[plan.client], HOSTS[plan.server])}
 

@@ -25,7 +25,7 @@ from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.base.ip import Family
 
-pytestmark = [*netns(120), pytest.mark.alone]
+pytestmark = [*netns(), pytest.mark.alone]
 
 _SETTINGS = "net/netfilter/nf_conntrack_"
 _SHORT_S = 2

@@ -34,7 +34,7 @@ from weftnet.base.ip import Family
 from weftnet.lab.container import Container
 from weftnet.lab.node import Node
 
-pytestmark = [*netns(120), pytest.mark.alone]
+pytestmark = [*netns(), pytest.mark.alone]
 
 _BANDWIDTH = Path("/usr/lib/cni/bandwidth")
 _RATE_BITS, _BURST_BITS = 40_000_000, 800_000

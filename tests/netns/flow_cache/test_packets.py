@@ -26,7 +26,7 @@ from tests.netns.flow_cache.twins import MESSAGES, Traffic, Twins, find_broken
 from tests.netns.support import netns
 from weftnet.base.ip import Family
 
-pytestmark = [*netns(120), pytest.mark.alone]
+pytestmark = [*netns(), pytest.mark.alone]
 
 _ECT_1, _ECT_0 = 1, 2
 #: The window in the tag of forged messages.

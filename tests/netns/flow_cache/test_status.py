@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.cached_stream import CLIENT, SERVER
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 
+@pytest.mark.smoke
 async def test_counters_reasons_and_reset() -> None:
     async with Lab(2) as lab:
         await lab.start_weft(mesh=True)

@@ -9,7 +9,7 @@ from tests.waiting import until
 from weftnet.lab.host import weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 PREFIX = ("--ipalloc-range6", "fd00:32::/56")
 TWIN = "fd00:32::a20:1"

@@ -22,7 +22,7 @@ from weftnet.lab.container import Container
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 CABLE = "vethwebllan"
 #: What a frame of ours is known by; IEEE 802 leaves this type to experiments, too.

@@ -29,7 +29,7 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(150)
+pytestmark = netns()
 
 
 @pytest.mark.smoke

@@ -16,7 +16,6 @@ import httpx
 import pytest
 
 from tests.netns.addresses import (
-    PATIENCE_S,
     RANGE,
     allocate,
     allocate_many,
@@ -37,7 +36,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(180)
+pytestmark = netns()
 
 #: Promised for what a dead node owned to be somebody else's everywhere.
 TAKE_OVER_S = 5.0
@@ -94,7 +93,7 @@ async def test_rmpeer_frees_a_dead_nodes_addresses_on_all_nodes() -> None:
         await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
         await until_one_ring(lab.hosts)
         for host in lab.hosts:  # with seeds there is a ring before anybody has met
-            await host.wait_established(2, PATIENCE_S)
+            await host.wait_established(2)
         dead = third.peer_name
         lost = (await shares(first))[dead]
         assert lost > 0

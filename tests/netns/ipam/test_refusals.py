@@ -27,7 +27,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(150)
+pytestmark = netns()
 
 ALONE = ("--ipalloc-init", "consensus=1")
 
@@ -137,7 +137,7 @@ async def test_a_full_disk() -> None:
             late = lab.new_guest(first, "late")
             argv = [*weft_argv(), "attach", "--http-addr", first.http_socket]
             argv += ["--pid", str(late.pid), "late"]
-            done = await first.run(*argv, check=False, env=weft_environment(), timeout_s=30.0)
+            done = await first.run(*argv, check=False, env=weft_environment())
             assert done.returncode == 1
             assert len(done.stderr.splitlines()) == 1, done.stderr
             assert late.addresses() == []
@@ -217,7 +217,7 @@ async def test_a_read_only_directory_ends_the_start() -> None:
         folder, prefix = await _small_state(host)
         await host.run("mount", "-o", "remount,ro", folder)
         argv = [*host.launch_argv(peers=[]), "--db-prefix", prefix]
-        done = await host.run(*argv, check=False, env=weft_environment(), timeout_s=30.0)
+        done = await host.run(*argv, check=False, env=weft_environment())
         assert done.returncode == 1
         said = [line for line in done.stderr.splitlines() if line.startswith("weft: ")]
         assert len(said) == 1

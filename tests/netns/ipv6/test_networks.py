@@ -22,7 +22,7 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 
 async def start(lab: Lab, families: str, password: str | None) -> list[Guest]:
@@ -71,7 +71,7 @@ async def until_paths(host: Host, expected: list[tuple[str, int]]) -> None:
 
 @pytest.mark.parametrize(
     ("topology", "password"),
-    [("mesh", None), ("line", PASSWORD)],
+    [pytest.param("mesh", None, marks=pytest.mark.smoke), ("line", PASSWORD)],
     ids=["clear", "encrypted and relayed"],
 )
 async def test_both_families(topology, password):

@@ -16,7 +16,7 @@ from weftnet.base.ip import Family
 from weftnet.lab import plan
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(240), pytest.mark.alone]
+pytestmark = [*netns(), pytest.mark.alone]
 
 
 async def test_no_ipv4_packet_is_lost():

@@ -20,7 +20,7 @@ from weftnet.control.kube.addressing.cache import FILE
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 
 class Workload:
@@ -104,6 +104,7 @@ async def saved(host: Host, text: str) -> None:
     await until(lambda: path.exists() and text.encode() in path.read_bytes(), f"{text} is saved")
 
 
+@pytest.mark.smoke
 async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Workloads) -> None:
     ips = "10.32.7.1-10.32.7.2"
     async with Lab(3) as lab:

@@ -20,7 +20,7 @@ from weftnet.control.kube.outside_peers import ANNOTATION
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(300)
+pytestmark = netns()
 
 RANGE = ("--ipalloc-range", weave_net.RANGE)
 

@@ -31,7 +31,7 @@ from weftnet.linux.netns import Netns
 from weftnet.policy.domains.interception import ALIVE_S, PACKETS_BURST
 from weftnet.policy.domains.resolvers import NODE_LOCAL
 
-pytestmark = [*netns(180), pytest.mark.alone]
+pytestmark = [*netns(), pytest.mark.alone]
 
 SERVICE = "10.96.0.10"
 CONFIGURED, FOREIGN = "198.18.53.1", "198.18.53.2"
@@ -184,6 +184,7 @@ class Scene:
         return next(float(each.split()[-1]) for each in lines if each.startswith(name))
 
 
+@pytest.mark.smoke
 async def test_pods_reach_what_they_have_resolved(tmp_path: Path) -> None:
     async with Lab(1) as lab:
         (host,) = lab.hosts

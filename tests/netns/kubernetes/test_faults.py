@@ -18,7 +18,7 @@ from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(240), pytest.mark.usefixtures("short_timers")]
+pytestmark = [*netns(), pytest.mark.usefixtures("short_timers")]
 
 #: Events about what a node warns of are written twice a minute.
 TOLD_S = 90.0

@@ -15,7 +15,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(300)
+pytestmark = netns()
 
 
 def reasons(cluster: Cluster) -> list[str]:

@@ -15,7 +15,7 @@ from weftnet.cni.codes import Code
 from weftnet.control.kube.addressing.annotations import IPS
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 SETTINGS = {"IPALLOC_RANGE6": "fd00:32::/56", "IP_FAMILIES": "ipv6"}
 

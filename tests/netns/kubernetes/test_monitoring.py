@@ -24,7 +24,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(300), needs_helm, pytest.mark.usefixtures("short_timers")]
+pytestmark = [*netns(), needs_helm, pytest.mark.usefixtures("short_timers")]
 
 #: Grafana's variables, with all nodes selected.
 VARIABLES = {"$job": "weave-net", "$instance": ".*", "$__rate_interval": "5m"}
@@ -98,6 +98,7 @@ async def has_result(host: Host, query: str, wanted: dict[str, float] | None = N
     await until(is_there, f"{query} gives {wanted or 'a value'}", poll_s=0.2)
 
 
+@pytest.mark.smoke
 async def test_prometheus_scrapes_a_cluster(tmp_path: Path) -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts

@@ -16,7 +16,7 @@ from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ async def test_the_api_is_unreachable(tmp_path: Path, pods: list[Pod]) -> None:
                 cluster.start(host)
             for host in lab.hosts:
                 await until(lambda host=host: bool(host.pids("router")), "a router")
-                await host.wait_established(1, 30)
+                await host.wait_established(1)
             addresses.append(add(cluster, first, pods[2]))
             cluster.call(second, "DEL", pods[1]).nothing()
             addresses[1] = add(cluster, second, pods[1])

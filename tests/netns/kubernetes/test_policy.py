@@ -31,7 +31,7 @@ from weftnet.policy.knowledge.snapshot import FILE
 from weftnet.policy.queries.cluster import decode_cluster
 from weftnet.policy.queries.matrix import Cell, find_matrix
 
-pytestmark = netns(300)
+pytestmark = netns()
 
 GROUP = "239.1.1.1"
 #: Prints whether a datagram is answered. All pods with one address use the same flow.
@@ -318,7 +318,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     assert not reaches(strangers[1], address)
     cluster.start(second)
     await until(lambda: bool(second.pids("router")), "a router", timeout_s=90)
-    await second.wait_established(1, 60)
+    await second.wait_established(1)
     late = shop.start(second, "late", "other")
     assert not reaches(late, address)
     assert not reaches(client, shop.addresses["late"])

@@ -15,7 +15,7 @@ from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
 from weftnet.linux.netns import Netns
 
-pytestmark = netns(300)
+pytestmark = netns()
 
 RESOLVER = "fd00:32::a20:935"
 SETTINGS = {"IPALLOC_RANGE6": "fd00:32::/56", "POLICY_RESOLVERS": RESOLVER}

@@ -18,7 +18,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.linux.netns import Netns
 
-pytestmark = netns(300)
+pytestmark = netns()
 
 _ENDING = {"POLICY_END_CONNECTIONS": "1"}
 

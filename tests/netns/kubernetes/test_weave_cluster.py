@@ -21,7 +21,7 @@ from weftnet.cni.orphans import PODS_DIRECTORY
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(300)
+pytestmark = netns()
 
 #: Held by a pod that ended while Weave Net could not be told.
 LOST = "d" * 64

@@ -18,7 +18,7 @@ from tests.waiting import until
 from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(180)
+pytestmark = netns()
 
 NOBODY = "10.99.0.99"
 
@@ -145,7 +145,7 @@ async def test_peers_are_remembered_for_resume_and_after_a_crash() -> None:
         await first.stop_weft()
 
         argv = [*first.launch_argv(peers=[second.address]), "--resume"]
-        done = await first.run(*argv, check=False, env=weft_environment(), timeout_s=20.0)
+        done = await first.run(*argv, check=False, env=weft_environment())
         assert done.returncode == 1
         assert [line for line in done.stderr.splitlines() if line.startswith("weft: --resume: ")]
 
@@ -265,7 +265,7 @@ async def test_bad_input_is_one_line_and_nothing_half_done() -> None:
             ([*base, "--conn-limit", "-1"], "--conn-limit"),
             ([*base, "--db-prefix", "/proc/nowhere/weft-"], "--db-prefix"),
         ):
-            done = await host.run(*argv, check=False, env=weft_environment(), timeout_s=20.0)
+            done = await host.run(*argv, check=False, env=weft_environment())
             said = [line for line in done.stderr.splitlines() if line.startswith("weft: ")]
             assert done.returncode == 1, (argv, done)
             assert len(said) == 1, (argv, done.stderr)
@@ -285,7 +285,7 @@ async def test_a_port_in_use_is_named() -> None:
         try:
             await until(lambda: "bound" in holder.stdout(), "the port is taken")
             argv = host.launch_argv(peers=[])
-            done = await host.run(*argv, check=False, env=weft_environment(), timeout_s=20.0)
+            done = await host.run(*argv, check=False, env=weft_environment())
         finally:
             holder.close()
         said = [line for line in done.stderr.splitlines() if line.startswith("weft: ")]

@@ -9,7 +9,7 @@ from tests.netns.support import PASSWORD, Pinging, netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(120), pytest.mark.alone]
+pytestmark = [*netns(), pytest.mark.alone]
 
 #: Both routers change to the key of the new connection, each when its control says so: moments, on
 #: a busy machine more. Without the grace nothing answers for the two seconds that control needs to

@@ -9,7 +9,7 @@ from tests.waiting import until
 from weftnet.lab.lab import Lab
 from weftnet.mesh.transport import DEAD_HOST_S
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 
 async def test_status_names_it_and_the_remedy() -> None:

@@ -16,7 +16,7 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.nat import public_address, put_behind_nat
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 STREAM_BYTES = 30_000_000
 
@@ -69,7 +69,9 @@ async def without_tcp(*options: str, password: str | None = None) -> AsyncIterat
 
 
 @pytest.mark.parametrize(
-    ("password", "drops_strangers"), [(None, True), (PASSWORD, False)], ids=["clear", "encrypted"]
+    ("password", "drops_strangers"),
+    [(None, True), pytest.param(PASSWORD, False, marks=pytest.mark.smoke)],
+    ids=["clear", "encrypted"],
 )
 async def test_through_two_nats(password, drops_strangers, stream_tool):
     async with Lab(3) as lab:

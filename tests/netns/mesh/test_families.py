@@ -45,8 +45,8 @@ async def test_an_old_router_never_dials_what_an_ipv6_connection_shows() -> None
             ):
                 tasks.start_soon(lambda h, p: h.start_weft(peers=[p]), host, peer)
         for host, count in ((hub, 3), (six, 2), (other_six, 2)):
-            await host.wait_established(count, 30)
-        await lab.wait_connected(30)
+            await host.wait_established(count)
+        await lab.wait_connected()
 
         report = (await old.report())["Router"]
         assert (await old.weft_command("version")).split()[1].startswith("0.1.0")
@@ -86,6 +86,6 @@ async def test_ipv6_takes_over_from_ipv4_without_datagrams_and_prefixes_are_comp
         for host, other in ((one, two), (two, one)):
             (text,) = await _warnings(host, "ipv6-prefix-mismatch")
             assert f"({other.name}) has the IPv6 prefix" in text
-        await two.wait_established(1, 30)
+        await two.wait_established(1)
         assert (await two.connections())[0]["Address"].startswith(f"[{one.underlay[V6]}]:")
         await lab.wait_connected()

@@ -17,7 +17,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 #: Row 105: the path's MTU is found within this.
 FOUND_S = 35.0
@@ -132,4 +132,4 @@ async def test_a_silent_neighbour_is_given_up() -> None:
             assert waited < 35 * TIMER_SCALE + 10
         finally:
             second.kill_router(signal.SIGCONT)
-        await lab.wait_connected(20.0)
+        await lab.wait_connected()

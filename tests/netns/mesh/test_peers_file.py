@@ -14,7 +14,7 @@ from weftnet.lab import plan
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 
 @pytest.fixture
@@ -78,29 +78,25 @@ async def test_an_unchanged_file_changes_nothing(lab: Lab) -> None:
     assert (await h1.report())["Sequence"] == before
 
 
-@pytest.mark.parametrize(
-    ("text", "complaint"),
-    [
-        pytest.param('[[peer]]\nname = "nonsense"\n', "peers.toml:2", id="bad-name"),
-        pytest.param("[[peer]\n", "peers.toml:1", id="no-toml"),
-        pytest.param("", "no peer", id="empty"),
-        pytest.param(None, "ce:01:00:00:00:01", id="without-ourselves"),
-    ],
-)
-async def test_an_invalid_file_is_refused(lab: Lab, text: str | None, complaint: str) -> None:
+INVALID = {
+    '[[peer]]\nname = "nonsense"\n': "peers.toml:2",
+    "[[peer]\n": "peers.toml:1",
+    "": "no peer",
+    _peers(2, 3): "ce:01:00:00:00:01",
+}
+
+
+async def test_an_invalid_file_is_refused(lab: Lab) -> None:
     c1, c2, c3 = lab.containers
     h1 = lab.hosts[0]
     assert h1.weft is not None
     before = (await h1.report())["Sequence"]
     async with Pinging(c1, c2) as ping:
-        _reload(h1, _peers(2, 3) if text is None else text)
-
-        def complained() -> bool:
-            assert h1.weft is not None
-            return complaint in h1.weft.stderr()
-
-        await until(complained, "the log names the place")
-        assert (await c1.ping(c3)).lost == 0
+        for text, complaint in INVALID.items():
+            logged = len(h1.weft.stderr())
+            _reload(h1, text)
+            await until(lambda part=complaint, at=logged: part in h1.weft.stderr()[at:], complaint)
+            assert (await c1.ping(c3)).lost == 0
     assert ping.missing == []
     assert (await h1.report())["Sequence"] == before
     # Once mended it is taken over.

@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from itertools import permutations
 
 import anyio
+import pytest
 
 from tests.netns.support import PASSWORD, netns
 from tests.releases import OLD_ROUTER, built
@@ -72,6 +73,20 @@ async def start(lab: Lab, host: Host) -> None:
     await host.start_weft(
         *options, peers=lab.targets(host), password=PASSWORD, ready_timeout_s=PATIENCE_S
     )
+
+
+@pytest.mark.smoke
+async def test_two_nodes_without_a_connection_take_a_direct_path():
+    async with Lab(5) as lab:
+        one, other = lab.hosts[2], lab.hosts[4]  # by their names, neighbours in no order
+        await lab.start_weft("--full-mesh-limit=3", mesh=True, connect_timeout_s=None)
+
+        async def is_direct() -> bool:
+            ping = await one.containers[0].ping(other.containers[0])
+            return ping.ok and (await one.path_to(other)).get("Route") == "direct"
+
+        await until(is_direct, "the two have a direct path instead of a connection", poll_s=0.5)
+        await lab.wait_connected()
 
 
 async def test_all_reach_each_other_also_after_a_third_has_died():

@@ -21,7 +21,7 @@ from weftnet.lab.container import Container
 from weftnet.lab.host import BRIDGE, Host, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 #: Promised for two parts that see each other again.
 HEAL_S = 15.0
@@ -175,7 +175,7 @@ async def test_two_nodes_with_one_name() -> None:
 
         # its namesake itself is asked: the start is refused, and nothing is left of it
         argv = third.launch_argv(peers=[second.address])
-        done = await third.run(*argv, check=False, env=weft_environment(), timeout_s=20.0)
+        done = await third.run(*argv, check=False, env=weft_environment())
         lines = [line for line in done.stderr.splitlines() if line.startswith("weft: ")]
         assert done.returncode == 1
         assert len(lines) == 1

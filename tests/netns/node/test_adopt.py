@@ -21,7 +21,7 @@ from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 RANGE = "10.40.0.0/16"
 USED, EXPOSED = "10.40.0.2", "10.40.0.1"
@@ -137,7 +137,7 @@ async def test_nothing_is_allocated_before_a_peer_was_reached() -> None:
         assert waits.returncode == 28
         assert (await ipam(first))["Entries"] is None
         await second.start_weft("--ipalloc-range", RANGE, peers=[])
-        await first.wait_established(1, 40.0)
+        await first.wait_established(1)
         assert await api(first, "POST", "/ip/early") not in (f"{USED}/16", f"{EXPOSED}/16", "")
 
 

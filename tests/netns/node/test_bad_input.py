@@ -20,7 +20,7 @@ from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Completed
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 PORT = 6783
 #: Time, level, logger, message: see weftnet/base/log.py.
@@ -39,7 +39,7 @@ async def host() -> AsyncIterator[Host]:
 
 async def _run(host: Host, *options: str, before: tuple[str, ...] = ()) -> Completed:
     argv = [*before, *host.launch_argv(), *options]
-    return await host.run(*argv, check=False, env=weft_environment(), timeout_s=15.0)
+    return await host.run(*argv, check=False, env=weft_environment())
 
 
 def _the_line(done: Completed) -> str:
@@ -219,7 +219,7 @@ async def test_router_alone(host: Host) -> None:
         ((), "datapath"),
     ):
         argv = [*weft_argv(), "router", "--control-socket", host.control_socket, *options]
-        done = await host.run(*argv, check=False, env=weft_environment(), timeout_s=15.0)
+        done = await host.run(*argv, check=False, env=weft_environment())
         assert complaint in _the_line(done)
         assert await picture(host) == before
 

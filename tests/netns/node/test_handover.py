@@ -19,7 +19,7 @@ from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Process
 
-pytestmark = netns(240)
+pytestmark = netns()
 
 #: The old node waits for the new control, then ten seconds until nothing is kept for a while.
 ENDED_S = 60.0

@@ -28,7 +28,7 @@ from tests.waiting import until
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(180)
+pytestmark = netns()
 
 ALONE = (*RANGE, "--ipalloc-init", "consensus=1")
 #: Within which the original has its rules again.

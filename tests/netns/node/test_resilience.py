@@ -30,7 +30,7 @@ from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Process
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 #: How long traffic may pause when the router is killed.
 ROUTER_BACK_S = 2.0
@@ -38,6 +38,14 @@ UNDERLAY_MTU = 1500
 LOWER_MTU = 1400
 #: The router asks again for a path's MTU this often while it is narrower than it was.
 RECHECK_S = 30.0
+
+
+@pytest.fixture(scope="module")
+async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
+    """Start two nodes for the tests whose damage the router repairs without a restart."""
+    async with Lab(2) as built:
+        await built.start_weft()
+        yield built
 
 
 @pytest.fixture
@@ -209,29 +217,28 @@ async def _repairs(host: Host) -> int:
 )
 @pytest.mark.alone
 @pytest.mark.weave_smoke(191)
-async def test_a_damaged_bridge_is_repaired_and_counted(lab: Lab, damage: str) -> None:
-    one, other = lab.containers
-    host = lab.hosts[0]
-    before = [attachment(container) for container in lab.containers]
-    repairs = await _repairs(host)
+async def test_a_damaged_bridge_is_repaired_and_counted(shared_lab: Lab, damage: str) -> None:
+    one, other = shared_lab.containers
+    host = shared_lab.hosts[0]
+    before = [attachment(container) for container in shared_lab.containers]
+    repairs, logged = await _repairs(host), len(host.weft.stderr())
     async with Pinging(one, other) as ping:
         host.ip(damage)
         await ping.back()
     print(f"{damage}: longest gap {ping.longest_gap_s:.2f} s")
     assert ping.longest_gap_s < ROUTER_BACK_S
     assert await _repairs(host) > repairs
-    assert [attachment(container) for container in lab.containers] == before
-    assert host.weft is not None
-    assert "bridge repaired" in host.weft.stderr()
+    assert [attachment(container) for container in shared_lab.containers] == before
+    assert "bridge repaired" in host.weft.stderr()[logged:]
     # Both directions work, and super-frames too: offloads are set on a port made anew.
     assert (await other.ping(one)).lost == 0
     assert (await one.iperf(other)).gbps > 0.05
 
 
 @pytest.mark.alone
-async def test_settings_of_the_port_are_put_right_and_counted(lab: Lab) -> None:
+async def test_settings_of_the_port_are_put_right_and_counted(shared_lab: Lab) -> None:
     """The kernel reports changed settings of the port, whoever changed them."""
-    host = lab.hosts[0]
+    host = shared_lab.hosts[0]
     for setting in ("bcast_flood off", "mcast_flood off", "flood off", "state 0"):
         repairs = await _repairs(host)
         await host.run("bridge", "link", "set", "dev", "vethwe-bridge", *setting.split())

@@ -11,7 +11,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(120)
+pytestmark = netns()
 
 _FLOWS = NFCTAttrTuple(proto=socket.IPPROTO_UDP, dport=6783)
 

@@ -26,7 +26,7 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 pytestmark = [
-    *netns(240),
+    *netns(),
     pytest.mark.skipif(bool(missing()), reason=f"needs the Debian packages {missing()}"),
 ]
 
@@ -75,6 +75,22 @@ async def on_loopback(host: Host) -> AsyncIterator[str]:
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.smoke
+async def test_a_browser_shows_the_containers_of_a_running_node(tmp_path: Path) -> None:
+    def find_container(address: str) -> None:
+        with browser(tmp_path) as chromium:
+            chromium.open(f"http://{address}/ui")
+            chromium.until_text("#containers", guest.ipv4)
+            assert chromium.complaints() == []
+
+    async with Lab(1, containers=0) as lab:
+        await lab.start_weft(mesh=True)
+        guest = lab.new_guest(lab.hosts[0], "web")
+        await guest.attach()
+        async with on_loopback(lab.hosts[0]) as address:
+            await anyio.to_thread.run_sync(find_container, address)
+
+
 async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
     async with Lab(5, containers=0) as lab:
         first, second, slow, _, victim = lab.hosts
@@ -89,7 +105,7 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
             connect_timeout_s=None,
         )
         for host in lab.hosts:
-            await host.wait_established(4, 60.0)
+            await host.wait_established(4)
         await divide(lab)
         guests = [lab.new_guest(host, name) for host, name in ((first, "web1"), (second, "db"))]
         # the first division may leave a host out; with a container the victim surely owns a range

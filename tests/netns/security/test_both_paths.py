@@ -18,7 +18,7 @@ from tests.waiting import until
 from weftnet.lab.host import weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(180)
+pytestmark = netns()
 
 SECRET = b"secret!!"
 STRANGER = "10.99.0.200"

@@ -14,7 +14,7 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
 
-pytestmark = netns(180)
+pytestmark = netns()
 
 STRANGER = "10.99.0.200"
 TRUSTED = ("--trusted-subnets", "10.99.0.0/29")
