@@ -25,7 +25,8 @@ WORKDIR /src
 # optional: a pip.conf and certificates of the machine that builds.
 COPY pyproject.toml requirements.lock ./
 COPY weftnet/base/version.py weftnet/base/
-COPY tools/common.sh tools/lock.py tools/setup.sh tools/sysroot.sh tools/wheels.sh tools/
+COPY tools/cache.sh tools/common.sh tools/lock.py tools/setup.sh tools/sysroot.sh tools/wheels.sh tools/
+COPY tools/setup tools/setup
 RUN --mount=type=secret,id=pip.conf,target=/etc/pip.conf \
     --mount=type=secret,id=certificates,target=/etc/ssl/certs/ca-certificates.crt \
     tools/setup.sh install && tools/wheels.sh dependencies

@@ -1,9 +1,14 @@
-# Every target does all of its own set-up; see tools/setup.sh. The second run is quick.
-.PHONY: help demo demo-kubernetes image deb wheel install uninstall bench docs reference lint clean
+# Every target does all of its own set-up; see docs/internals/setup.md. The second run is quick.
+.PHONY: help demo demo-kubernetes image deb wheel install uninstall bench docs reference lint format clean clean-cache
 .PHONY: check test test-all test-rest test-kubernetes test-upstream test-package
+.PHONY: test-ci test-system test-versions test-vm test-bare
 .NOTPARALLEL:
 
 PYTHON := .venv/bin/python
+# As in tools/common.sh: the programs that the set-up unpacks.
+export PATH := $(CURDIR)/build/toolchain:$(PATH):/usr/sbin:/sbin:$(CURDIR)/build/bin
+
+$(shell [ -x tools/setup.sh ] && [ ! -f weftnet/router ] || bash tools/unzipped.sh >&2)
 
 define HELP
 Try (root)
@@ -17,21 +22,27 @@ Build; ARCH=arm64 for that CPU family
   install          for this host, without a package: PREFIX=/usr/local (root); also uninstall
   docs             the manual as a site with search, build/site/index.html
   reference        write the manual's pages of commands, metrics, counters and warnings again
-  clean            remove everything that the others made
+  clean            remove everything that the others made in this tree
+  clean-cache      remove the downloads and builds in ~/.cache/weftnet
 Test: docs/internals/testing.md
-  lint             ruff and mypy
+  lint             ruff, mypy, shellcheck and clang-format; make format rewrites Python and C
   check            lint, and every test that needs no root
   test             that, and real nodes for every feature (root runs all of it)
-  test-all         that, the next four and other slow suites, with coverage (root)
+  test-ci          what .ci/run adds: system tests, sanitizers, package, Kubernetes (root)
+  test-all         every suite but the last two, with coverage (root)
+  test-system      whole nodes and container runtimes (root)
   test-kubernetes  the image under its manifest, on a real Kubernetes (root)
   test-package     the Debian package on bare hosts that boot (root)
   test-delivery    source distribution, zip, git URL, wheel, image, musl, workflows (root)
   test-arm64       the wheel for arm64 and the tests of its C code, under qemu-user
+  test-versions    the oldest and newest supported nft, Python and Docker (root)
+  test-vm          Debian's stock kernel and NIC drivers, under qemu (root)
+  test-bare        make demo and make test on bare Debian 12 and 13 (root)
   test-upstream    Kubernetes' own suites for networks and policies (root)
 Release: docs/internals/releasing.md
   lock             renew requirements.lock; UPGRADE=1 takes the newest versions
   version          set the version everywhere: NEW=1.2.3
-  release          every file of a release, into dist/release (root); publish uploads them
+  release          test-all, test-bare, then every file of a release, into dist/release (root); publish uploads them
 endef
 
 help: export HELP := $(HELP)
@@ -59,23 +70,26 @@ else
 endif
 
 test-all test-rest: COVERAGE := 1
-test-all test-rest:
+test-all test-rest test-ci test-system:
 	@tools/setup.sh test
 	@$(TIERS) $(@:test-%=%)
 
 # A real Kubernetes is built from source at first, which takes 10 to 20 minutes.
-demo-kubernetes: image
-	@tools/setup.sh kubernetes
+demo-kubernetes:
+	@tools/setup.sh kubernetes image
+	@tools/image.sh
 	@tools/kubernetes.sh
 	@$(PYTHON) -m weftnet.lab.kubernetes.demo
 
-test-kubernetes: image
-	@tools/setup.sh test
+test-kubernetes:
+	@tools/setup.sh test image
+	@tools/image.sh
 	@tools/kubernetes.sh
 	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/kubernetes)
 
-test-upstream: image
-	@tools/setup.sh test
+test-upstream:
+	@tools/setup.sh test image
+	@tools/image.sh
 	@tools/kubernetes.sh
 	@tools/kubernetes.sh suites
 	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/upstream)
@@ -83,6 +97,21 @@ test-upstream: image
 test-package:
 	@tools/setup.sh test-package
 	@$(PYTHON) -m pytest -n 3 --dist loadgroup $(or $(PYTEST_ARGS),tests/systemd)
+
+test-versions:
+	@tools/setup.sh test-versions image
+	@tools/image.sh
+	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/versions)
+
+test-vm:
+	@tools/setup.sh test-vm
+	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/vm)
+
+test-bare:
+	@tools/bare-check.sh --release bookworm --from zip demo test
+	@tools/bare-check.sh --release trixie --from shallow demo test
+	@tools/bare-check.sh --release bookworm --from clone --user test
+	@tools/bare-check.sh --release trixie --from zip --user test
 
 image:
 	@tools/setup.sh image
@@ -103,8 +132,9 @@ install:
 uninstall:
 	@tools/install.sh uninstall
 
-bench: image
-	@tools/setup.sh bench
+bench:
+	@tools/setup.sh bench image
+	@tools/image.sh
 	@tools/kubernetes.sh
 	@$(PYTHON) -m bench
 
@@ -113,12 +143,19 @@ docs:
 	@build/docs/bin/zensical build --clean --strict
 
 reference:
-	@tools/setup.sh lint
+	@tools/setup.sh reference
 	@$(PYTHON) tools/reference.py docs
 
 lint:
 	@tools/setup.sh lint
 	@tools/lint.sh
+
+format:
+	@tools/setup.sh lint
+	@tools/lint.sh --format
+
+clean-cache:
+	@bash -ec 'source tools/cache.sh; remove_entries'
 
 clean:
 	rm -rf .venv build dist *.egg-info .cache .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks
@@ -128,8 +165,9 @@ clean:
 # ---- delivery and releases: docs/internals/releasing.md ----------------------------------------------------
 .PHONY: test-delivery test-arm64 lock version release publish
 
-test-delivery: image
-	@tools/setup.sh test-delivery
+test-delivery:
+	@tools/setup.sh test-delivery image
+	@tools/image.sh
 	@tools/wheel.sh
 	@$(PYTHON) -m pytest -n 2 --dist loadgroup $(or $(PYTEST_ARGS),tests/delivery)
 

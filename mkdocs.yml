@@ -116,5 +116,6 @@ nav:
           - protocol/cni.md
           - protocol/docker.md
           - protocol/node.md
+      - internals/setup.md
       - internals/testing.md
       - internals/releasing.md

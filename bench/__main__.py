@@ -8,6 +8,7 @@ Exit codes: 0 if everything was measured, even if goals are missed; 1 if a measu
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from typing import Any
@@ -57,6 +58,7 @@ def main(parts: list[str]) -> None:
     unknown = [part for part in parts if part not in PARTS]
     if unknown:
         raise ConfigError(f"unknown part {unknown[0]}: give {', '.join(PARTS)} or nothing")
+    os.environ["PATH"] += f":{environment.ROOT}/build/bin"  # what tools/setup.sh has unpacked
     start = time.monotonic()
     busy_percent = environment.busy_percent()
     if busy_percent > BUSY_PERCENT:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tree import METADATA, ROOT, tracked
+from tests.tree import IS_CLONE, METADATA, ROOT, sources, tracked
 
 #: Package → the packages that it may import, besides itself.
 ARROWS: dict[str, set[str]] = {
@@ -159,6 +159,14 @@ def test_no_dependency_owns_a_name_of_ours() -> None:
     assert {name: owner for name, owner in foreign.items() if owner} == {}
 
 
+@pytest.mark.skipif(not IS_CLONE, reason="needs git and a clone")
+@pytest.mark.parametrize("patterns", [(), ("*.md",), ("docs/*.md", "tools", "Makefile")])
+def test_without_git_the_same_files_are_found(patterns: tuple[str, ...]) -> None:
+    options = ("--cached", "--others", "--exclude-from=.gitignore")
+    assert set(sources(*patterns)) == set(tracked(*options, *patterns))
+
+
+@pytest.mark.skipif(not IS_CLONE, reason="needs git and a clone")
 def test_no_build_product_is_committed() -> None:
     assert tracked("*.so", "*.o", "*.pyc", "*_datapath.c", "*_datapath.pyi") == []
 

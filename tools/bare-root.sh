@@ -6,32 +6,33 @@
 # The Debian uses this machine's apt mirror, apt and pip configuration and CA bundle. Needs root and
 # debootstrap.
 set -euo pipefail
-
-die() {
-    printf 'bare-root: %s\n' "$*" >&2
-    exit 1
-}
-
 root=${1:?usage: tools/bare-root.sh DIRECTORY RELEASE [PACKAGE...]}
 release=${2:?usage: tools/bare-root.sh DIRECTORY RELEASE [PACKAGE...]}
 shift 2
+root=$(realpath -m "$root")
+cd "$(dirname "$0")/.."
+source tools/common.sh
+source tools/cache.sh
 [[ $(id -u) -eq 0 ]] || die "needs root: run it with sudo"
 command -v debootstrap >/dev/null || die "debootstrap is missing: apt-get install debootstrap"
 
-own_release=$(. /etc/os-release && echo "$VERSION_CODENAME")
+own_release=$(own_release)
 mirror=$(apt-get indextargets --format '$(RELEASE) $(REPO_URI)' 'Created-By: Packages' |
     awk -v release="$own_release" '$1 == release { print $2; exit }')
 [[ -n $mirror ]] || die "no apt source for $own_release on this machine"
 
 packages=$(IFS=, && echo "$*")
-# debootstrap's mounts end with it, even if it is killed
-unshare --mount --propagation private \
-    debootstrap --variant=minbase ${packages:+--include="$packages"} "$release" "$root" "$mirror" \
-    >"$root.log" 2>&1 || {
-    tail -n 20 "$root.log" >&2
-    die "debootstrap failed"
+bootstrap() {
+    # debootstrap's mounts end with it, even if it is killed
+    unshare --mount --propagation private \
+        debootstrap --variant=minbase ${packages:+--include="$packages"} "$release" "$1" "$mirror" \
+        >"$root.log" 2>&1 || die "debootstrap failed: $(tail -n 20 "$root.log")"
+    rm -f "$root.log" "$1"/var/cache/apt/archives/*.deb
 }
-rm "$root.log"
+mkdir -p "$root"
+use_entry "debian-$release" "$packages" "$host_arch" "$month"
+fill_entry bootstrap
+cp -aT "$entry" "$root"
 
 take() { # copy a file or directory to the same place inside
     [[ -e $1 ]] || return 0

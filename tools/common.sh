@@ -1,6 +1,10 @@
 # What the scripts that build share. Source it in the root of the tree.
 #
 # ARCH, amd64 or arm64, chooses the CPU family to build for; the default is this machine's.
+# shellcheck shell=bash disable=SC2034
+
+# As in the Makefile. build/bin comes last, so that the machine's own programs are preferred.
+PATH=$PWD/build/toolchain:$PATH:/usr/sbin:/sbin:$PWD/build/bin
 
 say() {
     printf '%s: %s\n' "$(basename "$0" .sh)" "$*"
@@ -16,7 +20,11 @@ stamp_is() { # succeed if the file $1 has the text $2
 }
 
 commit() { # print the commit of this archive or checkout, or nothing
-    grep -xE '[0-9a-f]{40,}' weftnet/base/commit.txt || { [[ ! -e .git ]] || git_here rev-parse HEAD; }
+    grep -xE '[0-9a-f]{40,}' weftnet/base/commit.txt || { ! has_git || git_here rev-parse HEAD; }
+}
+
+has_git() {
+    [[ -e .git ]] && command -v git >/dev/null
 }
 
 git_here() { # also in a checkout of another user
@@ -32,6 +40,10 @@ maintainer() { # print who builds, as for Debian's own tools, else by git's sett
 podman_in() { # run podman with its files in the directory $1, apart from the machine's other images
     command podman --root "$1/storage" --runroot "$1/run" --tmpdir "$1/tmp" \
         --cgroup-manager cgroupfs --events-backend none --runtime runc "${@:2}"
+}
+
+own_release() { # print the name of this machine's release, such as bookworm
+    sed -n 's/^VERSION_CODENAME=//p' /etc/os-release
 }
 
 debian_name() { # print Debian's name of a CPU family

@@ -12,7 +12,7 @@ maintainer=$(maintainer)
 
 # A pre-release sorts before its release by "~", and snapshots of one version by the time of their commits.
 debian_version=$(sed -E 's/\.?(dev|rc)/~\1/g' <<<"$version")
-if [[ $version == *.dev* && -e .git ]]; then
+if [[ $version == *.dev* ]] && has_git; then
     debian_version+=$(TZ=UTC git_here log -1 --no-show-signature --abbrev=7 --date=format-local:%Y%m%d%H%M%S \
         --format=+git%cd.%h)
 fi

@@ -28,5 +28,6 @@ fi
 # Only a process outside may map more than one user into the namespace.
 coproc holder { exec unshare --user sh -c 'echo made; exec cat'; }
 read -r _ <&"${holder[0]}" || die "cannot make a user namespace"
+# shellcheck disable=SC2154 # coproc sets holder_PID
 for map in uid_map gid_map; do echo '0 0 65536' >"/proc/$holder_PID/$map"; done
 nsenter --user --target "$holder_PID" unshare --mount --pid --fork --kill-child --mount-proc "$0" --inside "$@"

@@ -66,7 +66,7 @@ fi
 [[ -z $cross ]] || build_base=$(podman image inspect --format '{{.Id}}' "$build_base")
 
 secrets=()
-[[ ! -r /etc/pip.conf ]] || secrets+=(--secret id=pip.conf,src=/etc/pip.conf)
+[[ ! -r /etc/pip.conf ]] || secrets+=(--secret "id=pip.conf,src=/etc/pip.conf")
 certificates=/etc/ssl/certs/ca-certificates.crt
 [[ ! -r $certificates ]] || secrets+=(--secret "id=certificates,src=$certificates")
 

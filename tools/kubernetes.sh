@@ -5,13 +5,14 @@
 #   tools/kubernetes.sh suites     upstream's test suites, and the programs of their pods
 #
 # The Go modules are those that weftnet/lab/kubernetes/go lists. The first build takes 10 to 20 minutes on two
-# cores and 5 GB below build/kubernetes, and later builds reuse its files. tools/go.sh finds or
+# cores and 5 GB in Go's caches; the user's cache keeps the cluster's programs. tools/go.sh finds or
 # installs Go. Run tools/setup.sh kubernetes first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 sources=$PWD/weftnet/lab/kubernetes/go
 store=$PWD/build/kubernetes
-mkdir -p "$store/bin"
+bin=$store/bin
+mkdir -p "$bin"
 exec 9>"$store/.lock"
 flock 9
 
@@ -25,8 +26,8 @@ if [[ -e $store/.$part && $(<"$store/.$part") == "$stamp" ]]; then
     exit 0
 fi
 
+source tools/cache.sh
 source tools/go.sh
-use_go "$sources"/*/go.mod
 
 # ---- the programs ------------------------------------------------------------------------------------------
 # Print the progress of a build: the compiler names each finished package on standard error.
@@ -48,20 +49,30 @@ build() { # NAME LDFLAGS PACKAGE...: build the programs of the module lab/kubern
     say "$name: downloading its modules"
     total=$("$go" list -deps "$@" | wc -l)
     say "$name: $total packages to build"
-    nice -n 10 "$go" build -v -ldflags "-s -w $flags" -o "$store/bin/" "$@" 2> >(show_progress "$name" "$total")
+    nice -n 10 "$go" build -v -ldflags "-s -w $flags" -o "$bin/" "$@" 2> >(show_progress "$name" "$total")
 }
 
 build_suite() { # NAME PACKAGE: build the tests of a package as a program
     say "$1: building it takes some minutes at first"
-    nice -n 10 "$go" test -c -vet=off -ldflags "-s -w $flags" -o "$store/bin/$1" "$2"
+    nice -n 10 "$go" test -c -vet=off -ldflags "-s -w $flags" -o "$bin/$1" "$2"
 }
 
 version=$(sed -n 's/^\tk8s.io\/kubernetes \(v[0-9.]*\)$/\1/p' "$sources/kube/go.mod")
 IFS=. read -r major minor _ <<<"${version#v}"
 flags="-X k8s.io/component-base/version.gitVersion=$version -X k8s.io/component-base/version.gitMajor=$major \
 -X k8s.io/component-base/version.gitMinor=$minor"
+
+build_cluster() { # DIRECTORY
+    local bin=$1 name
+    use_go "$sources"/*/go.mod && build runtime "" tool && build kube "$flags" . || return
+    for name in etcd kube-apiserver kube-controller-manager kube-proxy kube-scheduler kubectl kubelet; do
+        ln -s kube "$bin/$name"
+    done
+}
+
 if [[ $part == suites ]]; then
-    build kube "" ./coredns $(cd "$sources/kube" && "$go" list tool)
+    use_go "$sources"/*/go.mod
+    build kube "" ./coredns tool
     build_suite e2e.test k8s.io/kubernetes/test/e2e
     build_suite policy.test sigs.k8s.io/network-policy-api/conformance
     # the suites need files of their modules: a CRD, names of images, certificates
@@ -69,11 +80,9 @@ if [[ $part == suites ]]; then
         ln -sfn "$("$go" list -m -f '{{.Dir}}' "$module")" "$store/${module##*/}"
     done
 else
-    build runtime "" $(cd "$sources/runtime" && "$go" list tool)
-    build kube "$flags" .
-    for name in etcd kube-apiserver kube-controller-manager kube-proxy kube-scheduler kubectl kubelet; do
-        ln -sf kube "$store/bin/$name"
-    done
+    use_entry kubernetes "$stamp" "$flags" "$(uname -m)" "${WEFT_GOFLAGS:-}"
+    fill_entry build_cluster
+    cp -a --remove-destination "$entry/." "$bin"
 fi
 echo "$stamp" >"$store/.$part"
-say "built: $(ls -x -w 1000 "$store/bin")"
+say "built: $(ls -x -w 1000 "$bin")"

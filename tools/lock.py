@@ -2,6 +2,7 @@
 
     python tools/lock.py renew [--upgrade]   resolve pyproject.toml again; needs uv next to python
     python tools/lock.py select GROUP...     print the entries of these groups, for pip
+    python tools/lock.py pinned GROUP...     the same, even if pyproject.toml has changed since
 
 The groups are ``run`` (the product's dependencies), ``build`` (the build system), the extras and
 the dependency groups. One resolution covers them all, for Linux on any CPU and for every supported
@@ -117,9 +118,14 @@ def select(wanted: list[str]) -> str:
     """
     if unknown := set(wanted) - set(_groups()):
         sys.exit(f"lock: no group {min(unknown)}; there are: {' '.join(_groups())}")
-    text = LOCK.read_text(encoding="utf-8")
-    if _origin() not in text:
+    if _origin() not in LOCK.read_text(encoding="utf-8"):
         sys.exit("lock: requirements.lock does not fit pyproject.toml; run make lock")
+    return pinned(wanted)
+
+
+def pinned(wanted: list[str]) -> str:
+    """Return the entries of some groups, without comparing the lock file with pyproject.toml."""
+    text = LOCK.read_text(encoding="utf-8")
     found = re.findall(rf"^# groups: (.*)\n({_ENTRY})", text, re.MULTILINE)
     return "".join(entry for groups, entry in found if set(groups.split()) & set(wanted))
 
@@ -130,5 +136,7 @@ if __name__ == "__main__":
             renew(upgrade="--upgrade" in sys.argv)
         case ["select", *chosen] if chosen:
             sys.stdout.write(select(chosen))
+        case ["pinned", *chosen] if chosen:
+            sys.stdout.write(pinned(chosen))
         case _:
-            sys.exit("usage: tools/lock.py renew [--upgrade] | select GROUP...")
+            sys.exit("usage: tools/lock.py renew [--upgrade] | select GROUP... | pinned GROUP...")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Make every file of a release in dist/release; docs/internals/releasing.md lists them. Needs root, for the images.
+# Run all tests, then make every file of a release in dist/release; docs/internals/releasing.md lists them. Needs root.
 #
 # IMAGE is the name, without a tag, under which the image will be published; the manifests get it. TAG, if
 # set, is the git tag that is being released. ARCHES are the CPU families, by default amd64 and arm64.
@@ -17,7 +17,13 @@ image=${image,,} # registries want lower case, and the name of a repository need
 [[ ! -e .git || -z $(git_here status --porcelain) ]] || die "the tree has changes that are not committed"
 [[ $(id -u) -eq 0 ]] || die "needs root: run it with sudo"
 
-rm -rf "$out" "$out.new"
+# The variables of the release are not for the tests.
+env -u MAKEFLAGS -u IMAGE -u TAG -u ARCH make --no-print-directory test-all test-bare
+
+# Nothing of earlier builds is reused, so that the release has Debian's latest security updates.
+export WEFT_CACHE=$PWD/build/release-cache
+trap 'rm -rf --one-file-system "$WEFT_CACHE"' EXIT
+rm -rf --one-file-system "$WEFT_CACHE" build/{amd64,arm64,sdist} "$out" "$out.new"
 mkdir -p "$out.new"
 # what helm package would make, with the published image
 cp -r deploy/helm/weftnet "$out.new"

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # Unpack Debian's libraries, headers and Python for the CPU family ARCH: build/ARCH/sysroot.
 #
+#   tools/sysroot.sh [FURTHER PACKAGE...]
+#
 # The cross compiler builds against these files, and build/ARCH/python runs that Python under qemu-user.
 # Nothing is installed, so this needs neither root nor a second architecture in the machine's dpkg.
 set -euo pipefail
@@ -8,7 +10,8 @@ cd "$(dirname "$0")/.."
 source tools/common.sh
 packages=(libc6-dev libpython3-dev libsodium-dev libssl-dev libstdc++6 python3)
 [[ $arch != amd64 ]] || packages+=(libipsec-mb-dev)
-[[ -x $qemu ]] || die "no emulator for $arch: Debian's package qemu-user-static is missing"
+packages+=("$@")
+[[ -z $cross || -x $qemu ]] || die "no emulator for $arch: Debian's package qemu-user-static is missing"
 ! stamp_is "$work/.sysroot" "$PWD ${packages[*]}" || exit 0
 
 say "Debian's packages for $arch"
@@ -45,9 +48,11 @@ mv "$work/shlibs.new" "$work/shlibs"
 find "$sysroot" -lname '/*' | while read -r link; do # they would lead to this machine's files
     ln -sfnr "$sysroot$(readlink "$link")" "$link"
 done
-python3 -m compileall -q -j 0 "$sysroot"/usr/lib/python3.* >/dev/null # much faster than under emulation
 rm -rf "$apt"
 
-printf '#!/bin/sh\nexec "%s" -L "%s" "%s" "$@"\n' "$qemu" "$sysroot" "$sysroot/usr/bin/python3" >"$work/python"
-chmod +x "$work/python"
+if [[ -n $cross ]]; then
+    python3 -m compileall -q -j 0 "$sysroot"/usr/lib/python3.* >/dev/null # much faster than under emulation
+    printf '#!/bin/sh\nexec "%s" -L "%s" "%s" "$@"\n' "$qemu" "$sysroot" "$sysroot/usr/bin/python3" >"$work/python"
+    chmod +x "$work/python"
+fi
 echo "$PWD ${packages[*]}" >"$work/.sysroot"

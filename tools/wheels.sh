@@ -9,6 +9,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
+source tools/cache.sh
+use_ccache
 python=build/tools/bin/python
 
 make_dependencies() (
@@ -20,8 +22,10 @@ make_dependencies() (
     rm -rf "$work/run"
     # python-pytun is compiled, and its file would be named after this machine's CPU
     [[ -z $cross ]] || export SETUPTOOLS_EXT_SUFFIX=.so
-    pip_for_arch wheel --require-hashes --no-deps --no-build-isolation --use-pep517 --no-cache-dir \
-        --wheel-dir "$work/run" --requirement "$work/run.txt"
+    use_entry "wheels-$arch" "$stamp"
+    fill_entry pip_for_arch wheel --require-hashes --no-deps --no-build-isolation --use-pep517 --no-cache-dir \
+        --requirement "$work/run.txt" --wheel-dir
+    cp -a "$entry" "$work/run"
     echo "$stamp" >"$work/run/.stamp"
 )
 

@@ -7,20 +7,23 @@ on:
 permissions:
   contents: write
 
+env:
+  # The set-up then gets all that tests need, br_netfilter and conda-forge's programs too, or stops.
+  WEFT_NO_SKIPS: "1"
+
 jobs:
   release:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 360
     # Debian 12 with git and make: the package suits the system that it is built on.
     container:
       image: buildpack-deps:bookworm
-      options: --privileged --init --volume /tmp
+      options: --privileged --init --volume /tmp --volume /var/tmp --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
           fetch-depth: 0  # tests run nodes of earlier releases
-      - run: make test
       - run: make release
         env:
           TAG: ${{ github.ref_name }}
@@ -33,3 +36,8 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           REGISTRY_USER: ${{ vars.REGISTRY_USER }}
           REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: test-reports
+          path: build/tests

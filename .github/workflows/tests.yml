@@ -8,6 +8,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # The set-up then gets all that tests need, br_netfilter and conda-forge's programs too, or stops.
+  WEFT_NO_SKIPS: "1"
+
 jobs:
   tests:
     runs-on: ubuntu-24.04
@@ -15,13 +19,17 @@ jobs:
     # Debian 12 with git and make. The tests make namespaces, and overlay mounts below /tmp.
     container:
       image: buildpack-deps:bookworm
-      options: --privileged --init --volume /tmp
+      options: --privileged --init --volume /tmp --volume /var/tmp --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
           fetch-depth: 0  # tests run nodes of earlier releases
-      - run: make test
-        if: github.event_name == 'pull_request'
-      - run: make test-all
-        if: github.event_name != 'pull_request'
+      - run: .ci/run
+        env:
+          WEFT_REPORTS: build/tests
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: test-reports
+          path: build/tests

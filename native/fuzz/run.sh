@@ -1,4 +1,4 @@
-#!/bin/sh
+#!/usr/bin/env bash
 # Build every fuzz target and run each for a while, one after the other.
 #
 #   native/fuzz/run.sh [-s SECONDS] [-b] [TARGET...]
@@ -25,12 +25,12 @@ root=$(cd "$(dirname "$0")/../.." && pwd)
 cd "$root"
 out=build/fuzz
 clang=${CLANG:-clang}
-flags="-std=gnu11 -O2 -g -fno-omit-frame-pointer -fno-sanitize-recover=all -Wall -Wextra -Werror \
--Inative/include -Inative/src -Inative/fuzz"
-libraries="-pthread -lsodium -lcrypto"
+flags=(-std=gnu11 -O2 -g -fno-omit-frame-pointer -fno-sanitize-recover=all -Wall -Wextra -Werror
+    -Inative/include -Inative/src -Inative/fuzz)
+libraries=(-pthread -lsodium -lcrypto)
 if echo '#include <intel-ipsec-mb.h>' | "$clang" -E - >/dev/null 2>&1; then
-    flags="$flags -DWEFT_IPSEC_MB"
-    libraries="$libraries -lIPSec_MB"
+    flags+=(-DWEFT_IPSEC_MB)
+    libraries+=(-lIPSec_MB)
 fi
 mkdir -p "$out/obj" "$out/failed"
 
@@ -40,17 +40,17 @@ if [ $# -eq 0 ]; then
     done
 fi
 
-objects=
+objects=()
 for file in native/src/*.c native/src/*/*.c; do
     object=$out/obj/$(echo "${file#native/src/}" | tr / _).o
-    "$clang" $flags -fsanitize=fuzzer-no-link,address,undefined -c "$file" -o "$object"
-    objects="$objects $object"
+    "$clang" "${flags[@]}" -fsanitize=fuzzer-no-link,address,undefined -c "$file" -o "$object"
+    objects+=("$object")
 done
 for target in "$@"; do
     # comparisons in the oracles would only slow the run down; those in our code guide it
-    "$clang" $flags -fsanitize=fuzzer-no-link,address,undefined -fno-sanitize-coverage=trace-cmp \
+    "$clang" "${flags[@]}" -fsanitize=fuzzer-no-link,address,undefined -fno-sanitize-coverage=trace-cmp \
         -c "native/fuzz/$target.c" -o "$out/obj/target_$target.o"
-    "$clang" -fsanitize=fuzzer,address,undefined "$out/obj/target_$target.o" $objects $libraries \
+    "$clang" -fsanitize=fuzzer,address,undefined "$out/obj/target_$target.o" "${objects[@]}" "${libraries[@]}" \
         -o "$out/$target"
 done
 [ -z "$build_only" ] || exit 0
@@ -65,9 +65,7 @@ for target in "$@"; do
         "$out/corpus/$target" "native/fuzz/corpus/$target" >"$log" 2>&1 || {
         failed=1
         tail -n 40 "$log"
-        for input in $(ls -t "$out/failed" | grep "^$target-" | head -n 1); do
-            echo "again: $out/$target $out/failed/$input"
-        done
+        find "$out/failed" -name "$target-*" -printf "%T@ again: $out/$target %p\n" | sort -n | tail -n 1 | cut -d' ' -f2-
     }
     grep -E "^stat::(number_of_executed|average_exec|new_units)|DONE.*cov:" "$log" || true
 done

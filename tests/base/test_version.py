@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.tree import ROOT
+from tests.tree import IS_CLONE, ROOT
 from weftnet.base import version
+
+pytestmark = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 
 
 def git(tree: Path, *words: str) -> str:
@@ -43,6 +46,7 @@ def test_without_a_commit(tmp_path: Path) -> None:
     assert version.checked_out(str(tmp_path)) == ""
 
 
+@pytest.mark.skipif(not IS_CLONE, reason="needs git and a clone")
 def test_only_a_development_version_names_its_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(version, "VERSION", "1.2.3.dev0")
     assert version.described() == f"1.2.3.dev0+g{git(ROOT, 'rev-parse', 'HEAD')[:7]}"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.delivery.support import check_installation, head, run
-from tests.tree import ROOT, tracked
+from tests.tree import ROOT, sources, tracked
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -21,11 +21,10 @@ Install = Callable[[str | Path], Path]
 def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a repository whose one commit is the working tree, changes included."""
     tree = tmp_path_factory.mktemp("repository")
-    for file in tracked("--cached", "--others", "--exclude-standard"):
-        if file.exists():
-            copy = tree / file.relative_to(ROOT)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(file, copy, follow_symlinks=False)
+    for file in sources():
+        copy = tree / file.relative_to(ROOT)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, copy, follow_symlinks=False)
     git = ("git", "-c", "user.name=test", "-c", "user.email=", "-c", "commit.gpgSign=false")
     for command in (["init"], ["add", "--all", "--force"], ["commit", "--message=test"]):
         run(*git, *command, cwd=tree)

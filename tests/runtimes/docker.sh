@@ -3,6 +3,7 @@
 #
 # /run becomes the host's directory in the lab's /run, and /run/NAME still leads there. Changes of /etc
 # and /var/lib go to a tmpfs that ends with the lab.
+# shellcheck shell=bash
 set -euo pipefail
 name=$1
 disk=/run/$name/disk

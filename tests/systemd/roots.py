@@ -1,6 +1,7 @@
 """The root directories of the hosts: a bare Debian, and layers on top of it that apt has installed.
 
-All are kept under build/, as they take minutes. Several test processes may ask at once.
+They take minutes, so layers with our package are kept under build/, and the others in the user's
+cache. Several test processes may ask at once.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
+from tests.cache import cached
 from tests.tree import ROOT
 from weftnet.base.version import VERSION
 
@@ -65,48 +67,63 @@ def debian() -> Path:
 
 def installed() -> str:
     """Return the layers of a Debian with the package alone, for an overlay mount."""
-    made = package()
-    script = f"{_APT} update; {_APT} install /mnt/*.deb; systemctl enable systemd-networkd"
-    return _layer("installed", str(debian()), script, made)
+    return _with_package("installed", str(debian()))
 
 
 @cache
 def equipped() -> str:
     """Return the layers of a Debian with the package and the programs that the guides name."""
-    script = f"""
-        {_APT} update; {_APT} install --no-install-recommends {_TOOLS} python3 nftables libsodium23
-        systemctl enable systemd-networkd; systemctl disable containerd podman-restart ssh
-    """
-    tools = _layer("tools", str(debian()), script, Path(os.devnull))
-    return _layer("equipped", tools, f"{_APT} install /mnt/*.deb", package())
+    return _with_package("equipped", _with_tools())
 
 
 @cache
 def with_docker() -> str:
     """Return the layers of ``equipped`` with Docker, which starts at boot, and Redis's files."""
     script = f"""
-        {_APT} install --no-install-recommends docker.io redis-server
+        {_APT} update; {_APT} install --no-install-recommends docker.io redis-server
         command -v docker || {_APT} install --no-install-recommends docker-cli  # since Debian 13
         systemctl disable redis-server
     """
-    return _layer("docker", equipped(), script, Path(os.devnull))
+    return _with_package("docker", _cached_layer(_with_tools(), script))
 
 
-def _layer(kind: str, lower: str, script: str, file: Path) -> str:
-    """Return ``lower`` with a layer that ``script`` has made, which finds ``file`` in /mnt."""
-    digest = hashlib.sha256(f"{lower}{script}".encode() + file.read_bytes()).hexdigest()
+def _with_tools() -> str:
+    script = f"""
+        {_APT} update; {_APT} install --no-install-recommends {_TOOLS} python3 nftables libsodium23
+        systemctl disable containerd podman-restart ssh
+    """
+    return _cached_layer(str(debian()), script)
+
+
+def _cached_layer(lower: str, script: str) -> str:
+    """Return ``lower`` with a layer that ``script`` has made, without our package."""
+    # dpkg's log has times, so the layer is made again whenever the layer below is
+    below = hashlib.sha256(Path(lower.partition(":")[0], "var/log/dpkg.log").read_bytes())
+    fill = partial(_make_layer, lower, script, Path(os.devnull))
+    return f"{cached('layer', below.hexdigest() + script, fill)}/upper:{lower}"
+
+
+def _with_package(kind: str, lower: str) -> str:
+    """Return ``lower`` with a layer in which apt has installed our package."""
+    script = f"{_APT} update; {_APT} install /mnt/*.deb; systemctl enable systemd-networkd"
+    digest = hashlib.sha256(f"{lower}{script}".encode() + package().read_bytes()).hexdigest()
     layer = _DIRECTORY / f"{kind}-{digest[:16]}"
     with _locked(kind):
         if not layer.exists():
             for old in _DIRECTORY.glob(f"{kind}-*"):
                 shutil.rmtree(old)
             new = layer.with_suffix(".new")
-            for part in ("upper", "work", "root"):
-                (new / part).mkdir(parents=True)
-            names = {"LOWER": lower, "NEW": str(new), "PACKAGE": str(file), "SCRIPT": script}
-            _run(["unshare", "--mount", "--propagation", "private", "sh", "-c", _IN_LAYER], names)
+            _make_layer(lower, script, package(), new)
             new.rename(layer)
     return f"{layer}/upper:{lower}"
+
+
+def _make_layer(lower: str, script: str, file: Path, new: Path) -> None:
+    """Run ``script``, which finds ``file`` in /mnt, and keep its changes in ``new``."""
+    for part in ("upper", "work", "root"):
+        (new / part).mkdir(parents=True)
+    names = {"LOWER": lower, "NEW": str(new), "PACKAGE": str(file), "SCRIPT": script}
+    _run(["unshare", "--mount", "--propagation", "private", "sh", "-c", _IN_LAYER], names)
 
 
 @contextmanager

@@ -4,6 +4,7 @@
 #
 # /etc, /opt, /usr/lib and /var show this machine's files, but changes go to a tmpfs that ends with the
 # lab. Directories that have to be empty are on a tmpfs as well. /run is the host's directory in the lab's /run.
+# shellcheck shell=bash
 set -euo pipefail
 name=$1 group=$2
 disk=/run/$name/disk

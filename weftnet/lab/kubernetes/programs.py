@@ -31,4 +31,5 @@ def check() -> None:
 
 def environment() -> dict[str, str]:
     """Return this process's environment, with Kubernetes' programs first in PATH."""
-    return {**os.environ, "PATH": f"{FOLDER}:{os.environ.get('PATH', os.defpath)}"}
+    unpacked = TREE / "build" / "bin"  # runc, where the machine has none
+    return {**os.environ, "PATH": f"{FOLDER}:{os.environ.get('PATH', os.defpath)}:{unpacked}"}

@@ -1,0 +1,47 @@
+# Programs in other versions than Debian's: the packages of conda-forge that $prefixes lists.
+# shellcheck shell=bash disable=SC2154
+
+micromamba=2.9.0
+to_create=()
+
+plan_conda() {
+    local prefix
+    for prefix in "${!prefixes[@]}"; do
+        ! stamp_is "$prefix/.weft-packages" "$PWD ${prefixes[$prefix]}" || continue
+        to_create+=("$prefix")
+        announce "install from conda-forge into $prefix" "${prefixes[$prefix]}"
+    done
+    if ((${#to_create[@]})) && ! command -v micromamba >/dev/null; then
+        announce "install from conda-forge into build/bin" "micromamba=$micromamba"
+        need_python build/rattler conda
+    fi
+}
+
+fetch_micromamba() (
+    use_entry micromamba "$micromamba" "$host_arch"
+    fill_entry build/rattler/bin/python tools/setup/fetch_micromamba.py "$micromamba" && cp "$entry/micromamba" build/bin
+)
+
+create_prefix() (
+    local specs
+    read -ra specs <<<"${prefixes[$1]}"
+    use_entry conda "${specs[@]}" "$host_arch"
+    export CONDA_PKGS_DIRS=$entry/pkgs MAMBA_ROOT_PREFIX=$entry MAMBA_REGISTER_ENVS=false
+    # With the first solution, later runs need neither the channel's index nor the solver.
+    [[ ! -e $entry/solved.txt ]] || specs=(--file "$entry/solved.txt")
+    rm -rf "$1"
+    micromamba create --yes --prefix "$PWD/$1" --override-channels --channel conda-forge "${specs[@]}" &&
+        micromamba env export --explicit --prefix "$PWD/$1" >"$entry/solved.new" &&
+        mv "$entry"/solved.{new,txt} &&
+        rm -rf "$entry/pkgs/cache" &&
+        echo "$PWD ${prefixes[$1]}" >"$1/.weft-packages"
+)
+
+provide_conda() {
+    local prefix log
+    for prefix in "${to_create[@]}"; do
+        log=$prefix.log
+        { { command -v micromamba || fetch_micromamba; } && create_prefix "$prefix"; } >"$log" 2>&1 </dev/null ||
+            do_without "${prefixes[$prefix]}" "$(tail -n 1 "$log"); see $log"
+    done
+}

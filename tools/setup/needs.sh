@@ -1,0 +1,169 @@
+# What each target of tools/setup.sh needs.
+# shellcheck shell=bash disable=SC2034,SC2154
+
+# Debian packages. NAME:PROGRAM is not needed where that program exists, wherever it came from.
+# NAME? is not in every release or for every CPU.
+required=()
+optional=()
+# These are unpacked and never installed: they bring a service, or take the place of the machine's own programs.
+unpacked=()
+# Directory of a virtual environment → groups of requirements.lock; prefix → packages of conda-forge.
+declare -A venvs=() prefixes=() wants=()
+
+require_root() {
+    ((EUID == 0)) || die "$1 needs root: run it with sudo"
+}
+
+# Stop on a machine that cannot run nodes. Only what every Debian has is used, since nothing is installed yet.
+require_nodes() {
+    local cannot="this machine cannot run nodes" net_admin=12 capabilities
+    require_root "running nodes"
+    capabilities=$(sed -n 's/^CapEff:\s*//p' /proc/self/status)
+    ((16#$capabilities >> net_admin & 1)) ||
+        die "$cannot: the capability NET_ADMIN is missing; start the container with --privileged"
+    unshare --net --mount true 2>/dev/null ||
+        die "$cannot: creating namespaces is not allowed; start the container with --privileged"
+    { [[ -c /dev/net/tun ]] && true <>/dev/net/tun; } 2>/dev/null ||
+        die "$cannot: /dev/net/tun is unavailable; run modprobe tun, or give the container --device /dev/net/tun"
+}
+
+need_python() { # DIRECTORY GROUP...
+    required+=(python3 python3-venv python3-dev)
+    venvs[$1]+=" ${*:2}"
+}
+
+need_compiler() {
+    required+=(binutils gcc libc6-dev libsodium-dev libssl-dev)
+    optional+=('libipsec-mb-dev?') # faster AES-GCM with wide vectors; without it OpenSSL is used
+    if [[ -n $cross ]]; then
+        required+=("gcc-${triplet//_/-}")
+        unpacked+=(qemu-user-static)
+        wants[sysroot]=yes
+    fi
+}
+
+need_tree() { # GROUP...: .venv, with this tree compiled and installed in it
+    need_compiler
+    need_python .venv run "$@"
+    wants[tree]=yes
+}
+
+need_packaging() { # GROUP...: build/tools, for making what is delivered
+    need_compiler
+    need_python build/tools pack "$@"
+}
+
+need_podman() {
+    unpacked+=(podman:podman runc:runc)
+    command -v podman >/dev/null || optional+=(conmon golang-github-containers-common)
+}
+
+need_docker() {
+    unpacked+=(docker.io 'docker-cli?' containerd:containerd runc:runc busybox-static tini)
+    unpacked+=(redis-tools libjemalloc2 liblzf1)
+}
+
+need_newer_programs() {
+    prefixes[build/conda]="docker-compose=5.5.1 podman=5.8.2 netavark=1.17.2 kubernetes-helm=4.2.0"
+}
+
+add_needs() {
+    local lab=(iproute2 iputils-ping ethtool:ethtool nftables:nft)
+    local cluster=(iptables:iptables kmod:modprobe openssl:openssl)
+    local servers=(iperf3:iperf3 containernetworking-plugins dnsmasq-base:dnsmasq socat:socat)
+    case $1 in
+    demo)
+        require_nodes
+        need_tree
+        required+=("${lab[@]}" iperf3:iperf3)
+        ;;
+    kubernetes)
+        require_nodes
+        need_tree
+        required+=("${lab[@]}" "${cluster[@]}")
+        unpacked+=(runc:runc)
+        ;;
+    bench)
+        add_needs kubernetes
+        need_tree dev bench
+        need_docker
+        need_newer_programs
+        required+=("${servers[@]}")
+        optional+=('user-mode-linux?')
+        ;;
+    reference) need_tree ;;
+    lint)
+        need_tree dev
+        # each release of the two finds something else, and Debian's releases have different ones
+        prefixes[build/lint]="shellcheck=0.11.0 clang-format=22.1.6"
+        ;;
+    sanitize)
+        need_tree dev
+        wants+=([werror]=yes [sanitizers]=yes)
+        ;;
+    test | test-versions)
+        add_needs lint
+        add_needs docs
+        need_newer_programs
+        wants[werror]=yes
+        optional+=("${lab[@]}" "${cluster[@]}" "${servers[@]}" git:git curl:curl procps clang 'libclang-rt-dev?')
+        optional+=(chromium:chromium chromium-driver:chromedriver fonts-dejavu-core)
+        unpacked+=(ccache:ccache prometheus:prometheus 'promtool?:promtool')
+        [[ ${WEFT_NO_SKIPS:-} != 1 ]] || { require_nodes && wants[br_netfilter]=yes; }
+        ((EUID == 0)) || return 0
+        need_podman
+        need_docker
+        optional+=(bind9-dnsutils:dig ebtables ipset:ipset musl-tools:musl-gcc tcpdump:tcpdump 'user-mode-linux?')
+        optional+=(dbus-daemon:dbus-daemon python3-dbus python3-gi python3-nftables) # for firewalld
+        unpacked+=(firewalld python3-firewall systemd:systemd-analyze systemd-resolved 'libsystemd-shared?')
+        ;;
+    test-vm)
+        add_needs test
+        optional+=(qemu-system-x86:qemu-system-x86_64 xz-utils:xz ipvsadm:ipvsadm)
+        ;;
+    test-package)
+        add_needs package
+        add_needs test-bare
+        need_tree dev
+        need_newer_programs
+        required+=(iproute2 tcpdump:tcpdump)
+        unpacked+=(systemd-container:systemd-nspawn 'libsystemd-shared?')
+        ;;
+    test-delivery)
+        add_needs release
+        need_tree dev
+        required+=("${lab[@]}" iperf3:iperf3 musl-tools:musl-gcc golang-go:go)
+        wants[actionlint]=yes
+        ;;
+    test-bare)
+        require_nodes
+        required+=(debootstrap:debootstrap git:git python3)
+        ;;
+    image)
+        require_root "building the image"
+        need_podman
+        required+=(ca-certificates debootstrap:debootstrap)
+        [[ -z $cross ]] || unpacked+=(qemu-user-static)
+        ;;
+    publish)
+        need_podman
+        required+=(ca-certificates gh:gh)
+        ;;
+    install) need_packaging ;;
+    package)
+        need_packaging
+        required+=(dpkg-dev)
+        ;;
+    wheel | test-arm64) need_packaging repair ;;
+    release)
+        need_packaging repair sbom
+        required+=(dpkg-dev git:git)
+        ;;
+    docs) need_python build/docs docs ;;
+    lock)
+        need_compiler # for the metadata of packages that are published as source
+        need_python build/lock lock
+        ;;
+    *) die "unknown target $1" ;;
+    esac
+}
