@@ -34,19 +34,22 @@ static unsigned long number;
 static const char *name;
 static double pause_s;
 
-static double now(void) {
+static double now(void)
+{
     struct timespec t;
     clock_gettime(CLOCK_MONOTONIC, &t);
     return (double)t.tv_sec + (double)t.tv_nsec / 1e9;
 }
 
-static void fail(const char *what) {
+static void fail(const char *what)
+{
     fprintf(stderr, "dns_load: %s: %s\n", what, strerror(errno));
     exit(1);
 }
 
 /* Write the name in the form of the wire; return its length. */
-static size_t write_name(uint8_t *out) {
+static size_t write_name(uint8_t *out)
+{
     char text[256];
     const char *mark = strchr(name, '#');
     int head = mark == NULL ? (int)strlen(name) : (int)(mark - name);
@@ -68,7 +71,8 @@ static size_t write_name(uint8_t *out) {
     return at;
 }
 
-static void ask(struct caller *c) {
+static void ask(struct caller *c)
+{
     uint8_t query[HEADER + 260 + 4] = {0};
     c->id = (uint16_t)(c->id + 1);
     number++;
@@ -85,7 +89,8 @@ static void ask(struct caller *c) {
         fail("send");
 }
 
-static void hear(struct caller *c) {
+static void hear(struct caller *c)
+{
     uint8_t reply[BUFFER];
     ssize_t got = recv(c->fd, reply, sizeof reply, MSG_DONTWAIT);
     if (got < HEADER || reply[0] != c->id >> 8 || reply[1] != (c->id & 255) || c->next != 0)
@@ -102,12 +107,14 @@ static void hear(struct caller *c) {
         ask(c);
 }
 
-static int ascending(const void *a, const void *b) {
+static int ascending(const void *a, const void *b)
+{
     float x = *(const float *)a, y = *(const float *)b;
     return (x > y) - (x < y);
 }
 
-int main(int argc, char **argv) {
+int main(int argc, char **argv)
+{
     if (argc != 6 && argc != 7) {
         fprintf(stderr, "usage: dns_load ADDRESS PORT CALLERS SECONDS NAME [PAUSE_US]\n");
         return 2;
@@ -117,10 +124,8 @@ int main(int argc, char **argv) {
     double seconds = atof(argv[4]);
     name = argv[5];
     pause_s = argc == 7 ? atof(argv[6]) / 1e6 : 0;
-    if (inet_pton(AF_INET, argv[1], &server.sin_addr) != 1 || count < 1 || count > CALLERS_MAX ||
-        seconds <= 0) {
-        fprintf(stderr, "dns_load: give an IPv4 address, 1 to %d callers and more than 0 seconds\n",
-                CALLERS_MAX);
+    if (inet_pton(AF_INET, argv[1], &server.sin_addr) != 1 || count < 1 || count > CALLERS_MAX || seconds <= 0) {
+        fprintf(stderr, "dns_load: give an IPv4 address, 1 to %d callers and more than 0 seconds\n", CALLERS_MAX);
         return 2;
     }
     samples = malloc(SAMPLES_MAX * sizeof *samples);

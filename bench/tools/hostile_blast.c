@@ -28,23 +28,23 @@
 #define RECORD 14u
 
 enum kind {
-    EMPTY,           /* no byte at all */
-    SHORT,           /* less than a sender name */
-    GARBAGE,         /* random bytes: unknown sender */
-    UNKNOWN_SENDER,  /* well formed, from an unknown peer */
-    TRUNCATED,       /* record longer than the datagram */
-    TRAILING,        /* a good record, then up to 13 bytes */
-    UNKNOWN_PEER,    /* unknown source or destination */
-    OWN_SOURCE,      /* the router's own frame returned */
-    SHORT_FRAME,     /* record with a frame shorter than an Ethernet header */
-    STRAY_SPECIAL,   /* special frame that is not the neighbour's own, or not for us */
-    HEARTBEAT,       /* heartbeat of a connection that does not exist */
+    EMPTY,          /* no byte at all */
+    SHORT,          /* less than a sender name */
+    GARBAGE,        /* random bytes: unknown sender */
+    UNKNOWN_SENDER, /* well formed, from an unknown peer */
+    TRUNCATED,      /* record longer than the datagram */
+    TRAILING,       /* a good record, then up to 13 bytes */
+    UNKNOWN_PEER,   /* unknown source or destination */
+    OWN_SOURCE,     /* the router's own frame returned */
+    SHORT_FRAME,    /* record with a frame shorter than an Ethernet header */
+    STRAY_SPECIAL,  /* special frame that is not the neighbour's own, or not for us */
+    HEARTBEAT,      /* heartbeat of a connection that does not exist */
     KINDS
 };
 
-static const char *const KIND_NAMES[KINDS] = {
-    "empty",        "short",      "garbage",     "unknown_sender", "truncated", "trailing",
-    "unknown_peer", "own_source", "short_frame", "stray_special",  "heartbeat"};
+static const char *const KIND_NAMES[KINDS] = {"empty",       "short",         "garbage",      "unknown_sender",
+                                              "truncated",   "trailing",      "unknown_peer", "own_source",
+                                              "short_frame", "stray_special", "heartbeat"};
 
 struct datagram {
     uint8_t data[SIZE_MAX_];
@@ -96,8 +96,7 @@ static double now_s(void)
 }
 
 /* Append a record for a frame of `len` bytes, but only the first `there` of its random bytes. */
-static void add(struct datagram *d, const uint8_t *source, const uint8_t *destination, size_t len,
-                size_t there)
+static void add(struct datagram *d, const uint8_t *source, const uint8_t *destination, size_t len, size_t there)
 {
     uint8_t *at = d->data + d->len;
     memcpy(at, source, NAME);
@@ -218,8 +217,8 @@ int main(int argc, char **argv)
         sent += n > 0 ? (uint64_t)n : 0;
         now = now_s();
     }
-    printf("{\"datagrams\": %llu, \"seconds\": %.3f, \"per_second\": %.1f", (unsigned long long)sent,
-           now - start, (double)sent / (now - start));
+    printf("{\"datagrams\": %llu, \"seconds\": %.3f, \"per_second\": %.1f", (unsigned long long)sent, now - start,
+           (double)sent / (now - start));
     for (unsigned i = 0; i < KINDS; i++)
         printf(", \"%s\": %llu", KIND_NAMES[i], (unsigned long long)sent_of[i]);
     printf("}\n");

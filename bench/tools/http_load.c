@@ -33,18 +33,21 @@ static size_t answered, refused;
 static unsigned long number;
 static const char *method, *prefix;
 
-static double now(void) {
+static double now(void)
+{
     struct timespec t;
     clock_gettime(CLOCK_MONOTONIC, &t);
     return (double)t.tv_sec + (double)t.tv_nsec / 1e9;
 }
 
-static void fail(const char *what) {
+static void fail(const char *what)
+{
     fprintf(stderr, "http_load: %s: %s\n", what, strerror(errno));
     exit(1);
 }
 
-static int connect_to(const char *path) {
+static int connect_to(const char *path)
+{
     struct sockaddr_un addr = {.sun_family = AF_UNIX};
     if (strlen(path) >= sizeof addr.sun_path) {
         errno = ENAMETOOLONG;
@@ -57,10 +60,10 @@ static int connect_to(const char *path) {
     return fd;
 }
 
-static void ask(struct caller *c) {
+static void ask(struct caller *c)
+{
     char request[BUFFER];
-    int len = snprintf(request, sizeof request, "%s %s%lu HTTP/1.1\r\nHost: weft\r\n\r\n", method,
-                       prefix, number++);
+    int len = snprintf(request, sizeof request, "%s %s%lu HTTP/1.1\r\nHost: weft\r\n\r\n", method, prefix, number++);
     if (len < 0 || (size_t)len >= sizeof request) {
         errno = EMSGSIZE;
         fail("request");
@@ -71,7 +74,8 @@ static void ask(struct caller *c) {
 }
 
 /* Return the length of the complete answer at the start of the buffer, 0 if there is none yet. */
-static size_t complete(const struct caller *c) {
+static size_t complete(const struct caller *c)
+{
     const char *end = memmem(c->buffer, c->have, "\r\n\r\n", 4);
     if (end == NULL)
         return 0;
@@ -82,7 +86,8 @@ static size_t complete(const struct caller *c) {
     return c->have >= head + body ? head + body : 0;
 }
 
-static void hear(struct caller *c) {
+static void hear(struct caller *c)
+{
     ssize_t got = recv(c->fd, c->buffer + c->have, BUFFER - 1 - c->have, 0);
     if (got <= 0)
         fail("the server closed a connection");
@@ -106,12 +111,14 @@ static void hear(struct caller *c) {
     ask(c);
 }
 
-static int ascending(const void *a, const void *b) {
+static int ascending(const void *a, const void *b)
+{
     float x = *(const float *)a, y = *(const float *)b;
     return (x > y) - (x < y);
 }
 
-int main(int argc, char **argv) {
+int main(int argc, char **argv)
+{
     if (argc != 6) {
         fprintf(stderr, "usage: http_load SOCKET CALLERS SECONDS METHOD PATH_PREFIX\n");
         return 2;

@@ -17,18 +17,21 @@
 #include <time.h>
 #include <unistd.h>
 
-static double now_s(void) {
+static double now_s(void)
+{
     struct timespec t;
     clock_gettime(CLOCK_MONOTONIC, &t);
     return (double)t.tv_sec + (double)t.tv_nsec * 1e-9;
 }
 
-static void die(const char *what) {
+static void die(const char *what)
+{
     fprintf(stderr, "tcp_connect: %s: %s\n", what, strerror(errno));
     exit(1);
 }
 
-static void receive(struct sockaddr_in *addr) {
+static void receive(struct sockaddr_in *addr)
+{
     const int on = 1;
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     if (fd < 0 || setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on) != 0 ||
@@ -44,7 +47,8 @@ static void receive(struct sockaddr_in *addr) {
     }
 }
 
-static void send_all(const struct sockaddr_in *addr, double seconds) {
+static void send_all(const struct sockaddr_in *addr, double seconds)
+{
     const struct linger reset = {.l_onoff = 1, .l_linger = 0};
     unsigned long count = 0;
     const double begin = now_s();
@@ -60,7 +64,8 @@ static void send_all(const struct sockaddr_in *addr, double seconds) {
     printf("{\"connections\": %lu, \"per_second\": %.1f}\n", count, (double)count / (end - begin));
 }
 
-int main(int argc, char **argv) {
+int main(int argc, char **argv)
+{
     struct sockaddr_in addr = {.sin_family = AF_INET};
     if (argc == 3 && strcmp(argv[1], "recv") == 0) {
         addr.sin_port = htons((unsigned short)atoi(argv[2]));

@@ -80,8 +80,7 @@ int find_value(const uint8_t *text, size_t len, const char *key, char *out, size
             end++;
     }
     const size_t size = end - from;
-    if (size == 0 || size >= out_len || memchr(text + from, '\\', size) ||
-        memchr(text + from, 0, size))
+    if (size == 0 || size >= out_len || memchr(text + from, '\\', size) || memchr(text + from, 0, size))
         return 0;
     memcpy(out, text + from, size);
     out[size] = 0;

@@ -47,12 +47,11 @@ static int tear_down(struct call *call)
         return fail(call, CODE_UNDECODABLE, "the input is not of netavark's plugin API 1.0.0",
                     "container_id, interface_name or the network's name is missing or invalid");
     call->name = "weave-net";
-    if (setenv("CNI_CONTAINERID", id, 1) != 0 || setenv("CNI_IFNAME", ifname, 1) != 0 ||
-        gather(call) != 0)
+    if (setenv("CNI_CONTAINERID", id, 1) != 0 || setenv("CNI_IFNAME", ifname, 1) != 0 || gather(call) != 0)
         return fail(call, CODE_BAD_ENVIRONMENT, "the environment is too long", "unset CNI_*");
     call->len += (size_t)snprintf((char *)request + call->len, CONFIG_MAX,
-                                  "{\"cniVersion\":\"1.0.0\",\"name\":\"%s\",\"timeout\":%d}",
-                                  call->network, TEARDOWN_TIMEOUT_S);
+                                  "{\"cniVersion\":\"1.0.0\",\"name\":\"%s\",\"timeout\":%d}", call->network,
+                                  TEARDOWN_TIMEOUT_S);
     set_timeout(call, TEARDOWN_TIMEOUT_S);
     return forward(call);
 }

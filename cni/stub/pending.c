@@ -65,8 +65,8 @@ int store_pending(const struct call *call, const char *id, const char *ifname)
     const int file = openat(directory, fresh, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
     if (file < 0)
         return errno;
-    if (write_all(file, request + HEADER_LEN - 1, call->len - HEADER_LEN + 1) != 0 ||
-        fsync(file) != 0 || renameat(directory, fresh, directory, name) != 0 || fsync(directory) != 0) {
+    if (write_all(file, request + HEADER_LEN - 1, call->len - HEADER_LEN + 1) != 0 || fsync(file) != 0 ||
+        renameat(directory, fresh, directory, name) != 0 || fsync(directory) != 0) {
         const int reason = errno;
         unlinkat(directory, fresh, 0);
         return reason;

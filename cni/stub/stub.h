@@ -39,18 +39,18 @@ extern uint8_t request[HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX + CONFIG_MAX 
 extern uint8_t response[RESPONSE_MAX];
 
 struct call {
-    const char *name;   /* the plugin's name, by which the runtime called this program */
+    const char *name; /* the plugin's name, by which the runtime called this program */
     const char *command;
-    int is_netavark;    /* errors have netavark's form */
-    size_t config_at;   /* index in the request at which the configuration begins */
-    size_t len;         /* of the whole request */
-    char version[16];   /* of the configuration; empty if it cannot be read */
+    int is_netavark;  /* errors have netavark's form */
+    size_t config_at; /* index in the request at which the configuration begins */
+    size_t len;       /* of the whole request */
+    char version[16]; /* of the configuration; empty if it cannot be read */
     char network[VALUE_MAX];
     char socket[VALUE_MAX];
     char pending[VALUE_MAX];
     int64_t timeout_ms; /* as configured */
     int64_t deadline_ms;
-    double grace_s;     /* of STATUS, as configured */
+    double grace_s; /* of STATUS, as configured */
 };
 
 /* json.c */
@@ -73,8 +73,8 @@ int serve_netavark(struct call *call, int argc, char **argv);
 
 /* weft_cni.c */
 int write_all(int fd, const void *data, size_t len);
-__attribute__((format(printf, 4, 5))) int fail(const struct call *call, int code,
-                                                const char *message, const char *format, ...);
+__attribute__((format(printf, 4, 5))) int fail(const struct call *call, int code, const char *message,
+                                               const char *format, ...);
 int gather(struct call *call);
 int read_input(struct call *call);
 void scan_config(struct call *call, const uint8_t *text, size_t len);

@@ -7,8 +7,9 @@
  * and uses only libc and no heap, since it may be our only file on the host, and a pod's start
  * waits for it.
  *
- * It does two things without control. It handles VERSION itself. A DEL to which control does not respond is written to disk, one file per container and interface, and counts as done. Control
- * runs the DELs in that directory at its start and whenever a file appears.
+ * It does two things without control. It handles VERSION itself. A DEL to which control does not respond is written to
+ * disk, one file per container and interface, and counts as done. Control runs the DELs in that directory at its start
+ * and whenever a file appears.
  *
  * The request, with at most one descriptor attached to its first byte, and the response; numbers are
  * big endian:
@@ -37,8 +38,7 @@
 static const char default_socket[] = "/run/weave/cni.sock";
 static const char default_pending[] = "/var/lib/weave/pending-del";
 static const char newest_version[] = "1.1.0";
-static const char supported[] =
-    "[\"0.1.0\",\"0.2.0\",\"0.3.0\",\"0.3.1\",\"0.4.0\",\"1.0.0\",\"1.1.0\"]";
+static const char supported[] = "[\"0.1.0\",\"0.2.0\",\"0.3.0\",\"0.3.1\",\"0.4.0\",\"1.0.0\",\"1.1.0\"]";
 
 uint8_t request[HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX + CONFIG_MAX + 4];
 uint8_t response[RESPONSE_MAX];
@@ -60,8 +60,8 @@ int write_all(int fd, const void *data, size_t len)
     return 0;
 }
 
-static size_t format_error(char *out, size_t out_len, const char *version, int code,
-                           const char *message, const char *details)
+static size_t format_error(char *out, size_t out_len, const char *version, int code, const char *message,
+                           const char *details)
 {
     size_t at = (size_t)snprintf(out, out_len, "{\"cniVersion\":");
     at = append_string(out, out_len, at, version);
@@ -73,8 +73,7 @@ static size_t format_error(char *out, size_t out_len, const char *version, int c
     return at;
 }
 
-static size_t format_netavark_error(char *out, size_t out_len, const char *message,
-                                    const char *details)
+static size_t format_netavark_error(char *out, size_t out_len, const char *message, const char *details)
 {
     char line[1280];
     snprintf(line, sizeof line, "%s: %s", message, details);
@@ -92,9 +91,8 @@ int fail(const struct call *call, int code, const char *message, const char *for
     vsnprintf(details, sizeof details, format, arguments);
     va_end(arguments);
     const char *version = call->version[0] ? call->version : newest_version;
-    const size_t len = call->is_netavark
-                           ? format_netavark_error(text, sizeof text, message, details)
-                           : format_error(text, sizeof text, version, code, message, details);
+    const size_t len = call->is_netavark ? format_netavark_error(text, sizeof text, message, details)
+                                         : format_error(text, sizeof text, version, code, message, details);
     write_all(STDOUT_FILENO, text, len);
     return 1;
 }
@@ -103,8 +101,8 @@ static int print_version(const struct call *call)
 {
     char text[256];
     const char *version = call->version[0] ? call->version : newest_version;
-    const int len = snprintf(text, sizeof text, "{\"cniVersion\":\"%s\",\"supportedVersions\":%s}\n",
-                             version, supported);
+    const int len =
+        snprintf(text, sizeof text, "{\"cniVersion\":\"%s\",\"supportedVersions\":%s}\n", version, supported);
     return write_all(STDOUT_FILENO, text, (size_t)len) == 0 ? 0 : 1;
 }
 
@@ -163,12 +161,11 @@ static int read_config(struct call *call)
 int read_input(struct call *call)
 {
     if (gather(call) != 0)
-        return fail(call, CODE_BAD_ENVIRONMENT, "the environment's CNI variables are too long",
-                    "at most %d bytes", ENVIRONMENT_MAX);
+        return fail(call, CODE_BAD_ENVIRONMENT, "the environment's CNI variables are too long", "at most %d bytes",
+                    ENVIRONMENT_MAX);
     const int unread = read_config(call);
     if (unread == EFBIG)
-        return fail(call, CODE_UNDECODABLE, "configuration is too long", "at most %d bytes",
-                    CONFIG_MAX);
+        return fail(call, CODE_UNDECODABLE, "configuration is too long", "at most %d bytes", CONFIG_MAX);
     if (unread != 0)
         return fail(call, CODE_IO_FAILURE, "cannot read the configuration", "%s", strerror(unread));
     return 0;
@@ -212,31 +209,28 @@ void scan_config(struct call *call, const uint8_t *text, size_t len)
 static int without_control(const struct call *call, int reason)
 {
     static const char message[] = "the node service does not respond";
-    const char *help = call->is_netavark
-                           ? "start it with 'weft launch --detach', or see 'weft status'"
-                           : "is the weave-net pod (DaemonSet weave-net in kube-system), or weft "
-                             "launch, running on this node?";
+    const char *help = call->is_netavark ? "start it with 'weft launch --detach', or see 'weft status'"
+                                         : "is the weave-net pod (DaemonSet weave-net in kube-system), or weft "
+                                           "launch, running on this node?";
     const int is_status = strcmp(call->command, "STATUS") == 0;
     const int code = is_status ? CODE_UNAVAILABLE : CODE_TRY_AGAIN;
     if (is_status && has_served_lately(call))
         return 0;
     if (strcmp(call->command, "DEL") != 0)
-        return fail(call, code, message, "%s: %s; %s", call->socket, strerror(reason),
-                    help);
+        return fail(call, code, message, "%s: %s; %s", call->socket, strerror(reason), help);
     const char *id = getenv("CNI_CONTAINERID"), *ifname = getenv("CNI_IFNAME");
     if (!is_name(id, ID_MAX, 0))
-        return fail(call, CODE_BAD_ENVIRONMENT,
-                    "environment variable CNI_CONTAINERID is missing or invalid", "needed for DEL");
+        return fail(call, CODE_BAD_ENVIRONMENT, "environment variable CNI_CONTAINERID is missing or invalid",
+                    "needed for DEL");
     if (!is_name(ifname, IFNAME_MAX, 1))
-        return fail(call, CODE_BAD_ENVIRONMENT,
-                    "environment variable CNI_IFNAME is missing or invalid", "needed for DEL");
+        return fail(call, CODE_BAD_ENVIRONMENT, "environment variable CNI_IFNAME is missing or invalid",
+                    "needed for DEL");
     const int failed = store_pending(call, id, ifname);
     if (failed != 0)
-        return fail(call, CODE_TRY_AGAIN, message,
-                    "%s: %s; and the release cannot be written to %s: %s; %s", call->socket,
-                    strerror(reason), call->pending, strerror(failed), help);
-    fprintf(stderr, "%s: %s: %s; the release is pending in %s\n", call->name, call->socket,
-            strerror(reason), call->pending);
+        return fail(call, CODE_TRY_AGAIN, message, "%s: %s; and the release cannot be written to %s: %s; %s",
+                    call->socket, strerror(reason), call->pending, strerror(failed), help);
+    fprintf(stderr, "%s: %s: %s; the release is pending in %s\n", call->name, call->socket, strerror(reason),
+            call->pending);
     return 0;
 }
 
@@ -261,8 +255,8 @@ int forward(const struct call *call)
     /* a DEL fails in the form of CNI, and so does any call to a node of an earlier release */
     if (call->is_netavark && response[0] != 0 &&
         memmem(output, output_len, netavark_error, strlen(netavark_error)) != output)
-        return fail(call, 0, "the node refused the call; is it older than this plugin?", "%.*s",
-                    (int)output_len, (const char *)output);
+        return fail(call, 0, "the node refused the call; is it older than this plugin?", "%.*s", (int)output_len,
+                    (const char *)output);
     return write_all(STDOUT_FILENO, output, output_len) == 0 ? response[0] : 1;
 }
 

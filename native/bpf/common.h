@@ -21,11 +21,11 @@ static __u64 (*const jiffies64)(void) = (void *)BPF_FUNC_jiffies64;
 static long (*const tail_call)(void *ctx, void *map, __u32 index) = (void *)BPF_FUNC_tail_call;
 /* Zero `to` first: without CAP_PERFMON the verifier may not count it as written. */
 static long (*const load_bytes)(const void *skb, __u32 at, void *to, __u32 len) = (void *)BPF_FUNC_skb_load_bytes;
-static long (*const store_bytes)(void *skb, __u32 at, const void *from, __u32 len, __u64 flags) =
-    (void *)BPF_FUNC_skb_store_bytes;
+static long (*const store_bytes)(void *skb, __u32 at, const void *from, __u32 len,
+                                 __u64 flags) = (void *)BPF_FUNC_skb_store_bytes;
 static long (*const redirect)(__u32 ifindex, __u64 flags) = (void *)BPF_FUNC_redirect;
-static long (*const set_tunnel_key)(void *skb, const void *key, __u32 size, __u64 flags) =
-    (void *)BPF_FUNC_skb_set_tunnel_key;
+static long (*const set_tunnel_key)(void *skb, const void *key, __u32 size,
+                                    __u64 flags) = (void *)BPF_FUNC_skb_set_tunnel_key;
 
 /* Names for relocation; the router makes the maps. */
 struct map {

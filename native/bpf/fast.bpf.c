@@ -20,10 +20,10 @@
  */
 #include "common.h"
 
-static long (*const load_bytes_from)(const void *skb, __u32 at, void *to, __u32 len, __u32 start) =
-    (void *)BPF_FUNC_skb_load_bytes_relative;
-static long (*const get_tunnel_key)(void *skb, void *key, __u32 size, __u64 flags) =
-    (void *)BPF_FUNC_skb_get_tunnel_key;
+static long (*const load_bytes_from)(const void *skb, __u32 at, void *to, __u32 len,
+                                     __u32 start) = (void *)BPF_FUNC_skb_load_bytes_relative;
+static long (*const get_tunnel_key)(void *skb, void *key, __u32 size,
+                                    __u64 flags) = (void *)BPF_FUNC_skb_get_tunnel_key;
 static long (*const change_head)(void *skb, __u32 len, __u64 flags) = (void *)BPF_FUNC_skb_change_head;
 static long (*const clone_redirect)(void *skb, __u32 ifindex, __u64 flags) = (void *)BPF_FUNC_clone_redirect;
 
@@ -98,10 +98,7 @@ INLINE int send_heartbeat(struct __sk_buff *skb)
     return TC_ACT_STOLEN;
 }
 
-INLINE int is_zero(const __u8 *mac)
-{
-    return !(mac[0] | mac[1] | mac[2] | mac[3] | mac[4] | mac[5]);
-}
+INLINE int is_zero(const __u8 *mac) { return !(mac[0] | mac[1] | mac[2] | mac[3] | mac[4] | mac[5]); }
 
 /* On the egress of the router's port: what the bridge gives to the router. */
 SECTION("tc_out") int out(struct __sk_buff *skb)

@@ -17,8 +17,8 @@
 #include "packets.h"
 
 static long (*const map_delete)(void *map, const void *key) = (void *)BPF_FUNC_map_delete_elem;
-static long (*const ringbuf_output)(void *map, const void *data, __u64 size, __u64 flags) =
-    (void *)BPF_FUNC_ringbuf_output;
+static long (*const ringbuf_output)(void *map, const void *data, __u64 size,
+                                    __u64 flags) = (void *)BPF_FUNC_ringbuf_output;
 static long (*const adjust_room)(void *skb, __s32 len, __u32 mode, __u64 flags) = (void *)BPF_FUNC_skb_adjust_room;
 static long (*const change_proto)(void *skb, __u16 type, __u64 flags) = (void *)BPF_FUNC_skb_change_proto;
 static long (*const change_type)(void *skb, __u32 type) = (void *)BPF_FUNC_skb_change_type;
@@ -32,8 +32,8 @@ struct map flows SECTION("maps"), candidates SECTION("maps"), reports SECTION("m
     uplinks SECTION("maps"), cache SECTION("maps"), hooks SECTION("maps");
 
 #define ORDINARY TC_ACT_UNSPEC
-#define ENCAPSULATE                                                                                                    \
-    (BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH |                            \
+#define ENCAPSULATE                                                                         \
+    (BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH | \
      BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN))
 #define PACKET_HOST 0
 /* The tc_index of a cached packet from the VXLAN device to the uplink. No rule or route can depend on that field. */
@@ -401,11 +401,11 @@ SECTION("tc_uplink_out") int uplink_out(struct __sk_buff *skb)
     return ORDINARY;
 }
 
-#define STUB(name, index)                                                                                              \
-    SECTION("tc_" #name) int name(struct __sk_buff *skb)                                                               \
-    {                                                                                                                  \
-        go_on(skb, &hooks, index);                                                                                     \
-        return ORDINARY;                                                                                               \
+#define STUB(name, index)                                \
+    SECTION("tc_" #name) int name(struct __sk_buff *skb) \
+    {                                                    \
+        go_on(skb, &hooks, index);                       \
+        return ORDINARY;                                 \
     }
 STUB(port_in_stub, WN_HOOK_PORT_IN)
 STUB(port_out_stub, WN_HOOK_PORT_OUT)

@@ -8,8 +8,8 @@
 #include "../src/fast_path/flows_maps.h"
 #include "common.h"
 
-static long (*const l4_csum_replace)(void *skb, __u32 at, __u64 from, __u64 to, __u64 flags) =
-    (void *)BPF_FUNC_l4_csum_replace;
+static long (*const l4_csum_replace)(void *skb, __u32 at, __u64 from, __u64 to,
+                                     __u64 flags) = (void *)BPF_FUNC_l4_csum_replace;
 
 #define IPV4_LEN sizeof(struct wn_ipv4)
 #define UDP_LEN 8
@@ -54,9 +54,9 @@ struct packet {
     struct headers head;
     struct wn_flow_key key;
     struct wn_flow_fields fields;
-    __u32 len;     /* of the longest IP packet that it becomes */
-    __u32 weight;  /* its payload, which segmentation and GRO preserve; 1 for none */
-    __u16 flags;   /* of TCP */
+    __u32 len;    /* of the longest IP packet that it becomes */
+    __u32 weight; /* its payload, which segmentation and GRO preserve; 1 for none */
+    __u16 flags;  /* of TCP */
     __u16 is_plain;
 };
 
@@ -67,7 +67,8 @@ INLINE __u16 fold(__u64 sum)
     return (__u16)(sum + (sum >> 16));
 }
 
-/* Sum up to eight words. Only a loop of fixed length is unrolled, and the verifier takes no other without CAP_PERFMON. */
+/* Sum up to eight words. Only a loop of fixed length is unrolled, and the verifier takes no other without CAP_PERFMON.
+ */
 INLINE __u64 sum_of(const void *data, int words)
 {
     __u64 sum = 0;

@@ -167,8 +167,7 @@ static int ordered(const item *a, const item *b)
         return 0;
     if (!(a->view.flags & WN_VIEW_L4) || !(b->view.flags & WN_VIEW_L4))
         return 1;
-    return a->view.l4_proto == b->view.l4_proto &&
-           memcmp(a->data + a->view.l4_off, b->data + b->view.l4_off, 4) == 0;
+    return a->view.l4_proto == b->view.l4_proto && memcmp(a->data + a->view.l4_off, b->data + b->view.l4_off, 4) == 0;
 }
 
 static void compare(list *plain, const list *joined)

@@ -26,7 +26,7 @@ typedef struct run {
     uint8_t whole[FORWARDERS][WN_FRAME_MAX + 64];
     uint32_t whole_len[FORWARDERS];
     uint32_t whole_head[FORWARDERS]; /* its first bytes, which each fragment repeats */
-    uint32_t strict; /* no damaged frame was put in, so every output must match an input */
+    uint32_t strict;                 /* no damaged frame was put in, so every output must match an input */
 } run;
 
 /* Check a complete frame for `forwarder`; `cut`: it was joined from fragments. */
@@ -96,7 +96,8 @@ static int parse_fragment(const uint8_t *frame, size_t size, size_t l3, fragment
     const uint16_t type = get16(frame + l3 - 2);
     if (type == 0x0800 && size >= l3 + 20) {
         const uint16_t word = get16(frame + l3 + 6);
-        *out = (fragment){.head = l3 + 20, .payload_at = l3 + 20, .offset = (word & 0x1fffu) * 8u, .more = word >> 13 & 1};
+        *out =
+            (fragment){.head = l3 + 20, .payload_at = l3 + 20, .offset = (word & 0x1fffu) * 8u, .more = word >> 13 & 1};
         CHECK((word & 0x3fff) == 0 || (frame[l3] == 0x45 && slow_sum(frame + l3, 20, 0) == 0xffff));
         out->payload = get16(frame + l3 + 2) - 20u;
         return (word & 0x3fff) != 0;
@@ -112,8 +113,13 @@ static int parse_fragment(const uint8_t *frame, size_t size, size_t l3, fragment
     if (frame[field] != 44 || at + 8 > size)
         return 0;
     const uint16_t word = get16(frame + at + 2);
-    *out = (fragment){.head = at, .payload_at = at + 8, .payload = l3 + 40 + get16(frame + l3 + 4) - at - 8,
-                      .offset = word & 0xfff8u, .next_field = field, .next = frame[at], .more = word & 1};
+    *out = (fragment){.head = at,
+                      .payload_at = at + 8,
+                      .payload = l3 + 40 + get16(frame + l3 + 4) - at - 8,
+                      .offset = word & 0xfff8u,
+                      .next_field = field,
+                      .next = frame[at],
+                      .more = word & 1};
     return 1;
 }
 
@@ -166,8 +172,7 @@ static void leave_open(uint8_t *frame, size_t size, const shape *s, wn_vnet *vne
     vnet->flags = WN_VNET_NEEDS_CSUM;
     vnet->csum_start = (uint16_t)l4;
     vnet->csum_offset = s->proto == 6 ? 16 : 6;
-    put16(frame + l4 + vnet->csum_offset,
-          slow_sum(addrs, s->version == 4 ? 8 : 32, s->proto + (uint32_t)(size - l4)));
+    put16(frame + l4 + vnet->csum_offset, slow_sum(addrs, s->version == 4 ? 8 : 32, s->proto + (uint32_t)(size - l4)));
 }
 
 /* Put in a valid frame or super-frame, with a complete or an incomplete checksum. */

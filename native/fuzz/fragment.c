@@ -3,8 +3,8 @@
 #include "fuzz.h"
 
 /* Check a fragment that continues at byte *at of the IPv4 frame's payload, and advance *at. */
-static void check_piece(const uint8_t *frame, uint32_t total, const uint8_t *piece, size_t size, uint16_t mtu,
-                        int last, uint32_t *at)
+static void check_piece(const uint8_t *frame, uint32_t total, const uint8_t *piece, size_t size, uint16_t mtu, int last,
+                        uint32_t *at)
 {
     const uint8_t *ip = piece + 14;
     const uint8_t *whole = frame + 14;

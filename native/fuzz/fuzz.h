@@ -14,12 +14,12 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-#define CHECK(condition)                                                              \
-    do {                                                                              \
-        if (!(condition)) {                                                           \
+#define CHECK(condition)                                                                  \
+    do {                                                                                  \
+        if (!(condition)) {                                                               \
             fprintf(stderr, "%s:%d: CHECK failed: %s\n", __FILE__, __LINE__, #condition); \
-            abort();                                                                  \
-        }                                                                             \
+            abort();                                                                      \
+        }                                                                                 \
     } while (0)
 
 /* Copy data into memory of exactly its size, so that the address sanitizer sees every access beyond its end. */
@@ -61,10 +61,7 @@ static inline const uint8_t *take_bytes(source *from, size_t want, size_t *got)
     return at;
 }
 
-static inline uint16_t get16(const uint8_t *at)
-{
-    return (uint16_t)((unsigned)at[0] << 8 | at[1]);
-}
+static inline uint16_t get16(const uint8_t *at) { return (uint16_t)((unsigned)at[0] << 8 | at[1]); }
 
 static inline void put16(uint8_t *at, unsigned value)
 {

@@ -25,8 +25,13 @@ static wn_datapath *new_limiting_node(void)
     put_entry(entries[5], WN_RECEIVER_TOKEN, 0x0a200000, PEER_A);
     put_entry(entries[6], WN_RECEIVER_TOKEN, 0x0a200100, PEER_D);
     CHECK(wn_receivers_update(dp, 1, entries[0], 0, (const uint8_t *)entries, sizeof entries) == WN_OK);
-    wn_floods_set(dp, &(wn_flood_settings){.enabled = 1, .multicast = 1, .has_prefix = 1, .prefix = {0xfd, 0, 0, 0x32},
-                                           .mac_prefix = {0x02, 0x42, 0}, .first = 0x0a200000, .last = 0x0a2fffff,
+    wn_floods_set(dp, &(wn_flood_settings){.enabled = 1,
+                                           .multicast = 1,
+                                           .has_prefix = 1,
+                                           .prefix = {0xfd, 0, 0, 0x32},
+                                           .mac_prefix = {0x02, 0x42, 0},
+                                           .first = 0x0a200000,
+                                           .last = 0x0a2fffff,
                                            .floods_per_s = 1});
     return dp;
 }

@@ -47,23 +47,20 @@ static inline wn_datapath *new_node(void)
 
 /* The properties of a frame to build. */
 typedef struct shape {
-    uint8_t version;      /* 4 or 6 */
-    uint8_t proto;        /* 6 or 17 */
-    uint8_t tags;         /* VLAN tags, 0..2 */
-    uint8_t options;      /* 4-byte words of TCP options */
+    uint8_t version; /* 4 or 6 */
+    uint8_t proto;   /* 6 or 17 */
+    uint8_t tags;    /* VLAN tags, 0..2 */
+    uint8_t options; /* 4-byte words of TCP options */
     uint8_t tcp_flags;
-    uint16_t ip_word;     /* flags and offset */
+    uint16_t ip_word; /* flags and offset */
     uint16_t id;
-    uint16_t port;        /* source */
+    uint16_t port; /* source */
     uint32_t seq;
-    uint32_t payload;     /* bytes */
-    uint8_t src, dst;     /* last byte of MAC and IP address; MAC dst 0xff: broadcast */
+    uint32_t payload; /* bytes */
+    uint8_t src, dst; /* last byte of MAC and IP address; MAC dst 0xff: broadcast */
 } shape;
 
-static inline uint8_t pattern(uint16_t port, uint32_t at)
-{
-    return (uint8_t)(at * 31u + (at >> 8) * 7u + port);
-}
+static inline uint8_t pattern(uint16_t port, uint32_t at) { return (uint8_t)(at * 31u + (at >> 8) * 7u + port); }
 
 static inline size_t put_ip(uint8_t *ip, const shape *s, size_t l4_len)
 {

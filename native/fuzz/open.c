@@ -11,15 +11,15 @@
 enum { OP_SEAL, OP_ALTERED, OP_CUT, OP_REPEAT, OP_RAW, OP_FLUSH, OPS };
 
 typedef struct pair {
-    wn_datapath *dp[2];     /* A, and B, which seals for A */
+    wn_datapath *dp[2]; /* A, and B, which seals for A */
     wn_batch *batch[2];
     uint8_t sealed[SEALED_MAX][2048];
     size_t sizes[SEALED_MAX];
     uint8_t sent[SEALED_MAX];
     unsigned n_sealed;
-    unsigned given;         /* datagrams and GRO batches waiting in A's batch */
-    unsigned expected;      /* of these: unchanged, for the first time, not too old */
-    uint64_t current[2];    /* the windows that A must have by the protocol */
+    unsigned given;      /* datagrams and GRO batches waiting in A's batch */
+    unsigned expected;   /* of these: unchanged, for the first time, not too old */
+    uint64_t current[2]; /* the windows that A must have by the protocol */
 } pair;
 
 /* Make B's datapath, where A is a neighbour with the same forwarder index that A uses for B. */

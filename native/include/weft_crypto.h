@@ -18,10 +18,10 @@
 #include "weft_datapath.h"
 
 #define WN_SEAL_LEN 24
-#define WN_SEALED_MIN 30      /* sealed datagram without records */
+#define WN_SEALED_MIN 30 /* sealed datagram without records */
 #define WN_KEY_LEN 32
 #define WN_SEQUENCE_BITS 63
-#define WN_WINDOW_BITS 20     /* a window has 2^20 datagrams, which also share one GCM subkey */
+#define WN_WINDOW_BITS 20 /* a window has 2^20 datagrams, which also share one GCM subkey */
 
 enum { WN_CIPHER_NONE = 0, WN_CIPHER_SECRETBOX = 1, WN_CIPHER_GCM = 2 };
 
@@ -46,8 +46,7 @@ size_t wn_window_bytes(const wn_window *window);
 /* Seal in place: the sender's name is at 0, records at WN_SEALED_MIN, len covers all. sender_dialled: 1 if the
  * sender dialled the TCP connection. field: DF bit and sequence number; the caller must never repeat it under
  * the same key. Returns WN_OK, WN_ERR_RANGE or WN_ERR_NOMEM. */
-int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint64_t field, uint8_t *data,
-                     size_t len);
+int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint64_t field, uint8_t *data, size_t len);
 /* Open in place. WN_OK; WN_ERR_TRUNCATED: too short; WN_ERR_RANGE: not authentic, data unchanged. */
 int wn_datagram_open(int cipher, const uint8_t key[32], int sender_dialled, uint8_t *data, size_t len);
 
@@ -55,11 +54,11 @@ int wn_datagram_open(int cipher, const uint8_t key[32], int sender_dialled, uint
 typedef struct wn_session_info {
     uint8_t cipher;
     uint8_t outbound;
-    uint64_t next_df;    /* sequence numbers of the next datagrams to send */
+    uint64_t next_df; /* sequence numbers of the next datagrams to send */
     uint64_t next_frag;
-    uint64_t window_df;  /* current replay windows for received datagrams */
+    uint64_t window_df; /* current replay windows for received datagrams */
     uint64_t window_frag;
-    uint64_t heard_df;   /* one more than the highest sequence number we have received */
+    uint64_t heard_df; /* one more than the highest sequence number we have received */
     uint64_t heard_frag;
 } wn_session_info;
 /* Encrypt datagrams to and from this neighbour from now on. outbound: 1 if we dialled. The forwarder must be

@@ -24,7 +24,7 @@ typedef struct wn_batch wn_batch;
 /* Those of connections come first. The forwarder of a direct path is WN_NEIGHBOURS_MAX plus its peer's index. */
 #define WN_FORWARDERS_MAX 20480
 #define WN_FORWARDER_NONE 0xffffu
-#define WN_OVERHEAD_PLAIN 62     /* over IPv4: IP+UDP 28, sender name 6, record 14, inner Ethernet 14 */
+#define WN_OVERHEAD_PLAIN 62 /* over IPv4: IP+UDP 28, sender name 6, record 14, inner Ethernet 14 */
 #define WN_OVERHEAD_ENCRYPTED 86
 #define WN_MTU_INITIAL 65535
 
@@ -68,14 +68,14 @@ typedef struct wn_forwarder_stats {
     uint64_t rx_frames, rx_datagrams, rx_bytes;
     uint32_t mtu;
     wn_addr addr;
-    uint16_t port; /* host order */
+    uint16_t port;        /* host order */
     int32_t segments_err; /* errno with which the kernel refused UDP GSO; 0: it accepts them */
-    wn_addr wrong_addr; /* source and time of the last frame counted as drop_wrong_address */
+    wn_addr wrong_addr;   /* source and time of the last frame counted as drop_wrong_address */
     uint32_t wrong_addr_s;
 } wn_forwarder_stats;
 /* port in host order; no addr: not known yet, so frames are dropped. */
-int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const uint8_t name[6],
-                     const wn_addr *addr, uint16_t port);
+int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const uint8_t name[6], const wn_addr *addr,
+                     uint16_t port);
 /* Set the source address of datagrams to this neighbour; none: the kernel chooses. It also chooses
  * while the host lacks the address, unless `only` is set. */
 int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, const wn_addr *addr, int only);
@@ -83,8 +83,7 @@ int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, const wn_addr *
  * For a neighbour with a key, an IPsec policy must admit nothing but ESP from there. */
 int wn_forwarder_set_vxlan(wn_datapath *dp, uint16_t forwarder, const wn_addr *addr);
 /* mtu: overlay MTU; overhead: as over IPv4, since the limit of UDP payloads is mtu + overhead - 28 in both families. */
-int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint32_t overhead,
-                         int stack_frag);
+int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint32_t overhead, int stack_frag);
 int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder);
 /* Set the length of the longest IP packet that the bridge takes. Longer ones are fragmented, or their sender
  * gets an ICMP error (encapsulation/oversize.c). 0: no limit. */
@@ -122,10 +121,10 @@ enum {
     WN_EVENT_VXLAN_HEARTBEAT = 5
 };
 typedef struct wn_event {
-    uint8_t kind;       /* WN_EVENT_ */
-    uint8_t special;    /* WN_SPECIAL_ of a special frame */
-    uint8_t all_zero;   /* fragmentation test: all its bytes are zero */
-    uint8_t by_esp;     /* heartbeat over VXLAN: it came by ESP, so it is authentic */
+    uint8_t kind;     /* WN_EVENT_ */
+    uint8_t special;  /* WN_SPECIAL_ of a special frame */
+    uint8_t all_zero; /* fragmentation test: all its bytes are zero */
+    uint8_t by_esp;   /* heartbeat over VXLAN: it came by ESP, so it is authentic */
     uint16_t forwarder;
     uint16_t port;      /* source port of the datagram, host order */
     wn_addr addr;       /* its source address */
@@ -135,24 +134,24 @@ typedef struct wn_event {
     uint32_t body;      /* special frame of a direct path: the four bytes after the UID */
 } wn_event;
 typedef struct wn_msg_info {
-    uint32_t len;        /* bytes of payload of all datagrams together */
-    uint16_t gso_size;   /* bytes of each datagram but the last; 0: there is only one */
+    uint32_t len;      /* bytes of payload of all datagrams together */
+    uint16_t gso_size; /* bytes of each datagram but the last; 0: there is only one */
     uint16_t datagrams;
     uint16_t frames;
     uint16_t forwarder;
-    uint8_t df;          /* 1: DF channel */
+    uint8_t df; /* 1: DF channel */
 } wn_msg_info;
 typedef struct wn_frame_info {
     uint32_t len;
     uint16_t src_peer, dst_peer;
-    uint16_t drop;       /* drop counter; 0xffff: not dropped */
+    uint16_t drop; /* drop counter; 0xffff: not dropped */
     uint8_t deliver, flood, relay;
-    uint8_t targets;     /* of a frame for a group that is not flooded */
+    uint8_t targets; /* of a frame for a group that is not flooded */
     uint8_t gso_type;
     uint16_t gso_size;
-    uint8_t received;    /* 1: from another peer; 0: from the bridge */
+    uint8_t received;               /* 1: from another peer; 0: from the bridge */
     uint8_t dst_mac[6], src_mac[6]; /* zeros if there is no Ethernet header */
-    uint16_t ethertype;  /* host order, outermost; below 0x0600: an 802.3 length */
+    uint16_t ethertype;             /* host order, outermost; below 0x0600: an 802.3 length */
 } wn_frame_info;
 
 wn_batch *wn_batch_new(void);
@@ -167,8 +166,8 @@ int wn_batch_event(const wn_batch *batch, int index, wn_event *out);
 /* Calls to add input and to copy results, for fakes, fuzzing and the slow path. vnet: 10-byte virtio-net
  * header or NULL. Copies return the length or WN_ERR_RANGE. */
 int wn_batch_put_captured(wn_batch *batch, const uint8_t *vnet, const uint8_t *frame, size_t len);
-int wn_batch_put_datagram(wn_batch *batch, const uint8_t *data, size_t len, uint16_t gso_size,
-                          const wn_addr *addr, uint16_t port);
+int wn_batch_put_datagram(wn_batch *batch, const uint8_t *data, size_t len, uint16_t gso_size, const wn_addr *addr,
+                          uint16_t port);
 int wn_batch_frame_info(const wn_batch *batch, int index, wn_frame_info *out);
 int wn_batch_msg_info(const wn_batch *batch, int index, wn_msg_info *out);
 int wn_batch_msg_copy(const wn_batch *batch, int index, uint8_t *out, size_t cap);
@@ -244,8 +243,8 @@ enum {
     WN_DIRECT_DELIVER = 4,
     WN_DIRECT_DELIVER_MORE = 5
 };
-int wn_direct_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, const wn_sockets *sockets,
-                     uint32_t now_s, uint32_t most);
+int wn_direct_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, const wn_sockets *sockets, uint32_t now_s,
+                     uint32_t most);
 int wn_direct_ingress(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, const wn_sockets *sockets,
                       int family, uint32_t now_s, uint32_t most);
 
@@ -260,7 +259,7 @@ typedef struct wn_direct_settings {
     int kind;       /* WN_PORT_ */
     uint32_t joins; /* WN_JOIN_ */
     wn_sockets sockets;
-    int threads;    /* WN_THREADS_ */
+    int threads; /* WN_THREADS_ */
 } wn_direct_settings;
 /* Start the threads, which read nothing yet. NULL: errno has the reason. */
 wn_direct *wn_direct_start(wn_datapath *dp, const wn_direct_settings *settings);

@@ -30,9 +30,9 @@ int wn_receivers_update(wn_datapath *dp, int replace, const uint8_t *removed, si
                         size_t added_len);
 
 typedef struct wn_flood_settings {
-    uint8_t enabled;       /* 0: every frame for a group is flooded */
-    uint8_t multicast;     /* multicast goes only to its listeners */
-    uint8_t snoops;        /* peers rely on our list of groups */
+    uint8_t enabled;   /* 0: every frame for a group is flooded */
+    uint8_t multicast; /* multicast goes only to its listeners */
+    uint8_t snoops;    /* peers rely on our list of groups */
     uint8_t has_prefix;
     uint8_t prefix[12];    /* of the ring's IPv6 addresses */
     uint8_t mac_prefix[3]; /* of the MAC addresses that this host derives from addresses */
@@ -50,7 +50,7 @@ size_t wn_claims_take(wn_datapath *dp, uint32_t *out);
 typedef struct wn_membership {
     uint32_t group; /* the last four bytes of its address, in host order */
     uint8_t mac[6];
-    uint8_t left;   /* the listener has left; see wn_snoop_sweep */
+    uint8_t left; /* the listener has left; see wn_snoop_sweep */
 } wn_membership;
 enum {
     WN_SNOOP_ROUTER = 1,  /* a multicast router is on the bridge */

@@ -33,15 +33,15 @@ enum {
 #define WN_NAME_LEN 6
 #define WN_MAC_LEN 6
 #define WN_ETH_LEN 14
-#define WN_RECORD_LEN 14      /* src peer (6) | dst peer (6) | frame length (2) */
-#define WN_FRAME_MAX 65535    /* largest value of a record's 16-bit length */
-#define WN_PAYLOAD_MAX 65507  /* largest UDP payload over IPv4 */
+#define WN_RECORD_LEN 14     /* src peer (6) | dst peer (6) | frame length (2) */
+#define WN_FRAME_MAX 65535   /* largest value of a record's 16-bit length */
+#define WN_PAYLOAD_MAX 65507 /* largest UDP payload over IPv4 */
 #define WN_IP_UDP_LEN 28
 #define WN_HEARTBEAT_LEN 22
 #define WN_FRAG_TEST_LEN 60001
 #define WN_PMTU_PROBE_LEN 60000
 #define WN_MTU_FLOOR 552
-#define WN_AGGREGATE_MAX 100  /* records in one datagram */
+#define WN_AGGREGATE_MAX 100 /* records in one datagram */
 
 /* ---- checksums (RFC 1071, RFC 1624) ---------------------------------------------------------- */
 /* Add the ones-complement sum of len bytes to `sum`; the first byte is the high byte of a word. The result fits
@@ -66,49 +66,50 @@ void wn_ip4_set_csum(uint8_t *ip, size_t header_len);
 
 /* ---- frame view ------------------------------------------------------------------------------ */
 enum {
-    WN_VIEW_IPV4 = 1,      /* untagged, type 0x0800, valid header: docs/protocol/sleeve.md#ipv4-frames */
-    WN_VIEW_DF = 2,        /* DF bit of that IPv4 header */
-    WN_VIEW_FRAGMENT = 4,  /* IPv4 offset or MF not zero, or an IPv6 fragment header */
-    WN_VIEW_L4 = 8,        /* there is a complete TCP or UDP header at l4_off, the frame has the whole packet,
-                              and the packet is not a fragment */
-    WN_VIEW_EXT = 16,      /* IPv4 options or IPv6 extension headers are present */
-    WN_VIEW_LATER = 32     /* a fragment whose offset is not zero: no L4 header follows */
+    WN_VIEW_IPV4 = 1,     /* untagged, type 0x0800, valid header: docs/protocol/sleeve.md#ipv4-frames */
+    WN_VIEW_DF = 2,       /* DF bit of that IPv4 header */
+    WN_VIEW_FRAGMENT = 4, /* IPv4 offset or MF not zero, or an IPv6 fragment header */
+    WN_VIEW_L4 = 8,       /* there is a complete TCP or UDP header at l4_off, the frame has the whole packet,
+                             and the packet is not a fragment */
+    WN_VIEW_EXT = 16,     /* IPv4 options or IPv6 extension headers are present */
+    WN_VIEW_LATER = 32    /* a fragment whose offset is not zero: no L4 header follows */
 };
 typedef struct wn_view {
-    uint32_t l3_off;       /* bytes from frame start to the IP header; 14 + 4 per VLAN tag */
-    uint32_t l4_off;       /* to the TCP/UDP header (with WN_VIEW_L4), or to the end of the IP header(s) */
-    uint32_t payload_off;  /* to the TCP/UDP payload (with WN_VIEW_L4) */
-    uint32_t ip_len;       /* length of the IP packet by its header, header included; at most to the frame's end */
-    uint16_t ethertype;    /* innermost, host order; below 0x0600: an 802.3 length */
-    uint8_t vlan_tags;     /* 0..2 */
-    uint8_t ip_version;    /* 4, 6, or 0: neither, or a broken header (also set after VLAN tags) */
-    uint8_t l4_proto;      /* IP protocol number, 0 if ip_version is 0 */
-    uint8_t flags;         /* WN_VIEW_ */
+    uint32_t l3_off;      /* bytes from frame start to the IP header; 14 + 4 per VLAN tag */
+    uint32_t l4_off;      /* to the TCP/UDP header (with WN_VIEW_L4), or to the end of the IP header(s) */
+    uint32_t payload_off; /* to the TCP/UDP payload (with WN_VIEW_L4) */
+    uint32_t ip_len;      /* length of the IP packet by its header, header included; at most to the frame's end */
+    uint16_t ethertype;   /* innermost, host order; below 0x0600: an 802.3 length */
+    uint8_t vlan_tags;    /* 0..2 */
+    uint8_t ip_version;   /* 4, 6, or 0: neither, or a broken header (also set after VLAN tags) */
+    uint8_t l4_proto;     /* IP protocol number, 0 if ip_version is 0 */
+    uint8_t flags;        /* WN_VIEW_ */
 } wn_view;
 /* Parse a frame; WN_OK, or WN_ERR_TRUNCATED for fewer than 14 bytes. Never reads beyond len. */
 int wn_frame_parse(const uint8_t *frame, size_t len, wn_view *view);
 
 /* ---- sleeve codec (docs/protocol/sleeve.md#datagrams, docs/protocol/sleeve.md#special-frames) ---- */
 typedef struct wn_record {
-    const uint8_t *src;    /* 6-byte peer name, inside the datagram */
+    const uint8_t *src; /* 6-byte peer name, inside the datagram */
     const uint8_t *dst;
     const uint8_t *frame;
     uint32_t frame_len;
-    uint32_t next;         /* offset of the next record within the given bytes */
+    uint32_t next; /* offset of the next record within the given bytes */
 } wn_record;
 enum { WN_SPECIAL_NONE = 0, WN_SPECIAL_HEARTBEAT = 1, WN_SPECIAL_FRAG_TEST = 2, WN_SPECIAL_PMTU = 3 };
 /* Read the record at data, which is after the sender name. Returns 1 and sets *record, 0 at the clean end of the
  * datagram, WN_ERR_TRUNCATED or WN_ERR_TRAILING. */
 int wn_sleeve_next(const uint8_t *data, size_t len, wn_record *record);
 /* Write the 14-byte record header. */
-void wn_sleeve_put_record(uint8_t out[WN_RECORD_LEN], const uint8_t src[WN_NAME_LEN],
-                          const uint8_t dst[WN_NAME_LEN], uint16_t frame_len);
+void wn_sleeve_put_record(uint8_t out[WN_RECORD_LEN], const uint8_t src[WN_NAME_LEN], const uint8_t dst[WN_NAME_LEN],
+                          uint16_t frame_len);
 /* Return the WN_SPECIAL_ kind of a frame: NONE unless it starts with 14 zero bytes; else its length alone determines
  * the kind. *all_zero (may be NULL) becomes 1 if the frame is special and all its bytes are zero: only then may a
  * fragmentation test be acknowledged. */
 int wn_sleeve_special(const uint8_t *frame, size_t len, int *all_zero);
 
-/* ---- ICMP "too big" and IPv4 fragmentation (docs/protocol/sleeve.md#icmp-errors, docs/protocol/sleeve.md#ip-fragments) ---- */
+/* ---- ICMP "too big" and IPv4 fragmentation (docs/protocol/sleeve.md#icmp-errors,
+ * docs/protocol/sleeve.md#ip-fragments) ---- */
 /* Build the Ethernet frame with the ICMP error that reports `mtu` to the sender of `frame`. Returns its length; or 0
  * if RFC 1122 3.2.2 / RFC 4443 2.4(e) forbid the error (ICMP error inside, not the first fragment,
  * multicast or broadcast source or destination, unspecified source), the frame is not an IPv4 frame
@@ -120,8 +121,7 @@ size_t wn_icmp6_too_big(const uint8_t *frame, size_t len, uint32_t mtu, uint8_t 
  * of payload, DF forbids fragments, the frame ends before its packet does, or it is not an IPv4 frame. */
 int wn_ip4_fragment_count(const uint8_t *frame, size_t len, uint16_t mtu);
 /* Build fragment `index` (from 0) in out. Returns the frame's length (padded to 60) or WN_ERR_RANGE. */
-int wn_ip4_fragment_build(const uint8_t *frame, size_t len, uint16_t mtu, int index, uint8_t *out,
-                          size_t cap);
+int wn_ip4_fragment_build(const uint8_t *frame, size_t len, uint16_t mtu, int index, uint8_t *out, size_t cap);
 
 /* ---- FDB: MAC -> peer (docs/protocol/sleeve.md#mac-table) ---------------------------------------- */
 typedef struct wn_fdb wn_fdb;

@@ -48,8 +48,8 @@ static inline wn_endpoint wn_endpoint_of(int family, const wn_addr *addr, uint16
 {
     wn_endpoint at = {.ipv6 = {.sin6_family = AF_INET6, .sin6_port = htons(port)}};
     if (family == WN_IPV4)
-        at.ipv4 = (struct sockaddr_in){
-            .sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = wn_addr_ipv4(addr)};
+        at.ipv4 =
+            (struct sockaddr_in){.sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = wn_addr_ipv4(addr)};
     else
         memcpy(&at.ipv6.sin6_addr, addr, sizeof *addr);
     return at;

@@ -34,8 +34,8 @@ wn_batch *wn_batch_new(void)
     batch->iovs = map(WN_IOVS * sizeof *batch->iovs);
     batch->msgs = map(WN_MSGS * sizeof *batch->msgs);
     batch->injects = map(WN_FRAMES * sizeof *batch->injects);
-    if (!batch->arena || !batch->hdr || !batch->frames || !batch->recs || !batch->iovs ||
-        !batch->msgs || !batch->injects || !batch->targets) {
+    if (!batch->arena || !batch->hdr || !batch->frames || !batch->recs || !batch->iovs || !batch->msgs ||
+        !batch->injects || !batch->targets) {
         wn_batch_free(batch);
         return NULL;
     }
@@ -138,8 +138,8 @@ int wn_batch_put_captured(wn_batch *batch, const uint8_t *vnet, const uint8_t *f
     return WN_OK;
 }
 
-int wn_batch_put_datagram(wn_batch *batch, const uint8_t *data, size_t len, uint16_t gso_size,
-                          const wn_addr *addr, uint16_t port)
+int wn_batch_put_datagram(wn_batch *batch, const uint8_t *data, size_t len, uint16_t gso_size, const wn_addr *addr,
+                          uint16_t port)
 {
     if (len > WN_FRAME_MAX)
         return WN_ERR_RANGE;

@@ -14,7 +14,7 @@
 #include "address.h"
 
 #define WN_VNET_LEN 10
-#define WN_HEADROOM 64u          /* before each captured frame: sender name, record header, vnet header */
+#define WN_HEADROOM 64u              /* before each captured frame: sender name, record header, vnet header */
 #define WN_ICMP_BYTES (128u * 1024u) /* for ICMP errors and reverse ARP, after the receive slots */
 #define WN_ICMP_AT (WN_DGRAMS * WN_DGRAM_SLOT)
 #define WN_ARENA_BYTES (WN_ICMP_AT + WN_ICMP_BYTES)
@@ -23,17 +23,17 @@
 #define WN_RECS 8192u
 #define WN_IOVS (2u * WN_RECS + 2u * WN_FRAMES)
 #define WN_MSGS WN_RECS
-#define WN_SEAL_BYTES (8u * 1024u * 1024u) /* sealed datagrams of a batch */
+#define WN_SEAL_BYTES (8u * 1024u * 1024u)   /* sealed datagrams of a batch */
 #define WN_SEAL_RESERVE (2u * 1024u * 1024u) /* more than one unit of encap can need */
-#define WN_GRO_MAX 128u        /* sealed datagrams in one receive slot */
+#define WN_GRO_MAX 128u                      /* sealed datagrams in one receive slot */
 #define WN_EVENTS 64u
 #define WN_SLOTS 64u
-#define WN_DGRAMS 64u            /* receive slots */
-#define WN_DGRAM_SLOT 65728u     /* 64 KiB and three cache lines, so that slots do not alias in the cache */
+#define WN_DGRAMS 64u        /* receive slots */
+#define WN_DGRAM_SLOT 65728u /* 64 KiB and three cache lines, so that slots do not alias in the cache */
 #define WN_CAPTURE_BUDGET (1024u * 1024u)
-#define WN_SEGMENTS_MAX 1500u    /* pieces of one super-frame */
-#define WN_GSO_SEGMENTS 64u      /* datagrams in one GSO batch; older kernels accept no more */
-#define WN_IOV_PER_MSG 1024u     /* UIO_MAXIOV */
+#define WN_SEGMENTS_MAX 1500u /* pieces of one super-frame */
+#define WN_GSO_SEGMENTS 64u   /* datagrams in one GSO batch; older kernels accept no more */
+#define WN_IOV_PER_MSG 1024u  /* UIO_MAXIOV */
 #define WN_DROP_NONE 0xffffu
 #define WN_PEER_BROADCAST 0xfffeu
 
@@ -60,19 +60,19 @@ typedef struct wn_frame {
     uint8_t *data;
     uint32_t len;
     uint16_t src_peer;
-    uint16_t dst_peer;  /* WN_PEER_BROADCAST: flood */
-    uint16_t from;      /* forwarder that received it; WN_FORWARDER_NONE: captured here */
-    uint16_t drop;      /* WN_DROP_NONE or counter index */
+    uint16_t dst_peer; /* WN_PEER_BROADCAST: flood */
+    uint16_t from;     /* forwarder that received it; WN_FORWARDER_NONE: captured here */
+    uint16_t drop;     /* WN_DROP_NONE or counter index */
     uint8_t deliver;
     uint8_t flood;
     uint8_t relay;
-    uint8_t headroom;   /* 1: WN_HEADROOM writable bytes precede data */
-    uint8_t here;       /* received: the destination is known to be on our bridge */
-    uint8_t fragment;   /* deliver in fragments: the frame is longer than the bridge takes */
-    uint8_t origin;     /* captured: WN_SOURCE_ */
-    uint8_t n_targets;  /* captured, for a group: it goes only to so many peers; see wn_targets_of */
+    uint8_t headroom;  /* 1: WN_HEADROOM writable bytes precede data */
+    uint8_t here;      /* received: the destination is known to be on our bridge */
+    uint8_t fragment;  /* deliver in fragments: the frame is longer than the bridge takes */
+    uint8_t origin;    /* captured: WN_SOURCE_ */
+    uint8_t n_targets; /* captured, for a group: it goes only to so many peers; see wn_targets_of */
     wn_vnet vnet;
-    int32_t next;       /* next frame of the same super-frame, -1: last */
+    int32_t next; /* next frame of the same super-frame, -1: last */
 } wn_frame;
 
 /* One sleeve record to send: p1 starts with the record header and has 6 writable bytes before it. */
@@ -102,10 +102,10 @@ typedef struct wn_msg {
     uint16_t forwarder;
     uint8_t df;
     uint8_t sealed;
-    uint8_t ttl;            /* 0: the socket's */
-    bool from_only;         /* no other source may take the place of `from` */
-    uint32_t key;           /* generation of the session that it was packed for, 0: to be sent in clear */
-    wn_addr from;           /* none: the kernel chooses */
+    uint8_t ttl;    /* 0: the socket's */
+    bool from_only; /* no other source may take the place of `from` */
+    uint32_t key;   /* generation of the session that it was packed for, 0: to be sent in clear */
+    wn_addr from;   /* none: the kernel chooses */
     wn_endpoint to;
 } wn_msg;
 
@@ -115,7 +115,7 @@ typedef struct wn_inject {
     uint32_t n_iov;
     uint32_t len;
     uint32_t frames;
-    int32_t first;          /* first frame of a super-frame, -1: not a super-frame */
+    int32_t first; /* first frame of a super-frame, -1: not a super-frame */
 } wn_inject;
 
 typedef struct wn_dgram {
@@ -139,7 +139,7 @@ struct wn_batch {
     uint32_t hdr_used;
     wn_frame *frames;
     uint32_t n_frames;
-    uint16_t *targets;      /* WN_RECEIVERS_MAX for each frame */
+    uint16_t *targets; /* WN_RECEIVERS_MAX for each frame */
     wn_out_rec *recs;
     uint32_t n_recs;
     wn_slot slots[WN_SLOTS];
@@ -148,25 +148,25 @@ struct wn_batch {
     uint32_t n_iovs;
     wn_msg *msgs;
     uint32_t n_msgs;
-    uint32_t next_msg;      /* first one not sent yet */
+    uint32_t next_msg; /* first one not sent yet */
     wn_inject *injects;
     uint32_t n_injects;
     wn_dgram dgrams[WN_DGRAMS];
     uint32_t n_dgrams;
-    uint32_t rx_vlen;       /* slots to offer next time */
+    uint32_t rx_vlen; /* slots to offer next time */
     wn_event events[WN_EVENTS];
     uint32_t n_events;
     /* where to continue after a call that returned WN_MORE */
     uint32_t encap_frame;
     uint32_t encap_hop;
     uint32_t decap_dgram;
-    uint32_t decap_off;     /* within that datagram */
+    uint32_t decap_off; /* within that datagram */
     /* sealing and opening; allocated at first use */
     uint8_t *seal;
     uint32_t seal_used;
-    uint32_t packed_bytes;  /* bytes of records, with those that sealing may add */
+    uint32_t packed_bytes; /* bytes of records, with those that sealing may add */
     bool open_ran;
-    uint8_t *opened;        /* WN_GRO_MAX per receive slot: WN_OPEN_ */
+    uint8_t *opened; /* WN_GRO_MAX per receive slot: WN_OPEN_ */
     wn_scratch *scratch;
     int err;
 };

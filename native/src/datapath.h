@@ -9,17 +9,17 @@
 #include "floods/state.h"
 #include "tables/gate.h"
 
-#define WN_USED_KEYS 4096u       /* fingerprints of session keys kept, so that none is used twice */
-#define WN_PEER_SOCKETS 16u             /* neighbours with per-peer sockets, see io/peer_sockets.c */
+#define WN_USED_KEYS 4096u  /* fingerprints of session keys kept, so that none is used twice */
+#define WN_PEER_SOCKETS 16u /* neighbours with per-peer sockets, see io/peer_sockets.c */
 
 typedef struct wn_peer {
     uint8_t name[WN_NAME_LEN];
     uint16_t known;
-    uint16_t forwarder;     /* set if neighbour */
-    uint16_t via;           /* unicast next hop */
-    uint16_t parent;        /* forwarder from which its floods are passed on; WN_FORWARDER_NONE: any */
+    uint16_t forwarder; /* set if neighbour */
+    uint16_t via;       /* unicast next hop */
+    uint16_t parent;    /* forwarder from which its floods are passed on; WN_FORWARDER_NONE: any */
     uint16_t n_hops;
-    uint32_t hops;          /* into wn_tables.hops */
+    uint32_t hops; /* into wn_tables.hops */
 } wn_peer;
 
 struct wn_tables {
@@ -29,26 +29,26 @@ struct wn_tables {
     uint16_t *hops;
     size_t n_hops;
     size_t cap_hops;
-    uint16_t *index;        /* open-addressed: name -> peer */
+    uint16_t *index; /* open-addressed: name -> peer */
     uint32_t index_mask;
 };
 
 /* An offload that the kernel refused. It is not used until a certain time; each further refusal doubles the wait.
  * All fields are atomic. */
 typedef struct wn_refusal {
-    uint32_t until_s;       /* 0: not refused */
+    uint32_t until_s; /* 0: not refused */
     uint32_t wait_s;
-    int32_t err;            /* errno of the last refusal, 0: accepted since */
+    int32_t err; /* errno of the last refusal, 0: accepted since */
 } wn_refusal;
 
 /* Per-peer sockets for neighbours whose datagrams wait in the kernel; io/peer_sockets.c. */
 typedef struct wn_peer_sockets {
     pthread_mutex_t lock;
-    int guard;              /* epoll, 0: none; see wn_udp_guard */
+    int guard; /* epoll, 0: none; see wn_udp_guard */
     uint32_t n;
     struct {
-        int fd[2];          /* non-DF, DF; once open they keep their numbers */
-        int family;         /* WN_IPV; -1: not open */
+        int fd[2];  /* non-DF, DF; once open they keep their numbers */
+        int family; /* WN_IPV; -1: not open */
         uint16_t forwarder;
     } pair[WN_PEER_SOCKETS];
 } wn_peer_sockets;
@@ -58,7 +58,7 @@ typedef struct wn_peer_sockets {
 #define WN_MOVE_LEN 128u
 #define WN_MOVE_COPIES 8192u
 typedef struct wn_moves {
-    int fd;                 /* eventfd, written when the first frame is kept; -1: none is kept */
+    int fd; /* eventfd, written when the first frame is kept; -1: none is kept */
     uint32_t n;
     struct {
         uint32_t len;
@@ -69,15 +69,15 @@ typedef struct wn_moves {
 
 /* What only the forwarder of a direct path has; tables/paths.c. */
 typedef struct wn_path {
-    bool up;                /* our frames for the peer take it */
-    uint8_t use;            /* atomic; WN_PATH_ since the last poll */
-    uint32_t vni;           /* of the peer's VXLAN datagrams, 0: none */
+    bool up;                                                      /* our frames for the peer take it */
+    uint8_t use;                                                  /* atomic; WN_PATH_ since the last poll */
+    uint32_t vni;                                                 /* of the peer's VXLAN datagrams, 0: none */
     uint64_t kernel_tx_frames, kernel_tx_bytes, kernel_rx_frames; /* at the last poll */
 } wn_path;
 
 /* The peers that need a direct path. */
 typedef struct wn_wanted {
-    int fd;                 /* under lock; eventfd, -1: none is reported */
+    int fd;                            /* under lock; eventfd, -1: none is reported */
     uint64_t peers[WN_PEERS_MAX / 64]; /* atomic; a bit for each */
     uint32_t after_s[WN_PEERS_MAX];    /* atomic; no report before this time */
 } wn_wanted;
@@ -88,42 +88,42 @@ typedef struct wn_forwarder {
     uint8_t name[WN_NAME_LEN];
     wn_addr addr;
     uint16_t port;
-    wn_addr from;                /* see wn_forwarder_set_source */
+    wn_addr from; /* see wn_forwarder_set_source */
     bool from_only;
-    wn_addr vxlan_addr;          /* see wn_forwarder_set_vxlan */
-    wn_addr wrong_addr;          /* under fdb_lock: source and time of the last datagram with its name from elsewhere */
+    wn_addr vxlan_addr; /* see wn_forwarder_set_vxlan */
+    wn_addr wrong_addr; /* under fdb_lock: source and time of the last datagram with its name from elsewhere */
     uint32_t wrong_addr_s;
     uint32_t mtu;
     uint32_t overhead;
     uint32_t max_payload;
     int stack_frag;
-    wn_session *session;    /* NULL: not encrypted */
-    uint16_t own_pair;      /* atomic; index in wn_peer_sockets plus 1, 0: the shared sockets */
-    wn_refusal segments;    /* UDP GSO, refused by the kernel */
+    wn_session *session; /* NULL: not encrypted */
+    uint16_t own_pair;   /* atomic; index in wn_peer_sockets plus 1, 0: the shared sockets */
+    wn_refusal segments; /* UDP GSO, refused by the kernel */
     uint64_t tx_frames, tx_datagrams, tx_bytes;
     uint64_t rx_frames, rx_datagrams, rx_bytes;
     wn_path path;
 } wn_forwarder;
 
 struct wn_datapath {
-    pthread_rwlock_t lock;       /* tables and forwarder settings */
-    wn_gate gate;                /* entered for each batch of the C threads; see wn_direct_hold */
+    pthread_rwlock_t lock; /* tables and forwarder settings */
+    wn_gate gate;          /* entered for each batch of the C threads; see wn_direct_hold */
     pthread_mutex_t fdb_lock;
     wn_tables *tables;
     wn_fdb *fdb;
     wn_forwarder *forwarders;
-    uint32_t last_sweep_s;       /* under fdb_lock */
-    uint32_t icmp_epoch_s;     /* atomics: budget of ICMP errors per second */
+    uint32_t last_sweep_s; /* under fdb_lock */
+    uint32_t icmp_epoch_s; /* atomics: budget of ICMP errors per second */
     int32_t icmp_budget;
     uint64_t used_keys[WN_USED_KEYS]; /* fingerprints, in a ring buffer; under lock */
     uint32_t next_used_key;
-    uint32_t port_mtu;           /* atomic; the bridge's MTU, 0: no limit */
+    uint32_t port_mtu;                       /* atomic; the bridge's MTU, 0: no limit */
     wn_refusal joins_refused[WN_JOIN_KINDS]; /* kinds of super-frames, refused by the bridge port */
     wn_peer_sockets peer_sockets;
     uint32_t special_epoch_s[2]; /* atomics: budgets of special frames per second, from strangers and neighbours */
     int32_t special_budget[2];
     uint64_t counters[WN_C__COUNT];
-    wn_moves moves;              /* under fdb_lock */
+    wn_moves moves; /* under fdb_lock */
     wn_wanted wanted;
     wn_floods floods;
 };

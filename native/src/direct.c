@@ -1,7 +1,8 @@
 /* direct.c - threads that wait for frames and datagrams, and take them through all stages without Python.
  *
  * A lone frame would find the interpreter's code out of the cache, which lengthens its round trip. So Python gets only
- * a batch that direct_stages.c could not finish. The source of that batch is not read until Python gives it a batch again.
+ * a batch that direct_stages.c could not finish. The source of that batch is not read until Python gives it a batch
+ * again.
  *
  * A source has one owner at a time, and so needs no lock: it is in the epoll set of one thread, or with Python.
  * Unlike poll, epoll holds no reference to a socket, so that wn_udp_reopen finds the port free.
@@ -54,7 +55,7 @@ typedef struct source {
     worker *worker;
     uint64_t last_ns;
     uint32_t lone; /* batches in a row that had one short frame */
-    int result; /* atomic; for Python */
+    int result;    /* atomic; for Python */
 } source;
 
 struct wn_direct {
@@ -97,11 +98,10 @@ static int forward_batch(wn_direct *direct, source *from, bool burst, uint32_t n
     wn_datapath *dp = direct->dp;
     const int number = (int)(from - direct->sources);
     wn_gate_enter(&dp->gate);
-    int got = number == WN_DIRECT_PORT
-                  ? wn_direct_egress(dp, from->batch, set->port_fd, set->kind, &set->sockets, now_s,
-                                     burst ? FRAMES_MAX : 1)
-                  : wn_direct_ingress(dp, from->batch, set->port_fd, set->joins, &set->sockets, number, now_s,
-                                      burst ? DATAGRAMS_MAX : 1);
+    int got = number == WN_DIRECT_PORT ? wn_direct_egress(dp, from->batch, set->port_fd, set->kind, &set->sockets,
+                                                          now_s, burst ? FRAMES_MAX : 1)
+                                       : wn_direct_ingress(dp, from->batch, set->port_fd, set->joins, &set->sockets,
+                                                           number, now_s, burst ? DATAGRAMS_MAX : 1);
     wn_gate_leave(&dp->gate);
     wn_count(dp, WN_C_DIRECT_BATCHES, got > 0);
     wn_count(dp, WN_C_DIRECT_HANDOFFS, got > 0 && got != WN_DIRECT_DONE);

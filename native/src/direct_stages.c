@@ -20,8 +20,8 @@ static int transmit(wn_datapath *dp, wn_batch *batch, int port_fd, const wn_sock
     return sent != WN_OK || batch->n_events ? WN_DIRECT_SEND : WN_DIRECT_DONE;
 }
 
-int wn_direct_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, const wn_sockets *sockets,
-                     uint32_t now_s, uint32_t most)
+int wn_direct_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, const wn_sockets *sockets, uint32_t now_s,
+                     uint32_t most)
 {
     int got = wn_port_read(dp, batch, port_fd, kind, most);
     if (got <= 0)

@@ -26,8 +26,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if (end < 2 || end > sizeof escaped || escaped[0] != '"' || escaped[end - 1] != '"')
         abort();
     for (size_t at = 1; at + 1 < end; at++)
-        if ((unsigned char)escaped[at] < 0x20 || (unsigned char)escaped[at] > 0x7e ||
-            escaped[at] == '"')
+        if ((unsigned char)escaped[at] < 0x20 || (unsigned char)escaped[at] > 0x7e || escaped[at] == '"')
             abort();
     is_name(text, ID_MAX, (int)(size & 1));
     return 0;

@@ -15,8 +15,7 @@ int main(void)
     signal(SIGINT, _exit);
     const int listener = socket(AF_INET, SOCK_STREAM, 0);
     setsockopt(listener, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-    if (bind(listener, (const struct sockaddr *)&address, sizeof address) != 0 ||
-        listen(listener, 8) != 0)
+    if (bind(listener, (const struct sockaddr *)&address, sizeof address) != 0 || listen(listener, 8) != 0)
         return 1;
     for (;;) {
         const int caller = accept(listener, NULL, NULL);

@@ -12,9 +12,9 @@
 #define WN_FIELD_AT 6u
 #define WN_TAG_AT 14u
 #define WN_TAG_LEN 16u
-#define WN_BOX_AT 30u            /* ciphertext of the records */
-#define WN_BATCH_BOXES 16u       /* datagrams that one call of a cipher processes */
-#define WN_DIALLER 0x80u         /* role byte at the beginning of both nonces */
+#define WN_BOX_AT 30u      /* ciphertext of the records */
+#define WN_BATCH_BOXES 16u /* datagrams that one call of a cipher processes */
+#define WN_DIALLER 0x80u   /* role byte at the beginning of both nonces */
 #define WN_SEQUENCE_END (1ull << WN_SEQUENCE_BITS)
 
 /* Several datagrams with the same key. */
@@ -38,7 +38,7 @@ typedef struct wn_gcm_key {
 /* The memory that a batch needs to run ciphers; made at first use, and used only by the batch's thread. */
 struct wn_scratch {
     EVP_MAC_CTX *poly;
-    EVP_CIPHER_CTX *gcm;         /* OpenSSL's, keyed with gcm_raw */
+    EVP_CIPHER_CTX *gcm; /* OpenSSL's, keyed with gcm_raw */
     uint8_t gcm_raw[WN_KEY_LEN];
     bool gcm_keyed;
     wn_gcm_key key;
@@ -47,19 +47,19 @@ struct wn_scratch {
 
 /* The keys of one direction, for secretbox and GCM. */
 typedef struct wn_direction {
-    uint8_t role;                /* WN_DIALLER if the sender dialled */
+    uint8_t role; /* WN_DIALLER if the sender dialled */
     uint8_t salsa_key[WN_KEY_LEN];
-    wn_gcm_key gcm[2][2];        /* channel, epoch parity */
+    wn_gcm_key gcm[2][2]; /* channel, epoch parity */
 } wn_direction;
 
 struct wn_session {
     uint8_t cipher;
     uint8_t outbound;
-    uint32_t generation;         /* never 0 */
+    uint32_t generation; /* never 0 */
     uint8_t key[WN_KEY_LEN];
-    pthread_mutex_t tx_lock;     /* protects tx.gcm */
-    pthread_mutex_t rx_lock;     /* protects rx and windows */
-    uint64_t next[2];            /* atomic: sequence number of the next datagram, by channel */
+    pthread_mutex_t tx_lock; /* protects tx.gcm */
+    pthread_mutex_t rx_lock; /* protects rx and windows */
+    uint64_t next[2];        /* atomic: sequence number of the next datagram, by channel */
     wn_direction tx, rx;
     wn_window *windows[2];
 };

@@ -13,7 +13,7 @@
 typedef struct opener {
     wn_datapath *dp;
     wn_batch *batch;
-    wn_session *session;  /* of the collected datagrams; its rx_lock is held */
+    wn_session *session; /* of the collected datagrams; its rx_lock is held */
     wn_boxes boxes;
     uint8_t *state[WN_BATCH_BOXES];
     int opened;

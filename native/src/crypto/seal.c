@@ -49,8 +49,8 @@ static bool reserve(wn_session *session, int df, uint64_t n, uint64_t *first)
     do {
         if (next > WN_SEQUENCE_END - n)
             return false;
-    } while (!__atomic_compare_exchange_n(&session->next[df], &next, next + n, true, __ATOMIC_RELAXED,
-                                          __ATOMIC_RELAXED));
+    } while (
+        !__atomic_compare_exchange_n(&session->next[df], &next, next + n, true, __ATOMIC_RELAXED, __ATOMIC_RELAXED));
     *first = next;
     return true;
 }
@@ -85,8 +85,7 @@ static bool run(const sealer *s, wn_session *session, wn_boxes *boxes)
 }
 
 /* Gather and seal all datagrams of a message at `out`, numbered from `sequence`. */
-static bool seal_datagrams(const sealer *s, wn_session *session, const wn_msg *msg, uint8_t *out,
-                           uint64_t sequence)
+static bool seal_datagrams(const sealer *s, wn_session *session, const wn_msg *msg, uint8_t *out, uint64_t sequence)
 {
     cursor from = {.iov = s->batch->iovs + msg->iov, .left = msg->n_iov};
     int df = msg->df != 0;

@@ -20,9 +20,8 @@ static void authenticate(const wn_scratch *scratch, uint8_t tag[WN_TAG_LEN], con
                          const uint8_t *text, size_t len)
 {
     size_t got = 0;
-    if (!scratch->poly || wn_crypto_portable() ||
-        !EVP_MAC_init(scratch->poly, key, HEAD, NULL) || !EVP_MAC_update(scratch->poly, text, len) ||
-        !EVP_MAC_final(scratch->poly, tag, &got, WN_TAG_LEN))
+    if (!scratch->poly || wn_crypto_portable() || !EVP_MAC_init(scratch->poly, key, HEAD, NULL) ||
+        !EVP_MAC_update(scratch->poly, text, len) || !EVP_MAC_final(scratch->poly, tag, &got, WN_TAG_LEN))
         crypto_onetimeauth(tag, text, len, key);
 }
 
@@ -71,10 +70,8 @@ static void add_text(lanes *to, uint8_t *data, uint32_t len, uint8_t *head)
     left -= first;
     for (uint32_t block = 1; left > 0; block++) {
         uint32_t take = left < 64 ? left : 64;
-        add_lane(to, (wn_salsa_lane){.nonce = data + WN_FIELD_AT,
-                                     .counter = block,
-                                     .dst = text,
-                                     .mask = low_bits(take)});
+        add_lane(to,
+                 (wn_salsa_lane){.nonce = data + WN_FIELD_AT, .counter = block, .dst = text, .mask = low_bits(take)});
         text += take;
         left -= take;
     }
@@ -136,8 +133,7 @@ void wn_secretbox_seal(wn_scratch *scratch, const uint8_t salsa_key[WN_KEY_LEN],
         uint8_t *data = boxes->data[i];
         if (!done)
             xor_text(salsa_key, data, boxes->len[i], scratch->poly_keys[i]);
-        authenticate(scratch, data + WN_TAG_AT, scratch->poly_keys[i], data + WN_BOX_AT,
-                     boxes->len[i] - WN_BOX_AT);
+        authenticate(scratch, data + WN_TAG_AT, scratch->poly_keys[i], data + WN_BOX_AT, boxes->len[i] - WN_BOX_AT);
     }
 }
 

@@ -193,8 +193,7 @@ static int single(int cipher, const uint8_t key[32], uint8_t role, uint8_t *data
     return boxes.good[0] ? WN_OK : WN_ERR_RANGE;
 }
 
-int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint64_t field, uint8_t *data,
-                     size_t len)
+int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint64_t field, uint8_t *data, size_t len)
 {
     if (len < WN_BOX_AT || len > WN_PAYLOAD_MAX || (cipher != WN_CIPHER_SECRETBOX && cipher != WN_CIPHER_GCM))
         return WN_ERR_RANGE;

@@ -17,7 +17,7 @@
 #define IP_MAX 65535u
 #define UDP_GROUP_MAX 64u
 #define TCP_GROUP_MAX (WN_IOV_PER_MSG - 2u) /* one write: virtio header and a piece per frame */
-#define GROUP_MAX (WN_IOV_PER_MSG - 2u) /* one writev, which begins with the virtio header */
+#define GROUP_MAX (WN_IOV_PER_MSG - 2u)     /* one writev, which begins with the virtio header */
 #define TCP_ACK 0x10
 #define TCP_PSH 0x08
 
@@ -25,12 +25,12 @@ typedef struct group {
     wn_frame *first;
     wn_frame *last;
     wn_view view;
-    uint32_t segment;    /* payload bytes of the first frame */
+    uint32_t segment; /* payload bytes of the first frame */
     uint32_t ip_len;
     uint32_t count;
     uint32_t next_seq;
     uint16_t next_id;
-    bool verified;       /* the first frame's checksum is correct */
+    bool verified; /* the first frame's checksum is correct */
     bool closed;
 } group;
 
@@ -49,10 +49,7 @@ static bool checksum_right(const wn_frame *frame, const wn_view *view)
     return wn_csum_fold(wn_csum_add(frame->data + view->l4_off, l4_len, sum)) == 0xffff;
 }
 
-static uint32_t payload_of(const wn_view *view)
-{
-    return view->ip_len - (view->payload_off - view->l3_off);
-}
+static uint32_t payload_of(const wn_view *view) { return view->ip_len - (view->payload_off - view->l3_off); }
 
 /* Return true if the frame can be part of a group; `kinds` are the WN_JOIN_ kinds that may be made. */
 static bool joinable(const wn_frame *frame, const wn_view *view, uint32_t kinds)
@@ -60,8 +57,8 @@ static bool joinable(const wn_frame *frame, const wn_view *view, uint32_t kinds)
     uint32_t kind = view->l4_proto == IPPROTO_UDP ? WN_JOIN_UDP4 : WN_JOIN_TCP4;
     if (!(kinds & (view->ip_version == 6 ? kind << 1 : kind)))
         return false;
-    if (!(view->flags & WN_VIEW_L4) || (view->flags & (WN_VIEW_FRAGMENT | WN_VIEW_EXT)) ||
-        frame->flood || frame->relay || frame->fragment || payload_of(view) == 0)
+    if (!(view->flags & WN_VIEW_L4) || (view->flags & (WN_VIEW_FRAGMENT | WN_VIEW_EXT)) || frame->flood ||
+        frame->relay || frame->fragment || payload_of(view) == 0)
         return false;
     /* bytes after the packet (Ethernet padding) would end up inside the group */
     if (view->l3_off + view->ip_len != frame->len)
@@ -123,12 +120,8 @@ static void advance(group *g, const wn_frame *frame, const wn_view *view)
 
 static void open_group(group *g, wn_frame *frame, const wn_view *view)
 {
-    *g = (group){.first = frame,
-                 .last = frame,
-                 .view = *view,
-                 .segment = payload_of(view),
-                 .ip_len = view->ip_len,
-                 .count = 1};
+    *g = (group){
+        .first = frame, .last = frame, .view = *view, .segment = payload_of(view), .ip_len = view->ip_len, .count = 1};
     frame->next = -1;
     advance(g, frame, view);
 }

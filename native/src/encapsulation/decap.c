@@ -38,10 +38,10 @@ typedef struct decoder {
     wn_batch *batch;
     const wn_tables *tables;
     names senders, sources, destinations;
-    const wn_frame *last;  /* last frame whose MAC addresses were looked up */
-    uint16_t forwarder;    /* the present datagram's */
+    const wn_frame *last; /* last frame whose MAC addresses were looked up */
+    uint16_t forwarder;   /* the present datagram's */
     uint16_t sender;
-    bool proven;           /* it is authentic, or from the sender's address */
+    bool proven; /* it is authentic, or from the sender's address */
     uint32_t now_s;
     uint64_t frames, bytes, datagrams;
 } decoder;
@@ -64,8 +64,7 @@ bool wn_special_allowed(wn_datapath *dp, bool known, uint32_t now_s)
     return __atomic_fetch_sub(&dp->special_budget[known], 1, __ATOMIC_RELAXED) > 0;
 }
 
-static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *record, uint16_t src,
-                         uint16_t dst)
+static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *record, uint16_t src, uint16_t dst)
 {
     if (src != d->sender || dst != d->tables->ourself) {
         count_drop(d, WN_C_DROP_STRAY_SPECIAL);
@@ -234,8 +233,8 @@ static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, 
 
 /* Take the records of one datagram from offset *off on. False: the frame table is full, and *off is the offset
  * at which to continue. */
-static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data, uint32_t len,
-                          uint8_t state, uint32_t *off)
+static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data, uint32_t len, uint8_t state,
+                          uint32_t *off)
 {
     wn_record record;
     if (state == WN_OPEN_DROPPED || !open_sender(d, dgram, data, len, state))

@@ -39,7 +39,7 @@ typedef struct unit {
     const uint8_t *src;
     const uint8_t *dst;
     uint16_t forwarder;
-    bool flooded;    /* for the rules of size, this includes directed frames */
+    bool flooded; /* for the rules of size, this includes directed frames */
     uint32_t now_s;
     uint64_t relayed;
     uint64_t copies; /* of flooded frames */
@@ -123,8 +123,8 @@ static int beyond_path(const unit *u, uint32_t longest)
     const wn_view *view = u->view;
     uint32_t mtu = fitting(u->to) - view->l3_off;
     bool tagged = view->vlan_tags != 0;
-    bool whole = !u->flooded && wn_dont_fragment(u->frame->data, view) &&
-                 (view->ip_version == 4 || mtu >= WN_IP6_MTU_MIN);
+    bool whole =
+        !u->flooded && wn_dont_fragment(u->frame->data, view) && (view->ip_version == 4 || mtu >= WN_IP6_MTU_MIN);
     if (whole) {
         bool reported = send_too_big(u, mtu);
         if (!tagged && (reported || view->ip_version == 4))
@@ -346,8 +346,7 @@ int wn_encap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
         wn_frame *frame = &batch->frames[batch->encap_frame];
         wn_view view;
         if (frame->drop == WN_DROP_NONE && (frame->relay || frame->flood || frame->n_targets) &&
-            frame->src_peer < dp->tables->n_peers &&
-            (!frame->relay || frame->dst_peer < dp->tables->n_peers) &&
+            frame->src_peer < dp->tables->n_peers && (!frame->relay || frame->dst_peer < dp->tables->n_peers) &&
             wn_frame_parse(frame->data, frame->len, &view) == WN_OK) {
             u.frame = frame;
             u.view = &view;

@@ -1,4 +1,5 @@
-/* inject.h - queues frames of a batch for the bridge. An inject is one write to the port: a virtio header and a frame. */
+/* inject.h - queues frames of a batch for the bridge. An inject is one write to the port: a virtio header and a frame.
+ */
 #ifndef WN_INJECT_H
 #define WN_INJECT_H
 

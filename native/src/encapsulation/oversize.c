@@ -38,8 +38,7 @@ static int plan_fragments(wn_fragments *plan, const wn_datapath *dp, const wn_fr
     return wn_fragments_plan(plan, frame->data, view, mtu, number);
 }
 
-void wn_oversize(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t ourself, uint32_t mtu,
-                 uint32_t now_s)
+void wn_oversize(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t ourself, uint32_t mtu, uint32_t now_s)
 {
     wn_view view;
     wn_fragments plan;

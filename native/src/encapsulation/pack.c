@@ -35,8 +35,7 @@ wn_slot *wn_pack_slot(wn_batch *batch, uint16_t forwarder, uint8_t df)
     return slot;
 }
 
-void wn_pack_add(wn_batch *batch, wn_slot *slot, uint8_t *p1, uint32_t len1, const uint8_t *p2,
-                 uint32_t len2)
+void wn_pack_add(wn_batch *batch, wn_slot *slot, uint8_t *p1, uint32_t len1, const uint8_t *p2, uint32_t len2)
 {
     int32_t at = (int32_t)batch->n_recs++;
     batch->recs[at] = (wn_out_rec){.p1 = p1, .p2 = p2, .len1 = len1, .len2 = len2, .next = -1};
@@ -88,8 +87,7 @@ static bool joins(const wn_msg *msg, uint32_t len, uint32_t n_iov, uint32_t max_
 {
     return msg->datagrams < WN_GSO_SEGMENTS && msg->gso_size <= max_payload && len <= msg->gso_size &&
            msg->len == (uint32_t)msg->gso_size * msg->datagrams &&
-           msg->len + len + (msg->datagrams + 1u) * growth <= WN_PAYLOAD_MAX &&
-           msg->n_iov + n_iov <= WN_IOV_PER_MSG;
+           msg->len + len + (msg->datagrams + 1u) * growth <= WN_PAYLOAD_MAX && msg->n_iov + n_iov <= WN_IOV_PER_MSG;
 }
 
 static void finish_slot(wn_batch *batch, const wn_slot *slot, const wn_forwarder *to, const uint8_t *sender)

@@ -21,8 +21,7 @@ void wn_segments_head(const wn_segments *plan, uint32_t index, uint8_t *header, 
 bool wn_pack_room(const wn_batch *batch, uint32_t recs, uint32_t hdr_bytes);
 uint8_t *wn_pack_header(wn_batch *batch, uint32_t len);
 wn_slot *wn_pack_slot(wn_batch *batch, uint16_t forwarder, uint8_t df);
-void wn_pack_add(wn_batch *batch, wn_slot *slot, uint8_t *p1, uint32_t len1, const uint8_t *p2,
-                 uint32_t len2);
+void wn_pack_add(wn_batch *batch, wn_slot *slot, uint8_t *p1, uint32_t len1, const uint8_t *p2, uint32_t len2);
 void wn_pack_finish(wn_datapath *dp, wn_batch *batch);
 
 /* coalesce.c. Return the number of the WN_JOIN_ bit for a super-frame's kind. */
@@ -37,8 +36,7 @@ bool wn_icmp_allowed(wn_datapath *dp, uint32_t now_s);
 bool wn_special_allowed(wn_datapath *dp, bool known, uint32_t now_s);
 
 /* oversize.c: drop a frame that is longer than the bridge takes, or mark it to be fragmented. */
-void wn_oversize(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t ourself, uint32_t mtu,
-                 uint32_t now_s);
+void wn_oversize(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint16_t ourself, uint32_t mtu, uint32_t now_s);
 /* Add injects for the fragments of a frame that wn_oversize marked, and leave room for `others` more injects. */
 void wn_inject_fragments(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t others);
 

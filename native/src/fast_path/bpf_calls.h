@@ -18,7 +18,7 @@ typedef struct wn_bpf_program {
 } wn_bpf_program;
 
 /* A program of a header that tools/make_bpf.py has made. */
-#define WN_BPF_PROGRAM(name)                                                                                           \
+#define WN_BPF_PROGRAM(name) \
     {name##_code, sizeof name##_code / 8, name##_maps, sizeof name##_maps / sizeof *name##_maps}
 
 /* Make `n` maps, or load `n` tc programs that use `maps`. Return 0 or an errno; missing descriptors are then -1. */

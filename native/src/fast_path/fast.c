@@ -62,7 +62,8 @@ void wn_fast_free(wn_fast *fast)
 
 int wn_fast_hook(const wn_fast *fast, int place)
 {
-    static const int programs[] = {[WN_FAST_HOOK_OUT] = OUT_STUB, [WN_FAST_HOOK_IN] = IN_STUB, [WN_FAST_HOOK_GUARD] = GUARD};
+    static const int programs[] = {
+        [WN_FAST_HOOK_OUT] = OUT_STUB, [WN_FAST_HOOK_IN] = IN_STUB, [WN_FAST_HOOK_GUARD] = GUARD};
     return fast->programs[programs[place]];
 }
 

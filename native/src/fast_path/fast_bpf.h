@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 77685161fc8fd6dc443ba485cc882fd79ee3f46d14ca2b87fd7d405a1943b449 */
+/* SHA-256 of the source: 94c69da8be1a571f1beebaa35345f7c8543cc6f5e2eafcce2d8e7e625d455087 */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

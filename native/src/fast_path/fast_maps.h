@@ -29,22 +29,22 @@ struct wn_fast_key {
 /* A MAC address that the router has learned. */
 struct wn_fast_mac {
     __u32 peer;
-    __u32 seen_s;         /* time of the last frame from it that the kernel forwarded, CLOCK_MONOTONIC */
-    __u32 seen_tick;      /* the same time in ticks of the kernel */
-    __u32 window_ms;      /* the millisecond for which in_window counts small datagrams to it */
+    __u32 seen_s;    /* time of the last frame from it that the kernel forwarded, CLOCK_MONOTONIC */
+    __u32 seen_tick; /* the same time in ticks of the kernel */
+    __u32 window_ms; /* the millisecond for which in_window counts small datagrams to it */
     __u32 in_window;
     __u32 flood_until_ms;
-    __u32 flood_tick;     /* the last tick in which they were a flood */
+    __u32 flood_tick; /* the last tick in which they were a flood */
 };
 
 /* A neighbour; mtu 0: the kernel forwards nothing to and from it, but heartbeats. */
 struct wn_fast_peer {
     struct wn_ip remote;
-    struct wn_ip local;   /* the source of datagrams to it; none: the kernel chooses */
+    struct wn_ip local; /* the source of datagrams to it; none: the kernel chooses */
     __u32 vni_out;
     __u32 vni_in;
-    __u32 mtu;            /* longest IP packet */
-    __u32 sealed;         /* 1: frames from it must come by ESP */
+    __u32 mtu;    /* longest IP packet */
+    __u32 sealed; /* 1: frames from it must come by ESP */
 };
 
 struct wn_fast_count {
@@ -52,12 +52,12 @@ struct wn_fast_count {
 };
 
 struct wn_fast_settings {
-    __u32 ourself;        /* peer index */
-    __u32 vxlan;          /* interface indices */
+    __u32 ourself; /* peer index */
+    __u32 vxlan;   /* interface indices */
     __u32 port;
     __u32 upcall;
-    __u32 port_mtu;       /* longest IP packet that the bridge takes */
-    struct wn_ip host;    /* the only address at which datagrams are accepted; none: all */
+    __u32 port_mtu;    /* longest IP packet that the bridge takes */
+    struct wn_ip host; /* the only address at which datagrams are accepted; none: all */
 };
 
 /* The header before each upcall. The TAP device writes a frame's VLAN tag after the first
@@ -70,7 +70,7 @@ struct wn_fast_settings {
 #define WN_FAST_IPV6 2u   /* another: `remote` is 0, and the sender's struct wn_ip follows the header */
 struct wn_fast_upcall {
     __u32 magic;
-    __u32 remote;         /* IPv4, host order */
+    __u32 remote; /* IPv4, host order */
     __u32 flags;
     __u32 vni;
 };

@@ -1,5 +1,5 @@
 /* flows_bpf.h - made from native/bpf/flows.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 04bc09977ce60f4d51d88d205f5ade93c6ae5b1b1dbe706b4d468ca41a6a963a */
+/* SHA-256 of the source: 06eabf1ae9f753986d09ed39332465451fcdf985b6971f8f4c2ba7401c22c045 */
 #ifndef WN_FLOWS_BPF_H
 #define WN_FLOWS_BPF_H
 

@@ -18,15 +18,15 @@ enum { WN_HOOK_PORT_IN, WN_HOOK_PORT_OUT, WN_HOOK_UPLINK_IN, WN_HOOK_UPLINK_OUT,
 struct wn_flow_key {
     struct wn_ip from, to;
     __u16 from_port, to_port;
-    __u16 type;           /* the EtherType, since a packet of IPv6 may have mapped addresses too */
+    __u16 type; /* the EtherType, since a packet of IPv6 may have mapped addresses too */
     __u16 protocol;
 };
 
 /* The fields of a frame that are the same for all packets of a direction, apart from its key. */
 struct wn_flow_fields {
-    __u32 macs[3];        /* destination and source */
-    __u32 traffic;        /* without the bits of ECN: the TOS byte, or the word with traffic class and flow label */
-    __u32 ttl;            /* or hop limit */
+    __u32 macs[3]; /* destination and source */
+    __u32 traffic; /* without the bits of ECN: the TOS byte, or the word with traffic class and flow label */
+    __u32 ttl;     /* or hop limit */
 };
 
 struct wn_ipv4 {
@@ -38,7 +38,7 @@ struct wn_ipv4 {
 };
 
 struct wn_ipv6 {
-    __u32 traffic;        /* version, traffic class and flow label */
+    __u32 traffic; /* version, traffic class and flow label */
     __u16 payload_len;
     __u8 next_header, hop_limit;
     struct wn_ip from, to;
@@ -64,7 +64,7 @@ struct wn_outer {
 struct wn_flow_exit {
     __u64 seen_ns;
     __u32 ifindex;
-    __u32 tunnel_len;     /* of the outer headers, which tells their family; 0 at a port */
+    __u32 tunnel_len; /* of the outer headers, which tells their family; 0 at a port */
     struct wn_flow_fields fields;
     /* the rest is for an uplink */
     __u32 peer;
@@ -74,22 +74,22 @@ struct wn_flow_exit {
 
 /* Where the packets of a direction have to enter: the place at which those of the other direction leave. */
 struct wn_flow_entry {
-    __u32 ifindex;        /* 0: not known */
+    __u32 ifindex; /* 0: not known */
     __u32 tunnel_len;
     __u32 peer;
-    struct wn_ip local;   /* the outer destination */
+    struct wn_ip local; /* the outer destination */
     struct wn_flow_fields fields;
 };
 
 /* One direction of a flow, under the key with which its packets enter the host. */
 struct wn_flow {
     struct wn_flow_key reply; /* the key of the other direction; reversed, it is that of packets that leave */
-    __u64 until_ns;       /* the end of the period, CLOCK_MONOTONIC */
-    __u64 unseen;         /* bytes that conntrack has not seen since the last report */
-    __u32 tick;           /* the kernel's tick in which the clock was last read */
-    __s32 pending;        /* payload that has taken the ordinary path in this period, and has not left yet */
-    __u32 longest;        /* the longest packet that has left in this period */
-    __u32 packets;        /* forwarded by the cache in this period */
+    __u64 until_ns;           /* the end of the period, CLOCK_MONOTONIC */
+    __u64 unseen;             /* bytes that conntrack has not seen since the last report */
+    __u32 tick;               /* the kernel's tick in which the clock was last read */
+    __s32 pending;            /* payload that has taken the ordinary path in this period, and has not left yet */
+    __u32 longest;            /* the longest packet that has left in this period */
+    __u32 packets;            /* forwarded by the cache in this period */
     struct wn_flow_entry entry;
     struct wn_flow_exit exit;
 };
@@ -105,15 +105,15 @@ struct wn_flow_report {
 };
 
 struct wn_flow_port {
-    __u64 delivered;      /* bytes of cached frames for the container, which the port's own counters miss */
+    __u64 delivered; /* bytes of cached frames for the container, which the port's own counters miss */
     __s32 nsid;
-    __u32 window;         /* the second for which `reports` counts */
+    __u32 window; /* the second for which `reports` counts */
     __u32 reports;
 };
 
 struct wn_flow_cache {
     __u64 packets;
-    __u32 vxlan_port;     /* network order */
+    __u32 vxlan_port; /* network order */
     __u32 seed;
 };
 

@@ -145,8 +145,10 @@ int wn_fast_read(wn_datapath *dp, wn_fast *fast, wn_batch *batch, int fd, uint32
         if (memcmp(upcall.frame, zeros, WN_ETH_LEN) == 0)
             heartbeat(dp, batch, &upcall, now_s);
         else if (translate(dp, fast, &upcall))
-            batch->dgrams[batch->n_dgrams++] = (wn_dgram){
-                .data = upcall.frame - HEADER, .len = HEADER + upcall.len, .addr = upcall.from, .by_esp = upcall.by_esp};
+            batch->dgrams[batch->n_dgrams++] = (wn_dgram){.data = upcall.frame - HEADER,
+                                                          .len = HEADER + upcall.len,
+                                                          .addr = upcall.from,
+                                                          .by_esp = upcall.by_esp};
         else
             wn_count(dp, WN_C_DROP_UNKNOWN_SENDER, 1);
     }

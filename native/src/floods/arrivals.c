@@ -57,8 +57,9 @@ static bool is_due(wn_floods *floods, const wn_frame *frame, uint32_t now_s)
 void wn_answer_sender(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t now_s)
 {
     static const uint8_t rarp_request[] = {0x80, 0x35, 0, 1, 0x08, 0x00, 6, 4, 0, 3};
-    if (!dp->floods.settings.enabled || batch->n_frames == WN_FRAMES || batch->icmp_used + ANSWER_ROOM > WN_ICMP_BYTES ||
-        wn_get16(frame->data + 2 * WN_MAC_LEN) == WN_TYPE_RARP || !is_due(&dp->floods, frame, now_s))
+    if (!dp->floods.settings.enabled || batch->n_frames == WN_FRAMES ||
+        batch->icmp_used + ANSWER_ROOM > WN_ICMP_BYTES || wn_get16(frame->data + 2 * WN_MAC_LEN) == WN_TYPE_RARP ||
+        !is_due(&dp->floods, frame, now_s))
         return;
     uint8_t *out = batch->arena + WN_ICMP_AT + batch->icmp_used;
     batch->icmp_used += ANSWER_ROOM;

@@ -170,7 +170,8 @@ void wn_report_groups(const wn_group_frame *report, wn_report_visit *visit, void
         const uint8_t *record = data + at;
         const uint32_t sources = wn_get16(record + 2);
         /* the sources that a listener blocks may be its last ones, which only a query can show */
-        const bool leaves = record[0] == BLOCK_SOURCES || (!sources && (record[0] == IS_INCLUDE || record[0] == TO_INCLUDE));
+        const bool leaves =
+            record[0] == BLOCK_SOURCES || (!sources && (record[0] == IS_INCLUDE || record[0] == TO_INCLUDE));
         visit_group(record + 4, addr_len, !leaves, visit, context);
         at += 4 + (1 + sources) * addr_len + 4u * record[1];
     }

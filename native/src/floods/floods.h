@@ -25,21 +25,21 @@ static inline uint32_t wn_slot_of(const void *one, size_t one_len, const void *o
 
 /* ---- classify.c ---- */
 enum {
-    WN_GROUP_OTHER,        /* always flooded */
-    WN_GROUP_REQUEST,      /* ARP request or neighbour solicitation for `target` */
-    WN_GROUP_OWN_LINK,     /* probe or advertisement for the link-local address of its source MAC */
-    WN_GROUP_REPORT,       /* IGMPv3 or MLDv2 */
-    WN_GROUP_OLD_REPORT,   /* of earlier versions, whose listeners keep silent when they receive another's */
-    WN_GROUP_ROUTER,       /* a query, or another message of a multicast router */
-    WN_GROUP_DATA          /* for the group `target` */
+    WN_GROUP_OTHER,      /* always flooded */
+    WN_GROUP_REQUEST,    /* ARP request or neighbour solicitation for `target` */
+    WN_GROUP_OWN_LINK,   /* probe or advertisement for the link-local address of its source MAC */
+    WN_GROUP_REPORT,     /* IGMPv3 or MLDv2 */
+    WN_GROUP_OLD_REPORT, /* of earlier versions, whose listeners keep silent when they receive another's */
+    WN_GROUP_ROUTER,     /* a query, or another message of a multicast router */
+    WN_GROUP_DATA        /* for the group `target` */
 };
 typedef struct wn_group_frame {
     uint8_t kind;
-    bool directable;        /* untagged, and its destination MAC follows from its packet */
-    uint8_t addr_len;       /* 4 or 16 */
+    bool directable;  /* untagged, and its destination MAC follows from its packet */
+    uint8_t addr_len; /* 4 or 16 */
     wn_addr target;
-    wn_addr sender;         /* the address that it shows to be at its source MAC, or none */
-    const uint8_t *report;  /* from the type on */
+    wn_addr sender;        /* the address that it shows to be at its source MAC, or none */
+    const uint8_t *report; /* from the type on */
     uint32_t report_len;
 } wn_group_frame;
 /* Find out what a frame for a group is; any bytes are valid. */
@@ -52,7 +52,7 @@ void wn_report_groups(const wn_group_frame *report, wn_report_visit *visit, void
 
 /* ---- receivers.c; with the read lock ---- */
 typedef struct wn_targets {
-    uint16_t *peers;  /* WN_RECEIVERS_MAX places; other peers, each once */
+    uint16_t *peers; /* WN_RECEIVERS_MAX places; other peers, each once */
     uint8_t n;
     bool too_many;
 } wn_targets;

@@ -1,7 +1,7 @@
 /* sightings.c - addresses that are in use where the ring does not expect them, as with VRRP or MetalLB.
  *
- * A sighting only adds a receiver, and a repeated request is flooded anyway. So the table may lose entries or keep stale
- * ones, and has neither chains nor timers.
+ * A sighting only adds a receiver, and a repeated request is flooded anyway. So the table may lose entries or keep
+ * stale ones, and has neither chains nor timers.
  *
  * If the address is of our own space, neighbours now know it at another MAC address than the derived one. Control hears
  * of that claim, and announces the next container that gets the address.

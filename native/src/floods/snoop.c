@@ -4,8 +4,8 @@
  * unanswered after the listener has left, or after its MAC address has left the FDB. For the same reason reports are
  * read even while nobody needs the result.
  *
- * The table is set-associative, so a report costs the same however many memberships a container invents. If one does not
- * fit, the host listens to all groups.
+ * The table is set-associative, so a report costs the same however many memberships a container invents. If one does
+ * not fit, the host listens to all groups.
  */
 #include <sys/eventfd.h>
 
@@ -38,7 +38,8 @@ void wn_floods_watch(wn_datapath *dp, int fd)
 /* Return the entry of a membership, else a free one, else NULL. */
 static wn_member *find(wn_floods *floods, uint32_t group, const uint8_t *mac)
 {
-    wn_member *set = &floods->members[WAYS * wn_slot_of(mac, WN_MAC_LEN, &group, sizeof group, WN_MEMBERSHIPS_MAX / WAYS)];
+    wn_member *set =
+        &floods->members[WAYS * wn_slot_of(mac, WN_MAC_LEN, &group, sizeof group, WN_MEMBERSHIPS_MAX / WAYS)];
     wn_member *unused = NULL;
     for (wn_member *each = set; each < set + WAYS; each++) {
         if (!each->in_use)

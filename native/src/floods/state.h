@@ -38,18 +38,18 @@ typedef struct wn_floods {
     wn_flood_settings settings;
     wn_receiver *receivers;
     size_t n_receivers;
-    bool all_known;                  /* every other peer takes directed frames */
-    uint8_t epochs[WN_PEERS_MAX];    /* changes with a peer's connection or path */
+    bool all_known;               /* every other peer takes directed frames */
+    uint8_t epochs[WN_PEERS_MAX]; /* changes with a peer's connection or path */
 
     /* under fdb_lock */
     int fd;
-    bool notified;                   /* fd was written since the last wn_snoop_read */
+    bool notified; /* fd was written since the last wn_snoop_read */
     uint32_t retry_until_s[WN_REQUEST_SLOTS];
     wn_budget budget, sender_budgets[WN_SENDER_SLOTS];
     wn_sighting sightings[WN_SIGHTING_SLOTS];
     uint32_t claims[WN_CLAIMS_MAX], n_claims;
     wn_member members[WN_MEMBERSHIPS_MAX];
-    uint32_t refused_s;              /* when a membership last did not fit; 0: all did */
+    uint32_t refused_s; /* when a membership last did not fit; 0: all did */
     uint32_t router_until_s, remote_router_until_s;
     uint32_t answers_minute;
     uint8_t answered[WN_ANSWER_BITS / 8];

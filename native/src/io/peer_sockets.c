@@ -65,8 +65,7 @@ static bool open_pair(wn_peer_sockets *sockets, uint32_t i, int fd_frag)
     socklen_t at_len = sizeof at;
     int buffer_bytes = 0;
     socklen_t len = sizeof buffer_bytes;
-    if (getsockname(fd_frag, &at.any, &at_len) ||
-        getsockopt(fd_frag, SOL_SOCKET, SO_SNDBUF, &buffer_bytes, &len))
+    if (getsockname(fd_frag, &at.any, &at_len) || getsockopt(fd_frag, SOL_SOCKET, SO_SNDBUF, &buffer_bytes, &len))
         return false;
     set_family(sockets, i, -1);
     for (int df = 0; df < 2; df++) {

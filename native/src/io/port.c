@@ -26,8 +26,7 @@ static uint32_t after(uint32_t used, uint32_t len) { return (used + WN_HEADROOM 
 
 static bool room_for(const wn_batch *batch, uint32_t used)
 {
-    return used < WN_CAPTURE_BUDGET && used + WN_HEADROOM + READ_MAX <= WN_ICMP_AT &&
-           batch->n_frames < WN_FRAMES / 2;
+    return used < WN_CAPTURE_BUDGET && used + WN_HEADROOM + READ_MAX <= WN_ICMP_AT && batch->n_frames < WN_FRAMES / 2;
 }
 
 static int read_tap(wn_batch *batch, int fd, uint32_t most)
@@ -60,8 +59,7 @@ static void restore_tag(wn_frame *frame, struct msghdr *msg)
 {
     for (struct cmsghdr *c = CMSG_FIRSTHDR(msg); c; c = CMSG_NXTHDR(msg, c)) {
         struct tpacket_auxdata aux;
-        if (c->cmsg_level != SOL_PACKET || c->cmsg_type != PACKET_AUXDATA ||
-            c->cmsg_len < CMSG_LEN(sizeof aux))
+        if (c->cmsg_level != SOL_PACKET || c->cmsg_type != PACKET_AUXDATA || c->cmsg_len < CMSG_LEN(sizeof aux))
             continue;
         memcpy(&aux, CMSG_DATA(c), sizeof aux);
         if (!(aux.tp_status & TP_STATUS_VLAN_VALID) || frame->len < WN_ETH_LEN)
@@ -96,10 +94,8 @@ static int read_packet(wn_datapath *dp, wn_batch *batch, int fd)
         uint32_t used = batch->arena_used;
         for (; n < PACKET_BURST && room_for(batch, used); n++) {
             iovs[n] = (struct iovec){next_slot(batch, used) - WN_VNET_LEN, WN_VNET_LEN + READ_MAX};
-            msgs[n].msg_hdr = (struct msghdr){.msg_iov = &iovs[n],
-                                              .msg_iovlen = 1,
-                                              .msg_control = control[n],
-                                              .msg_controllen = sizeof control[n]};
+            msgs[n].msg_hdr = (struct msghdr){
+                .msg_iov = &iovs[n], .msg_iovlen = 1, .msg_control = control[n], .msg_controllen = sizeof control[n]};
             used = after(used, READ_MAX);
         }
         int got = recvmmsg(fd, msgs, n, MSG_DONTWAIT, NULL);

@@ -7,10 +7,7 @@
 #include <stdint.h>
 #include <string.h>
 
-static inline uint16_t wn_get16(const uint8_t *from)
-{
-    return (uint16_t)(((unsigned)from[0] << 8) | from[1]);
-}
+static inline uint16_t wn_get16(const uint8_t *from) { return (uint16_t)(((unsigned)from[0] << 8) | from[1]); }
 
 static inline uint32_t wn_get32(const uint8_t *from)
 {

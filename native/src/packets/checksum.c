@@ -112,15 +112,9 @@ int wn_csum_add_by(const char *backend, const uint8_t *data, size_t len, uint32_
     return WN_OK;
 }
 
-const char *wn_csum_backend(void)
-{
-    return chosen->name;
-}
+const char *wn_csum_backend(void) { return chosen->name; }
 
-uint16_t wn_csum_fold(uint32_t sum)
-{
-    return wn_csum_fold33(sum);
-}
+uint16_t wn_csum_fold(uint32_t sum) { return wn_csum_fold33(sum); }
 
 /* Without padding, protocol and length are the same in the pseudo headers of IPv4 and IPv6. */
 static uint32_t pseudo(const uint8_t *addrs, size_t addrs_len, uint8_t proto, uint32_t l4_len)

@@ -37,10 +37,7 @@ static inline uint16_t wn_csum_fold33(uint64_t sum)
 }
 
 /* Fold 64 bits to 16, in the same way. */
-static inline uint16_t wn_csum_fold64(uint64_t sum)
-{
-    return wn_csum_fold33((sum & 0xffffffffu) + (sum >> 32));
-}
+static inline uint16_t wn_csum_fold64(uint64_t sum) { return wn_csum_fold33((sum & 0xffffffffu) + (sum >> 32)); }
 
 /* Add the last bytes of a buffer, up to 31, which a loop over wider words has left. */
 static inline uint64_t wn_csum_raw_tail(const uint8_t *data, size_t len, uint64_t sum)

@@ -43,10 +43,7 @@
 #define TCP_MIN 20u
 #define UDP_LEN 8u
 
-static void set_flag(wn_view *view, unsigned flag)
-{
-    view->flags = (uint8_t)(view->flags | flag);
-}
+static void set_flag(wn_view *view, unsigned flag) { view->flags = (uint8_t)(view->flags | flag); }
 
 /* Find the payload after a complete TCP or UDP header; l4_off is set, and the packet is complete. */
 static void parse_l4(const uint8_t *frame, wn_view *view)
@@ -171,8 +168,7 @@ int wn_frame_parse(const uint8_t *frame, size_t len, wn_view *view)
     const uint32_t end = len < 0x7fffffffu ? (uint32_t)len : 0x7fffffffu;
     uint32_t l3_off = WN_ETH_LEN;
     uint16_t type = wn_get16(frame + 12);
-    while ((type == ETHERTYPE_TAG || type == ETHERTYPE_QINQ) && view->vlan_tags < VLAN_TAGS_MAX &&
-           end - l3_off >= 4) {
+    while ((type == ETHERTYPE_TAG || type == ETHERTYPE_QINQ) && view->vlan_tags < VLAN_TAGS_MAX && end - l3_off >= 4) {
         type = wn_get16(frame + l3_off + 2);
         l3_off += 4;
         view->vlan_tags++;

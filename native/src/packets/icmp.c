@@ -50,10 +50,7 @@ static int is_ip6_host(const uint8_t *addr)
     return addr[0] != 0xff && memcmp(addr, unspecified, sizeof unspecified) != 0;
 }
 
-static int is_group_mac(const uint8_t *mac)
-{
-    return (mac[0] & 1u) != 0;
-}
+static int is_group_mac(const uint8_t *mac) { return (mac[0] & 1u) != 0; }
 
 /* Return the type of the ICMP message in the packet; -1 if the packet does not have it. */
 static int icmp_type(const uint8_t *frame, const wn_view *view)

@@ -29,8 +29,8 @@ int wn_sleeve_next(const uint8_t *data, size_t len, wn_record *record)
     return 1;
 }
 
-void wn_sleeve_put_record(uint8_t out[WN_RECORD_LEN], const uint8_t src[WN_NAME_LEN],
-                          const uint8_t dst[WN_NAME_LEN], uint16_t frame_len)
+void wn_sleeve_put_record(uint8_t out[WN_RECORD_LEN], const uint8_t src[WN_NAME_LEN], const uint8_t dst[WN_NAME_LEN],
+                          uint16_t frame_len)
 {
     memcpy(out, src, WN_NAME_LEN);
     memcpy(out + WN_NAME_LEN, dst, WN_NAME_LEN);

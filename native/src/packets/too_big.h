@@ -13,14 +13,14 @@
 typedef struct wn_fragments {
     const uint8_t *frame;
     uint32_t l3_off;
-    uint32_t header;        /* bytes of IP headers that each piece repeats */
-    uint32_t old_fragment;  /* length of the IPv6 fragment header that the packet has already, or 0 */
-    uint32_t payload;       /* payload bytes of the whole packet */
-    uint32_t step;          /* payload bytes of each piece except the last */
-    uint32_t pieces;        /* 1: the packet fits and stays as it is */
+    uint32_t header;       /* bytes of IP headers that each piece repeats */
+    uint32_t old_fragment; /* length of the IPv6 fragment header that the packet has already, or 0 */
+    uint32_t payload;      /* payload bytes of the whole packet */
+    uint32_t step;         /* payload bytes of each piece except the last */
+    uint32_t pieces;       /* 1: the packet fits and stays as it is */
     uint32_t id;
-    uint32_t next_field;    /* IPv6: offset in the packet of the byte that names the fragment header */
-    uint16_t word;          /* flags and offset of the packet itself */
+    uint32_t next_field; /* IPv6: offset in the packet of the byte that names the fragment header */
+    uint16_t word;       /* flags and offset of the packet itself */
     uint8_t version;
 } wn_fragments;
 

@@ -24,7 +24,7 @@ struct wn_fdb {
     slot *slots;
     size_t mask;
     size_t size;
-    uint64_t seed; /* containers choose their MACs, but must not be able to choose the slots */
+    uint64_t seed;       /* containers choose their MACs, but must not be able to choose the slots */
     const wn_fast *fast; /* the kernel's copy; NULL: there is none */
 };
 

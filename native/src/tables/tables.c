@@ -70,8 +70,7 @@ uint16_t wn_tables_find(const wn_tables *tables, const uint8_t name[WN_NAME_LEN]
 
 int wn_tables_set_peer(wn_tables *tables, uint16_t peer, const uint8_t name[6])
 {
-    if (peer >= tables->n_peers || tables->peers[peer].known ||
-        wn_tables_find(tables, name) != WN_PEER_NONE)
+    if (peer >= tables->n_peers || tables->peers[peer].known || wn_tables_find(tables, name) != WN_PEER_NONE)
         return WN_ERR_RANGE;
     memcpy(tables->peers[peer].name, name, WN_NAME_LEN);
     tables->peers[peer].known = 1;
@@ -222,8 +221,8 @@ void wn_datapath_count(wn_datapath *dp, int counter, uint64_t n)
         wn_count(dp, counter, n);
 }
 
-int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const uint8_t name[6],
-                     const wn_addr *addr, uint16_t port)
+int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const uint8_t name[6], const wn_addr *addr,
+                     uint16_t port)
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
@@ -269,11 +268,10 @@ int wn_forwarder_set_vxlan(wn_datapath *dp, uint16_t forwarder, const wn_addr *a
     return WN_OK;
 }
 
-int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint32_t overhead,
-                         int stack_frag)
+int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint32_t overhead, int stack_frag)
 {
-    if (forwarder >= WN_FORWARDERS_MAX || mtu > WN_MTU_INITIAL || mtu < 68 ||
-        overhead < WN_OVERHEAD_PLAIN || overhead > 256)
+    if (forwarder >= WN_FORWARDERS_MAX || mtu > WN_MTU_INITIAL || mtu < 68 || overhead < WN_OVERHEAD_PLAIN ||
+        overhead > 256)
         return WN_ERR_RANGE;
     pthread_rwlock_wrlock(&dp->lock);
     wn_forwarder *f = &dp->forwarders[forwarder];

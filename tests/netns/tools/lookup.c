@@ -7,14 +7,14 @@
 #include <string.h>
 #include <sys/socket.h>
 
-int main(int argc, char **argv) {
+int main(int argc, char **argv)
+{
     struct sockaddr_in address = {.sin_family = AF_INET};
     char text[1025];
     if (argc != 2)
         return 2;
     if (inet_pton(AF_INET, argv[1], &address.sin_addr) == 1) {
-        int error = getnameinfo((void *)&address, sizeof address, text, sizeof text, NULL, 0,
-                                NI_NAMEREQD);
+        int error = getnameinfo((void *)&address, sizeof address, text, sizeof text, NULL, 0, NI_NAMEREQD);
         puts(error ? gai_strerror(error) : text);
         return error != 0;
     }

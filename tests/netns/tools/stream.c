@@ -145,8 +145,8 @@ static int tcp_check(int fd)
             size_t at = 0;
             while (got[at] == want[at])
                 at++;
-            fprintf(stderr, "stream: byte %llu of stream %llu is wrong\n",
-                    (unsigned long long)(count + at), (unsigned long long)seed);
+            fprintf(stderr, "stream: byte %llu of stream %llu is wrong\n", (unsigned long long)(count + at),
+                    (unsigned long long)seed);
             return 1;
         }
         count += have;
@@ -182,8 +182,7 @@ static int tcp_recv(const char *port, int streams)
     return failed;
 }
 
-static int tcp_send(const char *address, const char *port, uint64_t bytes, double seconds,
-                    uint64_t seed)
+static int tcp_send(const char *address, const char *port, uint64_t bytes, double seconds, uint64_t seed)
 {
     static uint8_t data[CHUNK];
     struct sockaddr_storage to;
@@ -257,8 +256,7 @@ static int udp_recv(const char *port, uint64_t count)
         seen[head.number] = 1;
         sendto(fd, &head.number, sizeof head.number, 0, (struct sockaddr *)&from, from_len);
     }
-    printf("{\"datagrams\": %llu, \"twice\": %llu}\n", (unsigned long long)distinct,
-           (unsigned long long)twice);
+    printf("{\"datagrams\": %llu, \"twice\": %llu}\n", (unsigned long long)distinct, (unsigned long long)twice);
     fflush(stdout);
     /* the last answers may have been lost: stay for a repeat */
     idle = (struct timeval){.tv_usec = 500000};
@@ -273,8 +271,7 @@ static int udp_recv(const char *port, uint64_t count)
     }
 }
 
-static int udp_send(const char *address, const char *port, uint64_t count, size_t size_max,
-                    uint64_t seed, int df)
+static int udp_send(const char *address, const char *port, uint64_t count, size_t size_max, uint64_t seed, int df)
 {
     static uint8_t data[UDP_MAX + 8];
     struct sockaddr_storage to;
@@ -315,14 +312,13 @@ static int udp_send(const char *address, const char *port, uint64_t count, size_
                 uint64_t number = 0;
                 if (poll(&wait_for, 1, 200) <= 0)
                     break;
-                if (recv(fd, &number, sizeof number, MSG_DONTWAIT) == sizeof number &&
-                    number >= first && number < first + n)
+                if (recv(fd, &number, sizeof number, MSG_DONTWAIT) == sizeof number && number >= first &&
+                    number < first + n)
                     missing &= ~(1u << (number - first));
             }
         }
     }
-    printf("{\"datagrams\": %llu, \"resent\": %llu}\n", (unsigned long long)count,
-           (unsigned long long)resent);
+    printf("{\"datagrams\": %llu, \"resent\": %llu}\n", (unsigned long long)count, (unsigned long long)resent);
     return 0;
 }
 
@@ -332,15 +328,14 @@ int main(int argc, char **argv)
     if (argc == 4 && strcmp(mode, "tcp-recv") == 0)
         return tcp_recv(argv[2], atoi(argv[3]));
     if (argc == 7 && strcmp(mode, "tcp-send") == 0)
-        return tcp_send(argv[2], argv[3], strtoull(argv[4], NULL, 0), atof(argv[5]),
-                        strtoull(argv[6], NULL, 0));
+        return tcp_send(argv[2], argv[3], strtoull(argv[4], NULL, 0), atof(argv[5]), strtoull(argv[6], NULL, 0));
     if (argc == 4 && strcmp(mode, "udp-recv") == 0)
         return udp_recv(argv[2], strtoull(argv[3], NULL, 0));
     if (argc == 8 && strcmp(mode, "udp-send") == 0) {
         size_t size_max = strtoull(argv[5], NULL, 0);
         if (size_max >= UDP_MIN && size_max <= UDP_MAX)
-            return udp_send(argv[2], argv[3], strtoull(argv[4], NULL, 0), size_max,
-                            strtoull(argv[6], NULL, 0), atoi(argv[7]));
+            return udp_send(argv[2], argv[3], strtoull(argv[4], NULL, 0), size_max, strtoull(argv[6], NULL, 0),
+                            atoi(argv[7]));
     }
     fprintf(stderr, "stream: usage: see the head of stream.c\n");
     return 2;
