@@ -41,6 +41,10 @@ WEAVES = {
     ],
 }
 
+needs_reference = pytest.mark.skipif(
+    not Path("/usr/lib/cni/portmap").exists(), reason="needs containernetworking-plugins"
+)
+
 
 @pytest.fixture
 def plugins(tmp_path: Path) -> Path:
@@ -156,6 +160,7 @@ def test_links_to_the_hosts_reference_plugins_stay(tmp_path: Path, plugins: Path
     assert (plugins / "loopback").read_text() == "of the image"
 
 
+@needs_reference
 def test_our_reference_plugins_are_upgraded_and_others_stay(tmp_path: Path, plugins: Path) -> None:
     for name in OTHERS:
         (tmp_path / name).write_text("v2+weftnet")
@@ -182,6 +187,7 @@ def test_our_reference_plugins_are_upgraded_and_others_stay(tmp_path: Path, plug
 @pytest.mark.parametrize(
     ("name", "newest"), [("weave-ipam", "1.1.0"), ("bandwidth", "1.0.0"), ("missing", "1.0.0")]
 )
+@needs_reference
 def test_the_list_offers_only_versions_of_all_plugins(
     plugins: Path, name: str, newest: str
 ) -> None:
@@ -221,6 +227,7 @@ def test_conflist_without_portmap_and_with_more() -> None:
     assert shape["cniVersions"][-1] == "1.1.0"
 
 
+@needs_reference
 def test_portmap_versions_are_queried() -> None:
     assert portmap_versions(Path("/usr/lib/cni")) == ["0.3.1", "0.4.0", "1.0.0"]
     assert portmap_versions(Path("/nowhere"), "/nowhere:/usr/lib/cni") is not None

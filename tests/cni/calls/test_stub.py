@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import socket
 import struct
 import subprocess
@@ -304,7 +305,16 @@ def test_any_socket_path_comes_out_as_json(sanitized: Path, text: bytes) -> None
     sane(call(given_config, sanitized))
 
 
+def has_libfuzzer() -> bool:
+    if shutil.which("clang") is None:
+        return False
+    runtime = subprocess.check_output(["clang", "-print-resource-dir"], text=True).strip()
+    return any(Path(runtime, "lib").rglob("libclang_rt.fuzzer*.a"))
+
+
 def test_libfuzzer(tmp_path: Path) -> None:
+    if not has_libfuzzer():
+        pytest.skip("needs clang and libclang-rt-dev")
     directory = STUB.parent
     target = tmp_path / "fuzz"
     sources = [
