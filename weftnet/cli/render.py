@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from typing import Any, Final
 
 from rich.console import Console
 from rich.table import Table
-from rich.text import Text
 
 from weftnet.base import flow_cache
+from weftnet.base.console import literal_console
 from weftnet.base.counters import Counter
 from weftnet.control.api.views.printable import printable
 
@@ -19,7 +18,7 @@ _WIDE: Final = 200
 
 def print_report(report: dict[str, Any], console: Console | None = None) -> None:
     """Print identity, connections, MAC addresses and every counter that is not zero."""
-    out = console or Console()
+    out = console or literal_console()
     router = report["Router"]
     state = "ready" if report["Ready"] else "not ready"
     _print_line(out, f"{_peer(router)}  {state}  version {report['Version']}")
@@ -90,7 +89,7 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
 
 def print_paths(report: dict[str, Any]) -> None:
     """Print for each neighbour which frames the kernel and the router forward, and how many."""
-    out = Console(width=None if sys.stdout.isatty() else _WIDE)
+    out = literal_console(pipe_width=_WIDE)
     rows: list[tuple[object, ...]] = []
     for each in report["Forwarders"]:
         sent, received = each.get("KernelTxFrames", 0), each.get("KernelRxFrames", 0)
@@ -134,7 +133,7 @@ def _peer(each: dict[str, Any]) -> str:
 
 
 def _print_line(out: Console, text: str) -> None:
-    out.print(Text(printable(text)))
+    out.print(printable(text))
 
 
 def _print_table(
@@ -144,8 +143,7 @@ def _print_table(
     for column in columns:
         table.add_column(column, overflow="fold")
     for row in rows:
-        # Text instead of str, which rich would search for markup
-        table.add_row(*(Text("" if cell is None else printable(str(cell))) for cell in row))
+        table.add_row(*("" if cell is None else printable(str(cell)) for cell in row))
     if table.row_count:
         out.print()
         out.print(table)

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec.structs import replace
-from rich.console import Console
 
 from tests.control.api.views import forwarder, node
+from weftnet.base.console import literal_console
 from weftnet.base.ipc import FlowCacheReport, RouterReport
 from weftnet.cli.render import print_report
 from weftnet.control.api.views import report, status
@@ -29,7 +29,7 @@ def caching(not_cached: str = "", **fields: Any) -> NodeView:
 
 def tables(view: NodeView) -> str:
     out = io.StringIO()
-    print_report(report.build(view), Console(file=out, width=200))
+    print_report(report.build(view), literal_console(out, pipe_width=200))
     return out.getvalue()
 
 

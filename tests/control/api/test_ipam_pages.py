@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from rich.console import Console
 
 from tests.control.api.views import THEM, US, node, sample
+from weftnet.base.console import literal_console
 from weftnet.base.names import PeerName
 from weftnet.cli.render import print_report
 from weftnet.control.api.views import metrics, report, status
@@ -190,7 +190,9 @@ def test_an_election_shows_once_it_is_wanted() -> None:
 def test_the_report_for_people() -> None:
     text = StringIO()
     entries = (*READY.entries, replace(READY.entries[1], is_known=False, nick="\x1b[0m"))
-    print_report(report.build(seen(replace(READY, entries=entries))), Console(file=text, width=100))
+    print_report(
+        report.build(seen(replace(READY, entries=entries))), literal_console(text, pipe_width=100)
+    )
     lines = [" ".join(line.split()) for line in text.getvalue().splitlines()]
     at = lines.index("Addresses of 10.32.0.0/16, 1 in use here")
     assert lines[at + 2 : at + 5] == [

@@ -17,12 +17,14 @@ app = typer.Typer()
 
 _DEMO = """
 Run a temporary network on this machine, and measure it. Nodes in network namespaces discover each
-other from one address, and their containers send real traffic. The output shows the throughput and
-the path of a packet. Everything is removed afterwards. Needs root.
+other from one address, and their containers send real traffic. The output shows whether they reach
+each other by address and by name, and how fast. Everything is removed afterwards. Needs root.
 
 Examples:
 
   weft demo
+
+  weft demo --details
 
   weft demo --nodes 5 --topology line --encrypted
 """
@@ -30,6 +32,7 @@ Examples:
 
 @app.command(help=_DEMO)
 def demo(
+    *,
     nodes: Annotated[int, typer.Option("--nodes", metavar="N", help="Number of nodes.")] = 3,
     topology: Annotated[
         str,
@@ -49,10 +52,18 @@ def demo(
     ipv6: Annotated[
         bool, typer.Option("--ipv6", help="Use only IPv6, in containers and between hosts.")
     ] = False,
+    details: Annotated[
+        bool,
+        typer.Option(
+            "--details",
+            help="Also show every pair and connection, the reclaiming of a dead node's addresses, "
+            "a packet trace with hex dumps, and the counters.",
+        ),
+    ] = False,
     as_json: opt.AsJson = False,
 ) -> None:
     """Run a temporary network on this machine."""
-    given = {"--encrypted": encrypted, "--ipv6": ipv6, "--json": as_json}
+    given = {"--encrypted": encrypted, "--ipv6": ipv6, "--details": details, "--json": as_json}
     flags = [flag for flag, is_given in given.items() if is_given]
     argv = [sys.executable, "-P", "-m", "weftnet.lab.demo", f"--nodes={nodes}"]
     replace_process([*argv, f"--topology={topology}", f"--seconds={seconds}", *flags])

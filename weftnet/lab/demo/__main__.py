@@ -23,6 +23,7 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--seconds", type=int, default=1)
     parser.add_argument("--encrypted", action="store_true")
     parser.add_argument("--ipv6", action="store_true")
+    parser.add_argument("--details", action="store_true")
     parser.add_argument("--json", action="store_true")
     return parser.parse_args(argv)
 
@@ -40,6 +41,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 seconds=options.seconds,
                 encrypted=options.encrypted,
                 ipv6=options.ipv6,
+                details=options.details,
                 as_json=options.json,
             )
         )

@@ -10,7 +10,10 @@ from weftnet.lab.demo.addresses import Addresses
 
 
 class PairResult(msgspec.Struct, frozen=True):
-    """The measurements from one container to another. A figure is None if its test failed."""
+    """The measurements from one container to another. A figure is None if its test failed.
+
+    ``ok`` covers ping, TCP and UDP by address; ``by_name`` a ping to what the DNS name resolves to.
+    """
 
     from_: str = msgspec.field(name="from")
     to: str
@@ -19,6 +22,16 @@ class PairResult(msgspec.Struct, frozen=True):
     tcp_gbps: float | None
     udp_gbps: float | None
     mtu: int
+    by_name: bool = False
+
+
+class ContainerResult(msgspec.Struct, frozen=True):
+    """A container, with the address and the DNS name that its node gave it."""
+
+    name: str
+    node: str
+    address: str
+    dns_name: str
 
 
 class RawResult(msgspec.Struct, frozen=True):
@@ -44,16 +57,25 @@ class LinkResult(msgspec.Struct, frozen=True):
 
 
 class Summary(msgspec.Struct, frozen=True):
-    """The object that ``--json`` prints. ``nodes`` is the number of nodes."""
+    """The object that ``--json`` prints. ``nodes`` is the number of nodes.
 
+    ``addresses`` is None only for the short output, which does not show it.
+    """
+
+    containers: tuple[ContainerResult, ...]
     pairs: tuple[PairResult, ...]
     connections: tuple[LinkResult, ...]
-    addresses: Addresses
+    addresses: Addresses | None
     raw: RawResult
     nodes: int
     encrypted: bool
     topology: str
     ipv6: bool
+
+    @property
+    def ok(self) -> bool:
+        """True if all containers reach each other by address and by name."""
+        return all(pair.ok and pair.by_name for pair in self.pairs)
 
 
 class Hop(msgspec.Struct, frozen=True):
@@ -65,11 +87,17 @@ class Hop(msgspec.Struct, frozen=True):
     on_underlay: bool = False
 
 
+class Details(msgspec.Struct, frozen=True):
+    """The packet traces and the nodes' reports, for ``--details``."""
+
+    arp_path: tuple[Hop, ...]
+    ping_path: tuple[Hop, ...]
+    reports: dict[str, dict[str, Any]]
+
+
 class Findings(msgspec.Struct, frozen=True):
     """The results that the demo shows."""
 
     summary: Summary
-    arp_path: tuple[Hop, ...]
-    ping_path: tuple[Hop, ...]
-    reports: dict[str, dict[str, Any]]
+    details: Details | None
     errors: tuple[str, ...]

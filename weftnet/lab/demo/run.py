@@ -1,4 +1,4 @@
-"""The steps of the demo: build hosts, measure every pair, trace one frame, collect the reports."""
+"""The steps of the demo: build hosts, measure every pair, resolve names, trace one frame."""
 
 from __future__ import annotations
 
@@ -18,7 +18,17 @@ from weftnet.lab.container import Container
 from weftnet.lab.decode import RECORD_HEADER_LEN, SEALED_HEADER_LEN, Decoder, decode_vxlan
 from weftnet.lab.demo import addresses as demo_addresses
 from weftnet.lab.demo import view as demo_view
-from weftnet.lab.demo.results import Findings, Hop, LinkResult, PairResult, RawResult, Summary
+from weftnet.lab.demo.names import dns_name, ping_by_name
+from weftnet.lab.demo.results import (
+    ContainerResult,
+    Details,
+    Findings,
+    Hop,
+    LinkResult,
+    PairResult,
+    RawResult,
+    Summary,
+)
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 from weftnet.lab.signals import until_signal
@@ -41,6 +51,7 @@ class Options:
     seconds: int
     encrypted: bool
     ipv6: bool
+    details: bool
     as_json: bool
 
 
@@ -55,7 +66,10 @@ def main(options: Options) -> int:
         raise ConfigError(f"--nodes {options.nodes}: a demo needs at least 2")
     if options.seconds < 1:
         raise ConfigError(f"--seconds {options.seconds}: give at least 1")
-    preflight.check((*preflight.ALWAYS, "iperf3"))
+    if options.details and options.as_json:
+        raise ConfigError("--details: cannot be combined with --json; omit one of them")
+    preflight.check(())  # first, so that nobody installs programs on a machine that cannot run it
+    preflight.check((*preflight.ALWAYS, "iperf3", "nft"))
     return anyio.run(_until_signal, options)
 
 
@@ -71,16 +85,18 @@ async def _until_signal(options: Options) -> int:
         print(msgspec.json.encode(findings.summary).decode(), flush=True)
     else:
         demo_view.show(findings)
-    return 0 if all(pair.ok for pair in findings.summary.pairs) else 1
+    return 0 if findings.summary.ok else 1
 
 
 async def _run(options: Options) -> Findings:
     nodes, seconds = options.nodes, options.seconds
     password = secrets.token_urlsafe(24) if options.encrypted else None
     family = "ipv6" if options.ipv6 else "ipv4"
-    tests = nodes * (nodes - 1)
+    is_complete = options.details or options.as_json
+    steps = 7 + nodes * (nodes - 1) + options.details + is_complete
+    details = addresses = None
     errors: list[str] = []
-    with demo_view.progress(total=tests + 7) as step:
+    with demo_view.progress(steps, log_steps=is_complete) as step:
         step(f"build {nodes} hosts")
         async with Lab(nodes, options.topology, containers=0, underlay=family) as lab:
             raw_ends = lab.raw_pair()
@@ -105,21 +121,52 @@ async def _run(options: Options) -> Findings:
                 await measure_pair(one, other, seconds, step, errors)
                 for one, other in _ordered_pairs(lab)
             ]
+            step("resolve names")
+            pairs = await _with_names(lab, pairs, errors)
             if errors:
                 errors += [f"{host.name}: {line}" for host in lab.hosts for line in host.alarms()]
-            step("trace one frame")
-            ends = lab.containers[0], _far_end(lab)
-            arp_path = () if options.encrypted else await trace(lab, *ends, arp=True)
-            ping_path = await trace(lab, *ends, encrypted=options.encrypted)
             reports = {host.name: await host.report() for host in lab.hosts}
-            step("kill a node")
-            addresses = await demo_addresses.kill_and_reclaim(lab, division_s)
+            if options.details:
+                step("trace one frame")
+                ends = lab.containers[0], _far_end(lab)
+                arp_path = () if options.encrypted else await trace(lab, *ends, arp=True)
+                ping_path = await trace(lab, *ends, encrypted=options.encrypted)
+                details = Details(arp_path, ping_path, reports)
+            if is_complete:
+                step("kill a node")
+                addresses = await demo_addresses.kill_and_reclaim(lab, division_s)
             step("remove everything")
-    links = tuple(_links(reports))
     summary = Summary(
-        tuple(pairs), links, addresses, raw, nodes, options.encrypted, lab.topology, options.ipv6
+        containers=tuple(
+            ContainerResult(each.name, each.host.name, each.address, dns_name(each))
+            for each in lab.containers
+        ),
+        pairs=tuple(pairs),
+        connections=tuple(_links(reports)),
+        addresses=addresses,
+        raw=raw,
+        nodes=nodes,
+        encrypted=options.encrypted,
+        topology=lab.topology,
+        ipv6=options.ipv6,
     )
-    return Findings(summary, arp_path, ping_path, reports, tuple(errors))
+    return Findings(summary, details, tuple(errors))
+
+
+async def _with_names(lab: Lab, pairs: list[PairResult], errors: list[str]) -> list[PairResult]:
+    """Try each pair that answers pings by name too; add failures to ``errors``."""
+    servers = {host.name: (await host.expose())[0] for host in lab.hosts}
+    results = []
+    for (one, other), pair in zip(_ordered_pairs(lab), pairs, strict=True):
+        by_name = False
+        if pair.ping_ms is not None:
+            try:
+                await ping_by_name(one, other, servers[one.host.name])
+                by_name = True
+            except WeftError as err:
+                errors.append(f"{one.name} → {other.name}: {err}")
+        results.append(msgspec.structs.replace(pair, by_name=by_name))
+    return results
 
 
 def _links(reports: dict[str, dict[str, Any]]) -> Iterator[LinkResult]:

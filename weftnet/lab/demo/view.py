@@ -1,35 +1,28 @@
-"""The demo's output: progress on standard error, tables on standard output."""
+"""The demo's output: progress on standard error, and one screen on standard output."""
 
 from __future__ import annotations
 
+import shutil
+import statistics
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from pathlib import Path
 
-from rich.console import Console
-from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-from rich.table import Table
+from rich.table import Column, Table
+from rich.text import Text
 
-from weftnet.base.ip import Family
-from weftnet.lab.demo.addresses import Addresses, Share
-from weftnet.lab.demo.results import Findings, Hop, LinkResult, PairResult, RawResult
+from weftnet.base.console import literal_console
+from weftnet.lab.demo.details import number, show_details
+from weftnet.lab.demo.results import Findings, Summary
 
 _PIPE_WIDTH = 120
-_DUMP_BYTES = 80
-_BAR_WIDTH = 40
-Parts = tuple[tuple[str, int], ...]
-#: The parts of a datagram after its UDP header.
-_VXLAN_PARTS: Parts = (("VXLAN", 4), ("short IDs", 4), ("frame", 0))
-_PLAIN_PARTS: Parts = (
-    ("sender", 6),
-    ("source peer", 6),
-    ("dest. peer", 6),
-    ("frame length", 2),
-    ("frame", 0),
-)
-_SEALED_PARTS: Parts = (("sender", 6), ("DF, number", 8), ("tag", 16), ("ciphertext", 0))
+_NEXT = {
+    "demo --details": "trace a packet, kill a node, show counters",
+    "demo --help": "encryption, IPv6, more hosts, relays",
+    "launch --detach": "start a node on this host",
+}
 
 
 def print_error(text: str) -> None:
@@ -38,17 +31,17 @@ def print_error(text: str) -> None:
 
 
 @contextmanager
-def progress(total: int) -> Iterator[Callable[[str], None]]:
+def progress(total: int, *, log_steps: bool = True) -> Iterator[Callable[[str], None]]:
     """Yield a function to call with the name of each step when it begins.
 
-    A terminal gets a bar that disappears; anything else one line per step.
+    A terminal gets a bar that disappears; anything else one line per step, with ``log_steps``.
     """
-    console = Console(stderr=True)
+    console = literal_console(sys.stderr)
     if not console.is_terminal:
-        yield lambda text: print(f"… {text}", file=sys.stderr, flush=True)
+        yield lambda text: print(f"… {text}", file=sys.stderr, flush=True) if log_steps else None
         return
     columns = (
-        TextColumn("[bold]{task.description:<22}"),
+        TextColumn("{task.description:<22}", style="bold", markup=False),
         BarColumn(),
         MofNCompleteColumn(),
         TimeElapsedColumn(),
@@ -66,162 +59,84 @@ def progress(total: int) -> Iterator[Callable[[str], None]]:
 
 
 def show(findings: Findings) -> None:
-    """Print all tables."""
-    console = Console(highlight=False)
-    if not console.is_terminal:
-        console = Console(highlight=False, width=_PIPE_WIDTH)
+    """Print the details if there are any, and then the summary, which so stays on the screen."""
+    console = literal_console(pipe_width=_PIPE_WIDTH)
     summary = findings.summary
-    console.print(
-        f"\n[bold]{summary.nodes} nodes, {summary.topology}, "
-        f"{'only IPv6, ' if summary.ipv6 else ''}"
-        f"{'encrypted' if summary.encrypted else 'not encrypted'}[/]; "
-        "every router, container and iperf3 shares this machine's cores"
+    if findings.details is not None:
+        show_details(console, summary, findings.details)
+    for part in (
+        f"Built {summary.nodes} hosts in network namespaces, each with a node and a container.",
+        _network(summary),
+        "",
+        _containers_table(summary),
+        Text("All containers reach each other by address and by name.", "bold green")
+        if summary.ok
+        else Text("Some tests between the containers failed; see the errors above.", "bold red"),
+        "",
+        _speed_table(summary),
+        "All nodes, containers and iperf3 shared this machine's cores.",
+        "",
+        "Everything is removed again. Try next:",
+        *(f"  {_command()} {words:<17}{purpose}" for words, purpose in _NEXT.items()),
+    ):
+        console.print(part)
+
+
+def _network(summary: Summary) -> str:
+    links = [link for link in summary.connections if link.overlay]
+    ciphers = "/".join(sorted({link.cipher for link in links}))
+    overlays = "/".join(sorted({link.overlay for link in links}))
+    facts = (
+        summary.topology,
+        "only IPv6" if summary.ipv6 else "IPv4",
+        f"encrypted ({ciphers})" if summary.encrypted else "not encrypted",
+        f"overlay {overlays or 'down'}",
+        f"MTU {min(pair.mtu for pair in summary.pairs)}",
     )
-    console.print(_pairs_table(summary.pairs, summary.raw))
-    console.print(_links_table(summary.connections))
-    _show_addresses(console, summary.addresses)
-    family = Family.IPV6 if summary.ipv6 else Family.IPV4
-    outer = (("Ethernet", 14), (str(family), family.header_len), ("UDP", 8))
-    if findings.arp_path:
-        request = "a neighbour solicitation" if summary.ipv6 else "an ARP request"
-        _show_path(console, findings.arp_path, f"{request}, flooded to all nodes")
-        _show_bytes(console, findings.arp_path, outer + _PLAIN_PARTS)
-    _show_path(console, findings.ping_path, "one ping request")
-    parts = _SEALED_PARTS if summary.encrypted else _PLAIN_PARTS
-    is_vxlan = any(link.overlay == "fastdp" for link in summary.connections)
-    _show_bytes(console, findings.ping_path, outer + (_VXLAN_PARTS if is_vxlan else parts))
-    console.print(_fdb_table(findings.reports))
-    console.print(_counter_table(findings.reports))
-    console.print("\n[bold]Next[/]: weft launch --detach starts a node on this host; weft --help")
+    return f"Network: {', '.join(facts)}."
 
 
-def _pairs_table(pairs: tuple[PairResult, ...], raw: RawResult) -> Table:
-    table = Table(title="Between containers", title_justify="left")
-    for heading in ("from", "to", ""):
-        table.add_column(heading)
-    for heading in ("ping ms", "TCP Gbit/s", "÷ raw", "UDP Gbit/s", "÷ raw", "MTU"):
-        table.add_column(heading, justify="right")
-    for pair in pairs:
-        table.add_row(
-            pair.from_,
-            pair.to,
-            "ok" if pair.ok else "[bold red]failed[/]",
-            _number(pair.ping_ms, 3),
-            _number(pair.tcp_gbps, 2),
-            _ratio(pair.tcp_gbps, raw.tcp_gbps),
-            _number(pair.udp_gbps, 2),
-            _ratio(pair.udp_gbps, raw.udp_gbps),
-            str(pair.mtu),
-        )
-    table.add_section()
-    figures = (_number(raw.ping_ms, 3), _number(raw.tcp_gbps, 2), "1.00")
-    table.add_row("raw veth", "", "", *figures, _number(raw.udp_gbps, 2), "1.00", "")
+def _table(left: Iterable[str], right: Iterable[str]) -> Table:
+    figures = (Column(heading, justify="right") for heading in right)
+    return Table(*left, *figures, box=None, pad_edge=False)
+
+
+def _containers_table(summary: Summary) -> Table:
+    table = _table(("Container", "host", "address"), ("reaches by address", "by name"))
+    for each in summary.containers:
+        pairs = [pair for pair in summary.pairs if pair.from_ == each.name]
+        by_address = _count([pair.ok for pair in pairs])
+        by_name = _count([pair.by_name for pair in pairs])
+        table.add_row(each.dns_name, each.node, each.address, by_address, by_name)
     return table
 
 
-def _number(value: float | None, digits: int) -> str:
-    return "–" if value is None else f"{value:.{digits}f}"
+def _count(passed: list[bool]) -> Text:
+    return Text(f"{sum(passed)} of {len(passed)}", "green" if all(passed) else "bold red")
 
 
-def _ratio(value: float | None, of: float) -> str:
-    return "–" if value is None or not of else f"{value / of:.2f}"
-
-
-def _links_table(links: tuple[LinkResult, ...]) -> Table:
-    table = Table(title="Connections", title_justify="left")
-    for heading in ("node", "", "peer", "state", "overlay", "cipher"):
-        table.add_column(heading)
-    for heading in ("MTU", "RTT ms"):
-        table.add_column(heading, justify="right")
-    table.add_column("degraded")
-    for link in links:
-        table.add_row(
-            link.node,
-            "→" if link.outbound else "←",
-            link.peer,
-            link.state,
-            link.overlay,
-            link.cipher,
-            str(link.mtu or "–"),
-            _number(link.rtt_ms, 1),
-            link.degraded,
-        )
-    return table
-
-
-def _show_addresses(console: Console, addresses: Addresses) -> None:
-    """Print the shares of the range as bars, before and after a node is killed."""
-    console.print(
-        f"\n[bold]Addresses[/]: {addresses.range}, consensus in {addresses.division_s:.1f} s"
+def _speed_table(summary: Summary) -> Table:
+    table = _table(("Speed",), ("ping ms", "TCP Gbit/s", "UDP Gbit/s"))
+    pairs, raw = [pair for pair in summary.pairs if pair.ok], summary.raw
+    table.add_row(
+        f"Weftnet, median of {len(pairs)} pairs",
+        number(_median(pair.ping_ms for pair in pairs), 3),
+        number(_median(pair.tcp_gbps for pair in pairs), 2),
+        number(_median(pair.udp_gbps for pair in pairs), 2),
     )
-    _show_shares(console, addresses.before)
-    console.print(
-        f" {addresses.lost} is killed; [bold]weft rmpeer {addresses.lost}[/] on {addresses.heir}: "
-        f"{addresses.taken_over:,} addresses taken over"
-    )
-    _show_shares(console, addresses.after)
-
-
-def _show_shares(console: Console, shares: tuple[Share, ...]) -> None:
-    for share in shares:
-        filled = round(share.percent / 100 * _BAR_WIDTH)
-        bar = "█" * filled + "░" * (_BAR_WIDTH - filled)
-        used = "" if share.in_use is None else f"  {share.in_use} in use"
-        console.print(f"  {share.node:<6} {bar} {share.percent:5.1f} %  {share.ips:>9,}{used}")
-
-
-def _show_path(console: Console, path: tuple[Hop, ...], what: str) -> None:
-    console.print(f"\n[bold]Life of a packet[/]: {what}, captured at each hop")
-    for number, hop in enumerate(path, 1):
-        console.print(f" {number}. [bold]{escape(hop.place)}[/]")
-        for line in hop.lines:
-            console.print(f"      {escape(line)}", soft_wrap=True)
-
-
-def _show_bytes(console: Console, path: tuple[Hop, ...], parts: Parts) -> None:
-    datagrams = [hop for hop in path if hop.on_underlay]
-    if datagrams:
-        console.print("\n[bold]The first datagram's bytes[/]")
-        for label, octets in _dump(datagrams[0].data, parts):
-            console.print(f"  {label:<16}{octets}")
-    console.print()
-
-
-def _dump(data: bytes, parts: Parts) -> Iterator[tuple[str, str]]:
-    """Yield the headers and the first bytes of a datagram's content in hex, with labels."""
-    at = 0
-    *headers, (last, _) = parts
-    for label, length in (*headers, (last, _DUMP_BYTES)):
-        part = data[at : at + length]
-        at += length
-        for start in range(0, len(part), 20):
-            more = " …" if label == last and start + 20 >= length and at < len(data) else ""
-            yield label if start == 0 else "", part[start : start + 20].hex(" ") + more
-
-
-def _fdb_table(reports: dict[str, dict[str, Any]]) -> Table:
-    table = Table(title="Forwarding tables", title_justify="left")
-    table.add_column("MAC address")
-    for node in reports:
-        table.add_column(f"seen by {node} at")
-    known = {
-        node: {entry["Mac"]: entry["NickName"] for entry in report["Router"]["MACs"] or ()}
-        for node, report in reports.items()
-    }
-    for mac in sorted({mac for table_of in known.values() for mac in table_of}):
-        table.add_row(mac, *(known[node].get(mac, "–") for node in reports))
+    figures = number(raw.ping_ms, 3), number(raw.tcp_gbps, 2), number(raw.udp_gbps, 2)
+    table.add_row("raw veth, no overlay", *figures)
     return table
 
 
-def _counter_table(reports: dict[str, dict[str, Any]]) -> Table:
-    table = Table(title="Counters (non-zero)", title_justify="left")
-    table.add_column("counter")
-    for node in reports:
-        table.add_column(node, justify="right")
-    counters = {node: report["Counters"] for node, report in reports.items()}
-    names = dict.fromkeys(name for counted in counters.values() for name in counted)
-    for name in names:
-        values = [counted.get(name, 0) for counted in counters.values()]
-        if any(values):
-            table.add_row(name, *(f"{value:,}" for value in values))
-    return table
+def _median(values: Iterable[float | None]) -> float | None:
+    measured = [value for value in values if value is not None]
+    return statistics.median(measured) if measured else None
+
+
+def _command() -> str:
+    """Return what the user types for ``weft``, which after ``make demo`` is not in PATH."""
+    program = Path(sys.executable).with_name("weft")
+    if shutil.which("weft") is None and program.is_relative_to(Path.cwd()):
+        return str(program.relative_to(Path.cwd()))
+    return "weft"

@@ -12,10 +12,10 @@ from typing import Final
 
 import anyio
 import msgspec
-from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
+from weftnet.base.console import literal_console
 from weftnet.base.errors import WeftError
 from weftnet.lab.demo import view as demo_view
 from weftnet.lab.kubernetes import programs, web
@@ -58,11 +58,10 @@ async def _run() -> Findings:
 
 
 def _show(found: Findings) -> None:
-    console = Console(highlight=False)
-    if not console.is_terminal:
-        console = Console(highlight=False, width=_WIDTH)
-    console.print(f"\n[bold]Ready {found.ready_s:.1f} s after kubectl apply[/]")
-    console.print(escape(found.nodes), soft_wrap=True)
+    console = literal_console(pipe_width=_WIDTH)
+    failed = Text("failed", "bold red")
+    console.print(f"\nReady {found.ready_s:.1f} s after kubectl apply", style="bold")
+    console.print(found.nodes, soft_wrap=True)
     table = Table(
         title="Connectivity, and the backend that the Service chose", title_justify="left"
     )
@@ -71,17 +70,17 @@ def _show(found: Findings) -> None:
     for responses in found.responses:
         served = responses.by_address[found.servers.service]
         cells = (
-            "ok" if responses.by_address[address] == node else "[bold red]failed[/]"
+            "ok" if responses.by_address[address] == node else failed
             for node, address in found.servers.addresses.items()
         )
-        chosen = served if served in found.servers.addresses else "[bold red]failed[/]"
+        chosen = served if served in found.servers.addresses else failed
         table.add_row(responses.client, *cells, chosen)
     addresses = (f"{found.servers.addresses[node]}" for node in found.servers.addresses)
     table.add_section()
     table.add_row("address", *addresses, found.servers.service)
     console.print(table)
-    console.print("\n[bold]weft status ipam[/], in the pod of a node")
-    console.print(escape(found.status), soft_wrap=True)
+    console.print("\nweft status ipam, in the pod of a node", style="bold")
+    console.print(found.status, soft_wrap=True)
 
 
 async def _until_signal() -> int:
