@@ -26,6 +26,10 @@ PORTS_SET: Final = "ports"
 MEMBERS_SETS: Final = {Family.IPV4: "members", Family.IPV6: "members6"}
 _SENDERS_SET: Final = "multicast-senders"
 _SENDERS_KEPT_S: Final = 60
+#: NF_BR_PRI_FILTER_BRIDGED. br_netfilter takes IP packets at priority -1 or 0, depending on the
+#: kernel, and returns them to the chains above 0. So a chain at 0 may never see them.
+_PRIORITY: Final = -200
+_IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 _OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
 _BEYOND_LINK: Final = match({"&": [payload("ip6", "daddr"), "ff0f::"]}, "ff02::", "!=")
 _QUERIES: Final = [
@@ -60,8 +64,7 @@ def isolate(where: Command, ports: Ports) -> list[Command]:
             {"add": {"element": members | {"elem": pairs}}},
         ]
     for hook in ("forward", "output"):  # from other ports, from the host itself
-        chain = {"name": hook, "type": "filter", "hook": hook, "prio": 0, "policy": "accept"}
-        commands.append({"add": {"chain": where | chain}})
+        commands.append({"add": {"chain": where | _chain(hook, hook)}})
         if hook == "forward" and Family.IPV4 in families:
             rule = {"chain": hook, "comment": "IGMP queries of the router", "expr": _QUERIES}
             commands.append({"add": {"rule": where | rule}})
@@ -79,14 +82,14 @@ def drop_echoes(where: Command) -> list[Command]:
     source. nft cannot compare two interfaces, so the rule records each sender's port as a pair with
     itself. A set of all ports would change the table with every container.
     """
-    into, out_of = {"meta": {"key": "iif"}}, {"meta": {"key": "oif"}}
-    pairs = {"type": ["iface_index"] * 2, "flags": ["timeout"], "timeout": _SENDERS_KEPT_S}
-    chain = {"name": "echoes", "type": "filter", "hook": "forward", "prio": 0, "policy": "accept"}
+    # by name: a saved ruleset with interface indexes does not load while the interfaces are absent
+    pairs = {"type": ["ifname"] * 2, "flags": ["timeout"], "timeout": _SENDERS_KEPT_S}
+    chain = _chain("echoes", "forward")
     statements = [
         match(payload("ip6", "daddr"), prefix(MULTICAST[Family.IPV6])),
-        match({"meta": {"key": "iifname"}}, f"{HOST_PREFIX}*"),
-        {"set": {"op": "update", "elem": {"concat": [into, into]}, "set": f"@{_SENDERS_SET}"}},
-        match({"concat": [into, out_of]}, f"@{_SENDERS_SET}"),
+        match(_IIFNAME, f"{HOST_PREFIX}*"),
+        {"set": {"op": "update", "elem": {"concat": [_IIFNAME] * 2}, "set": f"@{_SENDERS_SET}"}},
+        match({"concat": [_IIFNAME, _OIFNAME]}, f"@{_SENDERS_SET}"),
         {"drop": None},
     ]
     rule = {"chain": chain["name"], "comment": "IPv6 multicast to its sender", "expr": statements}
@@ -95,6 +98,10 @@ def drop_echoes(where: Command) -> list[Command]:
         {"add": {"chain": where | chain}},
         {"add": {"rule": where | rule}},
     ]
+
+
+def _chain(name: str, hook: str) -> Command:
+    return {"name": name, "type": "filter", "hook": hook, "prio": _PRIORITY, "policy": "accept"}
 
 
 def _has_subnets(ports: Ports, family: Family) -> bool:
