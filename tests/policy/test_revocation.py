@@ -262,6 +262,7 @@ def test_udp_ends_in_both_directions_until_it_is_allowed_again() -> None:
             receiver.settimeout(10)
         assert pods.sweep("") == Changes(restored=1)
         assert works(client, server)
+        assert pods.sweep(ONLY_C_TO_B) == Changes(revoked=1), "its timeout is fixed already"
 
 
 @pytest.mark.parametrize("protocol", ["SCTP", "ICMP"])

@@ -118,7 +118,8 @@ def _update(
     if status & _EXPECTED or revoke == (int.from_bytes(entry.get(_MARK, b""), "big") == MARK):
         return False
     numbers = {_MARK: MARK if revoke else 0}
-    if revoke and protocol not in _WITH_HANDSHAKE:
+    # a flow that was revoked before has a fixed timeout, which the kernel refuses to change
+    if revoke and protocol not in _WITH_HANDSHAKE and not status & _FIXED_TIMEOUT:
         # the kernel refuses to clear two bits that a packet may have set since the dump
         numbers |= {_TIMEOUT: BLOCKED_S, _STATUS: status | _FIXED_TIMEOUT | _SEEN_REPLY | _ASSURED}
     body = bytes((family, 0, 0, 0)) + attribute(_ORIGINAL | _NESTED, entry[_ORIGINAL])
