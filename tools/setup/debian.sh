@@ -209,6 +209,10 @@ provide_debian() {
     for each in "${unpacked[@]}"; do
         [[ $each != *:* ]] || command -v "${each#*:}" >/dev/null || link_programs "${each%%[?:]*}" "${each#*:}"
     done
-    [[ -z $toolchain ]] || tools/setup/toolchain.sh
+    if [[ -n $toolchain ]]; then
+        tools/setup/toolchain.sh
+    elif [[ -n ${wants[compiler]:-} ]]; then
+        rm -rf build/toolchain # the packages are installed now
+    fi
     [[ -z ${wants[sysroot]:-} ]] || tools/sysroot.sh
 }

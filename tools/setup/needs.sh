@@ -33,6 +33,7 @@ need_python() { # DIRECTORY GROUP...
 }
 
 need_compiler() {
+    wants[compiler]=yes
     required+=(binutils gcc libc6-dev libsodium-dev libssl-dev)
     optional+=('libipsec-mb-dev?') # faster AES-GCM with wide vectors; without it OpenSSL is used
     if [[ -n $cross ]]; then

@@ -39,6 +39,7 @@ pip_install() { # VENV ARGUMENT...
 }
 
 fetch_group() { # VENV DIRECTORY
+    mkdir "$2/lib" && ln -s lib "$2/lib64" # as in a virtual environment
     pip_install "$1" --require-hashes --use-pep517 --ignore-installed --no-warn-script-location \
         --requirement build/.requirements --prefix "$2"
 }
