@@ -89,7 +89,7 @@ class Machine:
         unique = f"{name[-2:]}-{os.getpid()}"  # other test processes have hosts of the same name
         self._groups = [Path(group, unique) for group in groups]
         self._environ = {
-            "PATH": _PATH,
+            "PATH": os.environ["PATH"],  # systemd-nspawn may be in build/bin
             "GROUPS": " ".join(groups),
             "NAME": name,
             "ID": unique,
