@@ -39,6 +39,10 @@ _RR: Final = "Requests/s"
 _CRR: Final = "New connections/s"
 _REDIS: Final = "Redis, requests/s"
 _UDP: Final = f"UDP, {UDP_PAYLOAD_BYTES} bytes, packets/s"
+_UDP_REASON: Final = (
+    "Weftnet's UDP figure comes from its router, not from the kernel's fast path: it packs a flood"
+    " of small datagrams into few large ones."
+)
 #: The first series of a table are also in its chart.
 _PANELS: Final = 4
 
@@ -185,7 +189,7 @@ def page_regions(found: Selection) -> dict[str, str]:
     """Return the text of each marked region of the performance page."""
     return {
         "machine": _machine(found),
-        "clear": _paths(CLEAR_CHART, _CLEAR, _clear_series(found)),
+        "clear": _paths(CLEAR_CHART, _CLEAR, _clear_series(found)) + f"\n\n{_UDP_REASON}",
         "local": _paths(LOCAL_CHART, _LOCAL, _local_series(found)),
         "cache": _cache(found),
         "encrypted": _paths(ENCRYPTED_CHART, _encrypted_labels(found), _encrypted_series(found)),
@@ -199,7 +203,10 @@ def readme_regions(found: Selection) -> dict[str, str]:
     rows = _next_to("vxlan", _clear_series(found))
     table = _table(["Between two containers, in clear", "Weftnet", "Kernel VXLAN", "Ratio"], rows)
     link = "[All results, also encrypted and next to wireguard-go and Nebula](docs/benchmarks.md)."
-    return {"results": f"{table}\n\n{_machine(found)}\n{link}"}
+    notes = f"{_UDP_REASON}\nAll rows are for IPv4."
+    if (ipv6 := found.figures.values.get("tcp6_over_tcp4")) is not None:
+        notes += f" By IPv6, one TCP stream has {ipv6:.2f} of that throughput."
+    return {"results": f"{table}\n\n{notes}\n\n{_machine(found)}\n{link}"}
 
 
 def charts(found: Selection) -> dict[str, str]:

@@ -20,6 +20,7 @@ from bench.policy.export import ExportResult
 from bench.policy.size import SizeResult
 from bench.publish.files import PAGE, README, publish
 from bench.publish.selection import PublishError
+from bench.system.families import FamilyResult
 from tests.bench.samples import cipher_result, system_result
 
 RUN = Run(datetime(2001, 2, 3, 4, 5, tzinfo=UTC), 1.0, "9.8.7", "abc123", "Z80", "6.1", 2, "3.11")
@@ -78,6 +79,16 @@ def test_the_readme_gets_rows_next_to_vxlan(tree: Tree) -> None:
         "| TCP, 4 streams, Gbit/s | 6.0 | 20.0 | 0.30 |",
         "| UDP, 64 bytes, packets/s | 260,000 | 100,000 | 2.60 |",
     ]
+
+
+def test_the_readme_explains_udp_and_names_ipv6_if_it_was_measured(tree: Tree) -> None:
+    tree.publish()
+    assert all("packs a flood of small datagrams" in tree.files()[each] for each in (README, PAGE))
+    assert "IPv6" not in tree.files()[README]
+    others = ("clear", "gcm", "gcm-tcp6", "underlay6", "underlay6-tcp6")
+    tree.keep("families", FamilyResult({"clear-tcp6": [6.0]} | {name: [10.0] for name in others}))
+    tree.publish()
+    assert "By IPv6, one TCP stream has 0.60 of" in tree.files()[README]
 
 
 def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:

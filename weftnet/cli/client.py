@@ -14,7 +14,6 @@ from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from weftnet.base.api_texts import NO_CONTAINERS
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.http_request import (
     TARGET_LEN_MAX,
@@ -121,8 +120,8 @@ def check(response: Response) -> Response:
     if response.is_success:
         return response
     message = "; ".join(line for line in response.text.splitlines() if line.strip())
-    if response.status == HTTPStatus.NOT_FOUND and message != NO_CONTAINERS:
-        message = f"the node has no endpoint {response.path}"
+    if response.status == HTTPStatus.NOT_FOUND:
+        message = f"the node has no endpoint {response.path}: {message}".removesuffix(": ")
     raise ApiError(message or f"the node returned HTTP status {response.status}", response.status)
 
 

@@ -8,9 +8,12 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from weftnet.base.api_texts import NO_CONTAINERS
 from weftnet.control.api.routing import route
 
+_NO_CONTAINERS: Final = (
+    "this node has a peers file (--static), so it has no containers and no addresses for the host; "
+    "launch it without --static for those\n"
+)
 _CHANGES: Final = ("/attach/{id}", "/expose", "/expose/{ip}/{length}")
 
 
@@ -23,4 +26,4 @@ def routes() -> list[Route]:
 
 
 async def _absent(_: Request) -> Response:
-    return PlainTextResponse(NO_CONTAINERS + "\n", status_code=404)
+    return PlainTextResponse(_NO_CONTAINERS, status_code=404)
