@@ -98,6 +98,13 @@ def test_state_outlives_the_unit_and_no_password_is_in_it(name: str) -> None:
     assert f"#LoadCredential={CREDENTIAL}:" in (UNITS / name).read_text(encoding="ascii")
 
 
+def test_every_service_reads_the_variables() -> None:
+    for name in ("weft.service", "weft-control.service", "weft-router.service"):
+        assert _settings(UNITS / name)["EnvironmentFile"] == ["-/etc/weft/weft.env"]
+    router = _settings(UNITS / "weft-router.service")
+    assert router["UnsetEnvironment"] == ["WEAVE_PASSWORD WEAVE_PASSWORD_OLD"]
+
+
 def test_capabilities_are_minimal() -> None:
     router = _settings(UNITS / "weft-router.service")
     assert router["CapabilityBoundingSet"] == ["CAP_NET_ADMIN CAP_NET_RAW CAP_BPF CAP_PERFMON"]

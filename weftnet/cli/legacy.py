@@ -1,4 +1,4 @@
-"""Options of Weave Net that have no effect here, accepted for old scripts.
+"""Options and variables of Weave Net that have no effect here, accepted for old scripts.
 
 An option that changes nothing here is dropped with a warning. An option whose effect users rely on
 ends the command with a hint, unless it is turned off, as in ``--proxy=false``. Flags may have
@@ -8,7 +8,7 @@ a value after "=", true or false, as in Weave Net. Source of truth: docs/protoco
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -61,6 +61,39 @@ REJECTED: Final[dict[str, str]] = {
         _PROXY,
     ),
 }
+
+#: Variable of the script ``weave`` → why it has no effect. None ends the command, since another
+#: program may be meant.
+_IGNORED_VARIABLES: Final[dict[str, str]] = {
+    **dict.fromkeys(
+        (
+            *("WEAVE_VERSION", "DOCKERHUB_USER", "WEAVE_CONTAINER_NAME", "WEAVE_DOCKER_ARGS"),
+            *("WEAVEEXEC_DOCKER_ARGS", "DOCKER_CLIENT_ARGS", "COVERAGE"),
+        ),
+        "weft does not run the node in a Docker container",
+    ),
+    **dict.fromkeys(("PROXY_HOST", "DOCKER_CLIENT_HOST", "ORIG_DOCKER_HOST"), _PROXY),
+    **dict.fromkeys(("DOCKER_BRIDGE_IP", "DNS_ADDRESS"), "give --dns-listen-address"),
+    "DNS_DOMAIN": "give --dns-domain",
+    "WEAVE_NO_BRIDGED_FASTDP": _OVS,
+    "AWSVPC": REJECTED["--awsvpc"],
+}
+_IGNORED_IN_A_POD: Final = {
+    "DB_PREFIX": "the node uses the volume state; to take over Weave Net's file from another path, "
+    "give --adopt-db in EXTRA_ARGS",
+}
+
+
+def variable_warnings(environ: Mapping[str, str], *, in_pod: bool) -> list[str]:
+    """Return a warning for each variable that is set and lacks the effect it has in Weave Net."""
+    ignored = _IGNORED_VARIABLES | (_IGNORED_IN_A_POD if in_pod else {})
+    found = [f"{name} has no effect: {why}" for name, why in ignored.items() if environ.get(name)]
+    if in_pod and environ.get("EXPECT_NPC") == "0":
+        found.append(
+            "EXPECT_NPC=0 does not turn network policy off, as it does in Weave Net; remove the "
+            "variable, or set it to 1 so that the node enforces no policy"
+        )
+    return found
 
 
 def strip_legacy(

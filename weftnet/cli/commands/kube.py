@@ -20,7 +20,7 @@ from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.go.booleans import parse_bool
 from weftnet.cli.commands.cni import PluginDir, writable_plugin_dir
 from weftnet.cli.launch import spare
-from weftnet.control.kube.variables import OPTIONS
+from weftnet.control.kube.variables import OPTIONS, given_node_name
 from weftnet.control.options import common as opt
 
 app = typer.Typer()
@@ -39,7 +39,7 @@ IPALLOC_INIT, KUBE_PEERS, WEAVE_PASSWORD, WEAVE_PASSWORD_DIR, WEAVE_MTU, WEAVE_P
 FULL_MESH_LIMIT, NO_MASQ_LOCAL, EXPECT_NPC, POLICY_AUDIT, POLICY_OWN_NODE, POLICY_END_CONNECTIONS,
 POLICY_RESOLVERS, HAIRPIN_MODE, PORT_SECURITY, CNI_EXTRA_PLUGINS, WEAVE_EXPOSE_IP,
 WEAVE_STATUS_ADDR, WEAVE_METRICS_ADDR, ALLOWED_PEERS, CHECK_POD_CIDR, IPTABLES_BACKEND,
-FLOOD_LIMIT, NO_MULTICAST_SNOOPING, EXTRA_ARGS.
+FLOOD_LIMIT, NO_MULTICAST_SNOOPING, WEAVE_NO_FASTDP, EXTRA_ARGS.
 
 Examples:
 
@@ -149,7 +149,7 @@ def _metrics_addr(environ: Mapping[str, str]) -> str:
 
 
 def _options(environ: Mapping[str, str]) -> Iterator[str]:
-    environ = {**environ, _METRICS: _metrics_addr(environ)}
+    environ = {**environ, _METRICS: _metrics_addr(environ), "NODE_NAME": given_node_name(environ)}
     for variable, option in OPTIONS.items():
         if value := environ.get(variable, "").strip():
             yield f"{option}={value}"

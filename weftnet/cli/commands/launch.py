@@ -20,7 +20,7 @@ from weftnet.base.importing import importing
 from weftnet.base.standby import is_standby, wait_for_activation
 from weftnet.cli.commands.about import print_version
 from weftnet.cli.dataclass_options import takes
-from weftnet.cli.legacy import LegacyCommand
+from weftnet.cli.legacy import LegacyCommand, variable_warnings
 from weftnet.cli.processes import control_argv, replace_process, router_argv
 from weftnet.control.options import common as opt
 from weftnet.control.options.node import ControlOptions, LaunchOptions, RouterOptions
@@ -95,6 +95,8 @@ def launch(options: LaunchOptions) -> None:
         from weftnet.cli.launch.detached import detach
         from weftnet.control.adopt.dependents import find_dependents
 
+        for line in variable_warnings(os.environ, in_pod=False):
+            typer.echo(f"weft: {line}", err=True)
         detach(options)
         for line in find_dependents(options):  # the node logs them, where nobody looks now
             typer.echo(f"weft: {line}", err=True)
@@ -129,6 +131,8 @@ def control(options: ControlOptions) -> None:
     log.setup(options.log_level, options.log_format)
     if _print_only(options):
         return
+    for line in variable_warnings(os.environ, in_pod=options.kubernetes):
+        logger.warning("%s", line)
     _check_static(options)
     with contextlib.ExitStack() as held:
         if options.kubernetes:

@@ -20,6 +20,7 @@ from weftnet.cluster.api import Server
 from weftnet.cni.install import ConflistOptions, parse_plugins
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.control.kube.allowed_peers import parse_allowed
+from weftnet.control.kube.variables import given_node_name
 from weftnet.control.options.node import ControlOptions
 from weftnet.host.address_spec import AddressSpec, parse_specs
 
@@ -28,7 +29,7 @@ _NETWORKS: Final = Path("/etc/cni/net.d")
 
 def node_name(environ: Mapping[str, str]) -> str:
     """Return the name of this host's Node object."""
-    return environ.get("NODE_NAME", "").strip() or socket.gethostname().lower()
+    return given_node_name(environ) or socket.gethostname().lower()
 
 
 class KubeSettings(msgspec.Struct, frozen=True):

@@ -1,6 +1,7 @@
 """The variables of a pod that stand for options, with the names of Weave Net's manifests."""
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from weftnet.base.ip import Family
@@ -38,6 +39,11 @@ _IN_A_POD: Final = {
 }
 #: An option of ours, or a quoted command. Other programs' options are quoted, or have a ``=``.
 _OPTION: Final = re.compile(r"(?<!\w)'[^']*'|(?<![\w/-])--[a-z][a-z0-9-]*+(?!=)")
+
+
+def given_node_name(environ: Mapping[str, str]) -> str:
+    """Return the Node's name, which Weave Net's manifests have in HOSTNAME; "" if none is set."""
+    return environ.get("NODE_NAME", "").strip() or environ.get("HOSTNAME", "").strip().lower()
 
 
 def in_pod_terms(text: str) -> str:

@@ -2,7 +2,7 @@
 
 Each option is defined here once. :mod:`weftnet.cli.dataclass_options` derives the commands'
 parameters from these fields, and the command lines with which launch starts control and router. The
-router parses its options again in its own settings. To add an option, add a field here and use it.
+router parses its options again in its own settings.
 
 Source of truth: docs/protocol/node.md#options.
 """
@@ -35,6 +35,11 @@ PROC: Final = "/proc"
 def level_from_environment() -> str:
     """Return the default log level: debug if WEAVE_DEBUG is set to any text, else info."""
     return "debug" if os.environ.get("WEAVE_DEBUG") else "info"
+
+
+def _no_fastdp(given: bool) -> bool:
+    """Add the variable to the flag. ``envvar`` would parse it; Weave Net takes even "0" for yes."""
+    return given or bool(os.environ.get("WEAVE_NO_FASTDP"))
 
 
 def _ip_addresses(text: str) -> str:
@@ -346,7 +351,9 @@ class ControlOptions(NodeOptions, NameOptions):
         bool,
         _data_path(
             "--no-fastdp",
-            help="Turn off the kernel fast path (VXLAN); the router forwards every frame itself.",
+            callback=_no_fastdp,
+            help="Turn off the kernel fast path (VXLAN); the router forwards every frame itself. "
+            "WEAVE_NO_FASTDP with any value does the same.",
         ),
     ] = False
     flood_limit: Annotated[
