@@ -30,6 +30,10 @@ COPY tools/setup tools/setup
 RUN --mount=type=secret,id=pip.conf,target=/etc/pip.conf \
     --mount=type=secret,id=certificates,target=/etc/ssl/certs/ca-certificates.crt \
     tools/setup.sh install && tools/wheels.sh dependencies
+COPY tools/nft tools/nft
+RUN apt-get -qq update \
+    && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends libnftnl-dev \
+    && tools/nft/build.sh /nft
 COPY . ./
 ARG COMMIT
 RUN if [ -n "$COMMIT" ]; then echo "$COMMIT" >weftnet/base/commit.txt; fi \
@@ -62,6 +66,9 @@ RUN dpkg --purge --force-all apt e2fsprogs gpgv libapt-pkg6.0 libdb5.3 libext2fs
 
 FROM scratch
 COPY --from=root / /
+# Debian's nft, behind a wrapper that lets it read what newer versions write: tools/nft/compat.c
+COPY --from=root /usr/sbin/nft /usr/lib/nft/nft
+COPY --from=build /nft /
 COPY --from=plugins /plugins /
 COPY --from=build /opt/weft /opt/weft
 ENV PATH=/opt/weft/bin:/usr/sbin:/usr/bin:/sbin:/bin
