@@ -22,6 +22,7 @@ from weftnet.base.errors import (
     ClaimConflictError,
     CniError,
     ConfigError,
+    NftError,
     NotStoredError,
     OutOfBoundsError,
     PoolExhaustedError,
@@ -343,7 +344,7 @@ def translate(error: WeftError) -> CniError:
             code = Code.POOL_EXHAUSTED
         case ClaimConflictError():
             code = Code.ADDRESS_IN_USE
-        case AllocationError():
+        case AllocationError() | NftError():
             code = Code.TRY_AGAIN
     return CniError(code, str(error))
 

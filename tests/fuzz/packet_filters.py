@@ -6,8 +6,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from tests.fuzz.source import Source
+from weftnet.base.errors import NftError
 from weftnet.base.ip import Family
+from weftnet.host.firewall import direct_access, reverse_path, weave_net
+from weftnet.host.firewall.chain_analysis import Chain, judge
+from weftnet.host.firewall.chain_rules import listed_rules, nft_rules
 from weftnet.linux.netlink import each_attribute, read_attributes
+from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.per_packet.expressions import Attributes, decode_rule
 from weftnet.linux.packet_filter.per_packet.legacy_tables import (
     IP_INFO,
@@ -74,6 +79,28 @@ def ebtables_table(data: bytes) -> None:
     for traffic in TRAFFICS:
         with suppress(*UNREADABLE):
             _check(search_ebtables(data, traffic))
+
+
+def listings(data: bytes) -> None:
+    """Give a text to all that read the output of nft, iptables or ebtables."""
+    text = data.decode("utf-8", "replace")
+    listing = []
+    with suppress(NftError):
+        listing = nft.parse_listing(text)
+    for policy, rules in (nft_rules(listing), listed_rules(text)):
+        for family in ("inet", "bridge"):
+            state = judge(Chain(family, "filter", "FORWARD"), "weave", policy, rules)
+            assert all(each.key for rule in state.aimed for each in rule.conditions)
+            assert all(map(str, state.aimed + state.partial))
+    for each in listing:
+        reverse_path.is_filter(each.get("rule", {}).get("expr", []))
+    set(direct_access.protected_bridges(listing, "weave"))
+    direct_access.read_rules(text, "weave")
+    weave_net.plan_nft(listing, "weave")
+    weave_net.plan(text, "weave")
+    nft.fingerprint(listing)
+    nft.holds(listing, [])
+    nft.networks(listing, "s")
 
 
 def _check(finding: Finding | None) -> None:

@@ -256,8 +256,11 @@ class WarningCode(StrEnum):
     PACKET_FILTER_FAILED = (
         "packet-filter-failed",
         _ERROR,
-        "The node's nftables rules cannot be applied, or another program's rules drop its traffic.",
-        "Run `weft doctor`, which names the rule or the missing program. The node keeps retrying.",
+        (
+            "The node's nftables rules cannot be applied, so it attaches no containers. Or another "
+            "program's rules drop its traffic, or cannot be read."
+        ),
+        "Remove the cause that the warning names; `weft doctor` has more. The node keeps retrying.",
     )
     PACKET_FILTER_CONFLICT = (
         "packet-filter-conflict",

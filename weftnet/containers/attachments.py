@@ -22,14 +22,16 @@ from __future__ import annotations
 import bisect
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
 import anyio
+import anyio.lowlevel
 import anyio.to_thread
 import msgspec
 
+from weftnet.base.errors import NftError
 from weftnet.base.ip import Interface
 from weftnet.base.warnings import NodeWarning
 from weftnet.containers.allocations import Allocations, OtherIpams
@@ -101,7 +103,8 @@ class Attachments:
     """The attach and detach operations of a node. They wait until the registry is open.
 
     ``addresses`` is None on a node without IPAM. With ``legacy_names`` host ends are named as Weave
-    Net names them. Without ``macs`` the kernel chooses MAC addresses. Call all methods in the event
+    Net names them. Without ``macs`` the kernel chooses MAC addresses. ``require_rules`` raises
+    NftError if the packet filter would not protect a container. Call all methods in the event
     loop's thread.
     """
 
@@ -115,12 +118,14 @@ class Attachments:
         *,
         legacy_names: bool = False,
         macs: DerivedMacs | None = None,
+        require_rules: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled,
     ) -> None:
         self.host = HostAccess(attacher, files or HostFiles())
         self.registry = AttachmentRegistry(store, self.host)
         self.allocations = Allocations(addresses, other_ipams)
         self._legacy_names = legacy_names
         self._macs = macs
+        self._require_rules = require_rules
         self._queue = AttachQueue()
         self._running: dict[Key, Attaching] = {}
         self._attach_durations = Durations()
@@ -136,6 +141,7 @@ class Attachments:
             ConfigError: the request is invalid, or asks for ``net:`` on a node without IPAM, or the
                 disk is full.
             AllocationError: an address cannot be allocated or claimed.
+            NftError: the packet filter cannot be applied.
             NetnsError, BridgeMissingError, InterfaceExistsError, NetlinkError: see
                 :meth:`weftnet.containers.interfaces.Attacher.attach`.
         """
@@ -143,6 +149,7 @@ class Attachments:
         with self._attach_durations.timed():
             request.check()
             async with self.registry.lock(request.container) as locked:
+                is_new = locked.get(request.ifname) is None
                 attaching = self._running[key] = Attaching(
                     locked,
                     self.host,
@@ -156,9 +163,18 @@ class Attachments:
                     other_macs=partial(self._other_macs, key),
                 )
                 try:
-                    return await attaching.run(self._queue.ticket(request.arrived_at))
+                    await self._require_rules()
+                    record = await attaching.run(self._queue.ticket(request.arrived_at))
                 finally:
                     del self._running[key]
+                with anyio.CancelScope(shield=True):
+                    try:
+                        await self._require_rules()  # now with those of the new port
+                    except NftError:
+                        if is_new:
+                            await Detaching(locked, self.host, self.allocations).remove(record)
+                        raise
+                return record
 
     async def detach(
         self,

@@ -168,6 +168,8 @@ class MeshControl(Control):
         exposure = self._exposure = HostExposure(self.host, options.bridge)
         records = self._records = AddressRecords(store.path.parent)
         macs = DerivedMacs(self.mesh.node.options.name, options.bridge, Twins.of(addresses))
+        # the admission of network policy waits for the ports' rules, for many pods at once
+        awaits_ports = options.port_security and (options.expect_npc or not options.kubernetes)
         attachments = self.attachments = Attachments(
             attached,
             attacher,
@@ -176,6 +178,7 @@ class MeshControl(Control):
             files,
             legacy_names=options.legacy_veth_names,
             macs=macs,
+            require_rules=partial(self.host.require_rules, up_to_date=awaits_ports),
         )
         self._containers = AttachmentMonitor(
             attachments,
@@ -353,7 +356,7 @@ class MeshControl(Control):
 
     def cni_problem(self) -> Problem | None:
         """Return the problem that keeps this node from serving containers; None without one."""
-        if (error := self._store.stall_reason()) is not None:
+        if error := self._store.stall_reason() or self.host.protection_problem():
             return Problem(Code.UNAVAILABLE, error)
         view = None if self.ipam is None else self.ipam.view()
         return cni_problem(self.link.core.ready is not None, view, self.mesh.membership())

@@ -101,6 +101,8 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     checks += await _guarded("predecessor", _predecessor, options)
     checks += await _guarded("packet filter", _packet_filter, options)
     if nft.have_nft():  # these checks need nft
+        if problem := nft.version_problem(await nft.version()):
+            checks.append(Check("nft", WARN, problem, "upgrade nftables"))
         checks += await _guarded("forward policy", _forward_policy, options)
         checks += await _guarded("iptables", _iptables, options)
         checks += await _guarded("Weave Net", _weave_net, options)

@@ -165,16 +165,19 @@ def repair(
     return changed
 
 
-def refuse_advertisements_by(interfaces: Iterable[str]) -> None:
+def refuse_advertisements_by(indexes: Iterable[int]) -> None:
     """Refuse router advertisements on these links, which use the bridge as their lower device.
 
     Raises:
         NetlinkError: netlink failed.
     """
     with netlink("configure", "links on the bridge") as ip:
-        for name in interfaces:
-            if (link := find_link(ip, name)) is not None:
-                refuse_advertisements(ip, link)
+        for index in indexes:
+            try:
+                refuse_advertisements(ip, ip.link("get", index=index)[0])
+            except KernelRefusal as err:
+                if err.code != errno.ENODEV:
+                    raise
 
 
 def add_address(bridge: str, address: Interface, *, of_range: bool = False) -> bool:

@@ -88,8 +88,7 @@ def _read(messages: list[Any]) -> list[tuple[int, Interface, bool]]:
         (
             message["index"],
             address_of(message),
-            (message.get_attr("IFA_LABEL") or "").endswith(_MARK)
-            or mark_of(message) is Mark.GATEWAY,
+            str(message.get_attr("IFA_LABEL")).endswith(_MARK) or mark_of(message) is Mark.GATEWAY,
         )
         for message in messages
     ]

@@ -62,7 +62,7 @@ def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
     """
     skipped = set(ignored)
     with netlink("list", "routes") as ip:
-        names = {link["index"]: link.get_attr("IFLA_IFNAME") for link in ip.get_links()}
+        names = {link["index"]: str(link.get_attr("IFLA_IFNAME")) for link in ip.get_links()}
         found = [
             HostRoute(network, names.get(_device(route), ""))
             for family in kernel_families()

@@ -75,6 +75,10 @@ _CHECK_MAX_S: Final = 20.0
 _RETRY_S: Final = 5.0
 #: Interval of checks for address conflicts that peers report; peers are queried as often.
 _CONFLICTS_S: Final = 5.0
+_REFUSING: Final = (
+    "the node attaches no container until its rules are applied; to run without their protection, "
+    f"set {BACKEND_VARIABLE}=none"
+)
 _CONFLICT: Final = NodeWarning(
     WarningCode.PACKET_FILTER_CONFLICT,
     "packet filter: another program keeps reverting the node's rules",
@@ -160,8 +164,8 @@ class HostService:
         self._inputs_changed = Trigger()
         self._containers_changed = self._stacked_changed = False
         self._netfilter = BridgeNetfilter()
-        #: Links that use the bridge as their lower device, such as VLANs.
-        self._stacked: tuple[str, ...] = ()
+        #: Indexes of links that use the bridge as their lower device, such as VLANs.
+        self._stacked: tuple[int, ...] = ()
         self._lans = JoinedLans(settings.bridge, self._ports_changed)
         self._on_links = on_links
         #: The result of :meth:`has_lan` may have changed.
@@ -241,6 +245,25 @@ class HostService:
         """Wait until the node's own rules have been applied; for ever if they never are."""
         await self._reconciler.wait_applied(self._settings.bridge)
 
+    def protection_problem(self) -> str:
+        """Return why the node's own rules are not applied, or ""."""
+        own = self._reconciler.firewalls.get(self._settings.bridge)
+        return f"packet filter: {own.problem}" if own is not None and own.has_failed else ""
+
+    async def require_rules(self, *, up_to_date: bool = False) -> None:
+        """Return only if the node's own rules are applied; after a failure, try again first.
+
+        With ``up_to_date``, also wait for the rules of the latest ports.
+
+        Raises:
+            NftError: the rules could not be applied.
+        """
+        if up_to_date or self.protection_problem():
+            try:
+                await self._apply_own()
+            except NftError as err:
+                raise NftError("apply", "the packet filter", str(err), err.errno) from err
+
     async def apply_ports(self, ports: Ports) -> None:
         """Apply the rules for these containers at once, before their programs start.
 
@@ -290,10 +313,12 @@ class HostService:
         self, specs: Iterable[AddressSpec], *, masquerade: bool = True
     ) -> list[Interface]:
         """Expose addresses, as :meth:`Exposer.expose`."""
+        await self.require_rules()
         return await self._exposer.expose(specs, masquerade=masquerade)
 
     async def expose_address(self, address: Interface, *, masquerade: bool = True) -> None:
         """Expose one specific address, as :meth:`Exposer.expose_address`."""
+        await self.require_rules()
         await self._exposer.expose_address(address, masquerade=masquerade)
 
     async def hide(self, specs: Iterable[AddressSpec]) -> list[Interface]:
@@ -312,7 +337,8 @@ class HostService:
         found = []
         if own is not None and own.problem:
             text = f"packet filter: {own.problem}"
-            found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text))
+            remedy = _REFUSING if own.has_failed else ""
+            found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text, remedy))
         if any(each.has_conflict for each in firewalls.values()):
             found.append(_CONFLICT)
         if self._netfilter.problem:
@@ -459,7 +485,7 @@ class HostService:
 
     def _ports_changed(self, ports: BridgePorts) -> None:
         self._other_ports = list(ports.ports.values())
-        self._stacked = tuple(ports.stacked.values())
+        self._stacked = tuple(ports.stacked)
         self._stacked_changed = True
         self._inputs_changed.set()
         self.lans_changed.emit()

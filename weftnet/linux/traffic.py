@@ -11,7 +11,7 @@ _COUNTERS: Final = Path("/proc/net/dev")
 def read_bytes() -> dict[str, tuple[int, int]]:
     """Return the bytes that each interface of this network namespace has sent and received."""
     try:
-        return parse(_COUNTERS.read_text())
+        return parse(_COUNTERS.read_text("utf-8", "replace"))
     except OSError:
         return {}
 
@@ -19,7 +19,7 @@ def read_bytes() -> dict[str, tuple[int, int]]:
 def parse(text: str) -> dict[str, tuple[int, int]]:
     """Parse the text of ``/proc/net/dev``, whose first two lines are headers."""
     found = {}
-    for line in text.splitlines()[2:]:
+    for line in filter(None, text.split("\n")[2:]):  # splitlines() would also split some names
         name, _, figures = line.rpartition(":")
         columns = figures.split()
         found[name.strip()] = int(columns[8]), int(columns[0])

@@ -28,7 +28,7 @@ CLOSED = {
     "last rule": "iptables-nft -A INPUT -i lo -j ACCEPT; iptables-nft -A INPUT -j REJECT",
     "another chain": "iptables-nft -N IN; iptables-nft -A INPUT -j IN; iptables-nft -A IN -j DROP",
     "what leaves": "iptables-nft -P OUTPUT DROP",
-    "nft": "nft add table inet fw; nft add chain inet fw in '{ type filter hook input priority 0;"
+    "nft": "nft add table inet fw; nft add chain inet fw i '{ type filter hook input priority 0;"
     " policy drop; }'",
     "legacy": "iptables-legacy -P INPUT DROP",
 }

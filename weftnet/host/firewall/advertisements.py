@@ -12,7 +12,8 @@ still in place.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from weftnet.host.firewall.expressions import match, transport_bytes
@@ -28,6 +29,8 @@ _PRIORITY: Final = -250
 _PORTS: Final = "vethwe*"
 #: Usual names of a joined bridge's ports that lead to containers and virtual machines.
 _GUESTS: Final = ("veth*", "vnet*", "tap*")
+#: The start of a name, as far as nft takes it literally and can list it.
+_LITERAL: Final = re.compile(r'(?!@)[^*\\"\ufffd]*|')
 #: Protocol → types of its messages that change routes.
 _MESSAGES: Final[dict[str, list[int]]] = {"ipv6-icmp": [134, 137], "icmp": [5]}
 _NAMES: Final = {
@@ -43,12 +46,12 @@ def refuse_advertisements(where: Command, rules: HostRules) -> list[Command]:
     to_host = [("the network", [match(into, _PORTS)])]
     if rules.unmanaged_ports:
         commands += _names(where, UNMANAGED_SET, rules.unmanaged_ports)
-        to_host.append(("its other ports", [match(into, f"@{UNMANAGED_SET}")]))
+        to_host += _among("its other ports", into, UNMANAGED_SET, rules.unmanaged_ports)
     commands += _chain(where, TO_HOST, "input", to_host)
     to_uplinks: list[tuple[str, list[Command]]] = []
     if rules.uplinks:
         commands += _names(where, UPLINKS_SET, rules.uplinks)
-        to_uplinks.append(("the network, by its uplinks", [match(out_of, f"@{UPLINKS_SET}")]))
+        to_uplinks += _among("the network, by its uplinks", out_of, UPLINKS_SET, rules.uplinks)
     if rules.joined:
         crossing = [match(into, f"{THEIR_END}*"), *(match(out_of, each, "!=") for each in _GUESTS)]
         to_uplinks.append(("the network, by joined bridges", crossing))
@@ -80,8 +83,18 @@ def _is_message(protocol: str, types: list[int]) -> list[Command]:
     ]
 
 
+def _among(
+    source: str, port: Command, set_name: str, names: Iterable[str]
+) -> Iterator[tuple[str, list[Command]]]:
+    """Yield the conditions for some ports. A name that nft cannot spell is matched by its start."""
+    yield source, [match(port, f"@{set_name}")]
+    starts = {_LITERAL.findall(name)[0] for name in names if not _LITERAL.fullmatch(name)}
+    for start in sorted(starts):
+        yield f"{source}, {start}*", [match(port, f"{start}*")] if start else []
+
+
 def _names(where: Command, name: str, elements: Iterable[str]) -> list[Command]:
-    return [
-        {"add": {"set": where | {"name": name, "type": "ifname"}}},
-        {"add": {"element": where | {"name": name, "elem": sorted(elements)}}},
-    ]
+    commands = [{"add": {"set": where | {"name": name, "type": "ifname"}}}]
+    if literal := sorted(filter(_LITERAL.fullmatch, elements)):
+        commands.append({"add": {"element": where | {"name": name, "elem": literal}}})
+    return commands

@@ -107,24 +107,28 @@ def _nft_rule(rule: dict[str, Any]) -> Rule:
     conditions: list[Condition] = []
     verdict = jump = ""
     for statement in rule["expr"]:
-        ((kind, content),) = statement.items()
-        if kind in (ACCEPT, DROP, REJECT, RETURN):
-            verdict = kind
-        elif kind in ("jump", "goto"):
-            jump = content["target"]
-        elif kind == "match":
-            conditions.append(_nft_condition(content))
-        elif kind == "xt" and content.get("type") == "target":  # made by iptables
-            verdict = found if (found := content["name"].lower()) in REFUSALS else verdict
-        elif kind not in _PASSING and content != {"type": "match", "name": "comment"}:
-            conditions.append(Condition())
+        (kind,) = statement
+        match statement:
+            case {"jump": {"target": str(target)}} | {"goto": {"target": str(target)}}:
+                jump = target
+            case {"match": {"op": "==" | "!=" | "in" as op, "left": left, "right": right}}:
+                conditions.append(_nft_condition(left, right, negated=op == "!="))
+            # extensions of iptables; nft 1.0.2 lists each as null
+            case {"xt": {"type": "target", "name": str(name)}}:
+                verdict = name.lower() if name.lower() in REFUSALS else verdict
+            case {"xt": {"type": "match", "name": "comment"}}:
+                pass
+            case _ if kind in (ACCEPT, DROP, REJECT, RETURN):
+                verdict = kind
+            case _ if kind not in _PASSING:
+                conditions.append(Condition())
     comment = rule.get("comment", "")
     return Rule(rule["chain"], tuple(conditions), verdict, jump, comment, rule["handle"])
 
 
-def _nft_condition(match: dict[str, Any]) -> Condition:
+def _nft_condition(left: Any, right: Any, *, negated: bool) -> Condition:
     key = ""
-    match match["left"]:
+    match left:
         case {"meta": {"key": str(name)}} if name in _INTERFACES:
             key = _INTERFACES[name]
         case {"meta": {"key": "protocol" | "nfproto"}}:
@@ -133,15 +137,14 @@ def _nft_condition(match: dict[str, Any]) -> Condition:
             key = PROTOCOL
         case {"ct": {"key": "state"}}:
             key = STATE
-    right = match["right"]
     if isinstance(right, dict):
         right = right.get("set")
     values = right if isinstance(right, list) else [right]
     known = all(isinstance(each, str) and each[:1] != "@" for each in values)
-    if not key or not known or match["op"] not in ("==", "!=", "in"):
+    if not key or not known:
         return Condition()
     named = frozenset(_PROTOCOLS.get(str(each), str(each)) for each in values)
-    return Condition(key, named, match["op"] == "!=")
+    return Condition(key, named, negated)
 
 
 def listed_rules(text: str) -> tuple[str, list[Rule]]:

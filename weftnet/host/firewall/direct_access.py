@@ -9,14 +9,15 @@ rules with nft, this cannot work: a drop is final there, and only Docker can all
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import anyio.to_thread
 
 from weftnet.base.errors import NftError
 from weftnet.host.bridge import subnets_of
+from weftnet.host.firewall.chain_rules import DROP, IN, nft_rules
 from weftnet.host.firewall.third_party import Backend
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import (
@@ -54,22 +55,10 @@ def remedy(bridge: str) -> str:
 
 def protected_bridges(listing: nft.Listing, bridge: str) -> Iterator[str]:
     """Find bridges for whose containers a chain of nft drops packets that arrive by ``bridge``."""
-    for each in listing:
-        expression = each.get("rule", {}).get("expr", ())
-        if not any("drop" in statement for statement in expression):
-            continue
-        for names in _other_than(expression):
-            if bridge not in names:
-                yield from names
-
-
-def _other_than(expression: Iterable[dict[str, Any]]) -> Iterator[list[str]]:
-    """Yield the interfaces that a rule excepts: it matches packets that arrive by any other."""
-    for statement in expression:
-        found = statement.get("match", {})
-        if found.get("op") == "!=" and found["left"] == {"meta": {"key": "iifname"}}:
-            right = found["right"]
-            yield right["set"] if isinstance(right, dict) else [right]
+    for rule in nft_rules(listing)[1]:
+        for each in rule.conditions if rule.verdict == DROP else ():
+            if each.key == IN and each.negated and bridge not in each.values:
+                yield from each.values
 
 
 def read_rules(text: str, bridge: str) -> tuple[set[str], list[list[str]]]:
@@ -178,9 +167,9 @@ async def _read_table(kind: str, family: str, bridge: str) -> list[_Table]:
 
 async def _chains() -> list[tuple[str, str, str]]:
     """List family, table and name of the filter chains for arriving packets."""
-    chains = (each["chain"] for each in (await nft.list_chains() if nft.have_nft() else ()))
+    chains = (each["chain"] for each in (await nft.list_chains("filter") if nft.have_nft() else ()))
     return [
         (chain["family"], chain["table"], chain["name"])
         for chain in chains
-        if chain.get("hook") == "prerouting" and chain.get("type") == "filter"
+        if chain["hook"] == "prerouting"
     ]

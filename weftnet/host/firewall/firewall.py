@@ -32,6 +32,7 @@ from weftnet.host.firewall import (
     third_party,
     tracking,
 )
+from weftnet.host.firewall.port_security_ipv6 import RAW_KEYS_SINCE
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
@@ -75,7 +76,7 @@ class Firewall:
     def __init__(
         self, rules: HostRules, backend: third_party.Backend = third_party.Backend.AUTO
     ) -> None:
-        #: The desired rules. ``strict`` and ``untracked`` are set here, from what a check finds.
+        #: The desired rules. A check sets ``strict``, ``untracked`` and ``raw_keys``.
         self.rules = rules
         self._backend = backend
         self._families = kernel_families()
@@ -94,6 +95,8 @@ class Firewall:
         self._read: set[tuple[str, str]] = set()
         #: Reason why the packet filter is incomplete; "" if it is complete.
         self.problem = ""
+        #: True while the problem is that the node's own tables cannot be installed or verified.
+        self.has_failed = False
         #: Set when the node's own rules have been applied for the first time.
         self.applied = anyio.Event()
 
@@ -110,7 +113,10 @@ class Firewall:
             NftError: the rules could not be applied; they remain the desired state.
         """
         async with self._transaction():
-            self.rules = replace(rules, strict=self.rules.strict, untracked=self.rules.untracked)
+            old = self.rules
+            self.rules = replace(
+                rules, strict=old.strict, untracked=old.untracked, raw_keys=old.raw_keys
+            )
             if self._installed is None:
                 await self._reconcile()
             elif self._installed != self.rules:
@@ -155,8 +161,10 @@ class Firewall:
             try:
                 yield
             except NftError as err:
+                self._installed, self.has_failed = None, True
                 self._set_problem(str(err))
                 raise
+            self.has_failed = False
 
     # Under the lock ------------------------------------------------------------------------------
 
@@ -168,6 +176,8 @@ class Firewall:
 
     async def _reconcile(self) -> bool:
         self.statistics.reconciles += 1
+        if self._installed is None and self.rules.port_security:
+            self.rules = replace(self.rules, raw_keys=await nft.version() >= RAW_KEYS_SINCE)
         await self._choose_tracking()
         try:
             refused = await self._open_third_party()

@@ -6,11 +6,14 @@ would not route to the bridge. So a host that is not exposed drops all IPv6 betw
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from weftnet.host.firewall.chain_analysis import third_party_chains
 from weftnet.host.firewall.third_party import Blocker
 from weftnet.linux.packet_filter import nft
+
+#: How nft lists "missing". The last is an older nft's view of a rule that a newer one has written.
+_NO_ROUTE: Final = (False, {"prefix": {"addr": False, "len": 8}})
 
 
 async def find_filters() -> list[Blocker]:
@@ -20,26 +23,30 @@ async def find_filters() -> list[Blocker]:
         NftError: the chains cannot be listed.
     """
     found = []
-    for chain in third_party_chains(await nft.list_chains(), ("prerouting",)):
+    for chain in third_party_chains(await nft.list_chains("filter"), ("prerouting",)):
         if chain.family not in ("ip6", "inet"):
             continue
         listing = await nft.list_chain(chain.family, chain.table, chain.name)
-        if any(_is_filter(each["rule"]["expr"]) for each in listing if "rule" in each):
+        if any(is_filter(each["rule"]["expr"]) for each in listing if "rule" in each):
             detail = "its reverse path filter drops IPv6 between containers"
             other = "set IPv6_rpfilter=no in firewalld.conf" if chain.is_firewalld else "remove it"
             found.append(Blocker(str(chain), detail, f"run 'weft expose', or {other}"))
     return found
 
 
-def _is_filter(statements: list[dict[str, Any]]) -> bool:
+def is_filter(statements: list[dict[str, Any]]) -> bool:
     """Return whether a rule drops each IPv6 packet whose source is not routed to its interface."""
     is_strict = False
     for statement in statements:
-        match statement.get("match"):
-            case None | {"left": {"meta": {"key": "nfproto"}}, "op": "==", "right": "ipv6"}:
+        match statement:
+            case {"match": {"left": {"meta": {"key": "nfproto"}}, "op": "==", "right": "ipv6"}}:
                 pass
-            case {"left": {"fib": {"flags": flags}}, "op": "==", "right": False | 0}:
-                is_strict = "saddr" in flags and "iif" in flags
+            case {"match": {"left": {"fib": {"flags": list(flags)}}, "op": "==", "right": right}}:
+                is_strict = "saddr" in flags and "iif" in flags and right in _NO_ROUTE
+                if not is_strict:
+                    return False
+            case {"counter": _} | {"log": _} | {"drop": _}:
+                pass
             case _:
                 return False
     return is_strict and any("drop" in each for each in statements)

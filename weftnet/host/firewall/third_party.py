@@ -184,7 +184,7 @@ async def find_blockers(bridge: str, *, with_ipv6: bool = False) -> list[Blocker
 async def _chains(backend: Backend, *, with_ipv6: bool = False) -> list[Chain]:
     found: list[Chain] = []
     if backend in (Backend.AUTO, Backend.NFT):
-        found += third_party_chains(await nft.list_chains())
+        found += third_party_chains(await nft.list_chains("filter"))
     if backend in (Backend.AUTO, Backend.LEGACY):
         found += _legacy_chains()
     return [replace(each, with_ipv6=with_ipv6) for each in found]

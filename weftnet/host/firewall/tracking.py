@@ -23,7 +23,7 @@ _HOOKS: Final = ("input", "output")
 async def tracked_families(bridge: str) -> set[Family]:
     """Return the families in which a third-party chain may drop the host's packets by default."""
     try:
-        chains = third_party_chains(await nft.list_chains(), _HOOKS)
+        chains = third_party_chains(await nft.list_chains("filter"), _HOOKS)
     except NftError:
         return set(Family)
     for family in Family:

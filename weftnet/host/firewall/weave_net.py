@@ -170,16 +170,17 @@ def plan_nft(listing: nft.Listing, bridge: str, prefix: str = CHAIN_PREFIX) -> l
 
 def _is_weaves_nft(expression: list[Command], bridge: str, prefix: str) -> bool:
     """Return whether a rule jumps to a chain of Weave Net, or is one of its rules elsewhere."""
-    for verdict in ("jump", "goto"):
-        if any(each.get(verdict, {}).get("target", "").startswith(prefix) for each in expression):
-            return True
+    for each in expression:
+        match each.get("jump") or each.get("goto"):
+            case {"target": str(target)} if target.startswith(prefix):
+                return True
     plain = [each for each in expression if "counter" not in each]
     if plain[-2:] == [match({"&": [{"meta": {"key": "mark"}}, MARK]}, MARK), {"drop": None}]:
-        return bool(plain[0].get("match", {}).get("right") == "esp")
+        return bool(_operand(plain[0], "right") == "esp")
     if prefix != CHAIN_PREFIX:
         return False
     into, state = _place("oifname", bridge), {"ct": {"key": "state"}}
-    if len(plain) == 3 and plain[1].get("match", {}).get("left") == state:
+    if len(plain) == 3 and _operand(plain[1], "left") == state:
         return [plain[0], plain[2]] == [into, {"accept": None}]
     to_dns = [match(payload(each, "dport"), _DNS) for each in _PROTOCOLS]
     if len(plain) == 3 and plain[1] in to_dns:
@@ -189,6 +190,11 @@ def _is_weaves_nft(expression: list[Command], bridge: str, prefix: str) -> bool:
         [_place("iifname", bridge), into, {"accept": None}],
         [_place("iifname", bridge), _place("oifname", bridge, "!="), {"accept": None}],
     )
+
+
+def _operand(statement: Command, side: str) -> Any:
+    found = statement.get("match")
+    return found.get(side) if isinstance(found, dict) else None
 
 
 def _place(key: str, bridge: str, op: str = "==") -> Command:

@@ -8,6 +8,7 @@ them cost nothing here. These functions block on netlink; call them from a worke
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Iterable
 from enum import Enum
@@ -21,7 +22,7 @@ from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 from weftnet.host.joined_bridges import OUR_END, without_forward_delay
 from weftnet.linux import link_requests as req
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.devices import PORT
+from weftnet.linux.devices import PORT, index_of
 from weftnet.linux.link_events import LinkChange, read_change
 from weftnet.linux.links import Link, find_link, find_link_of, read_whole
 from weftnet.linux.rtnetlink import RouteSocket
@@ -94,7 +95,7 @@ class BridgePorts:
     def snapshot(self) -> object:
         """Return a value that changes whenever the set of ports or of links on the bridge does."""
         ports = {(each.name, each.role, each.other) for each in self.ports.values()}
-        return ports, set(self.stacked.values())
+        return ports, set(self.stacked.items())
 
     def concerned(self, changes: Iterable[LinkChange]) -> set[int] | None:
         """Return the indexes of links that :meth:`refresh` must read again; None stands for all."""
@@ -170,10 +171,10 @@ class _Scan(msgspec.Struct, frozen=True):
         for each in _ports_of(host, self.bridge):
             if not _is_own(each.name):
                 self.take(host, each.index, find_link_of(host, each.index))
-        lines = _DEVICES.read_text(encoding="utf-8", errors="replace").splitlines()
-        for name in (line.partition(":")[0].strip() for line in lines[2:]):
-            if not name.startswith(_PAIRED) and (found := find_link(host, name)) is not None:
-                self.take(host, found.index, found)
+        for line in _DEVICES.read_bytes().splitlines()[2:]:
+            name = os.fsdecode(line.partition(b":")[0].strip())  # need not be UTF-8
+            if not name.startswith(_PAIRED) and (index := index_of(name)):
+                self.take(host, index, find_link_of(host, index))
 
     def take(self, host: RouteSocket, index: int, link: Link | None) -> None:
         """Replace the entry of a link; None means that the link is gone."""

@@ -77,5 +77,6 @@ async def run_iptables(tool: str, *words: str) -> str:
     wait = () if tool.startswith(TOOLS["bridge"]) else _WAIT
     status, stdout, stderr = await nft.run_tool((tool, *wait, *words))
     if status != 0:
-        raise NftError("run", shlex.join((tool, *words)), " ".join(stderr.split()), status)
+        reason = " ".join(stderr.split()) or nft.describe_exit(status)
+        raise NftError("run", shlex.join((tool, *words)), reason, status)
     return stdout

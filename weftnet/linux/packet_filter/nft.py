@@ -10,9 +10,12 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
 import shutil
+import signal
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network, summarize_address_range
 from typing import Any, Final
 
@@ -20,12 +23,18 @@ import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import NftError
+from weftnet.linux.packet_filter.nft_chains import dump_chains
 
+OLDEST: Final = (1, 0, 2)
+#: Since this version, the user data of named sets crashes older ones.
+_NEW_SETS: Final = (1, 1, 2)
 _TIMEOUT_S: Final = 20.0
 _STDERR_LEN_MAX: Final = 400
 _VOLATILE: Final = frozenset({"handle", "packets", "bytes", "index", "position"})
 _NAME: Final = "nft"
 _DENIED: Final = os.strerror(errno.EPERM)
+_MISSING: Final = os.strerror(errno.ENOENT)
+_SIGNALS: Final = {each.value: each.name for each in signal.Signals}
 
 #: A command or expression in the JSON form of libnftables.
 Command = dict[str, Any]
@@ -67,9 +76,36 @@ def _run(argv: Sequence[str], content: str) -> tuple[int, str, str]:
     return done.returncode, stdout, stderr
 
 
+def describe_exit(status: int) -> str:
+    """Describe an exit status of :func:`run_tool`, which is negative after a signal."""
+    if status < 0:
+        return f"killed by signal {_SIGNALS.get(-status, -status)}"
+    return f"exit status {status}"
+
+
 def have_nft() -> bool:
     """Return whether ``nft`` is installed."""
     return shutil.which(_NAME) is not None
+
+
+async def version() -> tuple[int, ...]:
+    """Return the version of nft; () if nft does not run or does not name it."""
+    with suppress(NftError):
+        _, stdout, _ = await run_tool((_NAME, "--version"))
+        if found := re.search(r" v(\d+(?:\.\d+)+)", stdout):
+            return tuple(map(int, found[1].split(".")))
+    return ()
+
+
+def version_problem(installed: tuple[int, ...]) -> str:
+    """Return why a result of :func:`version` is not supported, or ""."""
+    if not installed or installed >= OLDEST:
+        return ""
+    return f"{_named(installed)} is too old: Weftnet needs {_named(OLDEST)} or newer"
+
+
+def _named(release: tuple[int, ...]) -> str:
+    return f"{_NAME} {'.'.join(map(str, release))}".strip()
 
 
 async def transact(commands: Sequence[Command], *, check: bool = False) -> None:
@@ -82,10 +118,14 @@ async def transact(commands: Sequence[Command], *, check: bool = False) -> None:
     """
     if not commands:
         return
-    argv = (_NAME, *(["--check"] if check else []), "-j", "-f", "-")
-    status, _, stderr = await run_tool(argv, msgspec.json.encode({"nftables": commands}).decode())
+    status, _, stderr = await _execute(commands, *(["--check"] if check else []))
     if status != 0:
-        raise _refusal("change", stderr)
+        raise await _failure("change", "nftables", status, stderr)
+
+
+async def _execute(commands: Sequence[Command], *options: str) -> tuple[int, str, str]:
+    content = msgspec.json.encode({"nftables": commands}).decode()
+    return await run_tool((_NAME, *options, "-j", "-f", "-"), content)
 
 
 async def list_table(family: str, name: str) -> Listing | None:
@@ -94,17 +134,21 @@ async def list_table(family: str, name: str) -> Listing | None:
     Raises:
         NftError: nft failed.
     """
-    found = await _list("list", "table", family, name)
-    return None if found is None else found
+    return await _list("table", family=family, name=name)
 
 
-async def list_chains() -> Listing:
-    """List the chains of all tables and families.
+async def list_chains(of_type: str = "") -> Listing:
+    """List the chains of all tables, or only the base chains of a type such as "filter".
 
     Raises:
-        NftError: nft failed.
+        NftError: the kernel has no nftables, or this process lacks the privilege.
     """
-    return await _list("list", "chains") or []
+    try:
+        return [{"chain": each} for each in await anyio.to_thread.run_sync(dump_chains, of_type)]
+    except PermissionError as err:
+        raise _denial("list", "nftables") from err
+    except OSError as err:
+        raise NftError("list", "nftables", err.strerror or str(err), err.errno or 0) from err
 
 
 async def list_chain(family: str, table: str, name: str) -> Listing:
@@ -113,22 +157,56 @@ async def list_chain(family: str, table: str, name: str) -> Listing:
     Raises:
         NftError: nft failed.
     """
-    return await _list("list", "chain", family, table, name) or []
+    return await _list("chain", family=family, table=table, name=name) or []
 
 
-async def _list(*words: str) -> Listing | None:
-    status, stdout, stderr = await run_tool((_NAME, "-j", *words))
-    if status != 0:
-        if "No such file or directory" in stderr:
-            return None
-        raise _refusal("list", stderr)
-    if not stdout.strip():
-        return []
-    try:
-        objects = json.loads(stdout)["nftables"]
-    except (ValueError, KeyError, TypeError) as err:
-        raise NftError("list", "nftables", "the output of nft is not a JSON listing") from err
-    return [each for each in objects if "metainfo" not in each]
+async def _list(kind: str, **where: str) -> Listing | None:
+    # as arguments, names would be parsed: a chain may be called "drop", or "a;flush ruleset"
+    status, stdout, stderr = await _execute([{"list": {kind: where}}])
+    if status == 0:
+        return parse_listing(stdout)
+    subject = " ".join((kind, *where.values()))
+    if status < 0 or _MISSING not in stderr:
+        raise await _failure("list", subject, status, stderr)
+    if "\N{REPLACEMENT CHARACTER}" in subject:
+        raise NftError("list", subject, "the name is not UTF-8; rename it", errno.EILSEQ)
+    return None
+
+
+def parse_listing(text: str) -> Listing:
+    """Parse the tables, chains, sets and rules in nft's output. Pure.
+
+    Each has its names, and each statement of a rule is a dictionary with one key. What is inside a
+    statement or an element differs between versions, so callers must match it against patterns.
+
+    Raises:
+        NftError: the text is not a listing.
+    """
+    with suppress(ValueError, RecursionError):
+        match json.loads(text) if text.strip() else {"nftables": []}:
+            case {"nftables": list(objects)}:
+                return [found for each in objects if (found := _parse_object(each))]
+    raise NftError("list", "nftables", "the output of nft is not a JSON listing")
+
+
+def _parse_object(listed: Any) -> dict[str, Any] | None:
+    match listed:
+        case {"rule": {"family": str(), "table": str(), "chain": str(), "handle": int()}}:
+            rule = listed["rule"]
+            found = rule.get("expr", [])
+            # nft lists a statement without a JSON form as a string
+            statements = [
+                each if isinstance(each, dict) and len(each) == 1 else {"unknown": each}
+                for each in (found if isinstance(found, list) else [found])
+            ]
+            return {"rule": rule | {"expr": statements, "comment": str(rule.get("comment", ""))}}
+        case {"chain": {"family": str(), "table": str(), "name": str()} as chain}:
+            return {"chain": chain}
+        case {"set": {"name": str()} as named_set}:
+            return {"set": named_set}
+        case {"table": {"name": str()} as table}:
+            return {"table": table}
+    return None
 
 
 def fingerprint(listing: Listing | None) -> str | None:
@@ -181,22 +259,24 @@ def _parts(listing: Listing) -> set[tuple[str, str]]:
 def elements(listing: Listing | None, name: str) -> list[Any]:
     """Return the elements of the set ``name`` in a listing."""
     for each in listing or ():
-        if (found := each.get("set")) is not None and found["name"] == name:
-            return list(found.get("elem", ()))
+        match each:
+            case {"set": {"name": found, "elem": list(content)}} if found == name:
+                return content
     return []
 
 
 def networks(listing: Listing | None, name: str) -> list[IPv4Network]:
-    """Return the elements of the set ``name``, which holds addresses and ranges, as networks."""
+    """Return the IPv4 addresses and ranges in the set ``name`` as networks; skip other elements."""
     found: list[IPv4Network] = []
     for each in elements(listing, name):
-        if isinstance(each, str):
-            found.append(IPv4Network(each))
-        elif "prefix" in each:
-            found.append(IPv4Network((each["prefix"]["addr"], each["prefix"]["len"])))
-        else:
-            first, last = (IPv4Address(end) for end in each["range"])
-            found += summarize_address_range(first, last)
+        with suppress(ValueError):
+            match each:
+                case str():
+                    found.append(IPv4Network(each))
+                case {"prefix": {"addr": str(address), "len": int(length)}}:
+                    found.append(IPv4Network((address, length)))
+                case {"range": [str(first), str(last)]}:
+                    found += summarize_address_range(IPv4Address(first), IPv4Address(last))
     return found
 
 
@@ -205,19 +285,33 @@ def _plain(value: Any) -> Any:
         plain = {key: _plain(each) for key, each in value.items() if key not in _VOLATILE}
         if "timeout" in plain and "name" in plain:
             plain.pop("elem", None)
-        if "elem" in plain:
+        if isinstance(plain.get("elem"), list):
             plain["elem"] = sorted(json.dumps(each, sort_keys=True) for each in plain["elem"])
         return plain
     return [_plain(each) for each in value] if isinstance(value, list) else value
 
 
-def _refusal(operation: str, stderr: str) -> NftError:
-    """Build an exception from the first error in nft's output, on one line."""
+def _denial(operation: str, subject: str) -> NftError:
+    reason = "permission denied; run as root"
+    if os.geteuid() == 0:
+        reason = "not permitted: CAP_NET_ADMIN is missing, or another program owns the table"
+    return NftError(operation, subject, reason, errno.EPERM)
+
+
+async def _failure(operation: str, subject: str, status: int, stderr: str) -> NftError:
+    """Build an exception of one line, from nft's first error and what its version explains."""
     if _DENIED in stderr:
-        reason = "permission denied; run as root"
-        if os.geteuid() == 0:
-            reason = "not permitted: CAP_NET_ADMIN is missing, or another program owns the table"
-        return NftError(operation, "nftables", reason, errno.EPERM)
-    lines = [line.strip() for line in stderr.splitlines() if line.strip()]
-    first = next((line for line in lines if "rror" in line), lines[0] if lines else "no reason")
-    return NftError(operation, "nftables", first[:_STDERR_LEN_MAX])
+        return _denial(operation, subject)
+    installed = await version()
+    lines = [line.strip()[:_STDERR_LEN_MAX] for line in stderr.splitlines() if line.strip()]
+    reasons = ([line for line in lines if "rror" in line] or lines)[:1]
+    if status < 0 or not reasons:
+        reasons.insert(0, f"{_named(installed)}: {describe_exit(status)}")
+    if status == -signal.SIGSEGV and installed < _NEW_SETS:
+        reasons.append(
+            f"it probably cannot read a set that {_named(_NEW_SETS)} or newer has made, perhaps "
+            "from a container; upgrade nftables, or delete that set with the newer nft"
+        )
+    if problem := version_problem(installed):
+        reasons.append(problem)
+    return NftError(operation, subject, "; ".join(reasons))

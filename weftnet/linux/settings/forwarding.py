@@ -66,15 +66,21 @@ def sysctl_command(changes: dict[str, str]) -> str:
 
 def ipv4_uplinks(proc: Path = PROC) -> Iterator[str]:
     """Yield the interfaces of IPv4 default routes."""
-    for line in (read(proc / "route") or "").splitlines():
-        name, destination, *_, mask = line.split()[:8]
+    for row in _rows(proc / "route"):
+        name, destination, *_, mask = row[:8]
         if destination == mask == "00000000":
             yield name
 
 
+def _rows(table: Path) -> Iterator[list[str]]:
+    # as bytes, since an interface's name may have characters at which a str is split
+    for line in (read(table) or "").encode().splitlines():
+        yield [column.decode() for column in line.split()]
+
+
 def _ipv6_uplinks(proc: Path) -> Iterator[str]:
     """Yield the interfaces of default routes, and of routes from advertisements."""
-    for line in (read(proc / "ipv6_route") or "").splitlines():
-        _, length, *_, flags, name = line.split()
+    for row in _rows(proc / "ipv6_route"):
+        _, length, *_, flags, name = row
         if name != "lo" and (length == "00" or int(flags, 16) & _RTF_ADDRCONF):
             yield name

@@ -7,6 +7,7 @@ protect the host without the filter, too.
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import suppress
 from ipaddress import IPv6Interface, IPv6Network
@@ -32,7 +33,7 @@ def refuse_advertisements(ip: Any, link: Any) -> list[str]:
     ``link`` is a link message of pyroute2, ``ip`` an IPRoute. Returns the settings that were wrong
     while the link was up. Addresses and routes that the kernel has accepted by then are removed.
     """
-    name = link.get_attr("IFLA_IFNAME")
+    name = os.fsdecode(link.get_attr("IFLA_IFNAME"))  # bytes if it is not UTF-8
     # for IPv4 the interface's own setting decides only on a host that forwards, as this one must
     sysctl.ensure(sysctl.NET / "ipv4/conf" / name / "accept_redirects", "0")
     ipv6 = sysctl.NET / "ipv6/conf" / name

@@ -19,7 +19,7 @@ NET: Final = Path(os.environ.get("WEFT_SYSCTL_ROOT") or "/proc/sys", "net")
 def read(path: Path) -> str | None:
     """Read a setting; return None if the kernel lacks it."""
     try:
-        return path.read_text(encoding="ascii").strip()
+        return path.read_text("utf-8", "replace").strip()  # some files name interfaces
     except OSError:
         return None
 

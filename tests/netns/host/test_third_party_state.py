@@ -1,0 +1,77 @@
+"""A whole node on a host whose nft crashes, or where others have made what is hard to read."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import anyio
+import pytest
+
+from tests.netns.host.nft_checks import OPTIONS, check_fails_closed, check_serves, filter_warning
+from tests.netns.support import http_get, netns
+from weftnet.lab.host import weft_argv, weft_environment
+from weftnet.lab.lab import Lab
+
+pytestmark = netns(300)
+
+#: Names that are not UTF-8, or that nft would take for syntax, and routes of unusual kinds.
+ODDITIES = r"""
+odd=$(printf 'odd\377\377\377\377\377\377')
+ip link add weave type bridge
+ip link add "$odd" up type bridge
+ip link set "$odd" alias "$odd"
+ip addr add 198.51.100.1/28 dev "$odd"
+ip link add "${odd}m" link weave up type macvlan
+split=$(printf 'a\034b')
+ip link add "$split" up type bridge
+ip route add 198.51.100.64/28 dev "$split"
+for name in "${odd}p" 'star*' '@at' 'quo"te'; do
+    ip link add name "$name" master weave up type veth
+done
+ip route add blackhole 198.51.100.16/28
+ip route add 198.51.100.32/28 nexthop via 198.51.100.2 nexthop via 198.51.100.3
+ip route add 198.51.100.48/28 via inet6 fe80::1 dev "$odd" table 1000
+ip route add 2001:db8:1::/48 dev "$odd"
+iptables-nft -N "$odd"
+iptables-nft -P FORWARD DROP
+iptables-nft -A FORWARD -i "$odd" -m comment --comment "$odd
+-A" -j "$odd"
+iptables-nft -t mangle -A FORWARD -p tcp --syn -j TCPMSS --clamp-mss-to-pmtu
+if command -v ipset; then
+    ipset create "$odd" hash:net,iface comment
+    ipset add "$odd" "198.51.100.0/24,$odd" comment "$odd"
+fi
+"""
+
+
+async def test_odd_names_rules_and_routes_do_no_harm() -> None:
+    async with Lab(1) as lab:
+        (host,) = lab.hosts
+        await host.run("sh", "-ec", ODDITIES)
+        await host.start_weft(*OPTIONS, peers=[], attach=False)
+        await check_serves(lab, host)
+        assert not await filter_warning(host)
+        assert "weave_" in await http_get(host, "/metrics")
+        table = (await host.run("nft", "list", "table", "bridge", "weave")).stdout
+        assert all(f'iifname "{start}*"' in table for start in ("odd", "star", "quo"))
+        setting = await host.run("sh", "-c", "cat /proc/sys/net/ipv6/conf/odd*m/accept_ra")
+        assert setting.stdout == "0\n"
+        argv = (*weft_argv(), "doctor", "--http-addr", host.http_socket)
+        doctor = await host.run(*argv, check=False, env=weft_environment(), timeout_s=60)
+        assert "overlap" in doctor.stdout, doctor.stderr
+        assert await host.stop_weft() == 0
+
+
+async def test_no_container_is_attached_without_the_rules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not every nft can be made to crash; tests/versions/test_nft.py has one that can."""
+    flag, program = anyio.Path(tmp_path, "crash"), tmp_path / "nft"
+    program.write_text(
+        f'#!/bin/sh\nulimit -c 0\n[ ! -e {flag} ] || kill -SEGV $$\nexec {shutil.which("nft")} "$@"'
+    )
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    await check_fails_closed(lambda _: flag.touch(), lambda _: flag.unlink())
