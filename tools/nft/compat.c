@@ -19,9 +19,9 @@
 #include <libnftnl/udata.h>
 
 /* Declare the variable "original", with libnftnl's own version of a function. */
-#define FIND_ORIGINAL(function) \
+#define FIND_ORIGINAL(function)            \
     static __typeof__(function) *original; \
-    if (!original) \
+    if (!original)                         \
     original = (__typeof__(function) *)dlsym(RTLD_NEXT, #function)
 
 /* A record of user data is one byte of type, one byte of length, and the value. */
@@ -58,16 +58,14 @@ const void *nftnl_set_get_data(const struct nftnl_set *set, uint16_t attribute, 
 bool nftnl_set_is_set(const struct nftnl_set *set, uint16_t attribute)
 {
     FIND_ORIGINAL(nftnl_set_is_set);
-    return attribute != NFTNL_SET_EXPR && attribute != NFTNL_SET_EXPRESSIONS &&
-           original(set, attribute);
+    return attribute != NFTNL_SET_EXPR && attribute != NFTNL_SET_EXPRESSIONS && original(set, attribute);
 }
 
 /* Hide the statements of a set's element. */
 bool nftnl_set_elem_is_set(const struct nftnl_set_elem *element, uint16_t attribute)
 {
     FIND_ORIGINAL(nftnl_set_elem_is_set);
-    return attribute != NFTNL_SET_ELEM_EXPR && attribute != NFTNL_SET_ELEM_EXPRESSIONS &&
-           original(element, attribute);
+    return attribute != NFTNL_SET_ELEM_EXPR && attribute != NFTNL_SET_ELEM_EXPRESSIONS && original(element, attribute);
 }
 
 /* Rename bitwise operations on two registers: nft aborts at an unknown operation, but it reports
