@@ -60,7 +60,7 @@ table inet admin {
 NOVELTIES = """
 table inet admin {
     set seen { type ipv4_addr; flags dynamic; last; elements = { 198.51.100.1 }; }
-    set bytes_at { typeof ip saddr . @th,32,32; elements = { 198.51.100.1 . 5 }; }
+    set raw { typeof ip saddr . @th,32,32; elements = { 198.51.100.1 . 5, 198.51.100.2 . 6 }; }
     set tunnelled { typeof vxlan ip saddr; elements = { 198.51.100.1 }; }
     map queues { typeof ip saddr : queue; elements = { 198.51.100.1 : 1 }; }
     chain transit { update @seen { ip saddr } last; }
@@ -89,9 +89,9 @@ def use(monkeypatch: pytest.MonkeyPatch):
     return lambda directory: monkeypatch.setenv("PATH", str(directory), prepend=os.pathsep)
 
 
-@pytest.mark.parametrize("end", ["oldest", "newest"])
-def test_packet_filter_and_policy(end, use):
-    use(end_of_range(end))
+@pytest.mark.parametrize("end", ["oldest", "image", "newest"])
+def test_packet_filter_and_policy(end, use, request):
+    use(request.getfixturevalue("image_nft") if end == "image" else end_of_range(end))
     argv = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *SUITES]
     if end == "newest":
         argv += ["-k", f"not ({WITH_LIBRARY})"]

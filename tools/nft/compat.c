@@ -27,8 +27,25 @@
 /* A record of user data is one byte of type, one byte of length, and the value. */
 enum { RECORD_HEADER_LEN = 2 };
 
-/* Hide the expressions behind "typeof", which nft 1.1.2 and newer store for plain types too. nft
- * then uses the data types that the kernel reports. */
+/* The numbers of some kinds of expressions in user data, from nft's include/expression.h. */
+enum { EXPR_VERDICT = 1, EXPR_PAYLOAD = 7, EXPR_CONCAT = 13 };
+
+/* Return whether nft can parse a record. That of a "typeof" begins with a record of its kind. */
+static bool is_readable(const uint8_t *record)
+{
+    uint32_t kind;
+
+    if (record[0] != NFTNL_UDATA_SET_KEY_TYPEOF && record[0] != NFTNL_UDATA_SET_DATA_TYPEOF)
+        return true;
+    const uint8_t *first = record + RECORD_HEADER_LEN;
+    if (record[1] < RECORD_HEADER_LEN + sizeof kind || first[0] != NFTNL_UDATA_SET_TYPEOF_EXPR)
+        return false;
+    memcpy(&kind, first + RECORD_HEADER_LEN, sizeof kind);
+    return kind == EXPR_VERDICT || (kind >= EXPR_PAYLOAD && kind <= EXPR_CONCAT);
+}
+
+/* Hide other kinds of "typeof", such as the one that nft 1.1.2 and newer store for plain types.
+ * nft then uses the data types that the kernel reports. */
 const void *nftnl_set_get_data(const struct nftnl_set *set, uint16_t attribute, uint32_t *len)
 {
     /* nft has one thread, and is done with the user data of one set before it reads the next */
@@ -44,7 +61,7 @@ const void *nftnl_set_get_data(const struct nftnl_set *set, uint16_t attribute, 
         uint32_t record_len = RECORD_HEADER_LEN + data[at + 1];
         if (at + record_len > *len)
             break;
-        if (data[at] != NFTNL_UDATA_SET_KEY_TYPEOF && data[at] != NFTNL_UDATA_SET_DATA_TYPEOF) {
+        if (is_readable(data + at)) {
             memcpy(kept + kept_len, data + at, record_len);
             kept_len += record_len;
         }

@@ -12,7 +12,6 @@ from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.wire import Wire
 from weftnet.host.firewall.bridge_table import replace_table
-from weftnet.host.firewall.port_security_ipv6 import RAW_KEYS_SINCE
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
@@ -131,8 +130,7 @@ def passing(wire: Wire, tags: str = "") -> set[str]:
 
 def apply(rules: HostRules) -> None:
     async def run() -> None:
-        raw_keys = rules.raw_keys and await nft.version() >= RAW_KEYS_SINCE
-        commands = replace_table(replace(rules, raw_keys=raw_keys))
+        commands = replace_table(rules)
         await nft.transact(commands)
         assert nft.holds(await nft.list_table("bridge", "weave"), commands)
 
@@ -145,11 +143,10 @@ def test_a_container_sends_and_advertises_only_its_own_addresses() -> None:
         sh(NO_SNOOPING)
         apply(HostRules(ports=PORTS, has_prefix=True))
         assert passing(wire) == passing(wire, "81000000") == set(CASES)
-        for raw_keys in (True, False):
-            apply(HostRules(ports=PORTS, has_prefix=True, port_security=True, raw_keys=raw_keys))
-            assert passing(wire) == set(ALLOWED)
-            assert passing(wire, "81000000") == set(ALLOWED)
-            assert not passing(wire, "88a80000 81000000")
+        apply(HostRules(ports=PORTS, has_prefix=True, port_security=True))
+        assert passing(wire) == set(ALLOWED)
+        assert passing(wire, "81000000") == set(ALLOWED)
+        assert not passing(wire, "88a80000 81000000")
 
 
 @in_new_netns

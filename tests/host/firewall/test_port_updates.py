@@ -55,10 +55,10 @@ async def test_a_queued_packet_survives_the_start_and_the_end_of_a_container():
 async def test_each_update_leaves_what_a_new_table_would_have():
     firewall = Firewall(SECURED)
     for numbers in ((), (11,), (11, 12), (12, 21), (12, 21, 22), (13, 31), (13,), ()):
-        await firewall.apply(with_ports(*numbers))
+        await firewall.apply(rules := with_ports(*numbers))
         assert not await firewall.reconcile()
         updated = await installed()
-        await nft.transact(bridge_table.replace_table(firewall.rules))
+        await nft.transact(bridge_table.replace_table(rules))
         assert updated == await installed()
 
 

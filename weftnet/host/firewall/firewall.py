@@ -32,7 +32,6 @@ from weftnet.host.firewall import (
     third_party,
     tracking,
 )
-from weftnet.host.firewall.port_security_ipv6 import RAW_KEYS_SINCE
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
@@ -76,7 +75,7 @@ class Firewall:
     def __init__(
         self, rules: HostRules, backend: third_party.Backend = third_party.Backend.AUTO
     ) -> None:
-        #: The desired rules. A check sets ``strict``, ``untracked`` and ``raw_keys``.
+        #: The desired rules. ``strict`` and ``untracked`` are set here, from what a check finds.
         self.rules = rules
         self._backend = backend
         self._families = kernel_families()
@@ -113,10 +112,7 @@ class Firewall:
             NftError: the rules could not be applied; they remain the desired state.
         """
         async with self._transaction():
-            old = self.rules
-            self.rules = replace(
-                rules, strict=old.strict, untracked=old.untracked, raw_keys=old.raw_keys
-            )
+            self.rules = replace(rules, strict=self.rules.strict, untracked=self.rules.untracked)
             if self._installed is None:
                 await self._reconcile()
             elif self._installed != self.rules:
@@ -176,8 +172,6 @@ class Firewall:
 
     async def _reconcile(self) -> bool:
         self.statistics.reconciles += 1
-        if self._installed is None and self.rules.port_security:
-            self.rules = replace(self.rules, raw_keys=await nft.version() >= RAW_KEYS_SINCE)
         await self._choose_tracking()
         try:
             refused = await self._open_third_party()

@@ -57,7 +57,7 @@ def secure(where: Command, rules: HostRules) -> list[Command]:
         own = {name: ipv6.own_addresses(port) for name, port in known.items()}
         commands += _address_set(where, ipv6.ADDRESSES_SET, Family.IPV6, own)
         chains[CHAIN].append(ipv6.ENTRY)
-        chains |= ipv6.chains(known, raw_keys=rules.raw_keys)
+        chains |= ipv6.chains(known)
     hook = {"type": "filter", "hook": "prerouting", "prio": _PRIORITY, "policy": "accept"}
     commands += [
         {"add": {"chain": where | {"name": name} | (hook if name == CHAIN else {})}}

@@ -7,16 +7,16 @@ its own MAC, and it sends no router advertisements or redirects.
 The rules accept what they can read, and drop the rest. So discovery behind extension headers or in
 fragments is dropped, and so is a first fragment that ends before its transport header (RFC 7112).
 
-nft 1.0.6 has no name for the target of an advertisement or the MAC in an option, and its JSON takes
-plain bytes as the key of anonymous sets only. nft 1.0.2 does not take them there either. It gets a
-rule for each value, which slows down a container's start.
+nft 1.0.6 has no name for the target of an advertisement or the MAC in an option, so these are
+compared as plain bytes, by a rule for each value. A set would be faster to load, but nft 1.0.2
+cannot write one with plain bytes in its key, and aborts when it lists that of a newer version.
 
 Ref: RFC 4861 §4 (messages), RFC 6980 (fragments), RFC 7527 §4 (nonce).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from ipaddress import IPv6Address
 from typing import Any, Final
 
@@ -27,10 +27,7 @@ from weftnet.linux.packet_filter.nft import Command
 
 #: Comment and statements.
 _Rule = tuple[str, list[Any]]
-_IfOwn = Callable[[str, Command, list[tuple[str, bytes]], Command], Iterator[_Rule]]
 
-#: The oldest nft that is known to take plain bytes as a part of a key.
-RAW_KEYS_SINCE: Final = (1, 0, 6)
 ADDRESSES_SET: Final = "own-addresses6"
 _PACKETS, _DISCOVERY, _OPTIONS, _TARGETS = "ipv6", "discovery", "own-options", "own-targets"
 _IS_IPV6: Final = match({"meta": {"key": "protocol"}}, "ip6")
@@ -61,14 +58,13 @@ def own_addresses(port: Port) -> list[Address]:
     return list(dict.fromkeys([*(each.ip for each in port.addresses_in(Family.IPV6)), link_local]))
 
 
-def chains(ports: Ports, *, raw_keys: bool) -> dict[str, list[_Rule]]:
+def chains(ports: Ports) -> dict[str, list[_Rule]]:
     """Return the rules of the chains that :data:`ENTRY` leads to, by their names."""
-    if_own = _by_set if raw_keys else _by_rules
     return {
         _PACKETS: list(_packets()),
         _DISCOVERY: list(_discovery()),
-        _OPTIONS: list(_options(ports, if_own)),
-        _TARGETS: list(_targets(ports, if_own)),
+        _OPTIONS: list(_options(ports)),
+        _TARGETS: list(_targets(ports)),
     }
 
 
@@ -99,33 +95,24 @@ def _discovery() -> Iterator[_Rule]:
     yield "router advertisements, redirects, more options", _DROP
 
 
-def _options(ports: Ports, if_own: _IfOwn) -> Iterator[_Rule]:
+def _options(ports: Ports) -> Iterator[_Rule]:
     yield "nonce", [match(_OPTION_TYPE, _NONCE), _goto(_TARGETS)]
     macs = [(name, _octets(port)) for name, port in ports.items()]
-    yield from if_own("own MAC", _OPTION_MAC, macs, _goto(_TARGETS))
+    yield from _if_own("own MAC", _OPTION_MAC, macs, _goto(_TARGETS))
     yield "discovery with another's MAC", _DROP
 
 
-def _targets(ports: Ports, if_own: _IfOwn) -> Iterator[_Rule]:
+def _targets(ports: Ports) -> Iterator[_Rule]:
     yield "solicitations", [match(_TYPE, _SOLICITATION), _ACCEPT]
     own = [(name, each.packed) for name, port in ports.items() for each in own_addresses(port)]
-    yield from if_own("own address", _TARGET, own, _ACCEPT)
+    yield from _if_own("own address", _TARGET, own, _ACCEPT)
     yield "advertisements of another's address", _DROP
 
 
-def _by_set(
+def _if_own(
     comment: str, field: Command, values: list[tuple[str, bytes]], verdict: Command
 ) -> Iterator[_Rule]:
-    """Yield the rule for packets whose ``field`` has one of the values of their port."""
-    if values:
-        pairs = [{"concat": [name, f"0x{value.hex()}"]} for name, value in values]
-        yield comment, [match({"concat": [_IIFNAME, field]}, {"set": pairs}), verdict]
-
-
-def _by_rules(
-    comment: str, field: Command, values: list[tuple[str, bytes]], verdict: Command
-) -> Iterator[_Rule]:
-    """Yield a rule for each value, with the effect of :func:`_by_set`."""
+    """Yield the rules for packets whose ``field`` has one of the values of their port."""
     for name, value in values:
         is_own = [match(_IIFNAME, name), match(field, f"0x{value.hex()}")]
         yield f"{comment} {value.hex()} of {name}", [*is_own, verdict]

@@ -115,7 +115,6 @@ class HostRules:
       :mod:`weftnet.linux.packet_filter.revoked_flows`.
     - ``untracked``: the families in which VXLAN datagrams are not tracked; see
       :mod:`weftnet.host.firewall.tracking`.
-    - ``raw_keys``: true if nft takes plain bytes of a packet as a part of a set's key.
     """
 
     bridge: str = "weave"
@@ -138,7 +137,6 @@ class HostRules:
     port_security: bool = False
     revoked_flows: bool = False
     untracked: frozenset[Family] = frozenset()
-    raw_keys: bool = True
 
     @property
     def table(self) -> str:
