@@ -54,7 +54,8 @@ def search_path() -> str:
     return os.pathsep.join([*([chosen] if chosen else []), *unpacked, os.environ["PATH"]])
 
 
-def _busybox() -> str | None:
+def static_busybox() -> str | None:
+    """Return the path of a busybox that needs no libraries."""
     top = _BUILD / "packages/busybox-static"
     return shutil.which("busybox", path=f"{top}/bin:{top}/usr/bin")
 
@@ -63,7 +64,7 @@ def missing() -> list[str]:
     """Return the programs that a test with Docker needs, and this machine lacks."""
     programs = ("dockerd", "docker", "containerd", "runc", "iptables")
     lacking = [name for name in programs if not shutil.which(name, path=search_path())]
-    return lacking if _busybox() else [*lacking, "busybox-static"]
+    return lacking if static_busybox() else [*lacking, "busybox-static"]
 
 
 #: Marks of tests with a dockerd.
@@ -77,7 +78,7 @@ NEEDS_DOCKER = [
 @cache
 def box_archive() -> bytes:
     """Return a root file system as tar: a static busybox with all its applets."""
-    busybox = _busybox()
+    busybox = static_busybox()
     assert busybox is not None
     applets = subprocess.check_output([busybox, "--list"], text=True).split()
     archive = io.BytesIO()

@@ -1,0 +1,1 @@
+"""Nodes on Debian's stock kernel, with the drivers of real NICs: make test-vm."""

@@ -1,0 +1,69 @@
+"""Checks of the flow cache on the NICs of each driver, with the offloads that they have."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.netns.flow_cache import network as plans
+from tests.netns.flow_cache.changes import Change, Policy, nft
+from tests.netns.flow_cache.flows import Plan
+from tests.netns.flow_cache.streams import transfer_cached
+from tests.netns.flow_cache.twins import FOLLOWS_S, Traffic, find_broken
+from tests.vm import uplinks
+from tests.vm.probes import expect
+from weftnet.lab.node import Node
+
+_BULK_LEN: Final = 2_000_000
+
+
+async def flows_are_cached(traffic: Traffic, driver: str) -> None:
+    """Run TCP and UDP of both families, to pods and to Services of iptables and nftables."""
+    uplinks.use(traffic.cached.lab, driver)
+    traffic.warm_up()
+
+
+async def cached_streams_arrive_intact(traffic: Traffic, driver: str) -> None:
+    """Send super-frames, which the uplinks segment and coalesce, and compare each byte."""
+    network = traffic.cached
+    uplinks.use(network.lab, driver)
+    errors = {name: _checksum_errors(node) for name, node in network.nodes.items()}
+    counter = f"/sys/class/net/{driver}/statistics/rx_bytes"
+    before = {host: int(host.read(counter)) for host in network.lab.hosts}
+    for plan in (plans.REMOTE_TCP, plans.TCP6_OVER_4, plans.MASQUERADED_TCP):
+        traffic.warm_up()
+        for direction in (0, 1):
+            transfer_cached(network, plan, _BULK_LEN, direction)
+    expect({name: _checksum_errors(node) for name, node in network.nodes.items()}, errors)
+    for host, received in before.items():
+        assert int(host.read(counter)) - received > 3 * _BULK_LEN, f"{host.name} uses another NIC"
+
+
+def _checksum_errors(node: Node) -> int:
+    rows = [line.split() for line in node.read("/proc/net/snmp").splitlines()]
+    return sum(
+        int(values[names.index("InCsumErrors")])
+        for names, values in zip(rows[::2], rows[1::2], strict=True)
+        if "InCsumErrors" in names
+    )
+
+
+async def a_drop_rule_stops_cached_flows(traffic: Traffic) -> None:
+    """Add a rule of another program."""
+    dropped = {plans.REMOTE_TCP, plans.LOCAL_UDP, plans.UDP6_OVER_4}
+    rules = (f"{plan.protocol} dport {plan.port} drop" for plan in dropped)
+    _check_stopped(traffic, nft("h1", "inet", "forward", *rules), dropped)
+
+
+async def a_policy_ends_cached_flows(traffic: Traffic) -> None:
+    """Deny two of the flows to a pod."""
+    denied = plans.REMOTE_UDP, plans.TCP6_OVER_4
+    _check_stopped(traffic, Policy(*denied, is_egress=False), set(denied))
+
+
+def _check_stopped(traffic: Traffic, change: Change, stopped: set[Plan]) -> None:
+    try:
+        with traffic.changed(change):
+            traffic.run(FOLLOWS_S)
+            expect(find_broken(*traffic.observe()), stopped)
+    finally:
+        traffic.reopen(stopped)
