@@ -90,10 +90,11 @@ async def _networks_with_ipv6(first: Docker, second: Docker) -> None:
     subnets = ("--subnet=10.40.3.0/24", "--subnet=fd00:32::a28:300/120")
     await second(*OURS, "--ipv6", *subnets, "--gateway=fd00:32::a28:3fe", "app")
     await until_named(second, "db", "fd00:32::a28:307")
-    script = "ping -6 -c1 db; ip -6 route"
+    script = "ping -6 -c1 db; ip -6 route; ip -4 route"
     said = await second("run", "--rm", "--net=app", IMAGE, "sh", "-c", script)
     assert "bytes from fd00:32::a28:307" in said
     assert "default via fd00:32::a28:3fe" in said
+    assert "default via 10.40.3.254" in said
     twice = await second.run(
         "run", "--rm", "--net=app", "--ip6=fd00:32::a28:307", IMAGE, "true", check=False
     )
