@@ -123,7 +123,11 @@ async def test_endpoints_of_weave_nets_plugin_are_adopted(docker):
 
     await host.start_weft("--adopt", peers=[])
     await until_serves(docker, "db")
-    assert await allocated(docker) == [f"{address}/12"]
+
+    async def only_db():  # the address of the client is released after Docker has removed it
+        return await allocated(docker) == [f"{address}/12"]
+
+    await until(only_db, "only db has an address")
     assert ident[:12] in await host.ask_weft("ps")
     await docker("restart", "db")
     await until_serves(docker, "db")
