@@ -192,8 +192,9 @@ link_programs() {
     local top=$PWD/build/packages/$1 shared=$PWD/build/packages/libsystemd-shared/usr/lib/$triplet/systemd program
     program=$(PATH=$top/usr/bin:$top/usr/sbin command -v "$2") || return 0
     [[ $(LD_LIBRARY_PATH=$shared ldd "$program" 2>&1) != *'=> not found'* ]] || return 0
-    if [[ $1 == systemd* ]]; then # it needs the library of its own build, and the machine's may be older
-        printf '#!/bin/bash\nLD_LIBRARY_PATH=%q exec %q "$@"\n' "$shared" "$program" >"build/bin/$2"
+    if [[ $1 == systemd* ]]; then # it needs the library and the units of its own build
+        printf '#!/bin/bash\nLD_LIBRARY_PATH=%q SYSTEMD_UNIT_PATH=%q exec %q "$@"\n' \
+            "$shared" "$top/usr/lib/systemd/system:$top/lib/systemd/system:" "$program" >"build/bin/$2"
         chmod +x "build/bin/$2"
     else
         ln -sfr "${program%/*}"/* build/bin
