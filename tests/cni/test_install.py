@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import shutil
 import subprocess
 from pathlib import Path
@@ -161,6 +162,10 @@ def test_links_to_the_hosts_reference_plugins_stay(tmp_path: Path, plugins: Path
 
 
 @needs_reference
+@pytest.mark.skipif(
+    platform.freedesktop_os_release().get("VERSION_CODENAME") != "bookworm",
+    reason="needs Debian 12's build of portmap",
+)
 def test_our_reference_plugins_are_upgraded_and_others_stay(tmp_path: Path, plugins: Path) -> None:
     for name in OTHERS:
         (tmp_path / name).write_text("v2+weftnet")
