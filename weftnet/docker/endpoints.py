@@ -181,6 +181,10 @@ class Endpoints:
             if is_alone and not self._sandboxes.exists(request.sandbox_key):
                 hop = gateways.pop(6)
                 routes.append({"Destination": "::/0", "RouteType": _NEXT_HOP, "NextHop": hop})
+            elif is_alone and 4 in gateways:
+                # with any gateway, later versions omit docker_gwbridge and its IPv4 default route
+                number = self._plan.number(IPv6Interface(gateways[6]))
+                gateways[4] = "" if number is None else str(number.ip)
         await self._sandboxes.join(request.sandbox_key, record)
         return {
             "InterfaceName": {"SrcName": _offered(request.endpoint), "DstPrefix": DEFAULT_IFNAME},
@@ -190,18 +194,9 @@ class Endpoints:
         }
 
     def _gateway(self, network: Network, address: Interface) -> str:
-        """Return the gateway for an address, which may be the twin of the other family's.
-
-        An IPv6 gateway serves IPv4 too: with any gateway, Docker 28 omits ``docker_gwbridge``.
-        An IPv4 gateway serves IPv6 only on a node without IPv4.
-        """
-        if gateway := network.gateway_for(address):
+        """Return the gateway for an address; without IPv4, the twin of that gateway will do."""
+        if (gateway := network.gateway_for(address)) or Family.IPV4 in self._plan.families:
             return gateway
-        if address.version == 4:
-            numbers = (self._plan.number(IPv6Interface(each)) for each in network.gateways6)
-            return next((str(n.ip) for n in numbers if n and n.network == address.network), "")
-        if Family.IPV4 in self._plan.families:
-            return ""
         number = self._plan.number(address)
         gateway = "" if number is None else network.gateway_for(number)
         return gateway and str(self._plan.twin(IPv4Address(gateway)))
