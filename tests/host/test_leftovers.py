@@ -33,6 +33,7 @@ def hook(device: str, udp_port: int) -> None:
 
 
 @pytest.mark.parametrize("keep", [reset.Keep.NOTHING, reset.Keep.CONTAINERS, reset.Keep.LINKS])
+@pytest.mark.netns
 def test_filters_of_the_flow_cache_go(keep: reset.Keep) -> None:
     @in_netns
     async def check() -> None:

@@ -95,6 +95,7 @@ def test_tables_that_are_nearly_full(tmp_path: Path) -> None:
     assert "net.ipv6.neigh.default.gc_thresh3=8192" in found[1].remedy
 
 
+@pytest.mark.netns
 def test_the_hosts_own_neighbours_are_counted(tmp_path: Path) -> None:
     (tmp_path / "ipv4/neigh/default").mkdir(parents=True)
     (tmp_path / "ipv4/neigh/default/gc_thresh3").write_text("4\n")

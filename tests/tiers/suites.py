@@ -51,13 +51,21 @@ def _idle(suite: Suite) -> Suite:
     return replace(suite, command=(*timeout, "chrt", "--idle", "0", *suite.command))
 
 
+def _unprivileged(suite: Suite) -> Suite:
+    """Let a test that lacks the marker ``root`` fail for root too, and not change the machine."""
+    if os.geteuid() != 0:
+        return suite
+    drop = ("setpriv", "--inh-caps=-all", "--bounding-set=-net_admin,-net_raw,-sys_admin")
+    return replace(suite, command=(*drop, *suite.command))
+
+
 # More workers than cores, since tests also wait: for processes, and for timers.
 _SOME_WAIT: Final = min(_CORES + 1, 8)
 _MOST_WAIT: Final = min(2 * _CORES, 8)
 
 CHECK: Final[tuple[Stage, ...]] = (
     (
-        _pytest("unit", "not root", _SOME_WAIT, needs_root=False),
+        _unprivileged(_pytest("unit", "not root", _SOME_WAIT, needs_root=False)),
         Suite("lint", ("tools/lint.sh",)),
         _make("docs", needs_root=False),
     ),

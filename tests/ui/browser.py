@@ -10,13 +10,13 @@ import contextlib
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import httpx
 
+from tests.mesh.loopback import free_port
 from tests.waiting import until_sync
 
 _ARGUMENTS: Final = (
@@ -32,7 +32,6 @@ KEYS: Final = {"Tab": "\ue004", "Enter": "\ue007", "Escape": "\ue00c", "End": "\
     "Right": "\ue014",
     "Shift": "\ue008",
 }
-_WAIT_S: Final = 40.0
 
 
 def missing() -> str:
@@ -139,16 +138,18 @@ def browser(folder: Path) -> Iterator[Browser]:
     arguments = [*_ARGUMENTS, f"--user-data-dir={folder / 'profile'}"]
     if os.geteuid() == 0:
         arguments.append("--no-sandbox")  # as root it does not start otherwise
-    port_file = folder / "driver.log"
+    # without IPv6 on loopback, the driver does not say which port it has chosen itself
+    log, port = folder / "driver.log", free_port()
     environment = {name: text for name, text in os.environ.items() if "proxy" not in name.lower()}
     with (
-        port_file.open("wb") as output,
+        log.open("wb") as output,
         subprocess.Popen(
-            ["chromedriver", "--port=0"], stdout=output, stderr=output, env=environment
+            ["chromedriver", f"--port={port}"], stdout=output, stderr=output, env=environment
         ) as process,
     ):
         try:
-            address = f"http://127.0.0.1:{_port(port_file)}"
+            until_sync(lambda: "started successfully" in log.read_text(), f"a start in {log}")
+            address = f"http://127.0.0.1:{port}"
             with httpx.Client(base_url=address, timeout=60, trust_env=False) as driver:
                 options = {"args": arguments, "binary": shutil.which("chromium")}
                 wanted = {"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}}
@@ -159,14 +160,3 @@ def browser(folder: Path) -> Iterator[Browser]:
                 driver.delete(f"/session/{started['sessionId']}")
         finally:
             process.terminate()
-
-
-def _port(log: Path) -> int:
-    """Wait until the driver listens, and return its port."""
-    limit = time.monotonic() + _WAIT_S
-    while time.monotonic() < limit:
-        _, found, rest = log.read_text().partition("started successfully on port ")
-        if found and "." in rest:
-            return int(rest.partition(".")[0])
-        time.sleep(0.05)
-    raise AssertionError(f"chromedriver does not start: {log.read_text()}")

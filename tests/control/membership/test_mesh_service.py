@@ -408,6 +408,10 @@ async def test_connect_reports_each_refused_peer(tmp_path: Path) -> None:
 
 
 async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Path) -> None:
+    with pytest.raises(socket.gaierror) as failure:
+        await anyio.getaddrinfo("no.such.host.invalid", None)
+    if failure.value.errno == socket.EAI_AGAIN:
+        pytest.skip("needs a DNS resolver that responds")
     member = Member(1, _free_port(), tmp_path, None, "", peers=("no.such.host.invalid",))
     with pytest.raises(ConfigError, match=r'peer "no.such.host.invalid"'):
         await member.service.run()

@@ -55,6 +55,7 @@ def passes() -> bool:
         ("ebtables-nft -N a -P DROP; ebtables-nft -A FORWARD -j a", "bridge filter FORWARD"),
     ],
 )
+@pytest.mark.netns
 def test_a_chain_that_drops_everything_is_opened(rules: str, chain: str) -> None:
     @in_netns
     async def run() -> None:
@@ -97,6 +98,7 @@ def test_a_chain_that_drops_everything_is_opened(rules: str, chain: str) -> None
         ("ether type ip drop", "prerouting"),
     ],
 )
+@pytest.mark.netns
 def test_a_deliberate_drop_rule_is_reported(rule: str, hook: str) -> None:
     @in_netns
     async def run() -> None:
@@ -116,6 +118,7 @@ def test_a_deliberate_drop_rule_is_reported(rule: str, hook: str) -> None:
 
 
 @pytest.mark.parametrize("hook", ["prerouting", "postrouting", "input", "output"])
+@pytest.mark.netns
 def test_chains_at_other_hooks(hook: str) -> None:
     """The node does not open them, but has the command that does."""
 

@@ -284,6 +284,7 @@ async def test_what_could_not_be_installed_is_tried_again() -> None:
 
 
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
+@pytest.mark.netns
 def test_iptables_drops(tool: str) -> None:
     @in_netns
     async def run() -> None:

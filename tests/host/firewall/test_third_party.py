@@ -57,6 +57,7 @@ async def test_iptables_cannot_read_its_chain_any_more() -> None:
 
 
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
+@pytest.mark.netns
 def test_rules_that_were_restored_on_top_of_themselves(tool: str) -> None:
     @in_netns
     async def run() -> None:
@@ -76,6 +77,7 @@ def test_rules_that_were_restored_on_top_of_themselves(tool: str) -> None:
 
 
 @pytest.mark.parametrize("tool", ["ip6tables-nft", "ip6tables-legacy"])
+@pytest.mark.netns
 def test_ipv6_between_containers(tool: str) -> None:
     """Docker drops it by default; what others begin with containers stays dropped."""
 
@@ -112,6 +114,7 @@ NFT_JUMPS = (
 
 
 @pytest.mark.parametrize("rules", [IPTABLES_JUMPS, NFT_JUMPS])
+@pytest.mark.netns
 def test_a_jump_target_that_drops_is_found(rules: str) -> None:
     @in_netns
     async def run() -> None:
@@ -127,6 +130,7 @@ def test_a_jump_target_that_drops_is_found(rules: str) -> None:
 
 @pytest.mark.parametrize("hook", ["prerouting", "postrouting"])
 @pytest.mark.parametrize("policy", ["accept", "drop"])
+@pytest.mark.netns
 def test_packets_that_do_not_get_as_far_as_the_forward_hook(hook: str, policy: str) -> None:
     """The node does not change such chains, but has the command that lets containers through."""
 
@@ -187,6 +191,7 @@ COMMAND = (
 )
 
 
+@pytest.mark.netns
 def test_firewalld_is_configured_by_firewall_cmd(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -253,6 +258,7 @@ DOCKER = (
 @pytest.mark.parametrize(
     "tool", ["iptables-nft", "iptables-legacy", "ip6tables-nft", "ip6tables-legacy"]
 )
+@pytest.mark.netns
 def test_joined_containers_of_docker_are_opened(tool: str) -> None:
     container, subnet = "172.17.0.2/32", "172.17.0.0/16"
     if tool.startswith("ip6"):

@@ -92,6 +92,7 @@ async def test_vxlan_over_ipv6_is_known_by_its_header() -> None:
 
 
 @pytest.mark.parametrize("how", CLOSED)
+@pytest.mark.netns
 def test_a_host_that_refuses_by_default_tracks(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(firewall_module, "RECONCILE_S", 0)
 
@@ -109,6 +110,7 @@ def test_a_host_that_refuses_by_default_tracks(how: str, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("how", OPEN)
+@pytest.mark.netns
 def test_other_rules_change_nothing(how: str) -> None:
     @in_netns
     async def run() -> None:

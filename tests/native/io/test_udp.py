@@ -291,6 +291,7 @@ def test_datagrams_leave_from_the_address_that_the_neighbour_dialled(
             assert {peer.recvfrom(65536)[1] for _ in frames} == {(seen, here.port)}
 
 
+@in_new_netns
 def test_df_datagrams_above_the_path_mtu_are_refused_and_told() -> None:
     set_mtu("lo", 1500)
     with sleeve() as here, sleeve() as there:
