@@ -439,12 +439,12 @@ async def test_two_bridges_of_one_lan_are_not_both_joined() -> None:
         return sorted("forwarding" if "forwarding" in line else "listening" for line in lines)
 
     async with running() as host:
-        await anyio.to_thread.run_sync(join_bridges, "weave", "one")
-        await anyio.to_thread.run_sync(join_bridges, "weave", "two")
+        for lan in ("one", "two"):  # on the event loop, so that the node cannot react yet
+            join_bridges("weave", lan, blocked=True)
+        assert states() == ["listening", "listening"]
         # when that timer ends, the kernel makes a listening port forward
         timers = re.findall(r"forward_delay_timer +(\S+)", sh("ip -d link show master weave"))
         assert timers == ["0.00", "0.00"]
-        await until(lambda: states() == ["listening", "listening"], "both are tested")
         await until(lambda: states() == ["forwarding", "listening"], "one is joined")
         await until(lambda: host.view().counters["loops"] == 1, "the other is refused")
         (warning,) = (each for each in map(str, host.view().warnings) if "not joined" in each)

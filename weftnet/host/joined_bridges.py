@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import time
 from typing import Final
 
 from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
-from weftnet.base.errors import CaptureError
+from weftnet.base.errors import CaptureError, NetlinkError
 from weftnet.linux import link_requests as req
 from weftnet.linux.errors import BridgeMissingError
 from weftnet.linux.interface_names import check_ifname
@@ -21,6 +22,12 @@ from weftnet.linux.settings.interfaces import guard_host_end
 
 OUR_END: Final = "vethwebl"
 THEIR_END: Final = "vethwebg"
+#: States of a port. LISTENING is the only state without forwarding that lasts when another port
+#: changes.
+LISTENING: Final = 1
+FORWARDING: Final = 3
+#: The kernel passes a change of carrier on to the bridge within a second.
+_CARRIER_S: Final = 5.0
 _SUFFIX_LEN: Final = 7
 _OURS: Final = "weft launch creates it, --weave-bridge names another"
 _THEIRS: Final = "name a bridge of this host"
@@ -50,8 +57,21 @@ def without_forward_delay(index: int, bridge: str) -> Request:
     return Request(NEWLINK, body, bridge)
 
 
-def join_bridges(bridge: str, other: str) -> str:
+def set_port(index: int, name: str, setting: str, value: int | None) -> Request:
+    """Return the request that changes an ``IFLA_BRPORT_`` setting of a bridge port."""
+    body = ifinfmsg()
+    body["index"] = index
+    data = {"attrs": [(f"IFLA_BRPORT_{setting}", value)]}
+    info = [("IFLA_INFO_SLAVE_KIND", "bridge"), ("IFLA_INFO_SLAVE_DATA", data)]
+    body["attrs"] = [("IFLA_LINKINFO", {"attrs": info})]
+    return Request(NEWLINK, body, name)
+
+
+def join_bridges(bridge: str, other: str, *, blocked: bool = False) -> str:
     """Join ``other`` to ``bridge`` if they are not joined yet; return the port on ``bridge``.
+
+    A new port that is ``blocked`` forwards nothing until the running node has tested it. Otherwise
+    it forwards until the node notices it, and a broadcast storm in a loop delays that.
 
     Raises:
         BridgeMissingError: one of the bridges does not exist, or ``other`` is down.
@@ -88,8 +108,10 @@ def join_bridges(bridge: str, other: str) -> str:
             host.one(req.make_veth_pair(*names, mtu=mtu))
         host.one(without_forward_delay(ours.index, bridge), errno.ERANGE)  # as with spanning tree
         try:
-            for name, master in zip(names, (ours, theirs), strict=True):
-                _plug(host, name, master)
+            port = _plug(host, names[0], ours)
+            if blocked and pair is None and ours.up:
+                _block(host, port, names[1])
+            _plug(host, names[1], theirs)
         except BaseException:
             if (made := find_link(host, names[0])) is not None:
                 host.one(req.delete_link(made.index, made.name), errno.ENODEV)
@@ -104,7 +126,7 @@ def _bridge(host: RouteSocket, name: str, remedy: str) -> Link:
     return found
 
 
-def _plug(host: RouteSocket, name: str, bridge: Link) -> None:
+def _plug(host: RouteSocket, name: str, bridge: Link) -> Link:
     link = find_link(host, name)
     if link is None:
         raise BridgeMissingError("use", name, "no such interface", errno.ENODEV)
@@ -113,3 +135,20 @@ def _plug(host: RouteSocket, name: str, bridge: Link) -> None:
     guard_host_end(name)
     if not link.up:
         host.one(req.set_up(link.index, name))
+    return link
+
+
+def _block(host: RouteSocket, port: Link, far_end: str) -> None:
+    """Make a port only listen, while its far end is on no bridge. A state needs a carrier."""
+    guard_host_end(far_end)
+    host.one(req.set_up(port.peer_index, far_end))
+    deadline = time.monotonic() + _CARRIER_S
+    while True:
+        try:
+            # EBUSY: spanning tree runs, and blocks the port itself
+            host.one(set_port(port.index, port.name, "STATE", LISTENING), errno.EBUSY)
+            return
+        except NetlinkError as err:
+            if err.errno != errno.ENETDOWN or time.monotonic() > deadline:
+                raise
+        time.sleep(0.01)

@@ -348,10 +348,12 @@ def attach_bridge(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Connect another bridge to the network."""
-    from weftnet.cli.commands.loop_test_wait import wait_for_loop_test
+    from weftnet.cli.commands.loop_test_wait import is_tested_for_loops, wait_for_loop_test
     from weftnet.host.joined_bridges import join_bridges
 
-    wait_for_loop_test(join_bridges(own_bridge(bridge, http_addr), other), http_addr)
+    bridge = own_bridge(bridge, http_addr)
+    port = join_bridges(bridge, other, blocked=is_tested_for_loops(bridge, http_addr))
+    wait_for_loop_test(port, http_addr)
 
 
 @app.command("bridge-type")

@@ -6,7 +6,7 @@ import sys
 import time
 from typing import Final
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.warnings import WarningCode, from_report
 from weftnet.cli import client
 from weftnet.host.lans.loop_guard import TEST_LONGEST_S, TEST_S
@@ -16,6 +16,15 @@ from weftnet.linux.rtnetlink import RouteSocket
 _POLL_S: Final = 0.25
 #: Time for the node to notice the connection and to act on the result of its test.
 _MARGIN_S: Final = 1.0
+
+
+def is_tested_for_loops(bridge: str, http_addr: str) -> bool:
+    """Return whether a running node tests the bridge's new ports; none with a peers file does."""
+    try:
+        router = client.get(http_addr, "/status", client.JSON).json()["Router"]
+        return (router["Bridge"], router["Protocol"]) == (bridge, "weave")
+    except (WeftError, ValueError, KeyError, TypeError):
+        return False
 
 
 def wait_for_loop_test(port: str, http_addr: str) -> None:

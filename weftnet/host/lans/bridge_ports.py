@@ -19,7 +19,13 @@ import msgspec
 from msgspec.structs import replace
 from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
-from weftnet.host.joined_bridges import OUR_END, without_forward_delay
+from weftnet.host.joined_bridges import (
+    FORWARDING,
+    LISTENING,
+    OUR_END,
+    set_port,
+    without_forward_delay,
+)
 from weftnet.linux import link_requests as req
 from weftnet.linux import rtnetlink as rt
 from weftnet.linux.devices import PORT, index_of
@@ -36,10 +42,6 @@ _SKIP_STATS: Final = 8
 _WITH_VLANS: Final = 2
 #: Flag of the VLAN to which untagged frames belong.
 _UNTAGGED: Final = 2
-#: States of a port. LISTENING is the only state without forwarding that lasts when another port
-#: changes.
-_LISTENING: Final = 1
-_FORWARDING: Final = 3
 
 
 class Role(Enum):
@@ -136,10 +138,10 @@ class BridgePorts:
         Raises:
             NetlinkError: the kernel refused, as it does while spanning tree runs.
         """
-        requests = [_set_port(port, "STATE", _FORWARDING if forwards else _LISTENING)]
+        requests = [set_port(port.index, port.name, "STATE", FORWARDING if forwards else LISTENING)]
         if not forwards:
             requests.insert(0, without_forward_delay(self.index, self._bridge))
-            requests.append(_set_port(port, "FLUSH", None))
+            requests.append(set_port(port.index, port.name, "FLUSH", None))
         with RouteSocket() as host:
             for response in host.batch(requests):
                 response.check()
@@ -224,15 +226,6 @@ def _vlans(host: RouteSocket, port: int, bridge: int) -> frozenset[int] | None:
         for vlan in () if members is None else members.get_attrs("IFLA_BRIDGE_VLAN_INFO"):
             found.add(0 if vlan["flags"] & _UNTAGGED else vlan["vid"])
     return frozenset(found)
-
-
-def _set_port(port: BridgePort, setting: str, value: int | None) -> rt.Request:
-    body = ifinfmsg()
-    body["index"] = port.index
-    data = {"attrs": [(f"IFLA_BRPORT_{setting}", value)]}
-    info = [("IFLA_INFO_SLAVE_KIND", "bridge"), ("IFLA_INFO_SLAVE_DATA", data)]
-    body["attrs"] = [("IFLA_LINKINFO", {"attrs": info})]
-    return rt.Request(rt.NEWLINK, body, port.name)
 
 
 def _ports_of(host: RouteSocket, bridge: int) -> list[LinkChange]:
