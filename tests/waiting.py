@@ -34,10 +34,11 @@ async def until(
     """
     begun = time.monotonic()
     while True:
+        checked = time.monotonic()
         result = condition()
         if await result if inspect.isawaitable(result) else result:
             return time.monotonic() - begun
-        await anyio.sleep(_next_pause(begun, what, timeout_s, poll_s))
+        await anyio.sleep(_next_pause(begun, checked, what, timeout_s, poll_s))
 
 
 def until_sync(
@@ -48,15 +49,18 @@ def until_sync(
     poll_s: float | None = None,
 ) -> float:
     """Wait as :func:`until` does, blocking the thread."""
-    begun = time.monotonic()
+    begun = checked = time.monotonic()
     while not condition():
-        time.sleep(_next_pause(begun, what, timeout_s, poll_s))
+        time.sleep(_next_pause(begun, checked, what, timeout_s, poll_s))
+        checked = time.monotonic()
     return time.monotonic() - begun
 
 
-def _next_pause(begun: float, what: str, timeout_s: float, poll_s: float | None) -> float:
+def _next_pause(
+    begun: float, checked: float, what: str, timeout_s: float, poll_s: float | None
+) -> float:
     waited = time.monotonic() - begun
     if waited >= timeout_s:
         raise AssertionError(f"not within {timeout_s:g} s: {what}")
-    # Short waits end at once, and long ones leave the CPU to what they wait for.
-    return poll_s or min(0.002 + waited / 10, 0.5)
+    # Short waits end at once, and long ones or costly checks leave the CPU to what they wait for.
+    return poll_s or min(0.002 + max(waited / 10, time.monotonic() - checked), 0.5)

@@ -12,14 +12,17 @@ from __future__ import annotations
 
 import sys
 
-from weftnet.base.errors import PlatformError
-from weftnet.capture.vxlan import ensure_vxlan, remove_vxlan
-from weftnet.linux.devices import VXLAN
-from weftnet.linux.iproute import find_link, netlink
-from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.linux.tc import Hook, Side
-from weftnet.linux.xfrm import Ipsec
-from weftnet.native.fast import FastMaps
+from weftnet.base.importing import importing
+
+with importing():
+    from weftnet.base.errors import PlatformError
+    from weftnet.capture.vxlan import ensure_vxlan, remove_vxlan
+    from weftnet.linux.devices import VXLAN
+    from weftnet.linux.iproute import find_link, netlink
+    from weftnet.linux.rtnetlink import RouteSocket
+    from weftnet.linux.tc import Hook, Side
+    from weftnet.linux.xfrm import Ipsec
+    from weftnet.native.fast import FastMaps
 
 
 def refusal(udp_port: int) -> str:

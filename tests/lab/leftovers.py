@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-GRACE_S = 5.0
 
 
 def environment(token: str) -> dict[str, str]:
@@ -27,13 +24,3 @@ def processes(token: str) -> list[int]:
             except OSError:
                 continue
     return found
-
-
-def eventually(holds: Callable[[], bool]) -> bool:
-    """Whether ``holds`` becomes true within GRACE_S."""
-    limit = time.monotonic() + GRACE_S
-    while not holds():
-        if time.monotonic() > limit:
-            return False
-        time.sleep(0.02)
-    return True

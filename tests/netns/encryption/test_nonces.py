@@ -9,9 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import anyio
+import httpx
 
 from tests.netns.encryption.keys import KeyTap, open_sealed
-from tests.netns.support import CIPHERS, PASSWORD, netns
+from tests.netns.support import CIPHERS, PASSWORD, http_get, netns
 from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.decode import decode
@@ -88,13 +89,12 @@ async def _restart_and_talk(lab: Lab, cipher: str) -> None:
 
 async def _talk(one: Container, other: Container, host: Host) -> None:
     async def established() -> bool:
-        if not (host.run_path / "weave.sock").exists():
+        try:
+            return " established " in await http_get(host, "/status/connections")
+        except httpx.HTTPError:  # control restarts
             return False
-        argv = [*weft_argv(), "status", "connections", "--http-addr", host.http_socket]
-        done = await host.run(*argv, check=False, env=weft_environment())
-        return " established " in done.stdout
 
-    await until(established, "the connection is there")
+    await until(established, "the connection is there", poll_s=0.1)
     if one.port not in host.ports():
         host.attach()
 
