@@ -44,6 +44,18 @@ def _collected() -> Iterator[None]:
     gc.collect()
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add ``--repeat``, for finding races."""
+    parser.addoption("--repeat", type=int, default=1, help="run each test so many times")
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Make the copies of a test for ``--repeat``."""
+    if (count := metafunc.config.getoption("repeat", 1)) > 1:
+        metafunc.fixturenames.append("repetition")
+        metafunc.parametrize("repetition", range(count))
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Load our plugins, and refuse a sanitizer run that would test the ordinary build."""
     for plugin in ("tests.tiers.node_logs", "tests.tiers.skips"):

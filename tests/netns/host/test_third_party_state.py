@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import os
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import anyio
 import pytest
 
+from tests.cluster.server import NAMESPACES, PODS
+from tests.cni.calls.runtime import Pod
 from tests.netns.host.nft_checks import OPTIONS, check_fails_closed, check_serves, filter_warning
+from tests.netns.kube import Cluster
 from tests.netns.support import http_get, netns
+from weftnet.cni.codes import Code
 from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
-pytestmark = netns(300)
+pytestmark = netns()
 
 #: Names that are not UTF-8, or that nft would take for syntax, and routes of unusual kinds.
 ODDITIES = r"""
@@ -64,14 +69,39 @@ async def test_odd_names_rules_and_routes_do_no_harm() -> None:
         assert await host.stop_weft() == 0
 
 
-async def test_no_container_is_attached_without_the_rules(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Not every nft can be made to crash; tests/versions/test_nft.py has one that can."""
+@pytest.fixture
+def crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> anyio.Path:
+    """Return a file whose presence crashes nft; tests/versions/test_nft.py has a real cause."""
     flag, program = anyio.Path(tmp_path, "crash"), tmp_path / "nft"
     program.write_text(
         f'#!/bin/sh\nulimit -c 0\n[ ! -e {flag} ] || kill -SEGV $$\nexec {shutil.which("nft")} "$@"'
     )
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    await check_fails_closed(lambda _: flag.touch(), lambda _: flag.unlink())
+    return flag
+
+
+async def test_no_container_is_attached_without_the_rules(crash: anyio.Path) -> None:
+    await check_fails_closed(lambda _: crash.touch(), lambda _: crash.unlink())
+
+
+async def test_no_pod_starts_without_the_rules(crash: anyio.Path, tmp_path: Path) -> None:
+    async with Lab(1) as lab:
+        (host,) = lab.hosts
+        with Cluster(lab, tmp_path) as cluster, closing(Pod("web")) as pod:
+            metadata = {"namespace": "shop", "name": "web", "uid": "1"}
+            cluster.api.collections[NAMESPACES].put({"metadata": {"name": "shop"}})
+            cluster.api.collections[PODS].put({"metadata": metadata, "spec": {"nodeName": "h1"}})
+            cluster.join(host)
+            cluster.start(host)
+            await cluster.serving(host)
+            names = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=1"
+            await crash.touch()
+            refused = cluster.call(host, "ADD", pod, args=names)
+            assert refused.code == Code.TRY_AGAIN
+            assert "SIGSEGV" in str(refused)
+            cluster.call(host, "DEL", pod).nothing()
+            assert pod.links() == {"lo"}
+            assert "SIGSEGV" in await filter_warning(host)
+            await crash.unlink()
+            assert cluster.call(host, "ADD", pod, args=names).result["ips"]
