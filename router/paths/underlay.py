@@ -12,10 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from pyroute2 import IPRoute
-
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.crypto.ciphers import Cipher
+from weftnet.linux import iproute
 from weftnet.router.paths.path_mtu import PACKET_MAX, overhead
 
 #: MTU of plain Ethernet, used if no interface is found.
@@ -47,7 +46,7 @@ def uplinks(host: str, bridge: str) -> list[UnderlayPath]:
     routes except the overlay's own ``bridge``: those of IPv6 if IPv4 leads only to this host's
     guests, else those of IPv4.
     """
-    with IPRoute() as netlink:
+    with iproute.netlink("list", "uplinks") as netlink:
         links = {
             link["index"]: link
             for link in netlink.get_links()
@@ -62,7 +61,7 @@ def uplinks(host: str, bridge: str) -> list[UnderlayPath]:
     return [UnderlayPath(family, mtu) for mtu in mtus or [DEFAULT_MTU]]
 
 
-def _routed(netlink: IPRoute, links: Mapping[int, Any]) -> tuple[Family, set[int]]:
+def _routed(netlink: Any, links: Mapping[int, Any]) -> tuple[Family, set[int]]:
     """Return the family of the underlay, and the interfaces that have routes of it."""
     routes = list(netlink.get_routes(family=Family.IPV4.af, table=_MAIN_TABLE))
     if not _outward(routes, links):

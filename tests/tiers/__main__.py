@@ -37,8 +37,9 @@ def main() -> int:
     os.environ.setdefault("PYTHONHASHSEED", "0")
     # Otherwise each worker of each suite rewrites the assertions of all test modules again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    # A shell's background job ignores SIGINT, and so would the programs that tests interrupt.
+    # A shell's background job ignores these, and so would the programs that tests interrupt.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
     coverage = Coverage()
     if options.coverage and options.tier != "rest":  # which adds to the coverage of "test"

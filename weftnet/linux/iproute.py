@@ -3,15 +3,39 @@
 from __future__ import annotations
 
 import errno
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from contextlib import contextmanager, suppress
+from functools import partialmethod
+from typing import Any, Final
 
 from pyroute2 import IPRoute
+from pyroute2.netlink.exceptions import NetlinkDumpInterrupted
 from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import openvswitch
+
+_DUMP_S: Final = 30.0
+
+
+class _Routing(IPRoute):  # type: ignore[misc]
+    """An IPRoute that repeats a dump which a change has interrupted, such as a container's start.
+
+    Ref: NLM_F_DUMP_INTR, in Linux's Documentation/userspace-api/netlink/intro.rst.
+    """
+
+    def _dump(self, method: str, **filters: object) -> list[Any]:
+        deadline = time.monotonic() + _DUMP_S
+        while time.monotonic() < deadline:
+            # the rest of an interrupted dump would keep its socket busy
+            with suppress(NetlinkDumpInterrupted), IPRoute() as own:
+                return list(getattr(own, method)(**filters))
+        raise OSError(errno.EAGAIN, "the kernel's list keeps changing")
+
+    get_addr = partialmethod(_dump, "get_addr")
+    get_links = partialmethod(_dump, "get_links")
+    get_routes = partialmethod(_dump, "get_routes")
 
 
 @contextmanager
@@ -21,7 +45,7 @@ def netlink(operation: str, subject: str) -> Iterator[Any]:
     Raises:
         NetlinkError: the kernel refused, or the socket cannot be opened.
     """
-    with map_refusals(operation, subject), IPRoute() as ip:
+    with map_refusals(operation, subject), _Routing() as ip:
         yield ip
 
 
