@@ -104,7 +104,6 @@ async def test_a_second_node_that_is_not_needed_ends(lab: Lab) -> None:
     assert await host.stop_weft() == 0, "and the first waits for nobody"
 
 
-@pytest.mark.alone
 async def test_a_pod_of_kubernetes_is_replaced(tmp_path: Path) -> None:
     """Runtimes are served all the time, apart from a moment that they do not notice."""
     async with Lab(2) as lab:
