@@ -17,6 +17,7 @@ import pytest
 
 from tests.cni.calls.runtime import REFERENCE, inside
 from tests.docs.pages import Page
+from tests.tiers.skips import why_no_nodes
 from tests.waiting import until_sync
 from weftnet.lab.host import Host, weft_argv, weft_environment
 
@@ -115,7 +116,8 @@ def build_root(folder: Path) -> Path:
 
 
 def _podman_has_cni() -> bool:
-    if shutil.which("podman") is None:
+    # without privileges, even this command leaves podman's pause process running
+    if shutil.which("podman") is None or why_no_nodes():
         return False
     version = subprocess.check_output(["podman", "--version"], text=True).split()[-1]
     return int(version.partition(".")[0]) < 5

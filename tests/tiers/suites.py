@@ -60,22 +60,24 @@ def _unprivileged(suite: Suite) -> Suite:
 
 
 # More workers than cores, since tests also wait: for processes, and for timers.
-_SOME_WAIT: Final = min(_CORES + 1, 8)
-_MOST_WAIT: Final = min(2 * _CORES, 8)
+_WORKERS: Final = min(2 * _CORES, 8)
 
 CHECK: Final[tuple[Stage, ...]] = (
     (
-        _unprivileged(_pytest("unit", "not root", _SOME_WAIT, needs_root=False)),
+        # Otherwise all workers of a fresh clone rewrite the same assertions at the same time.
+        # -k only keeps the listing short.
+        Suite("collect", (*_PYTEST, "--collect-only", "-q", "-k", "test_house")),
         Suite("lint", ("tools/lint.sh",)),
         _make("docs", needs_root=False),
     ),
+    (_unprivileged(_pytest("unit", "not root", _WORKERS, needs_root=False)),),
 )
 ROOT: Final[tuple[Stage, ...]] = (
-    (_pytest("root", "root and not system or smoke and not alone", _SOME_WAIT),),
+    (_pytest("root", "root and not system or smoke and not alone", _WORKERS),),
     (_pytest("smoke", "system and smoke and alone", 1),),
 )
 CI: Final[tuple[Stage, ...]] = (
-    (_pytest("system", "system and not smoke and not alone", _MOST_WAIT), _idle(_make("image"))),
+    (_pytest("system", "system and not smoke and not alone", _WORKERS), _idle(_make("image"))),
     (_pytest("system-alone", "system and not smoke and alone", 1),),
     (
         _make("test-kubernetes"),
@@ -91,7 +93,7 @@ BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
     (_make("test-vm"),),
 )
 SYSTEM: Final[tuple[Stage, ...]] = (
-    (_pytest("system", "system and not alone", _MOST_WAIT),),
+    (_pytest("system", "system and not alone", _WORKERS),),
     (_pytest("system-alone", "system and alone", 1),),
 )
 

@@ -153,8 +153,11 @@ async def _mixed_flows(tool: Path, one: Container, other: Container, tcp_bytes: 
     return len(families) * tcp_bytes
 
 
-@pytest.mark.parametrize("offloads", [True, False], ids=["offloads", "no-offloads"])
-@pytest.mark.smoke
+@pytest.mark.parametrize(
+    "offloads",
+    [pytest.param(True, marks=pytest.mark.smoke), False],
+    ids=["offloads", "no-offloads"],
+)
 async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None:
     """Segments of many flows, sizes and IP versions are mixed in each batch."""
     async with Lab(2) as lab:
