@@ -69,6 +69,16 @@ async def test_odd_names_rules_and_routes_do_no_harm() -> None:
         assert await host.stop_weft() == 0
 
 
+async def test_a_host_without_the_names_of_protocols() -> None:
+    """Debian's nftables only recommends the package netbase."""
+    async with Lab(1) as lab:
+        (host,) = lab.hosts
+        await host.run("mount", "--bind", "/dev/null", "/etc/protocols")
+        await host.start_weft(*OPTIONS, peers=[], attach=False)
+        await check_serves(lab, host)
+        assert not await filter_warning(host)
+
+
 @pytest.fixture
 def crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> anyio.Path:
     """Return a file whose presence crashes nft; tests/versions/test_nft.py has a real cause."""

@@ -13,6 +13,7 @@ still in place.
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -32,10 +33,13 @@ _GUESTS: Final = ("veth*", "vnet*", "tap*")
 #: The start of a name, as far as nft takes it literally and can list it.
 _LITERAL: Final = re.compile(r'(?!@)[^*\\"\ufffd]*|')
 #: Protocol → types of its messages that change routes.
-_MESSAGES: Final[dict[str, list[int]]] = {"ipv6-icmp": [134, 137], "icmp": [5]}
-_NAMES: Final = {
-    "ipv6-icmp": "router advertisements and redirects",
-    "icmp": "redirects of IPv4",
+_MESSAGES: Final[dict[int, list[int]]] = {
+    socket.IPPROTO_ICMPV6: [134, 137],
+    socket.IPPROTO_ICMP: [5],
+}
+_NAMES: Final[dict[int, str]] = {
+    socket.IPPROTO_ICMPV6: "router advertisements and redirects",
+    socket.IPPROTO_ICMP: "redirects of IPv4",
 }
 
 
@@ -74,7 +78,7 @@ def _chain(
     return commands
 
 
-def _is_message(protocol: str, types: list[int]) -> list[Command]:
+def _is_message(protocol: int, types: list[int]) -> list[Command]:
     return [
         match({"meta": {"key": "l4proto"}}, protocol),
         match(transport_bytes(0, 1), {"set": types}),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from typing import Any, Final
 
 from weftnet.base.ip import Address, Family, Network
@@ -10,8 +11,13 @@ from weftnet.linux.packet_filter.nft import Command
 ACCEPT: Final[Command] = {"accept": None}
 RETURN: Final[Command] = {"return": None}
 NOTRACK: Final[Command] = {"notrack": None}
+#: Rules give protocols by number: nft finds names in /etc/protocols, which a minimal host lacks.
 TCP_OR_UDP: Final[Command] = {
-    "match": {"op": "==", "left": {"meta": {"key": "l4proto"}}, "right": {"set": ["tcp", "udp"]}}
+    "match": {
+        "op": "==",
+        "left": {"meta": {"key": "l4proto"}},
+        "right": {"set": [socket.IPPROTO_TCP, socket.IPPROTO_UDP]},
+    }
 }
 REPLY: Final[Command] = {
     "match": {"op": "==", "left": {"ct": {"key": "direction"}}, "right": "reply"}

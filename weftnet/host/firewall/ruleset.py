@@ -15,6 +15,7 @@ Source of truth: docs/protocol/node.md#exposed-addresses, #packet-filter;
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from ipaddress import (
@@ -340,7 +341,7 @@ def _revoked(family: Family) -> _Rules:
     yield "other flows", [match({"ct": {"key": "mark"}}, REVOKED_MARK, "!="), accept]
     yield "ICMP errors", [match({"ct": {"key": "state"}}, "related", "in"), accept]
     yield "resets", [match(payload("tcp", "flags"), "rst", "in"), accept]
-    yield "revoked TCP", [meta("l4proto", "tcp"), {"reject": {"type": "tcp reset"}}]
+    yield "revoked TCP", [meta("l4proto", socket.IPPROTO_TCP), {"reject": {"type": "tcp reset"}}]
     icmp = "icmp" if family is Family.IPV4 else "icmpv6"
     yield "other revoked flows", [{"reject": {"type": icmp, "expr": "port-unreachable"}}]
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import itertools
 import re
+import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
@@ -176,7 +177,7 @@ def _is_weaves_nft(expression: list[Command], bridge: str, prefix: str) -> bool:
                 return True
     plain = [each for each in expression if "counter" not in each]
     if plain[-2:] == [match({"&": [{"meta": {"key": "mark"}}, MARK]}, MARK), {"drop": None}]:
-        return bool(_operand(plain[0], "right") == "esp")
+        return _operand(plain[0], "right") in ("esp", socket.IPPROTO_ESP)
     if prefix != CHAIN_PREFIX:
         return False
     into, state = _place("oifname", bridge), {"ct": {"key": "state"}}
