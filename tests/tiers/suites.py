@@ -79,11 +79,9 @@ ROOT: Final[tuple[Stage, ...]] = (
 CI: Final[tuple[Stage, ...]] = (
     (_pytest("system", "system and not smoke and not alone", _WORKERS), _idle(_make("image"))),
     (_pytest("system-alone", "system and not smoke and alone", 1),),
-    (
-        _make("test-kubernetes"),
-        _make("test-package"),
-        _idle(Suite("sanitizers", ("tools/sanitize.sh",))),
-    ),
+    # The package's demos fill all cores, and the clusters' tests bound the pauses of traffic.
+    (_make("test-kubernetes"), _idle(Suite("sanitizers", ("tools/sanitize.sh",)))),
+    (_make("test-package"),),
 )
 #: Emulated kernels have timers too, so nothing runs beside them.
 BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
