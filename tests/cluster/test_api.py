@@ -97,6 +97,7 @@ async def test_cache_tracks_changes_and_survives_an_outage(server: ApiServer) ->
         assert len(copy.nodes) == 250
         server.delete_node("n9")
         server.forget_changes()
+        server.add_node("n301")  # a version after the compaction, from which a watch can go on
         server.refuses = 0
         await until(lambda: "n9" not in copy.nodes and not copy.problem(), "a new list")
         tasks.cancel_scope.cancel()
