@@ -60,7 +60,8 @@ def _unprivileged(suite: Suite) -> Suite:
 
 
 # More workers than cores, since tests also wait: for processes, and for timers.
-_WORKERS: Final = min(2 * _CORES, 8)
+_SOME_WAIT: Final = min(_CORES + 1, 8)
+_MOST_WAIT: Final = min(2 * _CORES, 8)
 
 CHECK: Final[tuple[Stage, ...]] = (
     (
@@ -70,14 +71,14 @@ CHECK: Final[tuple[Stage, ...]] = (
         Suite("lint", ("tools/lint.sh",)),
         _make("docs", needs_root=False),
     ),
-    (_unprivileged(_pytest("unit", "not root", _WORKERS, needs_root=False)),),
+    (_unprivileged(_pytest("unit", "not root", _SOME_WAIT, needs_root=False)),),
 )
 ROOT: Final[tuple[Stage, ...]] = (
-    (_pytest("root", "root and not system or smoke and not alone", _WORKERS),),
+    (_pytest("root", "root and not system or smoke and not alone", _SOME_WAIT),),
     (_pytest("smoke", "system and smoke and alone", 1),),
 )
 CI: Final[tuple[Stage, ...]] = (
-    (_pytest("system", "system and not smoke and not alone", _WORKERS), _idle(_make("image"))),
+    (_pytest("system", "system and not smoke and not alone", _MOST_WAIT), _idle(_make("image"))),
     (_pytest("system-alone", "system and not smoke and alone", 1),),
     # The package's demos fill all cores, and the clusters' tests bound the pauses of traffic.
     (_make("test-kubernetes"), _idle(Suite("sanitizers", ("tools/sanitize.sh",)))),
@@ -91,7 +92,7 @@ BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
     (_make("test-vm"),),
 )
 SYSTEM: Final[tuple[Stage, ...]] = (
-    (_pytest("system", "system and not alone", _WORKERS),),
+    (_pytest("system", "system and not alone", _MOST_WAIT),),
     (_pytest("system-alone", "system and alone", 1),),
 )
 
