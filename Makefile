@@ -85,7 +85,7 @@ test-kubernetes:
 	@tools/setup.sh test image
 	@tools/image.sh
 	@tools/kubernetes.sh
-	@$(PYTHON) -m pytest -n 2 --dist loadgroup $(or $(PYTEST_ARGS),tests/kubernetes)
+	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/kubernetes)
 
 test-upstream:
 	@tools/setup.sh test image

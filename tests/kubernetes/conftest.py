@@ -10,14 +10,14 @@ from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="session")
 async def cluster(anyio_backend: object) -> AsyncIterator[Cluster]:
     """Three dual-stack nodes without a pod network."""
     async with Cluster(3, families="both") as running:
         yield running
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="session")
 async def servers(cluster: Cluster) -> web.Web:
     """Web servers on the network that the manifest makes."""
     await cluster.install()

@@ -80,8 +80,9 @@ ROOT: Final[tuple[Stage, ...]] = (
 CI: Final[tuple[Stage, ...]] = (
     (_pytest("system", "system and not smoke and not alone", _MOST_WAIT), _idle(_make("image"))),
     (_pytest("system-alone", "system and not smoke and alone", 1),),
-    # The package's demos fill all cores, and the clusters' tests bound the pauses of traffic.
-    (_make("test-kubernetes"), _idle(Suite("sanitizers", ("tools/sanitize.sh",)))),
+    # These two have tests of timing and loss, which fail next to another suite or a second cluster.
+    (Suite("sanitizers", ("tools/sanitize.sh",)),),
+    (_make("test-kubernetes"),),
     (_make("test-package"),),
 )
 #: Emulated kernels have timers too, so nothing runs beside them.
