@@ -27,8 +27,8 @@ Build; ARCH=arm64 for that CPU family
 Test: docs/internals/testing.md
   lint             ruff, mypy, shellcheck and clang-format; make format rewrites Python and C
   check            lint, and every test that needs no root
-  test             that, and real nodes for every feature (root runs all of it)
-  test-ci          what .ci/run adds: system tests, sanitizers, package, Kubernetes (root)
+  test             lint, the quick tests, and real nodes for every feature (root runs all of it)
+  test-ci          what .ci/run adds: slow and system tests, sanitizers, package, Kubernetes (root)
   test-all         every suite but the last two, with coverage (root)
   test-system      whole nodes and container runtimes (root)
   test-kubernetes  the image under its manifest, on a real Kubernetes (root)

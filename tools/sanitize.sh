@@ -15,6 +15,6 @@ export PYTHONHASHSEED=${PYTHONHASHSEED:-0}  # as in tests/tiers
 echo "sanitize: native tests under ASan and UBSan"
 # The simulations of mesh and allocator run no C code.
 [[ $# -gt 0 ]] || set -- tests/{native,crypto,capture,router,sim/router}
-# The replay of fuzz seeds builds its own programs with the sanitizers, in make check.
+# The replay of fuzz seeds builds its own programs with the sanitizers, in the suite "slow".
 LD_PRELOAD=$(readlink -f "$libasan") .venv/bin/pytest -q -n auto --dist worksteal -m "not netns" -p no:cacheprovider \
     --ignore=tests/native/test_fuzz_seeds.py "$@"

@@ -1,4 +1,4 @@
-"""One cluster for all tests here, since its start takes most of their time."""
+"""One cluster for most tests here, since its start takes most of their time."""
 
 from __future__ import annotations
 
@@ -8,6 +8,12 @@ import pytest
 
 from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Let nothing run beside the shared cluster: some of its tests count lost packets."""
+    if "cluster" in item.fixturenames:
+        item.add_marker(pytest.mark.alone)
 
 
 @pytest.fixture(scope="session")

@@ -56,6 +56,7 @@ def test_every_target_has_seeds() -> None:
     assert directories == TARGETS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
 def test_replay(target: str, library: list[Path], tmp_path: Path) -> None:
     program = tmp_path / target

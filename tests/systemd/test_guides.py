@@ -29,7 +29,6 @@ from weftnet.lab import syscalls
 from weftnet.lab.oci_image import layer_of, write_images
 
 pytestmark = NEEDS_MACHINES
-guide = pytest.mark.xdist_group("guides")
 
 #: For podman in a container, which may not raise its limits and may lack cgroup controllers.
 PODMAN = """
@@ -118,7 +117,17 @@ def shows(host: Machine, command: str, text: str) -> None:
     )
 
 
-@guide
+def test_demo(hosts: list[Machine]) -> None:
+    """The demo exits with 0 only if all pairs pass traffic. Two run at a time, to save a minute."""
+    (host,) = hosts
+    page = Page("start/demo.md")
+    page.replay(shell_on(host))  # alone, since a recording keeps its figures
+    with ThreadPoolExecutor(2) as threads:
+        tables = list(threads.map(lambda command: follow(host, [command]), page.commands()))
+    assert "raw veth" in tables[0]
+    assert len(json.loads(host.shell("cat /root/figures.json"))["pairs"]) == 6
+
+
 def test_install(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.run("dpkg", "--purge", "weftnet")
@@ -130,7 +139,6 @@ def test_install(hosts: list[Machine]) -> None:
     assert "weave" not in host.shell("ip link; ls /etc /usr/bin")
 
 
-@guide
 @two_hosts
 def test_encryption_and_addresses(hosts: list[Machine]) -> None:
     Page("guides/encryption.md").replay(shell_on(*hosts))
@@ -139,7 +147,6 @@ def test_encryption_and_addresses(hosts: list[Machine]) -> None:
     Page("guides/addresses.md").replay(shell_on(*hosts))
 
 
-@guide
 @two_hosts
 def test_monitoring_and_ipv6(hosts: list[Machine]) -> None:
     connect(*hosts)
@@ -154,7 +161,6 @@ def test_monitoring_and_ipv6(hosts: list[Machine]) -> None:
     Page("guides/ipv6.md").replay(shell_on(*hosts))
 
 
-@guide
 @two_hosts
 def test_remove_node(hosts: list[Machine]) -> None:
     first, second = hosts
@@ -167,7 +173,6 @@ def test_remove_node(hosts: list[Machine]) -> None:
     assert "100.0%" in first.run("weft", "status", "ipam")
 
 
-@guide
 def test_service_firewalls_and_lans(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward")
@@ -183,7 +188,6 @@ def test_service_firewalls_and_lans(hosts: list[Machine]) -> None:
     assert not is_up(host)
 
 
-@guide
 @two_hosts
 def test_peers(hosts: list[Machine]) -> None:
     """Its first lines are alternatives; the last of them runs while the others follow."""
@@ -219,7 +223,6 @@ def test_peers(hosts: list[Machine]) -> None:
     assert not is_up(host)
 
 
-@guide
 def test_containers(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("weft launch --detach; ip netns add blue")
@@ -240,7 +243,6 @@ def test_containers(hosts: list[Machine]) -> None:
     assert host.run("weft", "ps").count("/12") == 3  # it frees the address of the default subnet
 
 
-@guide
 @two_hosts
 def test_cni(hosts: list[Machine]) -> None:
     host, peer = hosts
@@ -251,7 +253,6 @@ def test_cni(hosts: list[Machine]) -> None:
     peer.run("ping", "-c", "1", "-w", "30", address)
 
 
-@guide
 def test_dns(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.run("weft", "launch", "--detach")
@@ -266,7 +267,6 @@ def test_dns(hosts: list[Machine]) -> None:
     assert re.search(rf"^web1 +{re.escape(address)} ", said, re.MULTILINE)
 
 
-@guide
 def test_host_access(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
@@ -277,7 +277,6 @@ def test_host_access(hosts: list[Machine]) -> None:
     assert address not in host.shell("ip address show weave")
 
 
-@guide
 def test_peers_file(hosts: list[Machine]) -> None:
     (host,) = hosts
     (peers,) = Page("guides/peers-file.md").listings("toml")
@@ -288,7 +287,6 @@ def test_peers_file(hosts: list[Machine]) -> None:
     assert "ce:02:00:00:00:02(host2)" in host.run("weft", "status", "peers")
 
 
-@guide
 def test_policy(hosts: list[Machine], tmp_path: Path) -> None:
     """The node is the package's; the API server is the small one of tests/cluster."""
     (host,) = hosts
@@ -326,7 +324,6 @@ def test_policy(hosts: list[Machine], tmp_path: Path) -> None:
         host.ask("weft", "stop")
 
 
-@guide
 def test_policy_from_a_file(hosts: list[Machine]) -> None:
     page = Page("guides/policy.md")
     policies = page.listings("yaml")[0]
@@ -334,7 +331,6 @@ def test_policy_from_a_file(hosts: list[Machine]) -> None:
     page.replay(shell_on(*hosts, may_fail=True))
 
 
-@guide
 def test_troubleshooting(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("ip route add 10.40.1.0/24 dev host0")
@@ -348,7 +344,6 @@ def test_troubleshooting(hosts: list[Machine]) -> None:
     assert json.loads(host.shell("cat /root/report.json"))["Ready"]
 
 
-@guide
 @two_hosts
 def test_troubleshooting_connections_and_containers(hosts: list[Machine]) -> None:
     first, second = hosts
@@ -380,7 +375,6 @@ def test_troubleshooting_connections_and_containers(hosts: list[Machine]) -> Non
     connections.section("The passwords differ").replay(run)
 
 
-@guide
 @two_hosts
 def test_troubleshooting_packets(hosts: list[Machine]) -> None:
     first, second = hosts
@@ -400,7 +394,6 @@ def test_troubleshooting_packets(hosts: list[Machine]) -> None:
     page.section("Packets are lost").replay(run)
 
 
-@guide
 @two_hosts
 def test_web_ui(hosts: list[Machine]) -> None:
     """The line with kubectl is left out: it needs a cluster, and no program of the package."""
@@ -417,15 +410,3 @@ def test_web_ui(hosts: list[Machine]) -> None:
     assert "<svg" in host.shell("cat /root/network.svg")
     desktop.start(forward.replace("HOST", host.address))
     until_sync(lambda: "</html>" in desktop.ask("curl", "--silent", address).stdout, "the web UI")
-
-
-@pytest.mark.xdist_group("demo")
-def test_demo(hosts: list[Machine]) -> None:
-    """The demo exits with 0 only if all pairs pass traffic. Two run at a time, to save a minute."""
-    (host,) = hosts
-    page = Page("start/demo.md")
-    page.replay(shell_on(host))  # alone, since a recording keeps its figures
-    with ThreadPoolExecutor(2) as threads:
-        tables = list(threads.map(lambda command: follow(host, [command]), page.commands()))
-    assert "raw veth" in tables[0]
-    assert len(json.loads(host.shell("cat /root/figures.json"))["pairs"]) == 6

@@ -40,8 +40,8 @@ def _pytest(name: str, markers: str, workers: int, *, needs_root: bool = True) -
     return Suite(name, command, needs_root, coverable=True)
 
 
-def _make(target: str, *, needs_root: bool = True) -> Suite:
-    command = ("make", "--no-print-directory", target)
+def _make(target: str, *variables: str, needs_root: bool = True) -> Suite:
+    command = ("make", "--no-print-directory", target, *variables)
     return Suite(target.removeprefix("test-"), command, needs_root)
 
 
@@ -63,7 +63,7 @@ def _unprivileged(suite: Suite) -> Suite:
 _SOME_WAIT: Final = min(_CORES + 1, 8)
 _MOST_WAIT: Final = min(2 * _CORES, 8)
 
-CHECK: Final[tuple[Stage, ...]] = (
+QUICK: Final[tuple[Stage, ...]] = (
     (
         # Otherwise all workers of a fresh clone rewrite the same assertions at the same time.
         # -k only keeps the listing short.
@@ -71,19 +71,25 @@ CHECK: Final[tuple[Stage, ...]] = (
         Suite("lint", ("tools/lint.sh",)),
         _make("docs", needs_root=False),
     ),
-    (_unprivileged(_pytest("unit", "not root", _SOME_WAIT, needs_root=False)),),
+    (_unprivileged(_pytest("unit", "not root and not slow", _SOME_WAIT, needs_root=False)),),
+)
+SLOW: Final = _unprivileged(_pytest("slow", "not root and slow", min(_CORES, 8), needs_root=False))
+#: The Kubernetes tests that start a cluster of their own. The suite "kubernetes" does their set-up.
+MIGRATIONS: Final = Suite(
+    "migrations", (*_PYTEST, "-m", "not alone", "tests/kubernetes"), needs_root=True
 )
 ROOT: Final[tuple[Stage, ...]] = (
     (_pytest("root", "root and not system or smoke and not alone", _SOME_WAIT),),
     (_pytest("smoke", "system and smoke and alone", 1),),
 )
 CI: Final[tuple[Stage, ...]] = (
+    (SLOW,),
     (_pytest("system", "system and not smoke and not alone", _MOST_WAIT), _idle(_make("image"))),
     (_pytest("system-alone", "system and not smoke and alone", 1),),
     # These two have tests of timing and loss, which fail next to another suite or a second cluster.
     (Suite("sanitizers", ("tools/sanitize.sh",)),),
-    (_make("test-kubernetes"),),
-    (_make("test-package"),),
+    (_make("test-kubernetes", "PYTEST_ARGS=-m alone tests/kubernetes"),),
+    (_make("test-package"), MIGRATIONS),
 )
 #: Emulated kernels have timers too, so nothing runs beside them.
 BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
@@ -98,10 +104,10 @@ SYSTEM: Final[tuple[Stage, ...]] = (
 )
 
 TIERS: Final = {
-    "check": CHECK,
-    "test": (*CHECK, *ROOT),
+    "check": (*QUICK, (SLOW,)),
+    "test": (*QUICK, *ROOT),
     "ci": CI,
     "system": SYSTEM,
     "rest": (*CI, *BEFORE_RELEASE),
-    "all": (*CHECK, *ROOT, *CI, *BEFORE_RELEASE),
+    "all": (*QUICK, *ROOT, *CI, *BEFORE_RELEASE),
 }

@@ -120,11 +120,15 @@ def test_an_interrupted_run_has_not_passed(tmp_path: Path) -> None:
 def test_each_test_is_in_exactly_one_suite() -> None:
     commands = [suite.command for stage in TIERS["all"] for suite in stage]
     arguments = [each[each.index("pytest") :] for each in commands if "pytest" in each]
-    expressions = [each[each.index("-m") + 1] for each in arguments if "-m" in each]
-    possible = [{}, {"root": True}] + [
+    expressions = [
+        each[each.index("-m") + 1]
+        for each in arguments
+        if "-m" in each and "tests/kubernetes" not in each
+    ]
+    possible = [{}, {"slow": True}, {"root": True}] + [
         {"root": True, "system": True, "smoke": smoke, "alone": alone}
         for smoke, alone in itertools.product((False, True), repeat=2)
     ]
     for markers in possible:
-        names = dict.fromkeys(("root", "system", "smoke", "alone"), False) | markers
+        names = dict.fromkeys(("root", "system", "smoke", "alone", "slow"), False) | markers
         assert sum(eval(expression, names) for expression in expressions) == 1, markers

@@ -269,6 +269,7 @@ def sane(outcome: Outcome) -> None:
     assert isinstance(outcome.code, int)
 
 
+@pytest.mark.slow
 @SETTINGS
 @given(st.binary(max_size=200), st.sampled_from(["STATUS", "VERSION", "CHECK"]))
 def test_any_standard_input(sanitized: Path, stdin: bytes, command: str) -> None:
@@ -279,6 +280,7 @@ def test_any_standard_input(sanitized: Path, stdin: bytes, command: str) -> None
         sane(outcome)
 
 
+@pytest.mark.slow
 @SETTINGS
 @given(OBJECTS, st.integers(0, 400))
 def test_any_configuration(sanitized: Path, shape: dict[str, Any], cut: int) -> None:
@@ -287,6 +289,7 @@ def test_any_configuration(sanitized: Path, shape: dict[str, Any], cut: int) -> 
     sane(call(text, sanitized, CNI_COMMAND="CHECK"))
 
 
+@pytest.mark.slow
 @SETTINGS
 @given(st.binary(min_size=1, max_size=120).filter(lambda text: 0 not in text))
 def test_any_variable(sanitized: Path, text: bytes) -> None:
@@ -297,6 +300,7 @@ def test_any_variable(sanitized: Path, text: bytes) -> None:
     sane(outcome)
 
 
+@pytest.mark.slow
 @SETTINGS
 @given(st.binary(min_size=1, max_size=60).filter(lambda text: 0 not in text))
 def test_any_socket_path_comes_out_as_json(sanitized: Path, text: bytes) -> None:
@@ -312,6 +316,7 @@ def has_libfuzzer() -> bool:
     return any(Path(runtime, "lib").rglob("libclang_rt.fuzzer*.a"))
 
 
+@pytest.mark.slow
 def test_libfuzzer(tmp_path: Path) -> None:
     if not has_libfuzzer():
         pytest.skip("needs clang and libclang-rt-dev")

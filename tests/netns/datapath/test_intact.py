@@ -169,8 +169,9 @@ async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None
         await _mixed_flows(stream_tool, one, other, SMALL_BYTES // 4)
 
 
-@pytest.mark.parametrize("password", [None, PASSWORD], ids=["clear", "encrypted"])
-@pytest.mark.smoke
+@pytest.mark.parametrize(
+    "password", [None, pytest.param(PASSWORD, marks=pytest.mark.smoke)], ids=["clear", "encrypted"]
+)
 async def test_the_anyio_pipeline_alone(stream_tool: Path, password: str | None) -> None:
     """With ``--loops none`` neither the kernel nor a C thread forwards a frame."""
     async with Lab(2) as lab:

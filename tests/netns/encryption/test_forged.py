@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 
 import anyio
-import pytest
 
 from tests.netns.support import counters, grown, netns
 from tests.waiting import until
@@ -102,7 +101,6 @@ async def _counted(host: Host, before: dict[str, int], name: str, wanted: int) -
     return (await counters(host))[name] - before[name] >= wanted
 
 
-@pytest.mark.smoke
 async def test_replayed_datagrams_are_dropped_and_counted(sealed_lab: Lab) -> None:
     one, other = sealed_lab.containers
     first, second = sealed_lab.hosts

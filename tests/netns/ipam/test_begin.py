@@ -32,7 +32,6 @@ from weftnet.lab.lab import Lab
 pytestmark = netns()
 
 
-@pytest.mark.smoke
 async def test_three_nodes_by_consensus() -> None:
     async with Lab(3, containers=0) as lab:
         options = (*RANGE, "--ipalloc-init", "consensus=3")

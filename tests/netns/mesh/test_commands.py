@@ -205,8 +205,9 @@ async def _count(host: Host, count: int) -> bool:
     return len(await neighbours(host)) == count
 
 
-@pytest.mark.parametrize("both", [False, True], ids=["one side", "both sides"])
-@pytest.mark.smoke
+@pytest.mark.parametrize(
+    "both", [False, pytest.param(True, marks=pytest.mark.smoke)], ids=["one side", "both sides"]
+)
 @pytest.mark.weave_smoke(115)
 async def test_trusted_subnets(both: bool) -> None:
     """Connections stay unencrypted only if both ends trust the subnet (row 115)."""

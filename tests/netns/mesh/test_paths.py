@@ -90,9 +90,7 @@ async def test_jumbo_containers_over_a_common_underlay(stream_tool: Path) -> Non
         assert sent.bytes == 10_000_000
 
 
-@pytest.mark.parametrize(
-    "password", [None, pytest.param(PASSWORD, marks=pytest.mark.smoke)], ids=["plain", "encrypted"]
-)
+@pytest.mark.parametrize("password", [None, PASSWORD], ids=["plain", "encrypted"])
 async def test_a_neighbour_behind_nat(password: str | None) -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts

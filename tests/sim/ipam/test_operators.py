@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.timeout(0 if "WEFT_IPAM_LIVES" in os.
 HISTORIES = int(os.environ.get("WEFT_IPAM_LIVES", "4"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*ACTIONS, "all"])
 def test_histories(kind: str) -> None:
     for seed in range(HISTORIES):

@@ -259,6 +259,7 @@ def test_ipv6_names_cross_routers_that_keep_none() -> None:
     assert within(net, 3, lambda: agree(first, last, names={"web", "stays"}))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_table_follows_the_living_names_for_a_day() -> None:
     """A thousand names an hour come, and each goes after a quarter of an hour."""
