@@ -90,6 +90,7 @@ async def shared_unlike(anyio_backend: object) -> AsyncIterator[Lab]:
         await first.start_weft(peers=[])
         await second.start_weft(peers=[first.address], mtu=65535)
         await built.wait_connected()
+        await built.converged()  # the second container's ARP requests need broadcast routes
         await until(lambda: _carries_fragments(second), "the underlay is known to carry fragments")
         yield built
 

@@ -43,7 +43,8 @@ async def _traffic(lab: Lab, tool: Path) -> None:
     assert (await first.ping(last, size=1410, dont_fragment=True)).lost == 0
     assert (await first.ping(last, size=4000, dont_fragment=False)).lost == 0
     assert (await first.ping(last, size=4000, ipv6=True, count=5)).received >= 3
-    await first.run("ping", "-b", "-c1", "-W0.1", "10.47.255.255", check=False)
+    for container in containers:
+        await container.run("ping", "-b", "-c1", "-W0.1", "10.47.255.255", check=False)
     flows: list[TcpFlow | UdpFlow] = [
         TcpFlow(first, last, last.ipv4, bytes_=6_000_000),
         TcpFlow(last, first, first.ipv6, bytes_=3_000_000),
