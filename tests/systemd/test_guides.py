@@ -117,6 +117,7 @@ def shows(host: Machine, command: str, text: str) -> None:
     )
 
 
+# The longest test comes first, so that no worker waits for it at the end.
 def test_demo(hosts: list[Machine]) -> None:
     """The demo exits with 0 only if all pairs pass traffic. Two run at a time, to save a minute."""
     (host,) = hosts
