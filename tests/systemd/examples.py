@@ -40,3 +40,11 @@ def follow(host: Machine, commands: list[str], **placeholders: str) -> str:
         assert name in script
         script = script.replace(name, value)
     return host.run("bash", "-ec", f"cd /root\n{script}")
+
+
+def allow_ssh(client: Machine, server: Machine) -> None:
+    """Let root of one host log in to another without a prompt."""
+    server.shell("systemctl start ssh")
+    client.shell("ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519")
+    client.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\n")
+    server.write("/root/.ssh/authorized_keys", client.shell("cat /root/.ssh/id_ed25519.pub"))

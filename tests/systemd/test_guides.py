@@ -21,7 +21,7 @@ from tests.docs.pages import Page
 from tests.runtimes.containerd import CONFIG, IMAGE
 from tests.runtimes.cri import Cri, Sandbox
 from tests.systemd import roots
-from tests.systemd.examples import ADDRESSES, follow, shell_on
+from tests.systemd.examples import ADDRESSES, allow_ssh, follow, shell_on
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.waiting import until_sync
 from weftnet.base.version import described
@@ -142,6 +142,7 @@ def test_install(hosts: list[Machine]) -> None:
 
 @two_hosts
 def test_encryption_and_addresses(hosts: list[Machine]) -> None:
+    allow_ssh(*hosts)
     Page("guides/encryption.md").replay(shell_on(*hosts))
     for host in hosts:
         host.run("weft", "reset", "--yes")
@@ -399,10 +400,9 @@ def test_troubleshooting_packets(hosts: list[Machine]) -> None:
 def test_web_ui(hosts: list[Machine]) -> None:
     """The line with kubectl is left out: it needs a cluster, and no program of the package."""
     desktop, host = hosts
-    host.shell("weft launch --detach; systemctl start ssh")
-    desktop.shell("ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519")
-    desktop.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\nSessionType none\n")
-    host.write("/root/.ssh/authorized_keys", desktop.shell("cat /root/.ssh/id_ed25519.pub"))
+    host.shell("weft launch --detach")
+    allow_ssh(desktop, host)
+    desktop.shell("echo SessionType none >>/root/.ssh/config")
     commands = [
         each for each in Page("operate/web-ui.md").commands() if not each.startswith("kubectl")
     ]
