@@ -87,6 +87,12 @@ def test_by_default_the_configmap_of_settings_decides() -> None:
     assert not given.keys() & {"IPALLOC_RANGE", "WEAVE_MTU", "WEAVE_METRICS_ADDR", "ALLOWED_PEERS"}
 
 
+def test_encryption_is_turned_off_only_on_request() -> None:
+    variable = json.dumps({"name": "WEFT_NO_PASSWORD", "value": "1"})
+    assert variable in json.dumps(render({"encryption": {"disabled": True}}))
+    assert variable not in json.dumps(render({}))
+
+
 def test_a_password_is_only_in_the_secret_and_pods_wait_for_it() -> None:
     password = 'a "new": password\n'
     objects = render({"encryption": {"password": password, "oldPassword": "the old one"}})
@@ -149,6 +155,7 @@ def test_the_node_finds_the_directories_of_a_platform(platform: str) -> None:
         ({"policy": {"audit": "false"}}, "audit"),
         ({"cni": {"binDir": "opt/cni"}}, "binDir"),
         ({"encryption": {"password": 1234}}, "password"),
+        ({"encryption": {"password": "new", "disabled": True}}, "disabled"),
         ({"encryption": {"oldPassword": "old"}}, "oldPassword"),
         ({"encryption": {"password": "new", "existingSecret": "own"}}, "existingSecret"),
         ({"update": {"strategy": "fast"}}, "strategy"),

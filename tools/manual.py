@@ -17,7 +17,7 @@ from weftnet.base.version import VERSION
 from weftnet.cli.main import app
 
 _FILES: Final = (
-    ("/etc/weft/weft.env", 'Options of the node that systemd starts, as WEFT_ARGS="...".'),
+    ("/etc/weft/weft.env", 'Variables of the node, and its stored options as WEFT_ARGS="...".'),
     ("/etc/weft/password", "The usual place for the password of all routers."),
     ("/var/lib/weave/weft-data.db", "The node's name, addresses and attached containers."),
     ("/run/weave/weave.sock", "The HTTP API of the running node."),
@@ -26,6 +26,7 @@ _EXIT_CODES: Final = (
     ("0", "Done."),
     ("1", "Wrong use, a refusal, a node that was never launched, or one that is not ready."),
     ("2", "The node was launched, but does not run."),
+    ("78", "The node does not start, since it would lose its password or a setting."),
 )
 
 

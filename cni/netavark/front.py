@@ -53,7 +53,9 @@ class NetavarkFront:
             return await self._dispatcher.handle(request, netns_fd)
         try:
             if self._addresses is None:
-                raise invalid("this node allocates no addresses", "launch it with --ipalloc-range")
+                raise invalid(
+                    "this node allocates no addresses", "add --ipalloc-range to its options"
+                )
             if request.variables.get("CNI_COMMAND") == _CREATE:
                 given = decode_object(request.config)
                 return _response(0, create(given, self._twins, self._bridge, str(self._pending)))

@@ -228,7 +228,7 @@ def _network(shape: _Network, twins: Twins) -> Network:
     wants_ipv6 = shape.ipv6_enabled or any(":" in one.subnet for one in subnets)
     if wants_ipv6 and Family.IPV6 not in twins.plan.families:
         raise invalid(
-            _NO_IPV6, "leave out --ipv6 and IPv6 subnets, or launch it with --ipalloc-range6"
+            _NO_IPV6, "leave out --ipv6 and IPv6 subnets, or add --ipalloc-range6 to its options"
         )
     for key in sorted(options.keys() - _OPTIONS):
         raise invalid(f"--opt: unknown option {key[:64]!r}", f"use {', '.join(_OPTIONS)}")

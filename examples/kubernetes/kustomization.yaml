@@ -1,5 +1,5 @@
-# Weftnet with a range, an MTU and a password of your own. Write the password into the file
-# weave-passwd, without a line end, and leave that out of version control.
+# Weftnet with a range, an MTU and a password of your own. Generate the password once, and keep it
+# out of version control: (umask 077; openssl rand -base64 32 | tr -d '\n' > weave-passwd)
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

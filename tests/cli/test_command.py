@@ -67,7 +67,7 @@ def test_all_forms_of_version() -> None:
 def test_connection_refused_on_tcp() -> None:
     done = weft("status", "--http-addr", "127.0.0.1:1")
     assert done.returncode == 2
-    assert "is not running; run 'weft launch'" in done.stderr
+    assert "is not running; run 'weft launch --detach'" in done.stderr
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])

@@ -101,6 +101,8 @@ def test_state_outlives_the_unit_and_no_password_is_in_it(name: str) -> None:
 def test_every_service_reads_the_variables() -> None:
     for name in ("weft.service", "weft-control.service", "weft-router.service"):
         assert _settings(UNITS / name)["EnvironmentFile"] == ["-/etc/weft/weft.env"]
+        assert _settings(UNITS / name)["Environment"] == ["WEFT_ENV_FILE=/etc/weft/weft.env"]
+        assert _settings(UNITS / name)["RestartPreventExitStatus"] == ["78"]
     router = _settings(UNITS / "weft-router.service")
     assert router["UnsetEnvironment"] == ["WEAVE_PASSWORD WEAVE_PASSWORD_OLD"]
 

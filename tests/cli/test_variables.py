@@ -16,7 +16,7 @@ from tests.docs.pages import Page
 from tests.tree import ROOT
 from weftnet.cli import main
 from weftnet.cli.commands.kube import launch_arguments
-from weftnet.cli.launch.detached import given
+from weftnet.cli.launch.stored import given
 from weftnet.cli.legacy import variable_warnings
 from weftnet.containers.runtimes import names
 from weftnet.control.kube.settings import KubeSettings, node_name
@@ -111,7 +111,7 @@ def test_any_value_turns_the_fast_path_off(value: str) -> None:
     assert parsed("control", environ)["no_fastdp"] is True
     assert in_pod(environ)["no_fastdp"] is True
     # the service that --detach starts does not inherit the environment
-    assert "--no-fastdp" in given(LaunchOptions(**parsed("launch", environ)))
+    assert given(LaunchOptions(**parsed("launch", environ)))["no_fastdp"] == ["--no-fastdp"]
 
 
 def test_node_name_wins_over_hostname() -> None:

@@ -259,7 +259,7 @@ def test_command_line_against_a_node(control: Control) -> None:
     dead = weft("status", "--http-addr", str(control.api))
     assert dead.returncode == 2
     assert dead.stderr.count("\n") == 1
-    assert "is not running; run 'weft launch'" in dead.stderr
+    assert "is not running; run 'weft launch --detach'" in dead.stderr
 
 
 def test_api_over_tcp_and_no_api(tmp_path: Path) -> None:

@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import base64
 import os
+import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from weftnet.base.errors import ConfigError
-from weftnet.control.password import NO_PASSWORD, find_password, take_password
+from weftnet.base.errors import ConfigError, StartRefusedError
+from weftnet.control.options.node import ControlOptions
+from weftnet.control.password import (
+    NO_PASSWORD,
+    Password,
+    check_password,
+    find_password,
+    is_guessable,
+    take_password,
+)
+from weftnet.state.password_record import PasswordRecord
 
 
 def _file(folder: Path, content: bytes, mode: int = 0o600) -> Path:
@@ -21,8 +33,8 @@ def _file(folder: Path, content: bytes, mode: int = 0o600) -> Path:
 @pytest.mark.parametrize("end", [b"", b"\n", b"\r\n", b"\n\n", b"\r\n\r\n", b"\n \t\n\n"])
 @pytest.mark.parametrize("start", [b"", b"\n", b" \r\n"])
 def test_a_file_holds_one_line(tmp_path: Path, start: bytes, end: bytes) -> None:
-    path = _file(tmp_path, start + b"correct horse" + end)
-    assert find_password(path, {"WEAVE_PASSWORD": "another"}).value == b"correct horse"
+    path = _file(tmp_path, start + b"correct horse battery" + end)
+    assert find_password(path, {"WEAVE_PASSWORD": "another"}).value == b"correct horse battery"
 
 
 @pytest.mark.parametrize(
@@ -46,9 +58,9 @@ def test_what_a_file_may_not_hold(tmp_path: Path, content: bytes, says: str) -> 
 
 
 def test_a_byte_order_mark_is_no_part_of_it(tmp_path: Path) -> None:
-    path = _file(tmp_path, "correct horse\r\n".encode("utf-8-sig"))
+    path = _file(tmp_path, "correct horse battery\r\n".encode("utf-8-sig"))
     password = find_password(path, {})
-    assert password.value == b"correct horse"
+    assert password.value == b"correct horse battery"
     assert tuple(map(str, password.warnings)) == (
         f"{path} begins with a byte order mark, which is not part of the password",
     )
@@ -61,7 +73,7 @@ def test_another_encoding_is_named(tmp_path: Path, encoding: str) -> None:
     with pytest.raises(
         ConfigError, match=r"^--password-file: .* saved as UTF-16; save it as UTF-8"
     ):
-        find_password(_file(tmp_path, "correct horse".encode(encoding)), {})
+        find_password(_file(tmp_path, "correct horse battery".encode(encoding)), {})
 
 
 def test_a_file_that_is_not_there(tmp_path: Path) -> None:
@@ -70,26 +82,26 @@ def test_a_file_that_is_not_there(tmp_path: Path) -> None:
 
 
 def test_a_file_that_others_can_read_is_warned_of(tmp_path: Path) -> None:
-    password = find_password(_file(tmp_path, b"correct horse", 0o644), {})
-    assert password.value == b"correct horse"
+    password = find_password(_file(tmp_path, b"correct horse battery", 0o644), {})
+    assert password.value == b"correct horse battery"
     assert "chmod 600" in str(password.warnings[0])
 
 
 def test_the_variable_counts_as_it_is() -> None:
     password = find_password(None, {"WEAVE_PASSWORD": "weave", "CREDENTIALS_DIRECTORY": "/none"})
     assert password.value == b"weave"
-    assert "shorter than 8" in str(password.warnings[0])
+    assert "shorter than 20" in str(password.warnings[0])
     assert find_password(None, {"WEAVE_PASSWORD": " spaces stay \n"}).value == b" spaces stay \n"
 
 
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        (b"correct horse\n", "ends with a newline"),
-        (b"correct horse ", "ends with white space"),
-        (b"\tcorrect horse", "begins with white space"),
-        (b"\xef\xbb\xbfcorrect horse", "begins with a byte order mark"),
-        (b"correct horse", None),
+        (b"correct horse battery\n", "ends with a newline"),
+        (b"correct horse battery ", "ends with white space"),
+        (b"\tcorrect horse battery", "begins with white space"),
+        (b"\xef\xbb\xbfcorrect horse battery", "begins with a byte order mark"),
+        (b"correct horse battery", None),
     ],
 )
 def test_invisible_characters_are_warned_of(tmp_path: Path, value: bytes, says: str | None) -> None:
@@ -103,9 +115,9 @@ def test_invisible_characters_are_warned_of(tmp_path: Path, value: bytes, says: 
 
 
 def test_the_old_password_needs_a_new_one(tmp_path: Path) -> None:
-    old = _file(tmp_path, b"correct horse\n")
+    old = _file(tmp_path, b"correct horse battery\n")
     password = take_password(None, {"WEAVE_PASSWORD": "battery staple"}, old)
-    assert (password.value, password.old) == (b"battery staple", b"correct horse")
+    assert (password.value, password.old) == (b"battery staple", b"correct horse battery")
     with pytest.raises(ConfigError, match="there is no new password"):
         take_password(None, {}, old)
     with pytest.raises(ConfigError, match="the same password"):
@@ -141,3 +153,58 @@ def test_children_do_not_inherit_it(tmp_path: Path) -> None:
     with pytest.raises(ConfigError):
         take_password(tmp_path / "none", environ)
     assert environ == {}
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "p4ssw0rd",
+        "k7Qz0vLw2NcX9bTe5Ry",
+        "k7Qz0vLw2NcX9b" * 2,
+        "a" * 40 + "!",
+        "letmeinletmeinletmein1",
+        "abcdefghijklmnopqrstuvwxyz0123456789",
+        "qwertyuiopasdfghjklzxcvbnm",
+        "choose a long random password",
+        "one password for all hosts",
+        "Correct-Horse-Battery-Staple1",
+        "$(openssl rand -base64 32)",
+    ],
+)
+def test_a_guessable_password_is_warned_of(tmp_path: Path, value: str) -> None:
+    path = _file(tmp_path, value.encode()).rename(tmp_path / "weave-password")
+    strong = {"WEAVE_PASSWORD": "k7Qz0vLw2NcX9bTe5Ry1"}
+    for found in (
+        take_password(path, {}),
+        take_password(None, {"WEAVE_PASSWORD": value}),
+        take_password(None, {"CREDENTIALS_DIRECTORY": str(tmp_path)}),
+        take_password(None, strong | {"WEAVE_PASSWORD_OLD": value}),
+        take_password(None, strong, path),
+    ):
+        assert [each.code for each in found.warnings] == ["weak-password"]
+        assert value not in repr(found)
+
+
+def test_generated_passwords_are_not_guessable() -> None:
+    source = random.Random(1)
+    for _ in range(1000):
+        assert not is_guessable(base64.b64encode(source.randbytes(15)))
+        assert not is_guessable(source.randbytes(16).hex().encode())
+
+
+def test_encryption_ends_only_on_request(tmp_path: Path) -> None:
+    options = ControlOptions(log_level="info", nickname="h1", db_prefix=f"{tmp_path}/weft-")
+    none, some = find_password(None, {"WEAVE_PASSWORD": ""}), Password(b"any")
+    check_password(options, none)
+    PasswordRecord(options.db_prefix).save(True)
+    check_password(options, some)
+    check_password(replace(options, no_password=True), none)
+    for refused, password, says in (
+        (options, none, "or --no-password"),
+        (replace(options, kubernetes=True), none, "WEFT_NO_PASSWORD=1"),
+        (replace(options, no_password=True), some, "also has a password"),
+        (replace(options, static=tmp_path), none, "has had a password"),
+        (replace(options, static=tmp_path), some, "does not encrypt"),
+    ):
+        with pytest.raises(StartRefusedError, match=says):
+            check_password(refused, password)

@@ -82,3 +82,33 @@ def test_every_page_with_examples_has_a_test() -> None:
 def test_a_shape_ignores_values_but_not_words(output: str, agrees: bool) -> None:
     shown = "-> 192.0.2.1:6783 established ce:01:00:00:00:01(h1) mtu=1438\n…\nlast\n"
     assert has_shape(output, shown) == agrees
+
+
+#: Ways in which an example gives a password literally.
+_PUBLISHES = re.compile(
+    r"passw(or)?d\S* *<<|\b(echo|printf) [^$\n]*[>|] *(\S+ ){0,5}\S*passw(or)?d\b"
+    r"|(WEAVE_PASSWORD(_OLD)?=|--password[ =](?!TEXT)|(literal[ =]|- )weave-passwd(-old)?="
+    r"|--set(-string)? encryption\.\w*assword=|(weave-passwd|^ *\w*assword): )[\"']?\w"
+)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "install -m 600 /dev/stdin /etc/weft/password <<<'a phrase'",
+        "echo phrase >/etc/weft/password",
+        "WEAVE_PASSWORD='phrase' weft launch",
+        "weft launch --password phrase",
+        "--from-literal=weave-passwd=phrase",
+        "--set encryption.password=phrase",
+        "  password: phrase",
+    ],
+)
+def test_a_published_password_is_recognised(line: str) -> None:
+    assert _PUBLISHES.search(line)
+
+
+def test_no_example_publishes_a_password() -> None:
+    files = tracked("README.md", "docs", "examples", "deploy")  # the reference has the help texts
+    lines = (line for file in files for line in file.read_text(errors="replace").splitlines())
+    assert [line for line in lines if _PUBLISHES.search(line)] == []

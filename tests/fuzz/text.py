@@ -82,9 +82,13 @@ def password(data: bytes) -> None:
             if len(secret) >= 16 and secret in str(err):
                 raise AssertionError("the message tells the password") from None
             return
+        # a password may happen to be a word of the warning that every guessable one gets
+        Path(file.name).write_bytes(b"b" * 8 if found.value == b"a" * 8 else b"a" * 8)
+        (usual,) = find_password(Path(file.name), {}).warnings
+    shown = repr(found).replace(repr(usual), "")
     assert found.value is not None
     assert found.value in data
-    assert found.value.decode("latin-1") not in repr(found) or len(found.value) < 8
+    assert found.value.decode("latin-1") not in shown or len(found.value) < 8
 
 
 def policies(data: bytes) -> None:

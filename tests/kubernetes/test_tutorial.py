@@ -53,9 +53,9 @@ async def test_helm_takes_over_and_evicts_nobody_from_a_full_node(fresh: Cluster
 
     page = Page("operate/helm.md", "Install or update")
     first.write("/run/helm/weftnet.yaml", page.listings("yaml")[0])
-    first.write("/run/helm/weave-passwd", "correct horse battery staple")
     (first.host.run_path / "helm" / "deploy").symlink_to(ROOT / "deploy")
-    install, wait = page.commands()
+    await first.host.run("sh", "-ec", f"cd /run/helm; {page.commands()[0]}", env=ENVIRONMENT)
+    install, wait = page.commands(1)
     script = f"cd /run/helm; {HELM.parent}/{install} --take-ownership --force-conflicts; {wait}"
     await first.host.run("sh", "-ec", script, env=ENVIRONMENT, timeout_s=330)
     await fresh.rolled_out()

@@ -17,7 +17,7 @@ import pytest
 from tests.docs.pages import Page
 from tests.systemd import roots
 from tests.systemd.docker import COMPOSE, inspect, start_docker_host
-from tests.systemd.examples import ADDRESSES, shell_on
+from tests.systemd.examples import ADDRESSES, allow_ssh, shell_on
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.systemd.streams import check_cached
 from tests.waiting import until_sync
@@ -164,6 +164,7 @@ def test_tutorial(hosts: Hosts) -> None:
     page = Page("start/two-hosts.md")
     (excerpt,) = page.listings("yaml")
     assert excerpt in hosts[0].path(EXAMPLE).read_text()
+    allow_ssh(*hosts)
     try:
         page.replay(shell_on(*hosts))
         for host in hosts:

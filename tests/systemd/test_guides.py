@@ -188,6 +188,7 @@ def test_service_firewalls_and_lans(hosts: list[Machine]) -> None:
     assert "vethwebglan" in host.shell("ip link show master lan")
     follow(host, [undo, stop])
     assert not is_up(host)
+    Page("operate/service.md").replay(shell_on(host))
 
 
 @two_hosts

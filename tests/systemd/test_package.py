@@ -5,6 +5,7 @@ A test begins with hosts on which nothing was launched yet, and resets what it h
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import subprocess
@@ -14,12 +15,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.launch.env_files import AWKWARD, PLAIN, TYPED, WORDS
 from tests.systemd import roots
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.systemd.streams import check_cached
 from tests.tree import ROOT, tracked
 from tests.waiting import until_sync
 from weftnet.base.version import VERSION, described
+from weftnet.cli.launch.env_file import EnvFile
+from weftnet.cli.launch.stored import correct_service
 
 pytestmark = [*NEEDS_MACHINES, pytest.mark.xdist_group("package")]
 
@@ -194,6 +198,67 @@ def test_a_wrong_option_does_not_last(hosts: tuple[Machine, Machine]) -> None:
     assert refused.returncode == 1
     assert refused.stderr.startswith("weft: --name: 01:00:00:00:00:01 is a multicast address")
     assert host.ask("systemctl", "is-enabled", "weft").returncode != 0
+
+
+def test_env_files_are_read_as_systemd_reads_them(hosts: tuple[Machine, Machine]) -> None:
+    host, _ = hosts
+    path = host.path("/run/sample.env")
+    unit = ("systemd-run", "--quiet", "--pipe", "--property=EnvironmentFile=/run/sample.env")
+
+    def passed(content: bytes) -> list[str]:
+        """Return the value of WEFT_ARGS, and then its words."""
+        path.write_bytes(content)
+        output = host.shell(
+            f"{' '.join(unit)} printf '%s\\0' '${{WEFT_ARGS}}' '$WEFT_ARGS' | base64"
+        )
+        return base64.b64decode(output).decode().split("\0")[:-1]
+
+    for content in (*PLAIN, *TYPED):
+        value, *words = passed(content)
+        assert (words == WORDS) == (content in PLAIN), content
+        assert correct_service(["launch", *words], path, {"WEFT_ARGS": value})[1:] == WORDS, content
+    assert "export WEFT_ARGS=h2" in host.shell("journalctl --sync; journalctl"), "as we warn"
+    assert passed(EnvFile(b"", "").with_arguments(AWKWARD))[1:] == AWKWARD
+
+
+@pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
+def test_settings_are_not_lost(hosts: tuple[Machine, Machine], units: str) -> None:
+    _, host = hosts
+    first, file = units.split(maxsplit=1)[0], host.path("/etc/weft/weft.env")
+    host.shell(f"umask 077; echo password >/etc/weft/password; systemctl enable {units}")
+    typed = (
+        b'\xef\xbb\xbfexport WEFT_ARGS="--password-file /etc/weft/password --nickname kept"\r\n'
+        b"WEAVE_MTU=1300  # of the VPN\r\n"
+    )
+    file.write_bytes(typed)
+    assert "can be guessed" in host.shell("weft launch --detach 2>&1")
+    assert all(map(host.is_active, units.split()))
+    assert "Encryption: enabled" in host.run("weft", "status")
+    assert host.run("cat", "/sys/class/net/weave/mtu") == "1300\n"
+    host.shell(f"systemctl stop {units}")
+
+    refused = host.ask("weft", "launch", "--detach", "--no-dns")
+    assert refused.returncode == 1
+    assert "removed: --nickname=kept" in refused.stderr
+    assert "has had a password" in refused.stderr.splitlines()[-1]
+    assert file.read_bytes() == typed
+    host.run("systemctl", "is-enabled", first)
+
+    for content, cause in (
+        (b"", "has had a password"),
+        (typed.decode().encode("utf-16"), "UTF-16"),
+    ):
+        file.write_bytes(content)
+        assert host.ask("systemctl", "start", first).returncode != 0
+        assert host.run("systemctl", "show", "-P", "SubState", first) == "failed\n", "no restart"
+        assert cause in host.shell(f"journalctl --sync; journalctl --unit={first} --lines=6")
+
+    file.write_bytes(typed)
+    host.run("weft", "launch", "--detach", "--no-password")
+    assert "Encryption: disabled" in host.run("weft", "status")
+    assert file.read_bytes() == b'WEFT_ARGS="--nickname=kept"\nWEAVE_MTU=1300  # of the VPN\r\n'
+    assert not host.path("/var/lib/weave/weft-encrypted").exists()
+    file.unlink()
 
 
 def test_a_host_without_an_address_waits_for_it(hosts: tuple[Machine, Machine]) -> None:

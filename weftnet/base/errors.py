@@ -42,6 +42,12 @@ class OptionError(ConfigError):
         self.problem = problem
 
 
+class StartRefusedError(ConfigError):
+    """A start that would lose a setting. The units do not retry after this exit code, EX_CONFIG."""
+
+    exit_code = 78
+
+
 class AccessDeniedError(ConfigError):
     """A file, socket or process that this user may not use."""
 

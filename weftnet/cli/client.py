@@ -185,7 +185,8 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
     # weft launch leaves its lock file next to the socket until weft reset or the next boot
     if not all(os.path.lexists(path) or os.path.lexists(lock.path) for path, lock in locks.items()):
         return NodeUnreachableError(
-            f"no node is running on this host (nothing at {where}); start one with 'weft launch'",
+            f"no node is running on this host (nothing at {where}); start one with "
+            "'weft launch --detach'",
             EXIT_NOT_LAUNCHED,
         )
     for lock in locks.values():
@@ -194,8 +195,9 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
                 launcher = f"process {pid}" if pid > 0 else "in another pid namespace"
                 return NodeUnreachableError(
                     f"the node ({launcher}) does not respond at {where}: it is starting, "
-                    "or its socket was removed; wait, or run 'weft stop' and 'weft launch'",
+                    "or its socket was removed; wait, or run 'weft stop' and "
+                    "'weft launch --detach'",
                     EXIT_NOT_RUNNING,
                 )
-    text = f"the node at {where} is not running; run 'weft launch'"
+    text = f"the node at {where} is not running; run 'weft launch --detach'"
     return NodeUnreachableError(text, EXIT_NOT_RUNNING)

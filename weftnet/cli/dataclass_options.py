@@ -19,32 +19,38 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
-from typer.models import ArgumentInfo, OptionInfo
-
-R = TypeVar("R")
+from typer.models import ArgumentInfo, Context, OptionInfo
 
 
 def takes(
-    record: type[R], panels: Sequence[str] = ()
-) -> Callable[[Callable[[R], None]], Callable[..., None]]:
+    record: type, panels: Sequence[str] = ()
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Adapt a function that takes one instance of the dataclass ``record`` to typer.
 
     The help shows ``panels`` in this order, and in each panel the fields in their order. Typer
-    alone would order panels by the fields, whose order depends on inheritance.
+    alone would order panels by the fields, whose order depends on inheritance. A parameter
+    ``context`` of the function gets typer's context.
     """
 
-    def decorate(function: Callable[[R], None]) -> Callable[..., None]:
+    def decorate(function: Callable[..., None]) -> Callable[..., None]:
+        extra = {"context": Context} if "context" in inspect.signature(function).parameters else {}
+
         @functools.wraps(function)
         def command(**values: Any) -> None:
-            function(record(**values))
+            others = {name: values.pop(name) for name in extra}
+            function(record(**values), **others)
 
         found = sorted(_fields(record), key=lambda each: _place(each[1], panels))
         command.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
             [_parameter(field, hint) for field, _, hint in found]
+            + [
+                inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=Context)
+                for name in extra
+            ]
         )
-        command.__annotations__ = {field.name: hint for field, _, hint in found}
+        command.__annotations__ = {field.name: hint for field, _, hint in found} | extra
         return command
 
     return decorate
@@ -58,19 +64,29 @@ def arguments(options: object, record: type) -> list[str]:
     given: list[str] = []
     words: list[str] = []
     for field, info, _ in _fields(record):
-        value = getattr(options, field.name)
-        if isinstance(info, ArgumentInfo):
-            words += map(str, value or ())
-        elif isinstance(value, bool):
-            given += [_name(info)] if value else []
-        else:
-            each = value if isinstance(value, list) else [] if value is None else [value]
-            # "=" so that a value beginning with "-" is not taken for another option
-            given += [f"{_name(info)}={one}" for one in each]
+        into = words if isinstance(info, ArgumentInfo) else given
+        into.extend(_words(info, getattr(options, field.name)))
     return [*given, "--", *words] if words else given
 
 
+def words_by_field(options: object, record: type) -> dict[str, list[str]]:
+    """Return the words that each field contributes to :func:`arguments`."""
+    return {
+        each.name: _words(info, getattr(options, each.name)) for each, info, _ in _fields(record)
+    }
+
+
 _Info = ArgumentInfo | OptionInfo
+
+
+def _words(info: _Info, value: Any) -> list[str]:
+    if isinstance(info, ArgumentInfo):
+        return [str(one) for one in value or ()]
+    if isinstance(value, bool):
+        return [_name(info)] if value else []
+    each = value if isinstance(value, list | tuple) else [] if value is None else [value]
+    # "=" so that a value beginning with "-" is not taken for another option
+    return [f"{_name(info)}={one}" for one in each]
 
 
 def _fields(record: type) -> Iterator[tuple[dataclasses.Field[Any], _Info, Any]]:

@@ -9,6 +9,10 @@ import sys
 def main() -> int:
     """Run this process's command line and return the exit code."""
     try:
+        if {"launch", "control", "kube-node", "kube-spare"}.intersection(sys.argv[1:3]):
+            from weftnet.linux import core_dumps
+
+            core_dumps.disable()
         if sys.argv[1:] == ["kube-spare"]:  # idles on every node, so it does not load the parser
             from weftnet.cli.launch import spare
 

@@ -12,6 +12,7 @@ import errno
 import os
 import signal
 import sys
+from pathlib import Path
 from typing import Annotated, Final
 
 import typer
@@ -19,11 +20,13 @@ import typer
 from weftnet.base.errors import AccessDeniedError, WeftError
 from weftnet.cli.hints import command_first, command_line
 from weftnet.cli.output import tolerate_encoding
-from weftnet.cli.tree import COMMANDS, Root
+from weftnet.cli.tree import AS_SERVICE, COMMANDS, Root
 
 EXIT_USER_ERROR: Final = 1
 #: The errors of policy queries, whose exit code 1 means "denied".
 EXIT_QUERY_ERROR: Final = 2
+#: The units name their EnvironmentFile= in this variable.
+ENV_FILE_VARIABLE: Final = "WEFT_ENV_FILE"
 NOT_ROOT: Final = "weft must be run as 'root' when run locally"
 
 _HELP = """
@@ -91,7 +94,15 @@ def _run(words: list[str], failure: int) -> int:
     """Run a command; an error without an exit code of its own ends in ``failure``."""
     command = typer.main.get_command(app)
     try:
-        result = command.main(words, prog_name="weft", standalone_mode=False)
+        role = None
+        # a drop-in may run other commands; child processes inherit what has been corrected
+        if words[:1] in (["launch"], ["control"], ["router"]) and (
+            path := os.environ.pop(ENV_FILE_VARIABLE, "")
+        ):
+            from weftnet.cli.launch.stored import correct_service
+
+            words, role = correct_service(words, Path(path), os.environ), AS_SERVICE
+        result = command.main(words, prog_name="weft", standalone_mode=False, obj=role)
         if sys.stdout is not None:
             sys.stdout.flush()  # report a full disk here, before Python does so at exit
     except typer.TyperException as err:

@@ -14,6 +14,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.stop import stop
 from weftnet.cli.launch import service
+from weftnet.cli.launch.stored import Stored
 from weftnet.cni import install
 from weftnet.cni.readiness import LastReady
 from weftnet.cni.service import CNI_SOCKET
@@ -29,6 +30,7 @@ from weftnet.host.prepare import remove_drop_ins
 from weftnet.host.reset import Keep, clean
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
+from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateInUseError, StateStore, remove_state, state_path
 
 #: Weave Net's state file on a Kubernetes node, in the same directory as this node's.
@@ -79,6 +81,10 @@ class Removal(msgspec.Struct, frozen=True):
         """Stop the node, and keep it from starting at the next boot. Raises ConfigError."""
         if self.control_socket == DEFAULT_CONTROL_SOCKET:
             service.disable()
+            try:
+                Stored().save(None)
+            except ConfigError as err:
+                self.warn(f"the stored options stay: {err}")
         stop(self.control_socket, lambda line: print(line, file=sys.stderr))
         RunLock(self.control_socket).forget()
         LastReady(self.control_socket.with_name(CNI_SOCKET)).forget()
@@ -92,6 +98,7 @@ class Removal(msgspec.Struct, frozen=True):
         """
         self._detach_elsewhere(bridge)
         remove_state(self.db_prefix)
+        PasswordRecord(self.db_prefix).save(False)
         install.remove_records(self.directory)
         for name in (snapshot.FILE, journal.FILE, addressing.FILE):
             (self.directory / name).unlink(missing_ok=True)

@@ -20,6 +20,9 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
 from weftnet.cli.hints import command_first
 
+#: The ``obj`` of the context of a command that one of the systemd units has started.
+AS_SERVICE: Final = "service"
+
 _NODE: Final = "Node"
 _CONTAINERS: Final = "Containers"
 _ADDRESSES: Final = "IP address management"

@@ -77,7 +77,7 @@ from weftnet.control.membership.mesh_service import (
 from weftnet.control.names import make_names, rename_container
 from weftnet.control.node import Membership, NodeView
 from weftnet.control.options.node import ControlOptions
-from weftnet.control.password import take_password
+from weftnet.control.password import check_password, take_password
 from weftnet.crypto.ciphers import offer
 from weftnet.docker.pools import Pools
 from weftnet.host import bridge as bridges
@@ -94,6 +94,7 @@ from weftnet.ipam.settings import parse_ipam
 from weftnet.ipam.store import Allocation
 from weftnet.ipam.twins import Twins
 from weftnet.state.own_bridge import save_bridge
+from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
 
 #: Variable with the ciphers to offer, for tests and comparisons; unset: what this CPU does best.
@@ -489,6 +490,7 @@ def _open_mesh(
     to_router: Callable[[OpenPath | PathRefused], bool],
 ) -> tuple[MeshService, StateStore]:
     password = take_password(options.password_file, os.environ, options.old_password_file)
+    check_password(options, password)
     if options.kubernetes:
         password = password._replace(warnings=tuple(map(warning_in_pod, password.warnings)))
     subnets = parse_subnets(options.trusted_subnets)
@@ -527,7 +529,9 @@ def _open_mesh(
         direct_paths=not options.no_direct_paths,
         prefix=plan.prefix,
     )
-    return MeshService(settings, password, store, signals, to_router), store
+    mesh = MeshService(settings, password, store, signals, to_router)
+    PasswordRecord(options.db_prefix).save(password.value is not None)
+    return mesh, store
 
 
 def _on_bridge(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:

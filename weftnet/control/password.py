@@ -8,6 +8,8 @@ has one, as in Weave Net; the end of a file's line does not count, nor do empty 
 During a password rotation, ``--old-password-file`` or else WEAVE_PASSWORD_OLD holds the previous
 one. Nothing here logs, prints or puts a password into a message.
 
+A node that has had a password starts without one only with ``--no-password``.
+
 Source of truth: docs/protocol/mesh.md#session-key,
 docs/protocol/node.md#options, docs/protocol/node.md#security.
 """
@@ -16,14 +18,17 @@ from __future__ import annotations
 
 import codecs
 import os
+import re
 import stat
 from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.base.text import EncodingError, without_mark
 from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.control.options.node import ControlOptions
+from weftnet.state.password_record import PasswordRecord
 
 VARIABLE: Final = "WEAVE_PASSWORD"
 OLD_VARIABLE: Final = "WEAVE_PASSWORD_OLD"
@@ -33,6 +38,18 @@ LENGTH_MIN: Final = 8
 _LENGTH_MAX: Final = 4096
 #: Leaves room for a byte order mark, and for empty lines around the password.
 _FILE_LEN_MAX: Final = 2 * _LENGTH_MAX
+#: One handshake lets a stranger guess offline, at the speed of SHA-256.
+_STRONG_LEN: Final = 20
+_TRIPLES_MIN: Final = 12
+_SEQUENCES: Final = "abcdefghijklmnopqrstuvwxyz 01234567890 qwertyuiopasdfghjklzxcvbnm"
+GENERATOR: Final = "openssl rand -base64 32"
+#: From the manuals of earlier releases; a well-known example; the command in place of its output.
+_PUBLISHED: Final = (
+    "choose a long random password",
+    "one password for all hosts",
+    "correct horse battery staple",
+    GENERATOR,
+)
 
 NO_PASSWORD: Final = NodeWarning(
     WarningCode.NO_PASSWORD,
@@ -74,7 +91,10 @@ def take_password(
     if old_file is None:
         if previous and found.value is None:
             raise ConfigError(f"{OLD_VARIABLE}: there is no new password; set {VARIABLE}")
-        return found._replace(old=previous) if previous not in (b"", found.value) else found
+        if previous in (b"", found.value):
+            return found
+        weak = _guessable(previous, "the old password")
+        return Password(found.value, (*found.warnings, *weak), previous)
     old = _read(old_file, "--old-password-file", shared=_shared(old_file))
     if found.value is None:
         raise ConfigError("--old-password-file: there is no new password; give --password-file")
@@ -94,16 +114,71 @@ def find_password(file: Path | None, environ: Mapping[str, str]) -> Password:
     text = environ.get(VARIABLE, "")
     if text:
         value = os.fsencode(text)
-        short = len(value) < LENGTH_MIN
-        warnings = _odd_ends(value, VARIABLE)
-        if short:
-            warning = f"{VARIABLE} is shorter than {LENGTH_MIN} bytes, which is easily guessed"
-            warnings += (NodeWarning(WarningCode.WEAK_PASSWORD, warning, "use a longer one"),)
-        return Password(value, warnings)
+        return Password(value, (*_odd_ends(value, VARIABLE), *_guessable(value, "the password")))
     directory = environ.get("CREDENTIALS_DIRECTORY", "")
     if directory and (credential := Path(directory, CREDENTIAL)).exists():
         return _read(credential, f"credential {CREDENTIAL}", shared=False)
     return Password(None, (NO_PASSWORD,))
+
+
+def check_password(
+    options: ControlOptions, password: Password, *, was_encrypted: bool = False
+) -> None:
+    """Check that a node which will not encrypt is meant not to.
+
+    ``was_encrypted`` is evidence of an earlier password besides the node's record.
+
+    Raises:
+        StartRefusedError: the password is missing, would not be used, or contradicts an option.
+    """
+    if password.value is None:
+        had_one = was_encrypted or PasswordRecord(options.db_prefix).exists()
+        if had_one and not options.no_password:
+            raise forgotten_password(in_pod=options.kubernetes)
+    elif options.no_password:
+        others = "" if options.kubernetes else f", {VARIABLE} or the credential {CREDENTIAL}"
+        raise StartRefusedError(
+            f"--no-password: the node also has a password, by --password-file{others}; remove one "
+            "of the two"
+        )
+    elif options.static is not None:
+        raise StartRefusedError(
+            "--static: a node with a peers file does not encrypt, so the password would have no "
+            "effect; remove the password, or --static"
+        )
+
+
+def forgotten_password(*, in_pod: bool) -> StartRefusedError:
+    """Return the error for a node that has lost its password."""
+    remedy = (
+        "put it into the Secret weave-passwd under the key weave-passwd, and restart the "
+        "DaemonSet; or, to turn encryption off, set WEFT_NO_PASSWORD=1 in the ConfigMap "
+        "weave-net-settings"
+        if in_pod
+        else "give --password-file, or --no-password to turn encryption off"
+    )
+    return StartRefusedError(f"this node has had a password, and now has none; {remedy}")
+
+
+def is_guessable(value: bytes) -> bool:
+    """Return whether a password is short, repetitive or published. Others may be weak, too."""
+    text = value.decode(errors="replace").strip().lower()
+    for phrase in _PUBLISHED:
+        text = re.sub(r"[\W_]*".join(re.findall(r"\w+", phrase)), "", text)
+    triples = {text[at : at + 3] for at in range(len(text) - 2)}
+    novel = [each for each in triples if each not in _SEQUENCES and each[::-1] not in _SEQUENCES]
+    periods = range(1, min(_STRONG_LEN, len(text) // 2 + 2))
+    repeats = any(text.startswith(text[period:]) for period in periods)
+    return len(text) < _STRONG_LEN or len(novel) < _TRIPLES_MIN or repeats
+
+
+def _guessable(value: bytes, subject: str) -> tuple[NodeWarning, ...]:
+    """Warn of a guessable password. Every local user may read this, so the reason stays open."""
+    if not is_guessable(value):
+        return ()
+    text = f"{subject} can be guessed: it is shorter than {_STRONG_LEN} characters, "
+    text += "repetitive or published"
+    return (NodeWarning(WarningCode.WEAK_PASSWORD, text, f"rotate to one from '{GENERATOR}'"),)
 
 
 def _shared(file: Path) -> bool:
@@ -145,7 +220,10 @@ def _read(file: Path, source: str, *, shared: bool) -> Password:
     if marked:
         text = f"{file} begins with a byte order mark, which is not part of the password"
         warnings.append(NodeWarning(WarningCode.PASSWORD_WHITESPACE, text))
-    return Password(value, (*warnings, *_odd_ends(value, str(file))))
+    return Password(
+        value,
+        (*warnings, *_odd_ends(value, str(file)), *_guessable(value, f"the password in {file}")),
+    )
 
 
 def _odd_ends(value: bytes, source: str) -> tuple[NodeWarning, ...]:

@@ -7,6 +7,7 @@ file is logged, and the old table stays.
 from __future__ import annotations
 
 import logging
+import os
 from pathlib import Path
 
 from weftnet.base.errors import ConfigError
@@ -19,6 +20,8 @@ from weftnet.control.membership.peers_file import identify, read_file, snapshot_
 from weftnet.control.membership.static_membership import membership
 from weftnet.control.node import Membership
 from weftnet.control.options.node import ControlOptions
+from weftnet.control.password import check_password, take_password
+from weftnet.state.password_record import PasswordRecord
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +34,7 @@ class StaticControl(Control):
     """
 
     def __init__(self, options: ControlOptions, path: Path) -> None:
+        check_password(options, take_password(options.password_file, os.environ))
         self._path = path
         try:
             self._table = read_file(path)
@@ -44,6 +48,7 @@ class StaticControl(Control):
                     "peers send to another port than this router listens on",
                     extra=kv(addr=join_host_port(addr, port), port=options.port),
                 )
+        PasswordRecord(options.db_prefix).save(False)
         super().__init__(options, snapshot_of(self._table, ourself))
 
     def parts(self, api: Part) -> list[Part]:

@@ -92,7 +92,7 @@ class Pools:
         """Raise ConfigError if containers get no IPv6 addresses."""
         if Family.IPV6 not in self.addresses.plan.families:
             raise ConfigError(
-                "the node has no IPv6 addresses; launch it with --ipalloc-range6, or create the "
+                "the node has no IPv6 addresses; add its option --ipalloc-range6, or create the "
                 "network without --ipv6"
             )
 

@@ -119,10 +119,10 @@ class Host(Machine):
         argv = [*weft_argv(), "launch", "--nickname", self.name, "--weave-bridge", BRIDGE]
         argv += ["--control-socket", self.control_socket, "--http-addr", self.http_socket]
         argv += ["--host", self.address] if len(self.underlay) == 1 else []
-        argv += ["--mtu", str(mtu)]
+        argv += ["--mtu", str(mtu), "--db-prefix", self.state_prefix]
         if peers is None:
             return [*argv, "--static", self.peers_path]
-        argv += ["--name", self.peer_name, "--db-prefix", self.state_prefix]
+        argv += ["--name", self.peer_name]
         if password is not None:
             argv += ["--password-file", self.write_password(password)]
         return [*argv, *peers]

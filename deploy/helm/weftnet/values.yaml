@@ -23,9 +23,12 @@ encryption:
   # Without this and password, a Secret weave-passwd is used if there is one.
   existingSecret: ""
   # Or the password itself, of which the chart makes the Secret: --set-file encryption.password=FILE
+  # Generate the file: openssl rand -base64 32 | tr -d '\n' > FILE
   password: ""
   # While the password changes, the one that is accepted as well.
   oldPassword: ""
+  # Turn encryption off. Without this, a node that has had a password does not start without one.
+  disabled: false
 
 # Addresses and networks of hosts that are not Nodes, and may join a network without a password.
 allowedPeers: []

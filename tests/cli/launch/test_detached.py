@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import socket
 from dataclasses import replace
 from pathlib import Path
@@ -11,13 +10,14 @@ import pytest
 
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import ConfigError
-from weftnet.cli.launch import detached, service
+from weftnet.cli.launch import detached
+from weftnet.cli.launch.stored import command_line, given
 from weftnet.cli.main import main
 from weftnet.control.options.node import LaunchOptions
 
 
-def _options(**given: object) -> LaunchOptions:
-    return LaunchOptions(log_level="info", nickname="h1", **given)  # type: ignore[arg-type]
+def _options(**values: object) -> LaunchOptions:
+    return LaunchOptions(log_level="info", nickname="h1", **values)  # type: ignore[arg-type]
 
 
 def test_only_non_default_options_are_saved(
@@ -25,25 +25,15 @@ def test_only_non_default_options_are_saved(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(socket, "gethostname", lambda: "h1")
-    assert detached.given(_options(detach=True)) == []
+    assert given(_options(detach=True)) == {}
     options = _options(
         peers=["192.0.2.1"], password_file=Path("pw"), password="secret", no_fastdp=True
     )
-    assert detached.given(options) == [
+    assert command_line(given(options)) == [
         f"--password-file={tmp_path}/pw",
         "--no-fastdp",
-        "--",
         "192.0.2.1",
     ]
-
-
-@pytest.mark.parametrize("words", [[], ["192.0.2.1"], ["--nickname=a 'b' \"c\" $d \\e `f`"]])
-def test_the_environment_file(words: list[str]) -> None:
-    text = service.with_arguments("# ours\nWEFT_ARGS=old\nOTHER=1", words)
-    assert text.startswith("# ours\nOTHER=1\nWEFT_ARGS=")
-    (value,) = shlex.split(text.splitlines()[-1])
-    assert shlex.split(value.removeprefix("WEFT_ARGS=")) == words
-    assert service.with_arguments(text, words) == text
 
 
 @in_new_netns
@@ -53,7 +43,6 @@ def test_a_node_in_the_background(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(detached, "LOG", tmp_path / "log")
-    monkeypatch.setattr(service, "is_installed", lambda: False)
     options = _options(
         control_socket=tmp_path / "router.sock",
         http_addr=str(tmp_path / "weave.sock"),

@@ -51,7 +51,7 @@ def test_a_peer_whose_bridge_takes_less(fast: bool, mtu: int, warned: int) -> No
     ready = msgspec.structs.replace(READY, mtu=mtu)
     text = status.summary(node(member(connections=(live(fast=fast),)), ready=ready))
     assert text.count("Warning: ce:02:00:00:00:02(host2): with Weave's fast datapath") == warned
-    assert text.count("launch with --mtu 1376") == warned
+    assert text.count("add the option --mtu 1376") == warned
 
 
 def test_summary_in_full() -> None:

@@ -75,7 +75,7 @@ def test_missing_votes() -> None:
     assert [waiting.ident for waiting in one.core.waiting()] == ["", "c"]
     text = (
         "the ring to be initialised; 2 more peers expected, not connected: start them, or "
-        "launch all nodes with a smaller --ipalloc-init consensus=N"
+        "give all nodes a smaller --ipalloc-init consensus=N"
     )
     assert set(causes(cluster)) == {text}
     assert one.core.status().stuck == []

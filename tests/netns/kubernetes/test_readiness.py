@@ -48,9 +48,9 @@ class NodePod:
             words,
         )
 
-    async def fails(self) -> str:
+    async def fails(self, code: int = 1) -> str:
         """Wait for the exit; return the last line of the log, which a kubelet shows."""
-        await self._until(lambda: self.process.returncode == 1, "an exit")
+        await self._until(lambda: self.process.returncode == code, "an exit")
         assert not self._path.exists()
         return self.process.stderr().splitlines()[-1]
 
@@ -92,7 +92,10 @@ async def test_only_a_pod_that_can_serve_replaces_the_old_one(tmp_path: Path) ->
                 assert words in line
                 assert line.removeprefix("weft: ") in events(cluster)
 
-            pod = NodePod(cluster, host, "clear", {})
+            pod = NodePod(cluster, host, "forgotten", {})
+            await pod.unready("has had a password")
+            await pod.delete()
+            pod = NodePod(cluster, host, "clear", {}, WEFT_NO_PASSWORD="1")
             await pod.unready("the running router encrypts")
             assert "the running router encrypts" in events(cluster)
             await pod.delete()
@@ -132,6 +135,14 @@ async def test_only_a_pod_that_can_serve_replaces_the_old_one(tmp_path: Path) ->
             assert "remove the key weave-passwd-old" in status
             (plugins / "tuning").unlink()
             await pod.unready("tuning")
+
+            for each in (pod, running[1]):  # all at once, so that no router is left to compare with
+                await each.delete()
+            line = await NodePod(cluster, host, "lost", {}).fails(78)
+            assert "WEFT_NO_PASSWORD=1" in line
+            for each in lab.hosts:
+                pod = NodePod(cluster, each, "off", {}, WEFT_NO_PASSWORD="1")
+            await pod.ready()
 
 
 async def test_a_node_that_is_held_back_adds_no_pod_by_its_old_list(tmp_path: Path) -> None:

@@ -219,7 +219,7 @@ def test_hosts_name_the_peers_with_another_prefix_or_none() -> None:
         host.mesh.describe(prefix=prefix)
     net.run(5)
     one, two, _, four, five = (f"{host.name}(host{host.number})" for host in hosts)
-    remedy = "launch every node with --ipalloc-range6 fd00:32::/56 [ipv6-prefix-missing]"
+    remedy = "add --ipalloc-range6 fd00:32::/56 on every node [ipv6-prefix-missing]"
     assert [each.line for each in other_prefixes(hosts[0].mesh)] == [
         f"{four}, {five} have no IPv6 prefix yet, so containers there get no IPv6 address; {remedy}"
     ]

@@ -22,6 +22,7 @@ from weftnet.cli.commands.about import print_version
 from weftnet.cli.dataclass_options import takes
 from weftnet.cli.legacy import LegacyCommand, variable_warnings
 from weftnet.cli.processes import control_argv, replace_process, router_argv
+from weftnet.cli.tree import AS_SERVICE
 from weftnet.control.options import common as opt
 from weftnet.control.options.node import ControlOptions, LaunchOptions, RouterOptions
 
@@ -35,6 +36,9 @@ Start a node on this host, and connect it to the peers that you name. It runs in
 
 One peer is enough to join a network; on the first host, name none. All nodes need the same
 password, or none. The node restarts its own processes if they fail, and runs until weft stop.
+
+--detach stores the options and peers in /etc/weft/weft.env, and prints what changes. A launch
+without any uses the stored ones.
 
 Examples:
 
@@ -80,7 +84,7 @@ Examples:
 
 @app.command(help=_LAUNCH, cls=LegacyCommand)
 @takes(LaunchOptions, opt.PANELS)
-def launch(options: LaunchOptions) -> None:
+def launch(options: LaunchOptions, context: typer.Context) -> None:
     """Start and supervise control and router."""
     from weftnet.cli.launch.supervisor import Supervisor
     from weftnet.control.adopt.conflicts import check_devices
@@ -89,15 +93,22 @@ def launch(options: LaunchOptions) -> None:
     log.setup(options.log_level, options.log_format)
     if _print_only(options):
         return
+    # an additional node has its own socket; a service or pod has got its settings already
+    has_stored = options.control_socket == opt.DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
+    is_managed = options.kubernetes or context.obj == AS_SERVICE
+    if has_stored and not (options.detach or options.no_stored_options or is_managed):
+        options = _with_stored(options, context)
+        log.setup(options.log_level, options.log_format)
     _check_mtu(options)
     _take_password(options)
     if options.detach:
         from weftnet.cli.launch.detached import detach
+        from weftnet.cli.launch.stored import Launch, Stored
         from weftnet.control.adopt.dependents import find_dependents
 
         for line in variable_warnings(os.environ, in_pod=False):
             typer.echo(f"weft: {line}", err=True)
-        detach(options)
+        detach(options, Launch(context, options, Stored()) if has_stored else None)
         for line in find_dependents(options):  # the node logs them, where nobody looks now
             typer.echo(f"weft: {line}", err=True)
         return
@@ -144,6 +155,8 @@ def control(options: ControlOptions) -> None:
 
             wait_for_activation(Preflight(options).wait_reason)
         else:
+            if is_standby():
+                _check_standby(options)
             wait_for_activation()
         if options.static is None:
             given, allowed = options.ipalloc_range, options.allow_overlap or ()
@@ -164,6 +177,37 @@ def control(options: ControlOptions) -> None:
 def router(options: RouterOptions) -> None:
     """Replace this process with the router."""
     replace_process(router_argv(options))
+
+
+def _with_stored(options: LaunchOptions, context: typer.Context) -> LaunchOptions:
+    """Return the options of a launch in the foreground, which changes no stored ones."""
+    from weftnet.cli.launch.stored import Launch, Stored, notify
+    from weftnet.control.password import VARIABLE, forgotten_password
+
+    planned = Launch(context, options, Stored())
+    file = planned.stored.file
+    for message in planned.describe(lasts=False):
+        notify(message)
+    os.environ.update({k: v for k, v in file.variables.items() if not os.environ.get(k)})
+    found = planned.options()
+    password = options.password or found.password
+    # older releases have left no record for control to check
+    sources = (password, found.password_file, os.environ.get(VARIABLE), found.no_password)
+    if file.has_password() and not any(sources):
+        raise forgotten_password(in_pod=False)
+    return replace(found, password=password)
+
+
+def _check_standby(options: ControlOptions) -> None:
+    """Refuse a forgotten password while the other node still runs; it may have left no record."""
+    from weftnet.control.kube.running_node import read_report
+    from weftnet.control.password import check_password, find_password
+
+    password = find_password(options.password_file, os.environ)
+    running = None if password.value else anyio.run(read_report, options.http_addr)
+    check_password(
+        options, password, was_encrypted=running is not None and running.router.encryption
+    )
 
 
 def _print_only(options: ControlOptions) -> bool:

@@ -8,72 +8,124 @@ from __future__ import annotations
 
 import os
 import select
-import socket
 import subprocess
 import sys
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import fields
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.sdnotify import NotifyReceiver
-from weftnet.cli.dataclass_options import arguments
+from weftnet.base.warnings import WarningCode
 from weftnet.cli.launch import service
-from weftnet.control.options.common import DEFAULT_CONTROL_SOCKET
-from weftnet.control.options.node import LaunchOptions
+from weftnet.cli.launch.env_file import SECRETS, WITHOUT_OPTION
+from weftnet.cli.launch.stored import Launch, command_line, given, notify
+from weftnet.control.options.node import LaunchOptions, RouterOptions
+from weftnet.control.password import VARIABLE, find_password
 from weftnet.control.run_lock import RunLock
 from weftnet.linux.syscalls import pidfd_open
+from weftnet.state.password_record import PasswordRecord
 
 #: The log of a node without systemd.
 LOG: Final = Path("/var/log/weft.log")
 _QUIET_S: Final = 3.0
 
 
-def detach(options: LaunchOptions) -> None:
-    """Start a node with these options, and return when it is ready.
+def detach(options: LaunchOptions, launch: Launch | None = None) -> None:
+    """Start a node, and return when it is ready. An additional node has no ``launch`` to store.
 
     Raises:
         ConfigError: a node runs already, or this one does not start; the message has its reason.
     """
     if options.standby:
         raise ConfigError("--detach: cannot be combined with --standby; omit one of them")
+    options = options if launch is None else launch.options()
     if (pid := RunLock(options.control_socket).holder()) is not None:
         raise ConfigError(f"already running (pid {pid}); stop it with weft stop")
-    # an additional node on this host has its own socket, and is not the service
-    if options.control_socket == DEFAULT_CONTROL_SOCKET and service.is_installed():
-        if os.environ.get("WEAVE_PASSWORD"):
-            raise ConfigError(
-                "--detach: the service needs the password at every boot; write it into a file and "
-                "give --password-file"
-            )
-        service.start(given(options))
-        _notify("the node is running, and starts at every boot; see weft status")
-        return
-    _start([sys.executable, "-P", "-m", "weftnet.cli", "launch", *given(options)])
-    _notify(f"the node runs until weft stop or the next boot, and logs to {LOG}; see weft status")
+    units = () if launch is None else service.units()
+    variables = {} if launch is None else launch.stored.file.variables
+    environ = os.environ | {k: v for k, v in variables.items() if not os.environ.get(k)}
+    once = ["--no-password"] if options.no_password else []
+    record = PasswordRecord(options.db_prefix)
+    with ExitStack() as undo:
+        undo.callback(record.save, record.exists())  # it has to fit the options that stay
+        if launch is None:
+            _start([*once, *command_line(given(options))], environ)
+        else:
+            _announce(launch, units)
+            if launch.stored.file.has_password():  # older releases have left no record
+                record.save(True)
+            undo.callback(launch.stored.restore)
+            undo.callback(_announce_failure, launch)
+            _start_stored(launch, units, once, environ)
+        undo.pop_all()
+    with suppress(ConfigError):  # the node may see other files
+        for each in find_password(options.password_file, environ).warnings:
+            if each.code is not WarningCode.NO_PASSWORD:
+                notify(f"{service.WARNING}{each}")
+    if units:
+        notify("the node is running, and starts at every boot; see weft status")
+    else:
+        notify(
+            f"the node runs until weft stop or the next boot, and logs to {LOG}; see weft status"
+        )
 
 
-def given(options: LaunchOptions) -> list[str]:
-    """Return the command line for these options, without the password and default values.
+def _announce(launch: Launch, units: Sequence[str]) -> None:
+    """Print what changes and what is not stored. Raises ConfigError if the units would lack it."""
+    path, variables = launch.stored.path, launch.stored.file.variables
+    unstored = [
+        name
+        for name in (*SECRETS, *WITHOUT_OPTION)
+        if os.environ.get(name, "") not in ("", variables.get(name))
+    ]
+    if units and VARIABLE in unstored:
+        raise ConfigError(
+            "--detach: the service needs the password at every boot; write it into a file and "
+            "give --password-file"
+        )
+    of_router = {each.name for each in fields(RouterOptions)} - {"log_level", "log_format"}
+    if units == service.SPLIT_UNITS and of_router.intersection(launch.changed()):
+        raise ConfigError(
+            "--detach: weft-router.service takes no options, such as --mtu or --port; set their "
+            f"variables in {path}, or run systemctl disable weft-control weft-router"
+        )
+    for message in launch.describe(lasts=True):
+        notify(message)
+    for name in unstored:
+        effect = "does not reach the service" if units else "counts only for this launch"
+        notify(f"{service.WARNING}{name} {effect}; set it in {path}")
 
-    Paths become absolute, since a service has another working directory.
-    """
-    paths: dict[str, Any] = {
-        name: value.absolute() for name, value in vars(options).items() if isinstance(value, Path)
-    }
-    wanted = replace(options, detach=False, password=None, **paths)
-    defaults = LaunchOptions(log_level="info", nickname=socket.gethostname())
-    left_out = set(arguments(defaults, LaunchOptions))
-    return [word for word in arguments(wanted, LaunchOptions) if word not in left_out]
+
+def _announce_failure(launch: Launch) -> None:
+    if launch.stored.file.arguments and launch.changed():
+        notify(f"the node did not start, so {launch.stored.path} stays as it was")
 
 
-def _start(argv: Sequence[str]) -> None:
+def _start_stored(
+    launch: Launch, units: Sequence[str], once: list[str], environ: Mapping[str, str]
+) -> None:
+    """Start the node and store its options, but for those that count ``once``."""
+    words = [*once, *launch.arguments]
+    if units:
+        launch.stored.save(words)
+        service.start(units)
+    else:
+        _start(["--no-stored-options", *words], environ)
+    try:
+        launch.stored.save(launch.arguments)
+    except ConfigError as err:  # as in a container with a read-only root
+        notify(f"{service.WARNING}{err}; give the options again at the next launch")
+
+
+def _start(words: Sequence[str], environ: Mapping[str, str]) -> None:
     with NotifyReceiver() as manager, LOG.open("a+b") as log:
         begin = log.tell()
         process = subprocess.Popen(
-            argv,
-            env=os.environ | {"NOTIFY_SOCKET": manager.address},
+            [sys.executable, "-P", "-m", "weftnet.cli", "launch", *words],
+            env={**environ, "NOTIFY_SOCKET": manager.address},
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -89,9 +141,7 @@ def _start(argv: Sequence[str]) -> None:
             process.returncode = 0  # else Popen complains that nobody waits for the process
             return
         log.seek(begin)
-        lines = log.read().decode(errors="replace").splitlines()
-        reason = next((line for line in lines if line.startswith("weft: ")), f"see {LOG}")
-        raise ConfigError(reason.removeprefix("weft: "))
+        raise ConfigError(service.find_reason(log.read().decode(errors="replace")) or f"see {LOG}")
 
 
 def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver) -> bool:
@@ -102,7 +152,7 @@ def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver) -> b
         while process.poll() is None:
             timeout_s = None if notified else _QUIET_S
             if not select.select([manager.fileno(), ended], [], [], timeout_s)[0]:
-                _notify(f"waiting for the node to become ready; see {LOG}")
+                notify(f"waiting for the node to become ready; see {LOG}")
                 notified = True
             while (message := manager.receive()) is not None:
                 if message[1].get("READY") == "1":
@@ -110,7 +160,3 @@ def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver) -> b
         return False
     finally:
         os.close(ended)
-
-
-def _notify(text: str) -> None:
-    print(f"weft: {text}", file=sys.stderr)

@@ -6,7 +6,6 @@ Other network namespaces of the host, such as those of a lab, have nothing to do
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import time
 from collections.abc import Sequence
@@ -16,73 +15,81 @@ from typing import Final
 from weftnet.base.errors import ConfigError
 
 UNIT: Final = "weft.service"
-UNITS: Final = (UNIT, "weft-control.service", "weft-router.service")
-#: The file from which the units take the options of the node.
-ARGUMENTS: Final = Path("/etc/weft/weft.env")
+#: The same node as two services, in the order of their start.
+SPLIT_UNITS: Final = ("weft-control.service", "weft-router.service")
+#: Begins a message that is not the reason of a failed start.
+WARNING: Final = "warning: "
 _BOOTED: Final = Path("/run/systemd/system")
-_LINE: Final = re.compile(r"^WEFT_ARGS=.*\n?", re.MULTILINE)
 
 
-def is_installed() -> bool:
-    """Return whether this host's systemd can start a node."""
-    return _manages_us() and _systemctl("cat", UNIT).returncode == 0
-
-
-def start(arguments: Sequence[str]) -> None:
-    """Start a node with these options, now and at every boot; return when it is ready.
+def units() -> Sequence[str]:
+    """Return the units by which this host's systemd starts a node; none if it cannot.
 
     Raises:
-        ConfigError: the node does not start. Then it will not be started at the next boot either.
+        ConfigError: the node runs as two services.
     """
-    before = ARGUMENTS.read_text(encoding="utf-8") if ARGUMENTS.exists() else ""
-    ARGUMENTS.parent.mkdir(exist_ok=True, mode=0o755)
-    ARGUMENTS.write_text(with_arguments(before, arguments), encoding="utf-8")
+    if not _manages_us():
+        return ()
+    control = SPLIT_UNITS[0]
+    if _succeeds("is-active", control):
+        raise ConfigError("already running; stop it with systemctl stop weft-control weft-router")
+    if _succeeds("is-enabled", control) and not _succeeds("is-enabled", UNIT):
+        return SPLIT_UNITS
+    return (UNIT,) if _succeeds("cat", UNIT) else ()
+
+
+def start(names: Sequence[str]) -> None:
+    """Start these units, now and at every boot; return when the node is ready.
+
+    Raises:
+        ConfigError: the node does not start. The next boot then does what it would have done.
+    """
     begun_s = time.time()
-    _systemctl("reset-failed", UNIT)
-    if _systemctl("enable", "--now", UNIT).returncode == 0:
-        return
-    reason = _reason(begun_s)
-    _systemctl("disable", "--now", UNIT)
-    ARGUMENTS.write_text(before, encoding="utf-8")
-    raise ConfigError(reason or f"{UNIT} did not start; see journalctl --unit {UNIT}")
+    try:
+        for unit in names:
+            _succeeds("reset-failed", unit)
+            # "start" would join an attempt that is under way, with the previous options
+            if not _succeeds("restart", unit):
+                fallback = f"{unit} did not start; see journalctl --unit {unit}"
+                raise ConfigError(find_reason(_journal(unit, begun_s)) or fallback)
+        if not _succeeds("enable", *names):
+            raise ConfigError(f"cannot enable the node at boot; try systemctl enable {names[0]}")
+    except BaseException:
+        _succeeds("stop", *names)
+        raise
 
 
 def disable() -> None:
     """Stop the services and keep them from starting at the next boot, if this host has any."""
-    if not _manages_us():
-        return
-    for unit in UNITS:  # one by one, so that a missing unit does not block the others
-        _systemctl("disable", "--now", unit)
-    if ARGUMENTS.exists():
-        kept = _LINE.sub("", ARGUMENTS.read_text(encoding="utf-8"))
-        ARGUMENTS.write_text(kept, encoding="utf-8")
-        if not kept:
-            ARGUMENTS.unlink()
+    if _manages_us():
+        for unit in (UNIT, *SPLIT_UNITS):  # one by one, so that a missing unit blocks no other
+            _succeeds("disable", "--now", unit)
 
 
-def with_arguments(text: str, arguments: Sequence[str]) -> str:
-    """Return the content of an environment file with these options in place of the old ones."""
-    words = " ".join(re.sub(r"([\s\"'\\])", r"\\\1", word) or '""' for word in arguments)
-    quoted = re.sub(r'(["\\$`])', r"\\\1", words)
-    kept = _LINE.sub("", text)
-    return f'{kept}{"" if kept.endswith(chr(10)) or not kept else chr(10)}WEFT_ARGS="{quoted}"\n'
+def find_reason(log: str) -> str:
+    """Return the error that a node logged before it exited; "" if there is none."""
+    lines = [line.removeprefix("weft: ") for line in log.splitlines() if line.startswith("weft: ")]
+    return next((line for line in reversed(lines) if not line.startswith(WARNING)), "")
+
+
+def is_on_host() -> bool:
+    """Return whether this process is known to share network and mounts with the init process."""
+    ours = Path("/proc/thread-self/ns")
+    try:
+        return all((ours / kind).samefile(f"/proc/1/ns/{kind}") for kind in ("net", "mnt"))
+    except OSError:
+        return False
 
 
 def _manages_us() -> bool:
-    if not _BOOTED.is_dir() or os.geteuid() != 0:
-        return False
-    ours = Path("/proc/thread-self/ns")
-    return all((ours / kind).samefile(f"/proc/1/ns/{kind}") for kind in ("net", "mnt"))
+    return _BOOTED.is_dir() and os.geteuid() == 0 and is_on_host()
 
 
-def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
+def _succeeds(*words: str) -> bool:
+    return subprocess.run(["systemctl", *words], capture_output=True, check=False).returncode == 0
 
 
-def _reason(since_s: float) -> str:
-    """Return the error that the node logged before it exited; "" if there is none."""
+def _journal(unit: str, since_s: float) -> str:
     subprocess.run(["journalctl", "--sync"], capture_output=True, check=False)
-    argv = ["journalctl", f"--unit={UNIT}", f"--since=@{since_s:.0f}", "--output=cat"]
-    journal = subprocess.run(argv, capture_output=True, text=True, check=False).stdout
-    lines = [line for line in journal.splitlines() if line.startswith("weft: ")]
-    return lines[0].removeprefix("weft: ") if lines else ""
+    argv = ["journalctl", f"--unit={unit}", f"--since=@{since_s:.6f}", "--output=cat"]
+    return subprocess.run(argv, capture_output=True, check=False).stdout.decode(errors="replace")

@@ -5,8 +5,8 @@ file ends everything before the host is changed. The service manager gets READY 
 that the router forwards. A node that the spare runs starts both at once: its options have worked
 before.
 
-Crashes: if a child exits with status 1 before the node was ever ready, it has printed the reason.
-The supervisor then stops and exits with 1. After any other exit the child is restarted with
+Crashes: if a child exits with 1 or 78 before the node was ever ready, it has printed the reason.
+The supervisor then exits with the same code. After any other exit the child is restarted with
 back-off (:class:`RestartDelay`). The other child keeps running: a router without control keeps
 forwarding, and control without a router waits.
 
@@ -39,6 +39,7 @@ import msgspec
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.clock import Clock, MonotonicClock
+from weftnet.base.errors import StartRefusedError
 from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
@@ -49,6 +50,7 @@ from weftnet.cli.launch.ready_file import ReadyFile
 from weftnet.cli.launch.spare_link import keep_link
 
 EXIT_USER_ERROR: Final = 1
+_REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
 STOP_GRACE_S: Final = 5.0
 #: Maximum time between the exit of control and of the router when another node takes over. In that
 #: time the other control has to start, and neighbours have to connect.
@@ -142,7 +144,7 @@ class Supervisor:
         self._scope: anyio.CancelScope
 
     async def run(self) -> int:
-        """Supervise the children; return 0 after a signal, 1 if a child refused to start."""
+        """Supervise the children; return 0 after a signal, or the code of a child that refused."""
         self._scope = anyio.CancelScope()
         self._ready.reset()  # a killed supervisor may have left the file
         with (
@@ -194,9 +196,9 @@ class Supervisor:
     async def _watch_prepared(self, child: Child) -> None:
         """Stop if a child dies on standby: this node must not be taken for a replacement."""
         status = await child.wait()
-        if status != EXIT_USER_ERROR:
+        if status not in _REFUSALS:
             log.error("child died on standby", extra=kv(reason=_describe(status)))
-        self._exit_code = EXIT_USER_ERROR
+        self._exit_code = status if status in _REFUSALS else EXIT_USER_ERROR
         self._scope.cancel()
 
     async def _supervise(self, slot: _Slot, environ: Mapping[str, str]) -> None:
@@ -216,8 +218,8 @@ class Supervisor:
             log.debug("child started", extra=kv(child=slot.name, pid=slot.child.pid))
             status = await slot.child.wait()
             uptime_s = self._clock.now() - started_s
-            if status == EXIT_USER_ERROR and not self._node_was_ready:
-                self._exit_code = EXIT_USER_ERROR
+            if status in _REFUSALS and not self._node_was_ready:
+                self._exit_code = status
                 self._scope.cancel()
                 return
             if slot is self._control:

@@ -12,7 +12,7 @@ from weftnet.control.api.routing import route
 
 _NO_CONTAINERS: Final = (
     "this node has a peers file (--static), so it has no containers and no addresses for the host; "
-    "launch it without --static for those\n"
+    "remove --static from its options for those\n"
 )
 _CHANGES: Final = ("/attach/{id}", "/expose", "/expose/{ip}/{length}")
 

@@ -36,7 +36,7 @@ from weftnet.control.kube.variables import in_pod_terms
 from weftnet.control.membership.mesh_service import parse_subnets
 from weftnet.control.mesh_control import filters
 from weftnet.control.options.node import ControlOptions
-from weftnet.control.password import take_password
+from weftnet.control.password import check_password, take_password
 from weftnet.doctor.kubernetes import service_overlap
 from weftnet.host.overlap import parse_allowed
 from weftnet.ipam.settings import DEFAULT_RANGE, parse_ipam
@@ -60,7 +60,7 @@ class Preflight:
         self._options = options
         settings = self._settings = KubeSettings.of(os.environ, options)
         password = take_password(options.password_file, dict(os.environ), options.old_password_file)
-        self._encrypts = password.value is not None
+        self._password = password
         self._range = DEFAULT_RANGE if options.ipalloc_range is None else options.ipalloc_range
         self._plan = parse_plan(options.ipalloc_range6, options.ip_families)
         if self._plan.prefix is not None and not self._range:
@@ -115,12 +115,16 @@ class Preflight:
         ranges = self._plan.ranges(IPv4Network(self._range)) if self._range else ()
         if found := service_overlap(ranges, os.environ):
             return found.sentence()
+        running = await read_report(options.http_addr)
+        was_encrypted = running is not None and running.router.encryption
         try:
             await anyio.to_thread.run_sync(self._files.check)
+            check_password(options, self._password, was_encrypted=was_encrypted)
         except ConfigError as err:
             return in_pod_terms(str(err))
-        if (running := await read_report(options.http_addr)) is not None and (
-            reason := running.conflict(self._encrypts, options.port, self._range, self._plan)
+        encrypts = self._password.value is not None
+        if running is not None and (
+            reason := running.conflict(encrypts, options.port, self._range, self._plan)
             or await self._overlap_of_new_prefix(running)
         ):
             return reason

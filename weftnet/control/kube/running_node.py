@@ -63,8 +63,7 @@ class Report(msgspec.Struct, rename={"router": "Router", "ipam": "IPAM"}):
         """Return why a node with these settings must not replace the router; "" if it may."""
         if self.router.encryption and not encrypts:
             return (
-                "the running router encrypts, but this pod has no password; put it into the Secret "
-                "weave-passwd under the key weave-passwd, and restart the DaemonSet; or turn "
+                "the running router encrypts, so this pod would connect to no other node; turn "
                 f"encryption off on all nodes at once with {_AT_ONCE}"
             )
         has_peers = any(each.state == "established" for each in self.router.connections or ())

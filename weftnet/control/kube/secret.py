@@ -50,7 +50,7 @@ def password_variables(environ: Mapping[str, str], *, has_file: bool = False) ->
         fault = f"an empty key {_KEY}" if _KEY in keys else f"no key {_KEY}, only {', '.join(keys)}"
         raise ConfigError(
             f"{_SECRET} has {fault}, so traffic would not be encrypted; put the password under the "
-            f"key {_KEY}, or delete the Secret to run without encryption"
+            f"key {_KEY}, or delete the Secret and set WEFT_NO_PASSWORD=1 to run unencrypted"
         )
     return found
 

@@ -30,6 +30,7 @@ from weftnet.host.reset import Keep, clean
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
 from weftnet.state.file import sync_directory, wal_path
+from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import state_path
 
 log = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ def set_aside(options: ControlOptions, networks: Path) -> Path:
     state = state_path(options.db_prefix)
     directory = state.parent
     names = (*install.RECORDS, snapshot.FILE, journal.FILE, addressing.FILE)
-    files = [directory / name for name in names]
+    files = [directory / name for name in names] + [PasswordRecord(options.db_prefix).path]
     # if Weave Net has run here since, bridge and list serve its pods
     if not at_default_paths(HostFiles.of(options.host_root, options.proc_path)):
         _clear_host(options.bridge)

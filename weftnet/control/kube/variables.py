@@ -33,6 +33,7 @@ _IN_A_POD: Final = {
     "--status-addr": "WEAVE_STATUS_ADDR",
     "--password-file": "the Secret weave-passwd",
     "--old-password-file": "the key weave-passwd-old of the Secret weave-passwd",
+    "--no-password": "WEFT_NO_PASSWORD",
     "--plugin-dir": "the volume cni-bin",
     "--config-dir": "the volume cni-conf",
     "--db-prefix": "the volume state",

@@ -31,15 +31,15 @@ def other_prefixes(mesh: Mesh) -> Iterator[NodeWarning]:
         if not prefix:
             code = WarningCode.IPV6_PREFIX_MISSING
             text = f"{who} no IPv6 prefix yet, so containers there get no IPv6 address"
-            remedy = f"launch every node with {_OPTION} {own.prefix}"
+            remedy = f"add {_OPTION} {own.prefix} on every node"
         elif not own.prefix:
             code = WarningCode.IPV6_PREFIX_MISSING
             text = f"{who} the IPv6 prefix {prefix}, and this host has none yet"
-            remedy = f"launch every node with {_OPTION} {prefix}"
+            remedy = f"add {_OPTION} {prefix} on every node"
         else:
             code = WarningCode.IPV6_PREFIX_MISMATCH
             text = f"{who} the IPv6 prefix {prefix}, but this host has {own.prefix}"
-            remedy = f"launch every node with the same {_OPTION}"
+            remedy = f"give every node the same {_OPTION}"
         yield NodeWarning(code, text, remedy, prefix)
 
 

@@ -121,7 +121,7 @@ def old_password(mesh: Mesh) -> Iterator[NodeWarning]:
         yield NodeWarning(
             WarningCode.OLD_PASSWORD,
             "the old password is still accepted",
-            "when all nodes have the new one, launch again without --old-password-file",
+            "when all nodes have the new one, remove the option --old-password-file and restart",
         )
 
 

@@ -314,9 +314,19 @@ class ControlOptions(NodeOptions, NameOptions):
             "--password-file",
             metavar="FILE",
             help="Encrypt traffic with the password in this one-line file, which all nodes must "
-            "share. Alternatives: WEAVE_PASSWORD, or the systemd credential weave-password.",
+            "share. Generate it with 'openssl rand -base64 32'. "
+            "Alternatives: WEAVE_PASSWORD, or the systemd credential weave-password.",
         ),
     ] = None
+    no_password: Annotated[
+        bool,
+        _security(
+            "--no-password",
+            envvar="WEFT_NO_PASSWORD",
+            help="Turn encryption off. A node that has had a password needs this once to start "
+            "without one.",
+        ),
+    ] = False
     old_password_file: Annotated[
         Path | None,
         _security(
@@ -593,6 +603,14 @@ class LaunchOptions(RouterOptions, ControlOptions):
             "-d",
             help="Run in the background, and return when the node is ready. If weft.service is "
             "installed, the node also starts at every boot.",
+        ),
+    ] = False
+    no_stored_options: Annotated[
+        bool,
+        _service(
+            "--no-stored-options",
+            help="Do not use the options and peers that --detach has stored. With --detach, they "
+            "are removed.",
         ),
     ] = False
     standby: Annotated[

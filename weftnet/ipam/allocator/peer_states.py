@@ -34,8 +34,8 @@ from weftnet.ipam.wire import GossipState, RingState
 #: The remedy if neither of two clusters can yield by itself.
 _REMEDY: Final = (
     "; to join them, on each host of one side run 'weft stop', remove the state file "
-    "(/var/lib/weave/weft-data.db) and run 'weft launch' with a host of the other side: "
-    "containers keep their addresses"
+    "(/var/lib/weave/weft-data.db) and run 'weft launch' with a host of the other side "
+    "and the previous options: containers keep their addresses"
 )
 
 

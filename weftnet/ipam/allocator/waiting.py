@@ -61,7 +61,7 @@ def _missing_votes(context: Context) -> str:
     if unseen:
         remedy = "start them, or remove them as targets with 'weft forget'"
         if context.options.expected > 1:
-            remedy = "start them, or launch all nodes with a smaller --ipalloc-init consensus=N"
+            remedy = "start them, or give all nodes a smaller --ipalloc-init consensus=N"
         parts.append(f"{unseen} more peer{'s' * (unseen > 1)} expected, not connected: {remedy}")
     return "; ".join(parts) or "the nodes are voting"
 

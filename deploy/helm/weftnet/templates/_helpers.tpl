@@ -74,6 +74,7 @@ securityContext:
 {{- end }}
 {{- with .Values.mtu }}{{ $_ := set $set "WEAVE_MTU" (int .) }}{{ end }}
 {{- if eq (toString .Values.flowCache) "false" }}{{ $_ := set $set "WEFT_NO_FLOW_CACHE" 1 }}{{ end }}
+{{- if .Values.encryption.disabled }}{{ $_ := set $set "WEFT_NO_PASSWORD" 1 }}{{ end }}
 {{- with .Values.allowedPeers }}{{ $_ := set $set "ALLOWED_PEERS" (join " " .) }}{{ end }}
 {{- if (.Values.policy).audit }}{{ $_ := set $set "POLICY_AUDIT" 1 }}{{ end }}
 {{- if (.Values.policy).ownNode }}{{ $_ := set $set "POLICY_OWN_NODE" 1 }}{{ end }}

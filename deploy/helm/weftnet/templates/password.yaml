@@ -1,6 +1,8 @@
 {{- with .Values.encryption }}
 {{- if and .existingSecret (or .password .oldPassword) }}
 {{- fail "encryption: give existingSecret or the passwords themselves, not both" }}
+{{- else if and .disabled (or .existingSecret .password) }}
+{{- fail "encryption.disabled cannot be combined with a password or existingSecret" }}
 {{- else if and .oldPassword (not .password) }}
 {{- fail "encryption.oldPassword needs encryption.password" }}
 {{- else if .password }}

@@ -64,7 +64,7 @@ def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
             f"{', '.join(fast)}: with Weave's fast datapath a bridge takes packets of {FAST_MTU} "
             f"bytes unless configured otherwise, and drops longer ones; this node sends up to "
             f"{view.ready.mtu}",
-            f"set WEAVE_MTU to {FAST_MTU}" if view.in_pod else f"launch with --mtu {FAST_MTU}",
+            f"set WEAVE_MTU to {FAST_MTU}" if view.in_pod else f"add the option --mtu {FAST_MTU}",
         )
 
 

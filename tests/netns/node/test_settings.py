@@ -1,0 +1,50 @@
+"""A node without systemd keeps its options and its password, and its processes dump no core."""
+
+from __future__ import annotations
+
+import resource
+
+from tests.netns.support import PASSWORD, netns
+from weftnet.lab.host import weft_argv, weft_environment
+from weftnet.lab.lab import Lab
+
+pytestmark = netns(400)
+
+FORGOTTEN = "this node has had a password"
+
+
+async def test_options_and_password_last() -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+
+        async def weft(words: str, code: int = 0) -> str:
+            argv = (*weft_argv(), *words.split())
+            done = await host.run(*argv, env=weft_environment(), check=False, timeout_s=120)
+            assert done.returncode == code, done.stderr
+            return done.stdout + done.stderr
+
+        for directory in ("/var/log", "/var/lib"):
+            await host.run("mount", "-t", "tmpfs", "tmpfs", directory)
+        await weft(f"launch -d --nickname kept --password-file {host.write_password(PASSWORD)}")
+        for role in ("launch", "control", "router"):
+            (pid,) = host.pids(role)
+            soft, hard = resource.prlimit(pid, resource.RLIMIT_CORE)
+            assert soft == (1 if hard else 0)
+        await weft("stop")
+        assert FORGOTTEN in await weft("launch --no-stored-options", 78)
+
+        await host.run("rm", "/var/lib/weave/weft-encrypted")  # as after an older release
+        assert FORGOTTEN in await weft("launch --no-dns", 78)
+        assert FORGOTTEN in await weft("launch -d --no-dns", 1)
+        await weft("launch -d")
+        await host.run("rm", "/var/lib/weave/weft-encrypted")
+        assert FORGOTTEN in await weft("launch --no-stored-options --standby", 78)
+        assert "Encryption: enabled" in await weft("status")
+        await weft("stop")
+
+        assert "removed: --password-file" in await weft("launch -d --no-password")
+        status = await weft("status")
+        assert "Encryption: disabled" in status
+        assert "(kept)" in status
+        await weft("reset --yes")
+        assert (await host.run("find", "/var/lib/weave", "-type", "f")).stdout == ""

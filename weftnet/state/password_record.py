@@ -1,0 +1,42 @@
+"""The record that a node has had a password: the empty file ``<db-prefix>encrypted``.
+
+It is not part of the state file, which a node on standby cannot open, and which an operator moves
+away when it is damaged. Older releases ignore the record.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from weftnet.base.errors import ConfigError
+from weftnet.state.file import make_directory, make_private, sync_directory
+
+
+class PasswordRecord:
+    """The record of the node with this ``--db-prefix``."""
+
+    def __init__(self, db_prefix: str) -> None:
+        self.path = Path(f"{db_prefix}encrypted")
+
+    def exists(self) -> bool:
+        """Return whether the node had a password when it last ran."""
+        return os.path.lexists(self.path)
+
+    def save(self, has_password: bool) -> None:
+        """Create or remove the record, durably.
+
+        Raises:
+            ConfigError: the disk refuses the change.
+        """
+        if has_password == self.exists():
+            return
+        try:
+            if has_password:
+                make_directory(self.path.parent)
+                make_private(self.path)
+            else:
+                self.path.unlink()
+            sync_directory(self.path.parent)
+        except OSError as err:
+            raise ConfigError(f"--db-prefix: cannot write {self.path}: {err.strerror}") from err
