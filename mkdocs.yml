@@ -111,6 +111,7 @@ nav:
           - protocol/sleeve.md
           - protocol/floods.md
           - protocol/paths.md
+          - protocol/key-renewal.md
           - protocol/addresses.md
           - protocol/dns.md
           - protocol/cni.md

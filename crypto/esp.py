@@ -10,6 +10,7 @@ nonce, and sends both in a sealed message over TCP:
 
 Key and salt are HKDF-SHA256(session key, salt = nonce, info = the receiver's name in 8 bytes). The
 nonce is random and the session key belongs to one connection, so no key is ever derived twice.
+A renewed key needs no message: both ends derive SPI and nonce from it.
 
 Source of truth: docs/protocol/sleeve.md#esp; RFC 4106, RFC 5869.
 """
@@ -46,6 +47,12 @@ class Offer:
         spi = SPI_MIN + int.from_bytes(os.urandom(8), "big") % (_SPI_END - SPI_MIN)
         return cls(spi, os.urandom(NONCE_LEN))
 
+    @classmethod
+    def of_renewed(cls, key: bytearray, receiver: bytes) -> Offer:
+        """Derive the offer of the peer named ``receiver`` from a renewed key."""
+        nonce = hmac.digest(key, b"weftnet esp 1" + receiver, hashlib.sha256)
+        return cls(SPI_MIN + int.from_bytes(nonce[:8], "big") % (_SPI_END - SPI_MIN), nonce)
+
     def encode(self) -> bytes:
         """Return the offer as the message that the receiver sends to the sender."""
         return (self.nonce + self.spi.to_bytes(4, "big")).ljust(OFFER_LEN, b"\0")
@@ -62,7 +69,7 @@ class Offer:
             raise RemoteProtocolError(f"{len(data)} bytes are not an offer of an IPsec association")
         return cls(spi, data[:NONCE_LEN])
 
-    def key(self, session_key: bytes, receiver: bytes) -> bytearray:
+    def key(self, session_key: bytes | bytearray, receiver: bytes) -> bytearray:
         """Derive the key and salt of an association, which the caller has to wipe.
 
         ``receiver`` is the receiving peer's name, 6 bytes.

@@ -12,6 +12,7 @@ import msgspec
 
 from weftnet.base.errors import CryptoError
 from weftnet.crypto.ciphers import Cipher
+from weftnet.crypto.renewal import Key
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath
 
@@ -57,6 +58,29 @@ def set_key(
         raise MemoryError("no memory for a session")
     if code != lib.WN_OK:
         raise CryptoError(f"forwarder {forwarder} is not set, or its key was used before")
+
+
+def set_spare_key(datapath: Datapath, forwarder: int, key: Key | None) -> None:
+    """Accept a neighbour's datagrams under a second key; None wipes that key.
+
+    Raises:
+        CryptoError: the neighbour's datagrams are in clear.
+    """
+    code = lib.wn_forwarder_set_spare_key(datapath.c, forwarder, key.c if key else ffi.NULL)
+    if code == lib.WN_ERR_NOMEM:
+        raise MemoryError("no memory for a session")
+    if code != lib.WN_OK:
+        raise CryptoError(f"forwarder {forwarder} has no key")
+
+
+def swap_keys(datapath: Datapath, forwarder: int) -> None:
+    """Send with the spare key from now on, and keep the current one as the spare.
+
+    Raises:
+        CryptoError: there is no spare key.
+    """
+    if lib.wn_forwarder_swap_keys(datapath.c, forwarder) != lib.WN_OK:
+        raise CryptoError(f"forwarder {forwarder} has no spare key")
 
 
 class Progress(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ message, called box, has a 16-byte authenticator and then the ciphertext. The fr
 (:mod:`weftnet.mesh`) adds the length prefix and limits the size.
 
 TCP keeps the order, so one box that fails to authenticate ends the connection: the counter would be
-wrong for every box after it.
+wrong for every box after it. The counters go on when a renewal replaces the key.
 
 Ref: docs/protocol/mesh.md#sealed-messages; Weave Net 2.8.1 mesh/crypto.go, encryptTCPMsg.
 """
@@ -20,10 +20,9 @@ from __future__ import annotations
 
 from typing import Final
 
-import nacl.bindings
-import nacl.exceptions
-
 from weftnet.base.errors import DecryptError, NonceExhaustedError
+from weftnet.crypto.renewal import Key
+from weftnet.native import ffi, lib
 
 TAG_LEN: Final = 16
 COUNTER_END: Final = 1 << 64
@@ -53,10 +52,10 @@ class TcpSealer:
     ``outbound`` is true if this end dialled the connection.
     """
 
-    __slots__ = ("_counter", "_key")
+    __slots__ = ("_counter", "key")
 
     def __init__(self, key: bytes, outbound: bool, *, start: int = 0) -> None:
-        self._key = key
+        self.key = Key(bytearray(key))
         self._counter = _Counter(dialer_sends=outbound, start=start)
 
     @property
@@ -70,9 +69,10 @@ class TcpSealer:
         Raises:
             NonceExhaustedError: 2^64 messages were sealed.
         """
-        box = nacl.bindings.crypto_secretbox(message, self._counter.nonce(), self._key)
+        box, nonce = bytearray(TAG_LEN + len(message)), self._counter.nonce()
+        lib.wn_message_seal(ffi.from_buffer(box), message, len(message), nonce, self.key.c)
         self._counter.next += 1
-        return box
+        return bytes(box)
 
 
 class TcpOpener:
@@ -81,10 +81,11 @@ class TcpOpener:
     ``outbound`` is true if this end, and not the peer, dialled the connection.
     """
 
-    __slots__ = ("_counter", "_key")
+    __slots__ = ("_counter", "keys")
 
     def __init__(self, key: bytes, outbound: bool, *, start: int = 0) -> None:
-        self._key = key
+        #: The keys that are tried, in this order.
+        self.keys: tuple[Key, ...] = (Key(bytearray(key)),)
         self._counter = _Counter(dialer_sends=not outbound, start=start)
 
     @property
@@ -102,9 +103,10 @@ class TcpOpener:
         nonce = self._counter.nonce()
         if len(box) < TAG_LEN:
             raise DecryptError(f"message {self._counter.next}: {len(box)} bytes are too short")
-        try:
-            message = nacl.bindings.crypto_secretbox_open(box, nonce, self._key)
-        except nacl.exceptions.CryptoError as err:
-            raise DecryptError(f"message {self._counter.next} failed authentication") from err
-        self._counter.next += 1
-        return message
+        message = bytearray(len(box) - TAG_LEN)
+        for key in self.keys:
+            code = lib.wn_message_open(ffi.from_buffer(message), box, len(box), nonce, key.c)
+            if code == lib.WN_OK:
+                self._counter.next += 1
+                return bytes(message)
+        raise DecryptError(f"message {self._counter.next} failed authentication")

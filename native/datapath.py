@@ -36,6 +36,7 @@ class Event(msgspec.Struct, frozen=True):
     uid: int
     by_esp: bool = False
     body: int = 0
+    renewal: bytes = b""
 
 
 class Message(msgspec.Struct, frozen=True):
@@ -126,6 +127,7 @@ class Batch:
                     uid=event.uid,
                     by_esp=bool(event.by_esp),
                     body=event.body,
+                    renewal=bytes(event.renewal) if event.renewal[0] else b"",
                 )
             )
         return out

@@ -155,6 +155,7 @@ class Router:
                 if (handover := self._handover) is not None:
                     self._esp_manager.take_over(handover.data.state.connections)
                     self._state.apply(handover.data.state, handover.data.used)
+                    self._connections.take_over(handover.data.keys)
                     self._paths.take_over(handover.data.paths)
                     handover.fill_fdb(self._datapath, self._table)
                     self._floods.table.add_memberships(handover.data.memberships, time.monotonic())

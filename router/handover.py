@@ -6,7 +6,7 @@ stops forwarding and hands over:
 
 - its open descriptors: UDP sockets and TAPs, in which frames wait meanwhile;
 - its peers, connections, direct paths, MAC addresses and multicast listeners;
-- the sequence numbers of each session key.
+- each key with its sequence numbers, and the state of its renewal.
 
 The new router continues as the same router, and neither control nor neighbours notice the change.
 The old process ends only when the new one forwards, since frames on the fast path need its programs
@@ -47,6 +47,7 @@ from weftnet.native.sockets import SocketPair
 from weftnet.router.on_demand.paths import HandedPath
 from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
 from weftnet.router.paths.forwarder import State
+from weftnet.router.paths.keys import HandedKeys
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.settings import RouterSettings
 
@@ -91,7 +92,8 @@ class HandoverData(msgspec.Struct, frozen=True):
 
     Control knows the router by ``instance``. ``used`` has the sequence numbers of each key, by
     connection number. ``macs`` are pairs of MAC address and peer name. ``joins`` is the mask of
-    super-frames that the TAP takes.
+    super-frames that the TAP takes. ``keys`` are by neighbour; ``state`` has the current key of
+    each too, with which a release without renewals goes on.
     """
 
     instance: int
@@ -101,6 +103,7 @@ class HandoverData(msgspec.Struct, frozen=True):
     joins: int
     paths: tuple[HandedPath, ...] = ()
     memberships: tuple[Membership, ...] = ()
+    keys: dict[bytes, HandedKeys] = {}
 
 
 def handover_data(
@@ -115,8 +118,10 @@ def handover_data(
 
     A key that this router refused is left out of ``used``, so that the new router refuses it too.
     """
-    known, used = table.applied, {}
+    known, used, keys = table.applied, {}, {}
     for name, neighbour in table.neighbours.items():
+        if (sleeve := connections.get(name)) is not None and sleeve.keys is not None:
+            keys[name] = sleeve.keys.hand_over()
         if name not in table.keys_refused:
             found = progress(datapath, neighbour.forwarder)
             if found is not None:
@@ -142,11 +147,11 @@ def handover_data(
     )
     macs = tuple((mac, names[peer]) for mac, peer, _ in entries if peer in names)
     memberships = tuple(FloodTable(datapath).snooped(time.monotonic()).joined)
-    return HandoverData(instance, state, used, macs, joins, paths, memberships)
+    return HandoverData(instance, state, used, macs, joins, paths, memberships, keys)
 
 
 def _with_current_state(connection: Connection, sleeve: SleeveConnection | None) -> Connection:
-    """Return a connection with its current address and state, which control may not know yet."""
+    """Return a connection with its current address, state and key, which control may not know."""
     if sleeve is None:
         return connection
     forwarder = sleeve.forwarder
@@ -156,10 +161,11 @@ def _with_current_state(connection: Connection, sleeve: SleeveConnection | None)
         port=forwarder.port,
         established=forwarder.state is State.ESTABLISHED,
         acked=forwarder.acked,
+        key=connection.key if sleeve.keys is None else bytes(sleeve.keys.renewal.current.secret),
     )
 
 
-class Handover(msgspec.Struct, frozen=True):
+class Handover(msgspec.Struct):
     """Handed-over state and descriptors, in the new router. Call :meth:`done` once it forwards."""
 
     data: HandoverData
@@ -175,7 +181,9 @@ class Handover(msgspec.Struct, frozen=True):
         datapath.fill_fdb(macs, int(time.monotonic()))
 
     async def done(self) -> None:
-        """Let the old router end, since the new one forwards."""
+        """Let the old router end, since the new one forwards, and drop this copy of the keys."""
+        state = msgspec.structs.replace(self.data.state, connections=())
+        self.data = msgspec.structs.replace(self.data, state=state, paths=(), keys={})
         await self.stream.aclose()
 
 

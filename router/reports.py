@@ -19,6 +19,7 @@ from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.flow_cache.cache import FlowCache
 from weftnet.router.on_demand.paths import Paths
 from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
+from weftnet.router.paths.keys import ForwarderKeys
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.udp import SleeveSocket
 
@@ -113,6 +114,7 @@ def path_reports(
             pmtu_bytes=each.path.mtu.kernel_bytes,
             rtt_us=round(each.path.rtt_s * 1e6),
             nat=each.path.is_translated,
+            **_of_keys(each.keys, now),
         )
         for name, each in paths.opened.items()
         if each.applied.usable
@@ -161,4 +163,11 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
         stack_frag=forwarder.stack_frag,
         heard_ago_s=-1.0 if heard_at is None else now - heard_at,
         degraded=outside if sleeve.untrusted else forwarder.degraded(now),
+        **_of_keys(sleeve.keys, now),
     )
+
+
+def _of_keys(keys: ForwarderKeys | None, now: float) -> dict[str, float | bool]:
+    if keys is None:
+        return {}
+    return {"key_age_s": now - keys.renewal.current.made_at, "renews_keys": keys.renewal.agreed}

@@ -23,6 +23,8 @@ from tests.tree import GIT, IS_CLONE
 
 #: Release 0.2.0, the last one without IPv6.
 OLD_ROUTER: Final = "3a27b9a"
+#: The last release that renews no keys. It has direct paths.
+WITHOUT_RENEWAL: Final = "133686b"
 
 
 async def built(commit: str) -> Path:

@@ -24,6 +24,8 @@
     X(COALESCED_FRAMES, coalesced_frames)               \
     X(TOO_BIG_ANSWERS, too_big_answers)                 \
     X(SPECIAL_FRAMES, special_frames)                   \
+    X(KEYS_RENEWED, keys_renewed)                       \
+    X(KEYS_EXPIRED, keys_expired)                       \
     X(FDB_LEARNED, fdb_learned)                         \
     X(FDB_MOVED, fdb_moved)                             \
     X(FDB_FULL, fdb_full)                               \

@@ -50,6 +50,17 @@ int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint
 /* Open in place. WN_OK; WN_ERR_TRUNCATED: too short; WN_ERR_RANGE: not authentic, data unchanged. */
 int wn_datagram_open(int cipher, const uint8_t key[32], int sender_dialled, uint8_t *data, size_t len);
 
+/* ---- keys in the caller's memory (docs/protocol/key-renewal.md) ------------------------------------------- */
+#define WN_RENEWAL_KIND_MIN 6 /* the first byte of a message; an MTU test has a lower one there */
+void wn_key_random(uint8_t key[32]);
+void wn_key_public(uint8_t out[32], const uint8_t secret[32]);
+/* out = HMAC-SHA256(key, context | X25519(secret, their_public)). WN_ERR_RANGE: their_public has low order. */
+int wn_key_derive(uint8_t out[32], const uint8_t key[32], const uint8_t secret[32], const uint8_t their_public[32],
+                  const uint8_t *context, size_t len);
+/* Secretbox; a box is 16 bytes longer than its message, and len is that of the input. WN_ERR_RANGE: not authentic. */
+void wn_message_seal(uint8_t *box, const uint8_t *message, size_t len, const uint8_t nonce[24], const uint8_t key[32]);
+int wn_message_open(uint8_t *message, const uint8_t *box, size_t len, const uint8_t nonce[24], const uint8_t key[32]);
+
 /* ---- keys of forwarders ---------------------------------------------------------------------------------- */
 typedef struct wn_session_info {
     uint8_t cipher;
@@ -66,6 +77,12 @@ typedef struct wn_session_info {
  * used before is refused with WN_ERR_RANGE, since its nonces would repeat. WN_CIPHER_NONE: no encryption from
  * now on, the key is ignored. */
 int wn_forwarder_set_key(wn_datapath *dp, uint16_t forwarder, int cipher, const uint8_t key[32], int outbound);
+/* Also accept datagrams under this key, which must never have been used; NULL: under the current one alone. The
+ * previous spare key is wiped. WN_ERR_RANGE: the forwarder has no key. */
+int wn_forwarder_set_spare_key(wn_datapath *dp, uint16_t forwarder, const uint8_t key[32]);
+/* Exchange the current key and the spare one, each with its sequence numbers and windows. Queued messages are sealed
+ * under the new current key. WN_ERR_RANGE: there is no spare key. */
+int wn_forwarder_swap_keys(wn_datapath *dp, uint16_t forwarder);
 /* Continue at a higher sequence number on one channel; WN_ERR_RANGE when it is lower than the next. */
 int wn_forwarder_set_sequence(wn_datapath *dp, uint16_t forwarder, int df, uint64_t next);
 int wn_forwarder_get_session(wn_datapath *dp, uint16_t forwarder, wn_session_info *out);

@@ -126,12 +126,13 @@ typedef struct wn_event {
     uint8_t all_zero; /* fragmentation test: all its bytes are zero */
     uint8_t by_esp;   /* heartbeat over VXLAN: it came by ESP, so it is authentic */
     uint16_t forwarder;
-    uint16_t port;      /* source port of the datagram, host order */
-    wn_addr addr;       /* its source address */
-    uint32_t frame_len; /* special: bytes of the frame; path MTU: bytes of the refused datagram */
-    int32_t err;        /* errno of a send error, or of a refused GSO batch, which then went datagram by datagram */
-    uint64_t uid;       /* heartbeat: connection UID; special frame of a direct path: its UID */
-    uint32_t body;      /* special frame of a direct path: the four bytes after the UID */
+    uint16_t port;       /* source port of the datagram, host order */
+    wn_addr addr;        /* its source address */
+    uint32_t frame_len;  /* special: bytes of the frame; path MTU: bytes of the refused datagram */
+    int32_t err;         /* errno of a send error, or of a refused GSO batch, which then went datagram by datagram */
+    uint64_t uid;        /* heartbeat: connection UID; special frame of a direct path: its UID */
+    uint32_t body;       /* special frame of a direct path: the four bytes after the UID */
+    uint8_t renewal[65]; /* special frame of a key renewal: the message after the UID; else zeros */
 } wn_event;
 typedef struct wn_msg_info {
     uint32_t len;      /* bytes of payload of all datagrams together */

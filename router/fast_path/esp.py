@@ -17,82 +17,102 @@ that was already used.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
+from typing import Final
 
 import anyio
 
 from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.base.ip import Family
 from weftnet.base.ipc import Connection
+from weftnet.base.timer_scale import scaled
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.esp import Offer
+from weftnet.crypto.renewal import Key, Renewal
 from weftnet.linux.routes import route
-from weftnet.linux.xfrm import Direction, Ipsec
+from weftnet.linux.xfrm import ANY_SPI, Association, Direction, Ipsec
+
+#: The time after a handover by which Weftnet neighbours have left the old router's associations.
+INHERITED_S: Final = scaled(120.0)
 
 
 class EspLink:
-    """Both security associations with a neighbour. ``here`` and ``there`` are IPv4 addresses.
+    """The security associations with a neighbour. ``here`` and ``there`` are IPv4 addresses.
 
-    Raises:
-        NetlinkError: the kernel refused.
+    Each key of the connection's datagrams has one association for each direction.
     """
 
-    def __init__(
-        self, ipsec: Ipsec, here: str, there: str, names: tuple[bytes, bytes], session_key: bytes
-    ) -> None:
+    def __init__(self, ipsec: Ipsec, here: str, there: str, names: tuple[bytes, bytes]) -> None:
         self._ipsec = ipsec
         self._in, self._out = Direction(there, here), Direction(here, there)
         self._ours, self._theirs = names
-        self._session_key = session_key
         self._chosen = Offer.fresh()
-        self._spi_out = 0
-        key = self._chosen.key(session_key, self._ours)
-        ipsec.add(self._in, self._chosen.spi, key, inbound=True)
-        try:
-            ipsec.require(self._in, self._chosen.spi, inbound=True)
-        except NetlinkError:
-            ipsec.remove(self._in, self._chosen.spi)
-            raise
+        #: The SPIs in the kernel, by the number of their key.
+        self._spis_in: dict[int, int] = {}
+        self._spis_out: dict[int, int] = {}
 
     @property
     def offer(self) -> bytes:
-        """Message for the neighbour with the SPI and key material that this end chose."""
+        """Message for the neighbour with the SPI and nonce for the handshake's key."""
         return self._chosen.encode()
 
     @property
     def ready(self) -> bool:
-        """True once the outgoing association exists, so that datagrams may be sent."""
-        return self._spi_out != 0
+        """True once an outgoing association exists, so that datagrams may be sent."""
+        return bool(self._spis_out)
 
-    def accept(self, offer: bytes) -> None:
-        """Create the outgoing association from the neighbour's offer.
+    def update(self, keys: Renewal, their_offer: bytes) -> None:
+        """Make the associations match the keys; ``their_offer`` is b"" until it arrives.
 
         Raises:
             NetlinkError: the kernel refused.
-            RemoteProtocolError: the message is not a valid offer.
+            RemoteProtocolError: the neighbour's message is not a valid offer.
         """
-        chosen = Offer.decode(offer)
-        self._ipsec.require(self._out, chosen.spi, inbound=False)
-        key = chosen.key(self._session_key, self._theirs)
-        self._ipsec.add(self._out, chosen.spi, key, inbound=False)
-        self._spi_out = chosen.spi
-        self._session_key = b""
+        accepted = {key.number: key for key in keys.accepted}
+        if accepted.keys() != self._spis_in.keys():
+            for number in accepted.keys() - self._spis_in.keys():
+                self._add_incoming(accepted[number])
+            # a policy cannot name two SPIs
+            spi = self._spis_in[keys.current.number] if keys.spare is None else ANY_SPI
+            self._ipsec.require(self._in, spi, inbound=True)
+        if keys.current.number not in self._spis_out and (keys.current.number or their_offer):
+            self._add_outgoing(keys.current, their_offer)
+        self._remove(but=accepted.keys())
+
+    def _add_incoming(self, key: Key) -> None:
+        offer = Offer.of_renewed(key.secret, self._ours) if key.number else self._chosen
+        self._ipsec.add(self._in, offer.spi, offer.key(key.secret, self._ours), inbound=True)
+        self._spis_in[key.number] = offer.spi
+
+    def _add_outgoing(self, key: Key, message: bytes) -> None:
+        offer = Offer.of_renewed(key.secret, self._theirs) if key.number else Offer.decode(message)
+        # The first policy precedes its association. A later one follows it, or frames would drop.
+        if is_first := not self.ready:
+            self._ipsec.require(self._out, offer.spi, inbound=False)
+        self._ipsec.add(self._out, offer.spi, offer.key(key.secret, self._theirs), inbound=False)
+        self._spis_out[key.number] = offer.spi
+        if not is_first:
+            self._ipsec.require(self._out, offer.spi, inbound=False)
+
+    def _remove(self, but: Iterable[int] = ()) -> None:
+        for direction, spis in ((self._in, self._spis_in), (self._out, self._spis_out)):
+            for number in spis.keys() - but:
+                self._ipsec.remove(direction, spis.pop(number))
 
     def intact(self) -> bool:
         """Return True while the kernel still has all associations and policies."""
-        return self._has(self._in, self._chosen.spi) and (
-            not self.ready or self._has(self._out, self._spi_out)
+        return self._has(self._in, self._spis_in.values()) and (
+            not self.ready or self._has(self._out, self._spis_out.values())
         )
 
-    def _has(self, direction: Direction, spi: int) -> bool:
+    def _has(self, direction: Direction, spis: Iterable[int]) -> bool:
         required = self._ipsec.is_required(direction, inbound=direction is self._in)
-        return required and self._ipsec.is_there(direction, spi)
+        return required and all(self._ipsec.is_there(direction, spi) for spi in spis)
 
     def close(self) -> None:
         """Remove associations and policies. The kernel must have stopped forwarding."""
-        self._ipsec.remove(self._in, self._chosen.spi)
-        if self.ready:
-            self._ipsec.remove(self._out, self._spi_out)
+        self._remove()
         self._ipsec.allow(self._out, inbound=False)
         self._ipsec.allow(self._in, inbound=True)
 
@@ -107,6 +127,9 @@ class EspManager:
         self.refused = ""
         #: By neighbour: the connection whose frames the router has to encrypt, and the reason.
         self._given_up: dict[bytes, tuple[int, str]] = {}
+        #: The associations that the previous router has left in the kernel.
+        self._inherited: list[Association] = []
+        self._inherited_until = time.monotonic() + INHERITED_S
 
     def open(self, *, remove_old: bool) -> None:
         """Open the kernel's IPsec; without it ``refused`` has the reason.
@@ -119,6 +142,8 @@ class EspManager:
             ipsec = Ipsec(self.vxlan_port)
             if remove_old:
                 ipsec.remove_all()
+            else:
+                self._inherited = ipsec.own_associations()
             ipsec.test_support()
             self.ipsec = ipsec
         except PlatformError as err:
@@ -130,6 +155,20 @@ class EspManager:
         """Remove all associations. The kernel must have stopped forwarding."""
         if self.ipsec is not None:
             self.ipsec.close()
+
+    def remove_inherited(self, connections: Iterable[Connection], now: float) -> None:
+        """Remove the previous router's associations, whose keys open all that they have sealed.
+
+        Weave Net may use them for as long as the connection lasts that was handed over.
+        """
+        if self.ipsec is None or not self._inherited or now < self._inherited_until:
+            return
+        given_up = {conn for conn, _ in self._given_up.values()}
+        in_use = {each.addr for each in connections if each.bridge_loses and each.conn in given_up}
+        for each in list(self._inherited):
+            if in_use.isdisjoint((each.direction.source, each.direction.target)):
+                self.ipsec.remove(each.direction, each.spi)
+                self._inherited.remove(each)
 
     def refusal(self, name: bytes, connection: Connection) -> str:
         """Return the reason why the kernel does not encrypt for a neighbour; "" if it can."""
@@ -144,14 +183,15 @@ class EspManager:
 
     def begin(
         self,
-        connection: Connection,
+        keys: Renewal,
         direction: Direction,
-        ourself: bytes,
+        names: tuple[bytes, bytes],
         guard: Callable[[int], bool],
     ) -> EspLink:
         """Create the incoming association of a neighbour. ``direction`` points to it.
 
         Its source is "" for the kernel's choice. ``guard`` guards the interface with an index.
+        ``names`` are ours and the neighbour's.
 
         Raises:
             NetlinkError: the interface towards the neighbour has no guard, or the kernel refused.
@@ -161,7 +201,13 @@ class EspManager:
         path = route(there, direction.source)
         if not guard(path.interface):
             raise NetlinkError("guard", there, "cannot attach a tc filter to its interface")
-        return EspLink(self.ipsec, path.source, there, (ourself, connection.peer), connection.key)
+        link = EspLink(self.ipsec, path.source, there, names)
+        try:
+            link.update(keys, b"")
+        except NetlinkError:
+            link.close()
+            raise
+        return link
 
     def admits_only_esp(self, addr: str) -> bool:
         """Return whether a policy drops all VXLAN from an address that did not come by ESP."""

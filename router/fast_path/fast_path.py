@@ -233,8 +233,9 @@ class FastPath:
         try:
             if entry is None:
                 entry = self._links[name] = self._begin(neighbour, sleeve, now)
-            if entry.esp is not None and not entry.esp.ready and neighbour.connection.fast_offer:
-                entry.esp.accept(neighbour.connection.fast_offer)
+            entry.connection = neighbour.connection  # the first record has the handshake's key
+            if entry.esp is not None and sleeve.keys is not None:
+                entry.esp.update(sleeve.keys.renewal, neighbour.connection.fast_offer)
         except (PlatformError, RemoteProtocolError) as err:
             if entry is not None:
                 self._fall_back(name)
@@ -252,7 +253,9 @@ class FastPath:
             kernel.maps.block_cleartext(direction.target, 0)
         else:
             kernel.maps.block_cleartext(direction.target, kernel.esp_manager.vxlan_port)
-            esp = kernel.esp_manager.begin(connection, direction, self._table.name, kernel.guard)
+            assert sleeve.keys is not None
+            names = (self._table.name, name)
+            esp = kernel.esp_manager.begin(sleeve.keys.renewal, direction, names, kernel.guard)
             self._datapath.set_vxlan(neighbour.forwarder, direction.target)
             self._emit(OverlayMessage(name, connection.conn, FAST_OFFER, esp.offer, overlay=FAST))
         link = FastLink(connection.uid, now, heard_us=connection.fast_heard_us)
@@ -349,6 +352,8 @@ class FastPath:
             for entry in self._links.values():
                 if not entry.connection.bridge_loses:
                     entry.link.probe(time.monotonic())
+        connections = self._table.applied.connections.values()
+        self.kernel.esp_manager.remove_inherited(connections, time.monotonic())
         self._paths.clear()
         self.offer()
 

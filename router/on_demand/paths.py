@@ -29,6 +29,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.timers import TimerTask
 from weftnet.base.trigger import Trigger
 from weftnet.crypto.ciphers import Cipher
+from weftnet.crypto.renewal import EXPIRED, Renewal, filler_key
 from weftnet.crypto.sealed import Progress, progress, put_records, resume, set_key
 from weftnet.linux.routes import route
 from weftnet.native import lib
@@ -37,8 +38,9 @@ from weftnet.native.paths import PathTable, forwarder_of
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.on_demand.failures import Failures
 from weftnet.router.on_demand.messages import FRAME_LEN, Message
-from weftnet.router.on_demand.path import NOWHERE, Endpoint, Outgoing, Path, State, Status
+from weftnet.router.on_demand.path import NOWHERE, Endpoint, Path, State, Status
 from weftnet.router.on_demand.vxlan import PathVxlan
+from weftnet.router.paths.keys import ForwarderKeys, HandedKeys
 from weftnet.router.paths.path_mtu import overhead
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.stages import Box
@@ -49,16 +51,18 @@ POLL_S: Final = 0.5
 #: A path ends when its peer has been missing from the topology for so long: it may be evicted.
 ABSENT_S: Final = 60.0
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
+_EXPIRED: Final = COUNTER_NAMES.index(Counter.KEYS_EXPIRED)
 
 log = logging.getLogger(__name__)
 
 
 class HandedPath(msgspec.Struct, frozen=True):
-    """A path for the next router; ``used`` are the sequence numbers of its key."""
+    """A path for the next router; ``used`` are the sequence numbers of the key in ``terms``."""
 
     terms: OpenPath
     status: Status
     used: Progress | None
+    keys: HandedKeys | None = None
 
 
 @dataclass(slots=True)
@@ -69,6 +73,8 @@ class OpenedPath:
     peer: int
     path: Path
     vxlan: PathVxlan
+    #: None in clear. ``terms`` has no real key.
+    keys: ForwarderKeys | None
     source: str = ""
     applied: Status = field(default_factory=Status)
     absent_since: float = math.inf
@@ -140,9 +146,20 @@ class Paths:
         except CryptoError:
             self._datapath.clear_forwarder(forwarder)
             return
+        keys = None
+        if terms.key:
+            # Requests go to older routers too, which ignore them: a path outlives an upgrade.
+            renewal = Renewal.begin(
+                terms.key, now, initiates=terms.outbound, agreed=terms.renews_keys
+            )
+            keys = ForwarderKeys(self._datapath, forwarder, terms.uid, renewal)
+            if handed is not None and handed.keys is not None:
+                keys.take_over(handed.keys)
+            terms = msgspec.structs.replace(terms, key=filler_key())
         measure, resumed = partial(self._measure, terms), handed.status if handed else None
         path = Path(candidates, measure, now, outbound=terms.outbound, resumed=resumed)
-        entry = self.opened[name] = OpenedPath(terms, peer, path, PathVxlan(terms, peer, path))
+        vxlan = PathVxlan(terms, peer, path)
+        entry = self.opened[name] = OpenedPath(terms, peer, path, vxlan, keys)
         table.pinned[name] = table.peers[name]
         self._has_paths.set()
         self._apply(entry)
@@ -186,6 +203,8 @@ class Paths:
             entry.vxlan.heartbeat(event.uid, event.frame_len, now)
         elif event.kind != lib.WN_EVENT_SPECIAL:
             entry.path.read_kernel_mtu(now)
+        elif event.renewal and entry.keys is not None:
+            self._send_renewal(entry, entry.keys.receive(event, now))
         elif self._accepts(entry, event):
             message = Message.of_body(event.body, event.frame_len)
             entry.path.receive(message, (event.addr, event.port), now)
@@ -235,11 +254,14 @@ class Paths:
 
     def hand_over(self) -> tuple[HandedPath, ...]:
         """Return the paths that work. This router must not send any more."""
-        return tuple(
-            HandedPath(each.terms, each.applied, progress(self._datapath, each.forwarder))
-            for each in self.opened.values()
-            if each.applied.usable
-        )
+        return tuple(self._handed(each) for each in self.opened.values() if each.applied.usable)
+
+    def _handed(self, entry: OpenedPath) -> HandedPath:
+        if (keys := entry.keys) is None:
+            return HandedPath(entry.terms, entry.applied, None)
+        terms = msgspec.structs.replace(entry.terms, key=bytes(keys.renewal.current.secret))
+        used = progress(self._datapath, entry.forwarder)
+        return HandedPath(terms, entry.applied, used, keys.hand_over())
 
     def take_over(self, paths: Iterable[HandedPath]) -> None:
         """Continue with the paths of the previous router, after its state was applied."""
@@ -259,8 +281,14 @@ class Paths:
             return
         if now >= entry.absent_since + ABSENT_S:
             entry.path.close()
+        elif entry.keys is not None and now >= entry.keys.expires_at:
+            log.warning("direct path closed", extra=kv(peer=PeerName(name), reason=EXPIRED))
+            self._datapath.count(_EXPIRED, 1)
+            entry.path.close()
         else:
             entry.path.timeout(now)
+            if entry.keys is not None:
+                self._send_renewal(entry, entry.keys.timeout(now))
         self._flush(entry, now)
 
     def _flush(self, entry: OpenedPath, now: float) -> None:
@@ -269,11 +297,12 @@ class Paths:
         self._apply(entry)
         entry.vxlan.update(self.fast, entry.source, now)
         for each in path.take_messages():
-            if not self._send(entry, each):
+            if not self._send(entry, each.message.encode(entry.terms.uid), each.to, each.ttl):
                 path.read_kernel_mtu(now)
                 self._apply(entry)
         if path.state is not State.CLOSED:
-            self._timers.set_by(name, min(path.deadline, entry.vxlan.deadline))
+            renews_at = math.inf if entry.keys is None else entry.keys.deadline
+            self._timers.set_by(name, min(path.deadline, entry.vxlan.deadline, renews_at))
             return
         self._remove(name)
         if path.failure:
@@ -297,17 +326,21 @@ class Paths:
             extra = kv(peer=PeerName(terms.peer), addr=join_host_port(*status.remote))
             log.debug("direct path up" if status.usable else "direct path down", extra=extra)
 
-    def _send(self, entry: OpenedPath, outgoing: Outgoing) -> bool:
-        """Send a message; return False if it was too long for the path."""
-        frame, batch = outgoing.message.encode(entry.terms.uid), self._batch
+    def _send_renewal(self, entry: OpenedPath, frame: bytes) -> None:
+        if frame and entry.path.state is State.UP:
+            self._send(entry, frame, entry.path.remote)
+
+    def _send(self, entry: OpenedPath, frame: bytes, to: Endpoint, ttl: int = 0) -> bool:
+        """Send a special frame; return False if it was too long for the path."""
+        batch = self._batch
         header = self._table.name + entry.terms.peer + len(frame).to_bytes(2, "big")
         batch.reset()
         put_records(self._datapath, batch, entry.forwarder, header + frame, df=True)
-        batch.redirect(*outgoing.to, outgoing.ttl)
+        batch.redirect(*to, ttl)
         self._box.seal(batch)
         self._udp.send(self._datapath, batch)
         errors = {event.kind for event in batch.events()}
-        if lib.WN_EVENT_SEND_ERROR in errors and outgoing.to == entry.applied.remote:
+        if lib.WN_EVENT_SEND_ERROR in errors and to == entry.applied.remote:
             entry.applied = entry.applied._replace(remote=NOWHERE)  # choose our address again
         return lib.WN_EVENT_PATH_MTU not in errors
 

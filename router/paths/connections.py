@@ -11,8 +11,9 @@ docs/protocol/sleeve.md#sending-frames, docs/protocol/sleeve.md#mtu-of-a-path.
 from __future__ import annotations
 
 import logging
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import anyio
@@ -35,12 +36,14 @@ from weftnet.base.names import PeerName
 from weftnet.base.overlays import HEARTBEAT_ACK
 from weftnet.base.timers import TimerTask, wall_clock_origin
 from weftnet.crypto.ciphers import Cipher
+from weftnet.crypto.renewal import EXPIRED, Renewal
 from weftnet.crypto.sealed import put_records
 from weftnet.linux.event_socket import watch_route_events
 from weftnet.linux.routes import ADDRESS_GROUP, is_local, route
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.router.paths.forwarder import (
+    SILENT_S,
     SLOW_HEARTBEAT_S,
     Action,
     Established,
@@ -53,6 +56,7 @@ from weftnet.router.paths.forwarder import (
     SetMtu,
     State,
 )
+from weftnet.router.paths.keys import ForwarderKeys, HandedKeys
 from weftnet.router.paths.path_mtu import overhead
 from weftnet.router.peer_table import Neighbour, PeerTable
 from weftnet.router.pipeline.stages import Box, DatagramSocket
@@ -80,6 +84,8 @@ class SleeveConnection(msgspec.Struct):
     source: str = ""
     #: The source of the last heartbeat, if that was outside the trusted subnets.
     untrusted: str = ""
+    #: None for datagrams in clear, and if the key was refused.
+    keys: ForwarderKeys | None = None
 
 
 class SleeveConnections:
@@ -116,7 +122,7 @@ class SleeveConnections:
         self._subscribers: list[Callable[[bytes], None]] = []
 
     def subscribe(self, on_change: Callable[[bytes], None]) -> None:
-        """Call ``on_change`` with a neighbour's name whenever its state, address or MTU changes."""
+        """Call ``on_change`` with a neighbour whose state, address, MTU or keys change."""
         self._subscribers.append(on_change)
 
     def _notify(self, name: bytes) -> None:
@@ -162,9 +168,28 @@ class SleeveConnections:
                 sleeve = self._begin(name, neighbour, now)
             elif whole:
                 self._repeat_state(name, sleeve, neighbour.connection)
+            renewal = None if sleeve.keys is None else sleeve.keys.renewal
+            # not only at the beginning: an older router hands a connection over without this field
+            if renewal is not None and neighbour.connection.renews_keys and not renewal.agreed:
+                renewal.agreed, renewal.initiates = True, neighbour.connection.outbound
+                self._run_actions(name, sleeve, now)
             if neighbour.connection.heard_us and sleeve.forwarder.state is State.PENDING:
                 sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
                 self._run_actions(name, sleeve, now)
+
+    def take_over(self, keys: Mapping[bytes, HandedKeys]) -> None:
+        """Continue the key renewals of the previous router, after its state was applied."""
+        now = time.monotonic()
+        for name, sleeve in self._connections.items():
+            if sleeve.keys is None:
+                continue
+            if name in keys:
+                sleeve.keys.take_over(keys[name])
+            if self._table.applied.connections[name].fast:
+                # Until it misses our VXLAN heartbeats, the neighbour sends by ESP, and this router
+                # would make no association for a new key.
+                sleeve.keys.paused_until = now + 2 * SILENT_S
+            self._run_actions(name, sleeve, now)
 
     def control(self, message: OverlayMessage) -> None:
         """Handle a message that a neighbour sent over TCP."""
@@ -217,6 +242,9 @@ class SleeveConnections:
         )
         if name in self._table.keys_refused:
             forwarder.fail("the session key was used before")
+        elif connection.key:
+            renewal = Renewal.begin(connection.key, now, initiates=False, agreed=False)
+            sleeve.keys = ForwarderKeys(self._datapath, sleeve.index, connection.uid, renewal)
         forwarder.timeout(now)
         self._run_actions(name, sleeve, now)
         return sleeve
@@ -243,7 +271,9 @@ class SleeveConnections:
             return  # a static link has no heartbeats
         now = time.monotonic()
         forwarder = sleeve.forwarder
-        if event.special == lib.WN_SPECIAL_HEARTBEAT:
+        if event.renewal:
+            self._renew(name, sleeve, now, event)
+        elif event.special == lib.WN_SPECIAL_HEARTBEAT:
             self._heartbeat(name, sleeve, event, now)
         elif event.special == lib.WN_SPECIAL_FRAG_TEST:
             forwarder.frag_test(event.all_zero, now)
@@ -319,8 +349,29 @@ class SleeveConnections:
 
     def _timeout(self, name: bytes, now: float) -> None:
         if (sleeve := self._connections.get(name)) is not None:
+            self._renew(name, sleeve, now)
             sleeve.forwarder.timeout(now)
             self._run_actions(name, sleeve, now)
+
+    def _renew(
+        self, name: bytes, sleeve: SleeveConnection, now: float, event: Event | None = None
+    ) -> None:
+        """Advance the key renewal by a message, or else by the time."""
+        keys, state = sleeve.keys, sleeve.forwarder.state
+        if keys is None:
+            return
+        if now >= keys.expires_at:
+            keys.expire()
+            sleeve.forwarder.fail(EXPIRED)
+            return
+        before = keys.installed
+        frame = keys.timeout(now) if event is None else keys.receive(event, now)
+        if keys.installed != before:
+            self._notify(name)  # ESP must have the keys before the frame promises them
+            if keys.renewal.current.number and state is State.ESTABLISHED:
+                self._emit(OverlayEstablished(name, sleeve.conn, key_renewed=True))
+        if frame:
+            self._send(name, sleeve, frame, now, df=True)
 
     # --- forwarders' actions ---------------------------------------------------------------------
 
@@ -332,13 +383,17 @@ class SleeveConnections:
                 changed |= isinstance(action, SetAddress | SetMtu | Established | Failed)
         if (deadline := sleeve.forwarder.deadline) is not None:
             self._timers.set_by(name, deadline)
+        # also after a failure: frames go on while no control is there to remove the connection
+        if sleeve.keys is not None and sleeve.keys.deadline < math.inf:
+            self._timers.set_by(name, sleeve.keys.deadline)
         if changed:
             self._notify(name)
 
     def _do(self, name: bytes, sleeve: SleeveConnection, action: Action, now: float) -> None:
         match action:
-            case SendSpecial():
-                self._send(name, sleeve, action, now)
+            case SendSpecial(length, df, uid):
+                body = _ETH_ZEROS + (b"" if uid is None else uid.to_bytes(8, "big"))
+                self._send(name, sleeve, body.ljust(length, b"\0"), now, df=df)
             case SendControl(kind, data):
                 self._emit(OverlayMessage(name, sleeve.conn, kind, data))
             case SetAddress(addr, port):
@@ -363,14 +418,14 @@ class SleeveConnections:
                 log.warning("neighbour lost", extra=kv(peer=PeerName(name), reason=reason))
                 self._emit(OverlayFailed(name, sleeve.conn, reason))
 
-    def _send(self, name: bytes, sleeve: SleeveConnection, frame: SendSpecial, now: float) -> None:
+    def _send(
+        self, name: bytes, sleeve: SleeveConnection, frame: bytes, now: float, *, df: bool
+    ) -> None:
         """Send one special frame. If the socket is full the frame is lost, and repeated in time."""
-        body = _ETH_ZEROS + (b"" if frame.uid is None else frame.uid.to_bytes(8, "big"))
-        header = self._table.name + name + frame.length.to_bytes(2, "big")
+        header = self._table.name + name + len(frame).to_bytes(2, "big")
         batch = self._batch
         batch.reset()
-        records = header + body.ljust(frame.length, b"\0")
-        put_records(self._datapath, batch, sleeve.index, records, df=frame.df)
+        put_records(self._datapath, batch, sleeve.index, header + frame, df=df)
         self._box.seal(batch)
         self._udp.send(self._datapath, batch)
         if any(event.kind == lib.WN_EVENT_PATH_MTU for event in batch.events()):

@@ -20,6 +20,7 @@ from weftnet.control.floods.wire import decode_groups, decode_unused, encode_gro
 from weftnet.control.paths import wire as path_wire
 from weftnet.crypto.ciphers import Cipher, choose
 from weftnet.crypto.handshake import KeyPair, session_key
+from weftnet.crypto.renewal import LIFETIME_S, Renewal
 from weftnet.crypto.session import SleeveSession
 from weftnet.crypto.tcp import TcpOpener, TcpSealer
 from weftnet.ipam import wire as ipam_wire
@@ -371,3 +372,16 @@ def packet_log(data: bytes) -> None:
     """Every packet in a datagram of the kernel's log has addresses, whatever its headers say."""
     for packet in decode_packets(data):
         assert ip_address(packet.source).version == ip_address(packet.destination).version
+
+
+def key_renewal(data: bytes) -> None:
+    """Check that messages without our fresh public key neither change the key nor prolong it."""
+    source = Source(data)
+    end = Renewal.begin(KEY, 0.0, initiates=bool(source.byte() & 1), agreed=True)
+    now = 0.0
+    while source.left > 0:
+        now += 60
+        end.timeout(now)
+        message = source.block()
+        assert len(end.receive(message, now)) in (0, len(message))
+        assert (end.current.secret, end.expires_at) == (bytearray(KEY), LIFETIME_S)

@@ -7,16 +7,19 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import time
 from contextlib import suppress
 from typing import Any, Final
+from unittest.mock import patch
 
 import anyio
 import anyio.to_thread
 
 from tests.kernel.esp import Talk, by_esp, in_clear
 from tests.kernel.hosts import status
-from tests.kernel.traffic import tcp_arrives
+from tests.kernel.traffic import Datagrams, tcp_arrives
+from weftnet.base import timer_scale
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
@@ -110,3 +113,32 @@ async def _break(lab: Lab, victim: Host, commands: tuple[str, ...]) -> None:
         there.forget()
         back.forget()
         talk()
+
+
+async def renewed_keys() -> str:
+    """Send numbered datagrams both ways while the keys are renewed five times."""
+    async with Lab(2, underlay_offloads=False) as lab:
+        with patch.dict(os.environ, {timer_scale.VARIABLE: "0.15"}):
+            await _start(lab, password="correct horse battery", cipher="secretbox")
+        for host in lab.hosts:
+            await _shows(host, " fastdp ")
+        one, other = lab.containers
+        await tcp_arrives(one, other)
+        flows = Datagrams(one, other, 200), Datagrams(other, one, 200)
+        seen, sealed = set[str](), 0
+        with lab.hosts[0].capture() as capture:
+            while len(seen) < 2 * 6:
+                async with anyio.create_task_group() as tasks:
+                    for flow in flows:
+                        tasks.start_soon(anyio.to_thread.run_sync, flow.stream, 200, 400)
+                listed = (await lab.hosts[0].run("ip", "xfrm", "state")).stdout
+                keys = re.findall(r"aead \S+ (\w+)", listed)
+                assert 2 <= len(keys) <= 4
+                seen.update(keys)
+                packets = capture.take()
+                assert in_clear(packets) == []
+                sealed += by_esp(packets)
+        sent = sum(flow.sent for flow in flows)
+        assert [flow.lost() for flow in flows] == [0, 0]
+        assert sealed >= sent, f"only {sealed} of {sent} datagrams went by ESP"
+    return f"{sent} datagrams by ESP under {len(seen)} keys, none lost"

@@ -314,6 +314,12 @@ async def nodes_whose_ipsec_breaks(_: Hosts) -> None:
 
 
 @_scenario
+async def nodes_that_renew_their_esp_keys(_: Hosts) -> None:
+    """Check that associations are replaced and removed without a lost frame."""
+    print(await fast_path.renewed_keys(), flush=True)
+
+
+@_scenario
 async def programs_load_with_the_capabilities_of_the_routers_unit(hosts: Hosts) -> None:
     """Check with this kernel's verifier, which refuses more than later ones."""
     await hosts.lab.new_node("unit").run(*load_command(), env=weft_environment(), timeout_s=400.0)

@@ -129,7 +129,9 @@ async def hand_over(
         if got is not None:
             assert list(got.sockets) == list(families)
             assert inodes([*chain(*got.sockets.values()), got.tap]) == given
-            await got.done()
+            finished = msgspec.structs.replace(got)
+            await finished.done()
+            assert not finished.data.state.connections, "their keys would outlive renewals"
     return got
 
 

@@ -53,6 +53,8 @@ class Counter(StrEnum):
     COALESCED_FRAMES = "coalesced_frames", "received frames coalesced into super-frames"
     TOO_BIG_ANSWERS = "too_big_answers", "ICMP and ICMPv6 too-big messages sent to containers"
     SPECIAL_FRAMES = "special_frames", "heartbeats, fragmentation tests and PMTU probes received"
+    KEYS_RENEWED = "keys_renewed", "datagram keys of connections and direct paths that were renewed"
+    KEYS_EXPIRED = "keys_expired", "datagram keys that expired, since no renewal completed"
     FDB_LEARNED = "fdb_learned", "MAC addresses learned for the first time"
     FDB_MOVED = "fdb_moved", "MAC addresses that moved to another peer"
     FDB_FULL = "fdb_full", "MAC addresses not learned because the table was full"

@@ -85,7 +85,8 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
 
     ``cipher`` is a label of :class:`weftnet.crypto.ciphers.Cipher` ("none", "secretbox",
     "aes-256-gcm") and ``key`` its 32 bytes, empty without encryption; ``repr`` does not show the
-    key.
+    key. ``renews_keys``: the neighbour renews keys. The router reads ``key`` only when the
+    connection begins, and control replaces it by random bytes after the first renewal.
     """
 
     peer: NameBytes
@@ -108,6 +109,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     trusted: tuple[str, ...] = ()
     cipher: str = "none"
     key: bytes = b""
+    renews_keys: bool = False
 
     @property
     def family(self) -> Family:
@@ -212,6 +214,7 @@ class OpenPath(msgspec.Struct, frozen=True, tag="path"):
     trusted: tuple[str, ...] = ()
     cipher: str = "none"
     key: bytes = b""
+    renews_keys: bool = False
 
     def __repr__(self) -> str:
         return _without_key(self)
@@ -306,10 +309,15 @@ class OverlayMessage(msgspec.Struct, frozen=True, tag="overlay"):
 
 
 class OverlayEstablished(msgspec.Struct, frozen=True, tag="established"):
-    """An event: the neighbour has acknowledged our heartbeat, so frames may use this connection."""
+    """An event: the neighbour has acknowledged our heartbeat, so frames may use this connection.
+
+    It is repeated with ``key_renewed`` when no router needs the handshake's key any more. That is
+    no message of its own, since an older control would close the link.
+    """
 
     peer: NameBytes
     conn: int
+    key_renewed: bool = False
 
 
 class OverlayFailed(msgspec.Struct, frozen=True, tag="failed"):
@@ -418,6 +426,9 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     not_cached: str | None = None
     #: Of a direct path: the peer's datagrams come through a NAT.
     nat: bool = False
+    #: The age of the key that seals datagrams, None in clear, and whether the peer renews keys.
+    key_age_s: float | None = None
+    renews_keys: bool = False
 
 
 class FlowCacheReport(msgspec.Struct, frozen=True, tag=False):

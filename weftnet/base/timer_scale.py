@@ -15,10 +15,13 @@ VARIABLE: Final = "WEFT_TIMER_SCALE"
 _LEAST: Final = 0.1
 
 
-def scaled(seconds: float) -> float:
-    """Return the length of a timer in this process; for constants, so a bad factor ends it."""
+def scaled(seconds: float, *, power: int = 1) -> float:
+    """Return the length of a timer in this process; for constants, so a bad factor ends it.
+
+    The factor applies ``power`` times, so that a timer of an hour can take seconds too.
+    """
     text = os.environ.get(VARIABLE) or "1"
     with suppress(ValueError):
         if _LEAST <= (factor := float(text)) <= 1:
-            return seconds * factor
+            return seconds * factor**power
     raise SystemExit(f"weft: {VARIABLE}: {text!r} is not a number from {_LEAST} to 1")

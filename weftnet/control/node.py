@@ -63,6 +63,9 @@ class ConnectionView(msgspec.Struct, frozen=True):
     error: str | None = None
     retry_in_s: float | None = None
     fast: bool = False
+    #: The age of the key in use, None without one, and whether both ends renew keys.
+    key_age_s: float | None = None
+    renews_keys: bool = False
 
 
 class Membership(msgspec.Struct, frozen=True):

@@ -39,6 +39,8 @@ from weftnet.linux.netlink import (
 
 #: The bit of the mark for ESP, as in Weave Net and native/src/fast_path/fast_maps.h.
 MARK: Final = 0x20000
+#: In a policy for incoming datagrams: any association of this router.
+ANY_SPI: Final = 0
 NETLINK_XFRM: Final = 6
 IPSEC_GROUPS: Final = 1 << 2 | 1 << 3  # XFRMNLGRP_SA, XFRMNLGRP_POLICY
 _NEWSA, _DELSA, _GETSA, _DELPOLICY, _GETPOLICY, _UPDPOLICY = 0x10, 0x11, 0x12, 0x14, 0x15, 0x19
@@ -74,6 +76,7 @@ class Association(msgspec.Struct, frozen=True):
     direction: Direction
     reqid: int
     transport: bool
+    spi: int
 
 
 class Policy(msgspec.Struct, frozen=True):
@@ -243,20 +246,27 @@ class Ipsec:
 
     def remove_associations(self, chosen: Callable[[Association], bool]) -> int:
         """Remove some associations, of any program; return their number. Raises NetlinkError."""
-        idents = []
+        idents = [_sa_id(each.direction, each.spi) for each in self._associations() if chosen(each)]
+        for ident in idents:
+            self._request("remove association", None, _DELSA, 0, ident)
+        return len(idents)
+
+    def own_associations(self) -> list[Association]:
+        """List the associations of routers with this UDP port. Raises NetlinkError."""
+        return [each for each in self._associations() if each.reqid == self._reqid]
+
+    def _associations(self) -> list[Association]:
+        found = []
         for body in self._dump(_GETSA):
             association = Association(
                 Direction(_dotted(body, _SA_SOURCE_AT), _dotted(body, _SA_ID_AT)),
                 _number(body, _SA_REQID_AT),
                 body[_SA_ID_AT + 20] == _ESP and body[_SA_MODE_AT] == 0,
+                int.from_bytes(body[_SA_ID_AT + 16 : _SA_ID_AT + 20], "big"),
             )
-            if chosen(association):
-                spi = int.from_bytes(body[_SA_ID_AT + 16 : _SA_ID_AT + 20], "big")
-                idents.append(_sa_id(association.direction, spi))
+            found.append(association)
             body[:] = bytes(len(body))
-        for ident in idents:
-            self._request("remove association", None, _DELSA, 0, ident)
-        return len(idents)
+        return found
 
     def _policy_id(self, direction: Direction, *, inbound: bool) -> bytes:
         selector = _selector(direction, self._port, inbound=inbound)

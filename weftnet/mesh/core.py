@@ -451,7 +451,7 @@ class MeshCore:
                 connection.addr,
                 connection.outbound,
                 connection.uid,
-                None if connection.trusted else connection.key,
+                connection.take_session_key(),
                 connection.encrypted,
                 connection.transcript,
                 connection.overlays,
@@ -459,6 +459,7 @@ class MeshCore:
                 tuple(features.extra.items()),
                 connection.source,
                 features.overlays or (),
+                connection.renews_keys,
             )
         )
 

@@ -58,7 +58,7 @@ class ConnectionAdded:
     empty without a password. ``overlays`` are those that both ends have, in order. ``compatible``:
     control messages have the older form. ``features`` are the keys of the neighbour's introduction
     that Weave Net does not have. ``source`` is the address of our end. ``offered`` are all overlays
-    of the neighbour.
+    of the neighbour. ``renews_keys``: both ends do.
     """
 
     conn: int
@@ -75,6 +75,7 @@ class ConnectionAdded:
     features: tuple[tuple[str, str], ...] = ()
     source: str = ""
     offered: tuple[str, ...] = ()
+    renews_keys: bool = False
 
 
 class ConnectionEstablished(msgspec.Struct, frozen=True):

@@ -20,7 +20,7 @@ class ConnectionStatus(msgspec.Struct, frozen=True):
 
     ``sealed``: datagrams are encrypted; None without a password. ``overlays`` are those that both
     ends have, ``offered`` all that the other end has. ``features`` are the keys of the other end's
-    introduction that Weave Net does not have.
+    introduction that Weave Net does not have. ``key_age_s`` is that of the TCP stream's key.
     """
 
     conn: int
@@ -35,6 +35,8 @@ class ConnectionStatus(msgspec.Struct, frozen=True):
     sealed: bool | None
     age_s: float
     has_old_password: bool
+    key_age_s: float | None = None
+    renews_keys: bool = False
 
 
 class TargetStatus(msgspec.Struct, frozen=True):
@@ -73,6 +75,8 @@ def connection_statuses(core: MeshCore, now: float) -> list[ConnectionStatus]:
             None if core.options.password is None else not connection.trusted,
             now - connection.opened_at,
             connection.has_old_password,
+            None if connection.renewal is None else now - connection.renewal.current.made_at,
+            connection.renews_keys,
         )
         for connection in core.local
         if connection.peer is not None

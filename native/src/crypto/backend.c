@@ -7,6 +7,9 @@
 static int portable; /* atomic */
 static pthread_once_t init_once = PTHREAD_ONCE_INIT;
 static bool initialised;
+/* A batch may lie unused for days, so its subkeys have to be found when their key is dropped. */
+static wn_scratch *scratches;
+static pthread_mutex_t scratches_lock = PTHREAD_MUTEX_INITIALIZER;
 
 static void init(void) { initialised = sodium_init() >= 0; }
 
@@ -25,6 +28,10 @@ wn_scratch *wn_scratch_new(void)
     if (!wn_crypto_init() || posix_memalign((void **)&scratch, 64, sizeof *scratch))
         return NULL;
     memset(scratch, 0, sizeof *scratch);
+    pthread_mutex_lock(&scratches_lock);
+    scratch->next = scratches;
+    scratches = scratch;
+    pthread_mutex_unlock(&scratches_lock);
     EVP_MAC *poly = EVP_MAC_fetch(NULL, "POLY1305", NULL);
     if (poly)
         scratch->poly = EVP_MAC_CTX_new(poly); /* if NULL, libsodium's Poly1305 is used */
@@ -41,8 +48,29 @@ void wn_scratch_free(wn_scratch *scratch)
 {
     if (!scratch)
         return;
+    pthread_mutex_lock(&scratches_lock);
+    wn_scratch **link = &scratches;
+    while (*link != scratch)
+        link = &(*link)->next;
+    *link = scratch->next;
+    pthread_mutex_unlock(&scratches_lock);
     EVP_MAC_CTX_free(scratch->poly);
     EVP_CIPHER_CTX_free(scratch->gcm);
     sodium_memzero(scratch, sizeof *scratch);
     free(scratch);
+}
+
+void wn_scratch_wipe_all(const wn_datapath *dp)
+{
+    pthread_mutex_lock(&scratches_lock);
+    for (wn_scratch *each = scratches; each; each = each->next) {
+        if (__atomic_load_n(&each->user, __ATOMIC_RELAXED) != dp)
+            continue;
+        EVP_CIPHER_CTX_reset(each->gcm);
+        each->gcm_keyed = false;
+        sodium_memzero(each->gcm_raw, sizeof each->gcm_raw);
+        sodium_memzero(&each->key, sizeof each->key);
+        __atomic_store_n(&each->user, NULL, __ATOMIC_RELAXED);
+    }
+    pthread_mutex_unlock(&scratches_lock);
 }

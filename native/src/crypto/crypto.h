@@ -43,6 +43,8 @@ struct wn_scratch {
     bool gcm_keyed;
     wn_gcm_key key;
     uint8_t poly_keys[WN_BATCH_BOXES][32];
+    const wn_datapath *user; /* atomic: the data path under whose read lock it was last used; NULL: wiped */
+    wn_scratch *next;        /* in the list of all */
 };
 
 /* The keys of one direction, for secretbox and GCM. */
@@ -55,13 +57,14 @@ typedef struct wn_direction {
 struct wn_session {
     uint8_t cipher;
     uint8_t outbound;
-    uint32_t generation; /* never 0 */
+    uint32_t generation; /* never 0; a renewal keeps it */
     uint8_t key[WN_KEY_LEN];
     pthread_mutex_t tx_lock; /* protects tx.gcm */
-    pthread_mutex_t rx_lock; /* protects rx and windows */
+    pthread_mutex_t rx_lock; /* protects rx and windows, also those of the spare session */
     uint64_t next[2];        /* atomic: sequence number of the next datagram, by channel */
     wn_direction tx, rx;
     wn_window *windows[2];
+    wn_session *spare; /* during a renewal: the next key or the previous one, for receiving only */
 };
 
 wn_session *wn_session_new(int cipher, const uint8_t key[WN_KEY_LEN], int outbound);

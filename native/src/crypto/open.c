@@ -3,6 +3,8 @@
  * Each datagram of a GRO batch has its own sender name, field and tag, and is opened separately. The result is an
  * unencrypted datagram that begins WN_SEAL_LEN bytes later, with the sender's name moved there. batch->opened has the
  * state of each datagram for decap. Only an authentic datagram changes the session.
+ *
+ * A datagram does not name its key. During a renewal, those that fail under the current key are tried with the spare.
  */
 #include <stdlib.h>
 
@@ -51,14 +53,14 @@ static void reject(const opener *o, uint8_t *state, const uint8_t *data, uint32_
 }
 
 /* Check the sequence numbers of authentic datagrams in the replay window; clear good[] for repeated ones. */
-static void check_window(opener *o)
+static void check_window(opener *o, wn_session *session)
 {
     wn_boxes *boxes = &o->boxes;
     for (uint32_t i = 0; i < boxes->n; i++) {
         uint64_t field = field_of(boxes->data[i]);
-        if (!boxes->good[i]) {
-            reject(o, o->state[i], boxes->data[i], boxes->len[i]);
-        } else if (!wn_window_accept(o->session->windows[channel_of(field)], sequence_of(field))) {
+        if (!boxes->good[i])
+            continue;
+        if (!wn_window_accept(session->windows[channel_of(field)], sequence_of(field))) {
             boxes->good[i] = 0;
             *o->state[i] = WN_OPEN_DROPPED;
             wn_count(o->dp, WN_C_DROP_REPLAY, 1);
@@ -74,10 +76,11 @@ static bool fits(const wn_gcm_key *key, uint64_t epoch) { return key->valid && k
 
 /* Open datagrams with AES-GCM, one channel and epoch at a time. A subkey is kept only after a datagram has opened with
  * it, so that forged sequence numbers cost a key derivation but cannot replace a valid subkey. */
-static void open_gcm(opener *o)
+static void open_gcm(opener *o, wn_session *session)
 {
     wn_boxes *all = &o->boxes;
-    wn_direction *rx = &o->session->rx;
+    wn_direction *rx = &session->rx;
+    __atomic_store_n(&o->batch->scratch->user, o->dp, __ATOMIC_RELAXED);
     for (uint32_t i = 0; i < all->n;) {
         uint64_t field = field_of(all->data[i]);
         uint64_t epoch = sequence_of(field) >> WN_WINDOW_BITS;
@@ -94,7 +97,7 @@ static void open_gcm(opener *o)
         wn_gcm_key *fresh = &o->batch->scratch->key;
         bool known = fits(kept, epoch);
         if (!known)
-            wn_gcm_derive(fresh, o->session->key, rx->role, channel_of(field), epoch);
+            wn_gcm_derive(fresh, session->key, rx->role, channel_of(field), epoch);
         wn_gcm_open(o->batch->scratch, known ? kept : fresh, rx->role, &some);
         bool any = false;
         for (uint32_t k = 0; k < some.n; k++) {
@@ -107,18 +110,35 @@ static void open_gcm(opener *o)
     }
 }
 
+/* Open the collected datagrams with one key. Those that are not authentic stay collected, unchanged. */
+static void try_key(opener *o, wn_session *session)
+{
+    wn_boxes *boxes = &o->boxes;
+    if (session->cipher == WN_CIPHER_GCM) {
+        open_gcm(o, session);
+        check_window(o, session);
+    } else {
+        wn_secretbox_verify(o->batch->scratch, session->rx.salsa_key, boxes);
+        check_window(o, session);
+        wn_secretbox_decrypt(session->rx.salsa_key, boxes);
+    }
+    uint32_t left = 0;
+    for (uint32_t i = 0; i < boxes->n; i++) {
+        if (*o->state[i] != WN_OPEN_PLAIN)
+            continue;
+        boxes->data[left] = boxes->data[i];
+        boxes->len[left] = boxes->len[i];
+        o->state[left++] = o->state[i];
+    }
+    boxes->n = left;
+}
+
 static void flush(opener *o)
 {
-    if (o->boxes.n == 0)
-        return;
-    if (o->session->cipher == WN_CIPHER_GCM) {
-        open_gcm(o);
-        check_window(o);
-    } else {
-        wn_secretbox_verify(o->batch->scratch, o->session->rx.salsa_key, &o->boxes);
-        check_window(o);
-        wn_secretbox_decrypt(o->session->rx.salsa_key, &o->boxes);
-    }
+    for (wn_session *session = o->session; session && o->boxes.n; session = session->spare)
+        try_key(o, session);
+    for (uint32_t i = 0; i < o->boxes.n; i++)
+        reject(o, o->state[i], o->boxes.data[i], o->boxes.len[i]);
     o->boxes.n = 0;
 }
 

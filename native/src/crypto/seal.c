@@ -59,6 +59,7 @@ static bool reserve(wn_session *session, int df, uint64_t n, uint64_t *first)
 static void subkey(const sealer *s, wn_session *session, int df, uint64_t epoch)
 {
     wn_gcm_key *kept = &session->tx.gcm[df][epoch & 1u];
+    __atomic_store_n(&s->scratch->user, s->dp, __ATOMIC_RELAXED);
     pthread_mutex_lock(&session->tx_lock);
     if (!kept->valid || kept->epoch != epoch)
         wn_gcm_derive(kept, session->key, session->tx.role, df, epoch);

@@ -47,6 +47,7 @@ void wn_session_free(wn_session *session)
 {
     if (!session)
         return;
+    wn_session_free(session->spare);
     wn_window_free(session->windows[0]);
     wn_window_free(session->windows[1]);
     pthread_mutex_destroy(&session->tx_lock);
@@ -101,9 +102,46 @@ int wn_forwarder_set_key(wn_datapath *dp, uint16_t forwarder, int cipher, const 
     }
     if (result == WN_OK)
         wn_forwarder_size(f, f->mtu, f->session ? WN_OVERHEAD_ENCRYPTED : WN_OVERHEAD_PLAIN);
+    if (old)
+        wn_scratch_wipe_all(dp);
     pthread_rwlock_unlock(&dp->lock);
     wn_session_free(old);
     return result;
+}
+
+int wn_forwarder_set_spare_key(wn_datapath *dp, uint16_t forwarder, const uint8_t key[32])
+{
+    if (forwarder >= WN_FORWARDERS_MAX)
+        return WN_ERR_RANGE;
+    int result = WN_ERR_RANGE;
+    pthread_rwlock_wrlock(&dp->lock);
+    wn_session *session = dp->forwarders[forwarder].session;
+    if (session) {
+        if (session->spare)
+            wn_scratch_wipe_all(dp);
+        wn_session_free(session->spare);
+        session->spare = key ? wn_session_new(session->cipher, key, session->outbound) : NULL;
+        result = key && !session->spare ? WN_ERR_NOMEM : WN_OK;
+    }
+    pthread_rwlock_unlock(&dp->lock);
+    return result;
+}
+
+int wn_forwarder_swap_keys(wn_datapath *dp, uint16_t forwarder)
+{
+    if (forwarder >= WN_FORWARDERS_MAX)
+        return WN_ERR_RANGE;
+    pthread_rwlock_wrlock(&dp->lock);
+    wn_session *before = dp->forwarders[forwarder].session;
+    wn_session *after = before ? before->spare : NULL;
+    if (after) {
+        before->spare = NULL;
+        after->spare = before;
+        after->generation = before->generation;
+        dp->forwarders[forwarder].session = after;
+    }
+    pthread_rwlock_unlock(&dp->lock);
+    return after ? WN_OK : WN_ERR_RANGE;
 }
 
 int wn_forwarder_set_sequence(wn_datapath *dp, uint16_t forwarder, int df, uint64_t next)

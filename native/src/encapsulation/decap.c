@@ -16,6 +16,7 @@
 /* Enough for the heartbeats of a path to every peer. */
 #define SPECIALS_PER_SECOND 8000
 #define PATH_MESSAGE_LEN 26u
+#define BODY_AT 22u /* in a special frame: after zeros and UID */
 
 typedef struct names {
     const wn_tables *tables;
@@ -79,10 +80,14 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
     event.special = (uint8_t)wn_sleeve_special(record->frame, record->frame_len, &all_zero);
     event.all_zero = all_zero != 0;
     const bool of_path = wn_is_path(d->forwarder) && record->frame_len >= PATH_MESSAGE_LEN;
-    if (of_path || event.special == WN_SPECIAL_HEARTBEAT)
+    const bool of_renewal =
+        record->frame_len == BODY_AT + sizeof event.renewal && record->frame[BODY_AT] >= WN_RENEWAL_KIND_MIN;
+    if (of_renewal)
+        memcpy(event.renewal, record->frame + BODY_AT, sizeof event.renewal);
+    if (of_path || of_renewal || event.special == WN_SPECIAL_HEARTBEAT)
         event.uid = ((uint64_t)wn_get32(record->frame + 14) << 32) | wn_get32(record->frame + 18);
     if (of_path)
-        event.body = wn_get32(record->frame + 22);
+        event.body = wn_get32(record->frame + BODY_AT);
     if (!wn_special_allowed(d->dp, d->proven, d->now_s)) {
         count_drop(d, WN_C_DROP_SPECIAL_FLOOD);
         return;

@@ -300,6 +300,8 @@ int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder)
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
     pthread_rwlock_wrlock(&dp->lock);
+    if (dp->forwarders[forwarder].session)
+        wn_scratch_wipe_all(dp);
     wn_session_free(dp->forwarders[forwarder].session);
     memset(&dp->forwarders[forwarder], 0, sizeof dp->forwarders[forwarder]);
     pthread_rwlock_unlock(&dp->lock);

@@ -231,6 +231,20 @@ async def test_both_ends_have_the_same_key_and_cipher(
         assert (here.addr, here.port) == ("", 0)
 
 
+async def test_control_forgets_a_key_once_the_router_has_renewed_it(tmp_path: Path) -> None:
+    async with _mesh(tmp_path, b"correct horse") as mesh:
+        one, two = await mesh.start(1), await mesh.start(2, 1)
+        await until(lambda: one.to(two))
+        first = one.to(two)
+        assert first.renews_keys
+        one.router.say(OverlayEstablished(first.peer, first.conn))
+        await until(lambda: one.to(two).established)
+        assert one.to(two).key == first.key, "an older router hands over what control names"
+        one.router.say(OverlayEstablished(first.peer, first.conn, key_renewed=True))
+        await until(lambda: one.to(two).key != first.key)
+        assert (one.to(two).conn, len(one.to(two).key)) == (first.conn, 32)
+
+
 async def test_without_a_password_nothing_is_sealed(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)

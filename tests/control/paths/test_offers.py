@@ -60,7 +60,8 @@ def test_each_path_has_its_own_key(ciphers):
     assert (first.cipher, len(first.key)) == (ciphers.split()[0], 32)
     assert first.key != second.key
     assert first.key.hex() not in repr(first)
-    assert "key" not in repr(first)
+    assert "key=" not in repr(first)
+    assert first.renews_keys
 
 
 def test_a_password_change_leaves_one_in_common():

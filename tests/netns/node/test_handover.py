@@ -46,7 +46,7 @@ async def stand_by(lab: Lab, host: Host, *options: str) -> Process:
     node = host.spawn(
         *host.launch_argv(peers=peers, password=password),
         *("--standby", "--ready-file", f"/run/{host.name}/ready", *options),
-        env=weft_environment(),
+        env=weft_environment(host.code),
     )
     await until(ready.exists, "the second node stands by")
     return node

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import cast
 
 import msgspec
@@ -20,12 +21,13 @@ from tests.router.fast_path.test_fast_path import (
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ipc import Connection, OverlayFailed, OverlayMessage, Peer
 from weftnet.crypto.esp import Offer
+from weftnet.crypto.renewal import FIRST_S, GRACE_S, Renewal
 from weftnet.linux.routes import Path
-from weftnet.linux.xfrm import Direction, Ipsec
+from weftnet.linux.xfrm import ANY_SPI, Association, Direction, Ipsec
 from weftnet.native import lib
 from weftnet.native.datapath import Event
 from weftnet.router.fast_path import esp as fast_esp
-from weftnet.router.fast_path.esp import esp_mtu
+from weftnet.router.fast_path.esp import INHERITED_S, EspLink, EspManager, esp_mtu
 
 HERE = "192.0.2.9"
 INTERFACE = 7
@@ -47,12 +49,14 @@ class RecordedIpsec:
         if self.refuses:
             raise NetlinkError("add association", "IPsec", "no")
         assert inbound == (direction == IN)
-        assert inbound or self.required.get(direction) == spi  # never one without its policy
+        assert inbound or direction in self.required  # never one without a policy
         assert (direction, spi) not in self.keys
         self.keys[direction, spi] = bytes(key)
 
     def require(self, direction: Direction, spi: int, *, inbound: bool) -> None:
         assert inbound == (direction == IN)
+        if direction in self.required:  # frames flow, so the association has to be there
+            assert (direction, spi) in self.keys or (inbound and spi == ANY_SPI)
         self.required[direction] = spi
 
     def remove(self, direction: Direction, spi: int) -> None:
@@ -66,6 +70,12 @@ class RecordedIpsec:
 
     def is_required(self, direction: Direction, *, inbound: bool) -> bool:
         return direction in self.required
+
+    def own_associations(self) -> list[Association]:
+        return [Association(direction, 0, True, spi) for direction, spi in self.keys]
+
+    def test_support(self) -> None:
+        """This kernel has all that is needed."""
 
     def close(self) -> None:
         """There is no socket."""
@@ -251,3 +261,50 @@ def test_a_packet_fits_the_path_with_esp_around_it() -> None:
         encrypted = (8 + 8 + 14 + esp_mtu(overlay) + 2 + 3) & ~3  # UDP, VXLAN, Ethernet, trailer
         assert 20 + 8 + 8 + encrypted + 16 <= path
         assert overlay - esp_mtu(overlay) <= 1
+
+
+def test_at_each_step_of_a_renewal_the_receiver_has_the_senders_association() -> None:
+    kernels = RecordedIpsec(), RecordedIpsec()
+    ends = [Renewal.begin(SESSION_KEY, 0, initiates=each, agreed=True) for each in (True, False)]
+    links = [
+        EspLink(cast("Ipsec", kernel), HERE, ADDR, names)
+        for kernel, names in zip(kernels, ((US, P1), (P1, US)), strict=True)
+    ]
+
+    def update() -> set[bytes]:
+        for side in (0, 1):
+            links[side].update(ends[side], links[1 - side].offer)
+            assert links[side].intact()
+        for sender, receiver in (kernels, kernels[::-1]):
+            spi = sender.required[OUT]
+            assert sender.keys[OUT, spi] == receiver.keys[IN, spi]
+            assert receiver.required[IN] in (spi, ANY_SPI)
+        return {key for kernel in kernels for key in kernel.keys.values()}
+
+    before, message = update(), ends[0].timeout(FIRST_S)
+    for side in (1, 0, 1, 0):
+        message = ends[side].receive(message, FIRST_S)
+        assert update() > before
+    for end in ends:
+        end.timeout(FIRST_S + GRACE_S)
+    after = update()
+    assert len(after) == len(after - before) == 2
+    assert ANY_SPI not in (kernel.required[IN] for kernel in kernels)
+
+
+@pytest.mark.parametrize("weave_net", [False, True])
+def test_the_previous_routers_associations_go_once_they_are_unused(
+    weave_net: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ipsec, manager = ready(monkeypatch).ipsec, EspManager(6784)
+    monkeypatch.setattr(fast_esp, "Ipsec", lambda _: ipsec)
+    handed = msgspec.structs.replace(SEALED, bridge_loses=weave_net)
+    manager.take_over([handed])
+    manager.open(remove_old=False)
+    ipsec.keys[IN, 999] = b"of the new router"
+    manager.remove_inherited([handed], time.monotonic())
+    assert len(ipsec.keys) == 3
+    manager.remove_inherited([handed], time.monotonic() + INHERITED_S)
+    assert len(ipsec.keys) == (3 if weave_net else 1)
+    manager.remove_inherited([], time.monotonic() + INHERITED_S)
+    assert list(ipsec.keys) == [(IN, 999)]

@@ -46,6 +46,7 @@ from weftnet.base.overlays import (
     WEAVE_NET_MTU,
 )
 from weftnet.crypto.ciphers import FEATURE, Cipher, choose, datagram_key
+from weftnet.crypto.renewal import filler_key
 from weftnet.mesh import events
 from weftnet.mesh.endpoints import split_addr
 from weftnet.mesh.interface import Mesh
@@ -77,6 +78,8 @@ class Link:
     bridge_loses: bool = False
     bridge_mtu: int = 0
     trusted: tuple[str, ...] = ()
+    renews_keys: bool = False
+    is_key_renewed: bool = False
 
     @property
     def survives_router(self) -> bool:
@@ -105,6 +108,7 @@ class Link:
             trusted=self.trusted,
             cipher=self.cipher.label,
             key=self.key,
+            renews_keys=self.renews_keys,
         )
 
 
@@ -207,6 +211,7 @@ class MeshLinks:
             offers = (self._offer, theirs) if event.outbound else (theirs, self._offer)
             link.cipher = choose(*offers)
             link.key = datagram_key(link.cipher, event.key, event.transcript)
+            link.renews_keys = event.renews_keys
         # the kernel encrypts as Weave Net does; between two Weftnet nodes the router is faster
         link.fast = FAST in event.overlays and link.cipher is not Cipher.GCM
         return link
@@ -227,6 +232,8 @@ class MeshLinks:
                 self._mesh.overlay_established(link.conn)
                 changed = not link.established
                 link.established = True
+                if update.key_renewed and link.key and not link.is_key_renewed:
+                    link.key, link.is_key_renewed, changed = filler_key(), True, True
             case OverlayFailed(reason=reason):
                 self._mesh.overlay_failed(link.conn, reason)
                 changed = False  # the mesh will report that the connection is gone

@@ -60,6 +60,7 @@ from weftnet.control.paths.wire import CHANNEL as PATHS
 from weftnet.control.router_link.fast_path import FastPathCheck
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.crypto.ciphers import FEATURE
+from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.linux import open_files
 from weftnet.mesh import events
@@ -173,6 +174,7 @@ class MeshService:
         self._dirty = Trigger()
         self._signals = signals
         self._peers_known = False
+        offered = {FEATURE: settings.ciphers, KEY_RENEWAL: "true" if password.value else ""}
         options = MeshOptions(
             name=settings.name,
             nick=settings.nickname,
@@ -188,7 +190,7 @@ class MeshService:
             dials_max=budget.dials,
             discovery=settings.discovery,
             trusted_subnets=settings.trusted_subnets,
-            features=((FEATURE, settings.ciphers),) if settings.ciphers else (),
+            features=tuple((name, value) for name, value in offered.items() if value),
             # neighbours continue to use the short ID of the previous run
             short_id=zlib.crc32(settings.name.octets) % SHORT_IDS,
             # a router that outlives this run must not take the next run's connections for ours

@@ -106,6 +106,8 @@ def _connections(mesh: Mesh) -> Iterable[ConnectionView]:
             overlay=own.overlays[-1] if own.overlays else "",
             sealed=own.sealed,
             fast=FAST in own.offered and FEATURE not in own.features,
+            key_age_s=own.key_age_s,
+            renews_keys=own.renews_keys,
         )
     for target in mesh.targets():
         yield ConnectionView(

@@ -146,6 +146,7 @@ class PathOffers:
             self._ciphers,
             tuple(_proof(each, keys.public) for each in passwords),
             clear,
+            renews=bool(passwords),
         )
 
     def _offer(self, peer: PeerName, number: int, now: float, *, clear: bool) -> None:
@@ -241,7 +242,16 @@ class PathOffers:
             key = datagram_key(cipher, hmac.digest(digest, shared, hashlib.sha256), digest)
         candidates = _candidates(theirs)
         return OpenPath(
-            peer.octets, uid, outbound, candidates, ours.vni, theirs.vni, trusted, cipher.label, key
+            peer.octets,
+            uid,
+            outbound,
+            candidates,
+            ours.vni,
+            theirs.vni,
+            trusted,
+            cipher.label,
+            key,
+            theirs.renews,
         )
 
 

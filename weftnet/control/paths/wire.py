@@ -27,7 +27,7 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
 
     ``own`` are its addresses, ``seen`` those under which neighbours see it; each is packed with its
     port. ``passwords`` has a proof for each password that it may use. ``clear``: it trusts the
-    other end's subnet.
+    other end's subnet. ``renews``: it renews keys.
     """
 
     uid: _Uid
@@ -38,6 +38,7 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     ciphers: Annotated[str, msgspec.Meta(max_length=256)] = ""
     passwords: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=2)] = ()
     clear: bool = False
+    renews: bool = False
 
 
 class Offer(Terms, frozen=True, tag="offer"):

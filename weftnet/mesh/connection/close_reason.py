@@ -8,6 +8,8 @@ from __future__ import annotations
 import enum
 from typing import Final, NamedTuple
 
+from weftnet.crypto.renewal import EXPIRED
+
 
 class CloseReason(enum.StrEnum):
     """A reason with its default text. Compare by ``is``: a peer may send the same text."""
@@ -20,6 +22,7 @@ class CloseReason(enum.StrEnum):
     PROTOCOL_ERROR = "protocol error"
     PASSWORD_MISMATCH = "password mismatch"
     NONCES_EXHAUSTED = "nonces exhausted"
+    KEY_EXPIRED = EXPIRED
     QUEUE_FULL = "the send queue is full: the peer does not read its messages"
     HANDSHAKE_LIMIT = "too many incomplete handshakes"
     OURSELF = "cannot connect to ourself"
@@ -69,6 +72,7 @@ POLICIES: Final = {
     CloseReason.PROTOCOL_ERROR: ClosePolicy(notify=True),
     CloseReason.PASSWORD_MISMATCH: ClosePolicy(Redial.SOON, notify=True),
     CloseReason.NONCES_EXHAUSTED: ClosePolicy(),
+    CloseReason.KEY_EXPIRED: ClosePolicy(Redial.SOON, notify=True),
     CloseReason.QUEUE_FULL: ClosePolicy(),
     CloseReason.HANDSHAKE_LIMIT: ClosePolicy(),
     CloseReason.OURSELF: ClosePolicy(Redial.NEVER),

@@ -18,6 +18,7 @@ import enum
 import math
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from weftnet.base.errors import (
@@ -29,7 +30,9 @@ from weftnet.base.errors import (
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.base.timers import last_tick
-from weftnet.crypto.tcp import TAG_LEN
+from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
+from weftnet.crypto.renewal import Renewal
+from weftnet.crypto.tcp import TAG_LEN, TcpOpener, TcpSealer
 from weftnet.mesh.connection.close_notice import CloseNotice
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
 from weftnet.mesh.connection.features import Features
@@ -102,7 +105,9 @@ class Connection:
         self.peer: Peer | None = None
         self.features: Features | None = None
         self.uid = 0
-        self.key: bytes | None = None
+        self._session_key: bytes | None = None
+        #: The keys of the messages; None without a password.
+        self.renewal: Renewal | None = None
         self.overlays: tuple[str, ...] = ()
         self.compatible = False
         self.restarted_peer = False
@@ -140,7 +145,7 @@ class Connection:
     @property
     def encrypted(self) -> bool:
         """True if messages are encrypted."""
-        return self._done is not None and self._done.key is not None
+        return self.renewal is not None
 
     @property
     def has_old_password(self) -> bool:
@@ -162,7 +167,8 @@ class Connection:
         """The time at which :meth:`check_time` has to be called."""
         ends = math.inf if self._end_at is None else self._end_at[0]
         heartbeat_at = math.inf if self._heartbeat_at is None else self._heartbeat_at
-        return min(self._read_deadline, heartbeat_at, ends, self.silent_at)
+        renews_at = math.inf if self.renewal is None else self.renewal.deadline
+        return min(self._read_deadline, heartbeat_at, ends, self.silent_at, renews_at)
 
     def is_of_same_process(self, other: Connection) -> bool:
         """Return True if both connections lead to the same process of the same router."""
@@ -176,6 +182,33 @@ class Connection:
         self.compatible = features.overlays is None
         theirs = ("sleeve",) if features.overlays is None else features.overlays
         self.overlays = tuple(name for name in self.offered if name in theirs)
+
+    # --- keys ------------------------------------------------------------------------------------
+
+    @property
+    def renews_keys(self) -> bool:
+        """True if the connection is encrypted, and both ends renew keys."""
+        return self.renewal is not None and self.renewal.agreed
+
+    def take_session_key(self) -> bytes | None:
+        """Return the handshake's key for the datagrams, and forget it; None if they go in clear."""
+        key, self._session_key = self._session_key, None
+        return None if self.trusted else key
+
+    def _begin_renewal(self, key: bytes, theirs: Features, now: float) -> None:
+        agreed = KEY_RENEWAL in theirs.extra and self._intro.offers(KEY_RENEWAL)
+        self._session_key = key
+        self.renewal = Renewal.begin(key, now, initiates=agreed and self.outbound, agreed=agreed)
+
+    def _follow_renewal(self, renewal: Renewal, message: bytes) -> None:
+        """Install the keys and queue the message. If the queue is full, the dialer will repeat."""
+        assert self._done is not None
+        sealer, opener = self._done.sealer, self._done.opener
+        assert isinstance(sealer, TcpSealer)
+        assert isinstance(opener, TcpOpener)
+        sealer.key, opener.keys = renewal.current, renewal.accepted
+        if message:
+            self.queue.add_message(Tag.KEY_RENEWAL, message)
 
     # --- overlay control messages ----------------------------------------------------------------
 
@@ -215,9 +248,10 @@ class Connection:
                 self._read_deadline = now + READ_TIMEOUT_S
             if done is None:
                 return
-            self._done = done
+            self._done = replace(done, key=None)
             self.features = done.features
-            self.key = done.key
+            if done.key is not None:
+                self._begin_renewal(done.key, done.features, now)
             self.uid = self.conn_id ^ done.features.conn_id
             yield done
         else:
@@ -231,7 +265,11 @@ class Connection:
             self._read_deadline = now + READ_TIMEOUT_S
             message = self._open(self._done, body)
             self.received_at = self.alive_at = now
-            if message:
+            if not message:
+                continue
+            if message[0] == Tag.KEY_RENEWAL and self.renewal is not None and self.renewal.agreed:
+                self._follow_renewal(self.renewal, self.renewal.receive(message[1:], now))
+            else:
                 yield Message(message[0], message[1:])
 
     def _open(self, done: IntroDone, body: bytes) -> bytes:
@@ -284,11 +322,15 @@ class Connection:
         self.alive_at = now
 
     def check_time(self, now: float) -> Closure | None:
-        """Queue a heartbeat if one is due; return a reason if the connection has to be closed."""
+        """Queue the messages that are due; return a reason if the connection has to be closed."""
         if now >= self._read_deadline:
             return Closure(CloseReason.READ_TIMEOUT)
         if self._end_at is not None and now >= self._end_at[0]:
             return self._end_at[1]
+        if self.renewal is not None:
+            if now >= self.renewal.expires_at:
+                return Closure(CloseReason.KEY_EXPIRED)
+            self._follow_renewal(self.renewal, self.renewal.timeout(now))
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._heartbeat_at += HEARTBEAT_S * (1 + (now - self._heartbeat_at) // HEARTBEAT_S)
             if not self.queue.add_message(Tag.HEARTBEAT):

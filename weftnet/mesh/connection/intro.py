@@ -180,6 +180,10 @@ class Intro:
         """True if :meth:`bytes_to_send` has something to return."""
         return bool(self._out)
 
+    def offers(self, feature: str) -> bool:
+        """Return whether our own introduction has a feature."""
+        return feature in self._features.extra
+
     def bytes_to_send(self) -> bytes:
         """Return the bytes to write now; the header comes first."""
         out = bytes(self._out)
@@ -306,7 +310,7 @@ class Intro:
         digest = self._transcript(message)
         return IntroDone(
             features,
-            self._key,
+            self._take_key(),
             digest,
             self._sealer,
             self._opener,
@@ -351,8 +355,13 @@ class Intro:
         stream.limit = BODY_LEN_MAX
         self.state = IntroState.DONE
         return IntroDone(
-            features, self._key, b"", self._sealer, self._opener, stream, gob.bytes_value
+            features, self._take_key(), b"", self._sealer, self._opener, stream, gob.bytes_value
         )
+
+    def _take_key(self) -> bytes | None:
+        """Return the session key, and forget it with the private key that leads to it."""
+        key, self._key, self._keys = self._key, None, None
+        return key
 
     def _transcript(self, their_message: bytes) -> bytes:
         ours, theirs = self._public(), self._their_public

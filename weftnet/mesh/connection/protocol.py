@@ -35,6 +35,7 @@ class Tag(enum.IntEnum):
     GOSSIP_UNICAST = 5
     GOSSIP_BROADCAST = 6
     OVERLAY_CONTROL = 7
+    KEY_RENEWAL = 64
 
 
 OVERLAY_TAGS: Final = frozenset(

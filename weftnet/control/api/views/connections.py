@@ -76,7 +76,9 @@ def _live(
     forwarder = forwarders.get(peer)
     info = format_peer(each.peer, each.nick)
     if forwarder is not None:
-        each = replace(each, overlay=forwarder.overlay)
+        # the TCP stream and the datagrams have a key each, and the older one counts
+        ages = (age for age in (each.key_age_s, forwarder.key_age_s) if age is not None)
+        each = replace(each, overlay=forwarder.overlay, key_age_s=max(ages, default=None))
     info = f"{each.overlay:<6} {info}"
     if each.sealed is not None:
         info = f"{'encrypted' if each.sealed else 'unencrypted':<11} {info}"
@@ -95,6 +97,7 @@ def of_path(path: ForwarderReport) -> OwnConnection:
     """Return a direct path in the form of a connection, since it has the same properties."""
     peer, sealed = PeerName(path.peer), path.cipher != "none"
     view = ConnectionView(path.addr, True, path.state, peer, path.nick, path.overlay, sealed)
+    view = replace(view, key_age_s=path.key_age_s, renews_keys=path.renews_keys)
     return _measured(view, "", path)
 
 
@@ -144,6 +147,7 @@ def record(each: OwnConnection) -> dict[str, Any]:
             | dict.fromkeys(("Name", "NickName", "Overlay", "Encrypted", "Cipher", "MTU"))
             | {"PathMTU": None, "RTTMilliseconds": None, "Degraded": None, "NotFast": None}
             | cache_keys(None)
+            | renewal_fields(view)
             | {"Error": view.error, "RetryAt": retry_at}
         )
     attrs = {"encrypted": True} if view.sealed else {}
@@ -160,6 +164,7 @@ def record(each: OwnConnection) -> dict[str, Any]:
         "Degraded": each.degraded or None,
         "NotFast": each.not_fast or None,
         **cache_keys(each.not_cached),
+        **renewal_fields(view),
         "Error": None,
         "RetryAt": None,
     }
@@ -169,6 +174,13 @@ def cache_keys(not_cached: str | None) -> dict[str, Any]:
     """Return the keys of a record that say whether the flow cache takes a neighbour's flows."""
     cached = None if not_cached is None else not not_cached
     return {"Cached": cached, "NotCached": not_cached or None}
+
+
+def renewal_fields(of: ConnectionView | ForwarderReport) -> dict[str, Any]:
+    """Return the fields of a record about key renewal; null if there is no key."""
+    if of.key_age_s is None:
+        return {"KeyAgeSeconds": None, "KeyRenewal": None}
+    return {"KeyAgeSeconds": int(of.key_age_s), "KeyRenewal": of.renews_keys}
 
 
 def peer_states(view: NodeView) -> list[str]:

@@ -203,6 +203,7 @@ def _connections(view: NodeView) -> Iterator[Metric]:
     pmtu = _of_peer("weft_peer_path_mtu_bytes", "Path MTU of the underlay to this peer.")
     rtt = _of_peer("weft_peer_rtt_seconds", "Round trip of a probe to this peer.")
     degraded = _of_peer("weft_peer_degraded", "1 when the connection is worse than it could be.")
+    key_age = _of_peer("weft_peer_key_age_seconds", "Age of the oldest key in use with this peer.")
     cipher = GaugeMetricFamily(
         "weft_peer_cipher",
         "Always 1; cipher of the datagrams to this peer.",
@@ -220,7 +221,9 @@ def _connections(view: NodeView) -> Iterator[Metric]:
             pmtu.add_metric(labels, each.pmtu_bytes)
         if each.rtt_us:
             rtt.add_metric(labels, each.rtt_us / 1e6)
-    yield from (mtu, pmtu, rtt, degraded, cipher)
+        if each.view.key_age_s is not None:
+            key_age.add_metric(labels, int(each.view.key_age_s))
+    yield from (mtu, pmtu, rtt, degraded, cipher, key_age)
 
 
 def _routes(view: NodeView) -> Iterator[Metric]:

@@ -13,7 +13,7 @@ import msgspec
 
 from weftnet.base.ipc import ForwarderReport
 from weftnet.base.names import PeerName, format_peer
-from weftnet.control.api.views.connections import cache_keys
+from weftnet.control.api.views.connections import cache_keys, renewal_fields
 from weftnet.control.node import NodeView
 
 _PENDING: Final = "datagrams of its connection do not get through yet"
@@ -109,6 +109,7 @@ def _record(each: PeerPath) -> dict[str, Any]:
             "RTTMilliseconds": path.rtt_us / 1000 if path.rtt_us else None,
             "NotFast": path.not_fast or None,
             **cache_keys(path.not_cached),
+            **renewal_fields(path),
             "SentBytes": path.tx_bytes,
             "ReceivedBytes": path.rx_bytes,
         }

@@ -166,6 +166,8 @@ def _attributes(each: OwnConnection) -> Iterator[str]:
         yield f"mtu={each.mtu}"
     if each.cipher != "none":
         yield f"cipher={each.cipher}"
+    if each.view.key_age_s is not None and not each.view.renews_keys:
+        yield f"key-renewal=false key-age={each.view.key_age_s:.0f}s"
     if each.rtt_us:
         rtt_ms = each.rtt_us / 1000
         yield f"rtt={rtt_ms:.1f}ms" if rtt_ms >= 0.1 else f"rtt={rtt_ms:.2f}ms"
