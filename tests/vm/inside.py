@@ -65,6 +65,7 @@ CHECKS: Final = {
         packet_filter.a_forward_policy_of_drop_is_opened,
         packet_filter.a_deleted_table_is_restored,
         packet_filter.saved_rules_load_at_boot,
+        packet_filter.dns_responses_are_diverted_by_rules_that_load,
     ),
     **_for_each(
         uplinks.DRIVERS, flow_cache.flows_are_cached, flow_cache.cached_streams_arrive_intact

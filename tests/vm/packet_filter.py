@@ -8,15 +8,18 @@ from __future__ import annotations
 import select
 import socket
 import struct
+import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import Final
 
 from tests.netns.flow_cache.twins import Traffic
+from tests.policy.domains.packets import resolved
 from tests.vm.probes import PORT, address_of, expect, source_seen
 from tests.waiting import until
 from weftnet.base.ip import Family, pack
 from weftnet.lab.node import Node
+from weftnet.policy.domains.interception import Interception
 
 _GROUPS: Final = {Family.IPV4: "239.7.7.7", Family.IPV6: "ff05::7"}
 _ROUTER_PORT: Final = 6783
@@ -143,3 +146,21 @@ async def saved_rules_load_at_boot(traffic: Traffic) -> None:
         await _send_until_received(sender, other, family)  # puts the port into a set
     saved = network.run("h1", "nft list ruleset")
     await network.lab.new_node("booted").run("nft", "-f", "-", stdin=saved.encode())
+
+
+async def dns_responses_are_diverted_by_rules_that_load(traffic: Traffic) -> None:
+    """Use nft_queue, which not every kernel that runs the other suites has."""
+    lab, address = traffic.cached.lab, "127.0.0.1"
+    node = lab.new_node("diverting")
+
+    def divert() -> bytes:
+        with closing(Interception()) as interception, socket.socket(type=socket.SOCK_DGRAM) as dns:
+            interception.divert([address], [(address, 53)])
+            dns.bind((address, 53))
+            interception.beat()
+            dns.sendto(resolved("a.example", "192.0.2.1"), (address, PORT))
+            expect(len(interception.queue.packets()), 1)
+            assert b'"xt"' not in subprocess.check_output(["nft", "-j", "list", "ruleset"])
+            return subprocess.check_output(["nft", "list", "ruleset"])
+
+    await node.run("nft", "-f", "-", stdin=node.call(divert))

@@ -38,6 +38,7 @@ from weftnet.linux.guards import Guards
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.iproute import find_link, kind_of, netlink, remove_link
 from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.nft_events import FAMILIES
 from weftnet.linux.xfrm import Ipsec
 
 #: Prefix of the names of all links that a node creates, at both ends of a pair.
@@ -107,7 +108,7 @@ async def remove_rules(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
         table = ruleset.table_name(bridge)
         tables = [(family, table) for family in TABLE_FAMILIES]
         if bridge == DEFAULT_BRIDGE:
-            tables += [(family, ruleset.POLICY_TABLE) for family in ruleset.POLICY_FAMILIES]
+            tables += [(family, ruleset.POLICY_TABLE) for family in FAMILIES]
         for family, name in tables:
             try:
                 removed += await _remove_table(family, name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.cluster.server import CLUSTER_POLICIES, SLICES, SYSTEM_SERVICES
-from tests.host.netns_host import in_netns, ruleset
+from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.test_service import running, serving
 from tests.waiting import until
 from weftnet.base.warnings import WarningCode
@@ -39,3 +39,5 @@ async def test_a_taken_queue_and_a_missing_service_are_warnings() -> None:
             api.collections[SLICES].put({"metadata": labelled, **backends})
             await until(lambda: "10.32.0.53 . 5353" in ruleset(), "the backend is a resolver")
             assert await warnings() == ""
+            sh("nft flush ruleset")
+            await until(lambda: "10.32.0.53 . 5353" in ruleset(), "the diversion is restored")

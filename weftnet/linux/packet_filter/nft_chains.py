@@ -1,4 +1,4 @@
-"""The chains of all nftables tables, by netlink.
+"""Tables, chains and rules of nftables by netlink, for what nft does not list reliably.
 
 ``nft -j list chains`` aborts if the name of any chain is not UTF-8, which would hide all others.
 
@@ -7,12 +7,28 @@ Source of truth: Linux include/uapi/linux/netfilter/nf_tables.h.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
-from weftnet.linux.netlink import HEADER, NETFILTER, NetlinkSocket, read_attributes, text_of
+import msgspec
+
+from weftnet.linux.netlink import (
+    HEADER,
+    NETFILTER,
+    NetlinkSocket,
+    attribute,
+    each_attribute,
+    read_attributes,
+    text_of,
+)
 from weftnet.linux.packet_filter.nft_events import FAMILIES, SUBSYSTEM, request_generation
 
-_GET_CHAINS: Final = SUBSYSTEM << 8 | 4
+_GET_TABLE, _GET_CHAINS, _GET_RULES = (SUBSYSTEM << 8 | each for each in (1, 4, 7))
+_FLAGS, _TABLE_HANDLE = 2, 4
+_OWNER: Final = 2
+_CHAIN, _HANDLE, _EXPRESSIONS = 2, 3, 4
+#: Expressions at which the evaluation of a rule never stops. nft always lists "objref".
+_UNCONDITIONAL: Final = ("comment", "counter", "immediate", "log", "objref", "reject", "target")
 _TABLE, _NAME, _HOOK, _TYPE = 1, 3, 4, 7
 _HOOK_NUMBER: Final = 1
 _ATTRIBUTES_AT: Final = HEADER.size + 4
@@ -52,3 +68,70 @@ def _decode(message: bytes) -> dict[str, str]:
         hook = int.from_bytes(read_attributes(found[_HOOK])[_HOOK_NUMBER], "big")
         chain |= {"type": text_of(found[_TYPE]), "hook": _HOOKS.get(hook, "ingress")}
     return chain
+
+
+class KernelRule(msgspec.Struct, frozen=True, gc=False):
+    """A rule with its undecoded expressions."""
+
+    chain: str
+    handle: int
+    expressions: bytes
+
+    def is_unconditional(self) -> bool:
+        """Return whether the rule is known to apply to all packets."""
+        return all(name in _UNCONDITIONAL for name, _ in self._decode())
+
+    def iptables_comment(self) -> str:
+        """Return the text of iptables' extension "comment", or ""."""
+        return next((text_of(info) for name, info in self._decode() if name == "comment"), "")
+
+    def _decode(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the name of each expression; for a match of iptables, its own name and data."""
+        for _, each in each_attribute(self.expressions):
+            found = read_attributes(each)
+            if text_of(found[1]) == "match":
+                found = read_attributes(found[2])
+            yield text_of(found[1]), found.get(3, b"")
+
+
+def dump_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
+    """List the rules of a table, or of one chain, in their order. Blocks; raises OSError."""
+    request = _address(family, table) + (attribute(_CHAIN, chain) if chain else b"")
+    with NetlinkSocket(NETFILTER) as kernel:
+        rules = (
+            read_attributes(one[_ATTRIBUTES_AT:]) for one in kernel.stream(_GET_RULES, request)
+        )
+        return [
+            KernelRule(
+                text_of(one[_CHAIN]), int.from_bytes(one[_HANDLE]), one.get(_EXPRESSIONS, b"")
+            )
+            for one in rules
+        ]
+
+
+def has_owner(family: str, table: str) -> bool:
+    """Return whether only one program can change a table. Blocks; raises OSError."""
+    return bool(int.from_bytes(_read_table(family, table).get(_FLAGS, b"")) & _OWNER)
+
+
+def read_handles(family: str, table: str) -> list[int]:
+    """List the handles of a table and its rules; none if it is missing. Blocks; raises OSError."""
+    if not (found := _read_table(family, table)):
+        return []
+    return [
+        int.from_bytes(found[_TABLE_HANDLE]),
+        *(one.handle for one in dump_rules(family, table)),
+    ]
+
+
+def _read_table(family: str, table: str) -> dict[int, bytes]:
+    with NetlinkSocket(NETFILTER) as kernel:
+        try:
+            message = kernel.request(_GET_TABLE, _address(family, table))
+        except FileNotFoundError:
+            return {}
+    return read_attributes(message[_ATTRIBUTES_AT:])
+
+
+def _address(family: str, table: str) -> bytes:
+    return bytes([FAMILIES[family], 0, 0, 0]) + attribute(_TABLE, table)

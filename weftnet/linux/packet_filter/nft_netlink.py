@@ -31,9 +31,7 @@ _NESTED: Final = 0x8000
 _OWNER: Final = 2
 
 
-def owned_table(
-    table: str, messages: Iterable[Message], family: Family = Family.IPV4
-) -> NetlinkSocket:
+def owned_table(table: str, messages: Iterable[Message]) -> NetlinkSocket:
     """Add a table to this thread's namespace; it lasts until the returned socket is closed.
 
     Raises:
@@ -41,9 +39,7 @@ def owned_table(
     """
     kernel = NetlinkSocket(NETFILTER)
     try:
-        change_table(
-            kernel, table, [(NEW_TABLE, CREATE | EXCL, number(2, _OWNER)), *messages], family
-        )
+        change_table(kernel, table, [(NEW_TABLE, CREATE | EXCL, number(2, _OWNER)), *messages])
     except BaseException:
         kernel.close()
         raise

@@ -41,11 +41,13 @@ class QueuedPacket(msgspec.Struct, frozen=True):
     data: bytes
 
 
-def queue_target(queue: int) -> bytes:
-    """Return the nftables expression that queues a packet, or accepts it if nobody reads the queue.
+def queue_statement(queue: int) -> bytes:
+    """Return the nftables expression that queues a packet, or accepts it if nobody reads."""
+    return expression("queue", number(1, queue, 2), number(2, 1, 2), number(3, _BYPASS, 2))
 
-    This is the target of iptables, which more kernels have than the expression ``queue``.
-    """
+
+def queue_target(queue: int) -> bytes:
+    """Return the same as a target of iptables, for kernels without ``nft_queue``."""
     info = struct.pack("=HHH2x", queue, 1, _BYPASS)
     return expression("target", attribute(1, "NFQUEUE"), number(2, 3), attribute(3, info))
 

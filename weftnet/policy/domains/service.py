@@ -26,7 +26,13 @@ from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.host.firewall.ruleset import POLICY_TABLE
 from weftnet.linux.packet_filter.nft_counters import read_counters
-from weftnet.policy.domains.interception import HEARTBEAT_S, QUEUE, UNREAD, Interception
+from weftnet.policy.domains.interception import (
+    HEARTBEAT_S,
+    QUEUE,
+    UNREAD,
+    Interception,
+    delete_tables,
+)
 from weftnet.policy.domains.journal import Journal
 from weftnet.policy.domains.learned import LearnedAddresses
 from weftnet.policy.domains.reader import HOLD_S, ResponseReader
@@ -66,6 +72,7 @@ class DomainService:
         self, api: Api, state: Path, resolvers: Collection[str], policy: Enforcement
     ) -> None:
         self._policy = policy
+        delete_tables()
         self._journal = Journal(state)
         saved, entries = self._journal.load()
         self._resolvers = ResolverCache(api, resolvers, saved, policy.request)
@@ -75,6 +82,7 @@ class DomainService:
         self._interception: Interception | None = None
         self._diverted = _NOTHING
         self._opened = Trigger()
+        self._beaten = Trigger()
         self._unsaved = Trigger()
         self._is_awaited = False
         self._over_limit = 0
@@ -83,7 +91,7 @@ class DomainService:
     async def run(self) -> None:
         """Read DNS responses until cancelled."""
         async with anyio.create_task_group() as tasks:
-            for task in (self._resolvers.run, self._serve, self._commit, self._sweep):
+            for task in (self._resolvers.run, self._serve, self._repair, self._commit, self._sweep):
                 tasks.start_soon(task)
 
     # --- for the rounds --------------------------------------------------------------------------
@@ -150,7 +158,7 @@ class DomainService:
         known = self._resolvers.current
         if self._problem:
             text = f"cannot divert DNS responses to netfilter queue {QUEUE}: {self._problem}"
-            remedy = "use Linux 5.12 or newer with nfnetlink_queue, nft_compat and xt_NFQUEUE"
+            remedy = "use Linux 5.12 or newer with nfnetlink_queue and nft_queue"
         elif problem := self._resolvers.problem():
             text = f"changes of the cluster's DNS servers do not arrive: {problem}"
             remedy = f"let the account list and watch services and endpointslices in {NAMESPACE}"
@@ -185,6 +193,7 @@ class DomainService:
             while self._diverted != _NOTHING:
                 if (now := time.monotonic()) >= beat_at:
                     interception.beat()
+                    self._beaten.set()
                     beat_at = now + HEARTBEAT_S
                 reader.add(queue.packets(), now)
                 with self.sets.lock:
@@ -197,6 +206,18 @@ class DomainService:
                 else:
                     with anyio.move_on_after(beat_at - now):
                         await anyio.wait_readable(readiness.fileno())
+
+    async def _repair(self) -> None:
+        """Restore the tables after a flush or a reload of the host's ruleset."""
+        while True:
+            await self._beaten.wait()
+            if self._interception is None:
+                continue
+            try:
+                if await anyio.to_thread.run_sync(self._interception.repair):
+                    self._reader.keep(())  # parts of their streams may have passed unread
+            except OSError as err:
+                self._problem = err.strerror or str(err)
 
     async def _commit(self) -> None:
         """Save what was learned, have it enforced, and let the responses pass."""
