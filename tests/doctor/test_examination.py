@@ -72,6 +72,18 @@ def test_a_healthy_host() -> None:
     assert done.stdout.endswith("all is well\n")
 
 
+@in_new_netns
+def test_before_the_first_launch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only what the launch would leave is a failure."""
+    sh("echo 1 > /proc/sys/net/ipv4/ip_forward; iptables-nft -P FORWARD DROP")
+    assert "fail" not in found().values()
+    with monkeypatch.context() as patch:
+        patch.setenv("IPTABLES_BACKEND", "legacy")
+        assert found()["forward policy"] == "fail"
+    sh("iptables-nft -A FORWARD -s 10.0.0.0/8 -j DROP")
+    assert found()["forward policy"] == "fail"
+
+
 IPV6_ONLY = (
     "echo 0 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding;"
     "echo 0 > /proc/sys/net/bridge/bridge-nf-call-ip6tables;"
@@ -208,6 +220,8 @@ BROKEN = [
     ("nft flush chain ip weave input; nft delete chain ip weave input", "packet filter", "fail"),
     ("iptables-nft -P FORWARD DROP", "forward policy", "fail"),
     ("iptables-legacy -P FORWARD DROP", "forward policy", "fail"),
+    ("iptables-legacy -t raw -A PREROUTING -s 10.0.0.0/8 -j DROP", "forward policy", "fail"),
+    ("iptables-nft -t mangle -A FORWARD -d 10.32.0.7 -j DROP", "forward policy", "warn"),
     (STRICT, "forward policy", "fail"),
     ("iptables-legacy -L; iptables-nft -N x", "iptables", "warn"),
     (ROUTE, "overlap", "fail"),

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from ipaddress import ip_network
 
 from tests.fuzz.source import Source
 from weftnet.base.errors import NftError
 from weftnet.base.ip import Family
 from weftnet.host.firewall import direct_access, reverse_path, weave_net
-from weftnet.host.firewall.chain_analysis import Chain, judge
-from weftnet.host.firewall.chain_rules import listed_rules, nft_rules
+from weftnet.host.firewall.chain_analysis import Chain, Scope, judge
+from weftnet.host.firewall.chain_flows import Overlay
+from weftnet.host.firewall.chain_openings import edits, plan
+from weftnet.host.firewall.chain_rules import listed_table, nft_table
 from weftnet.linux.netlink import each_attribute, read_attributes
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.per_packet.expressions import Attributes, decode_rule
@@ -29,6 +32,7 @@ from weftnet.linux.packet_filter.per_packet.rules import (
 )
 from weftnet.linux.packet_filter.per_packet.watch import UNREADABLE
 
+OVERLAY = Overlay("weave", (ip_network("10.32.0.0/12"),), uplinks=("eth0",))
 TRAFFICS = [cached_traffic("weave", 6784, family) for family in Family]
 
 
@@ -87,15 +91,18 @@ def listings(data: bytes) -> None:
     listing = []
     with suppress(NftError):
         listing = nft.parse_listing(text)
-    for policy, rules in (nft_rules(listing), listed_rules(text)):
+    for table in (nft_table(listing), listed_table(text)):
         for family in ("inet", "bridge"):
-            state = judge(Chain(family, "filter", "FORWARD"), "weave", policy, rules)
-            assert all(each.key for rule in state.aimed for each in rule.conditions)
-            assert all(map(str, state.aimed + state.partial))
+            chain = Chain(family, "filter", next(iter(table.chains), "FORWARD"))
+            for scope, rule in judge(chain, table, OVERLAY).denies.values():
+                assert scope is not Scope.TOTAL or all(each.key for each in rule.conditions)
+                assert str(rule).isprintable()
+            for edit in edits(chain, table, "weave", plan(chain, table, OVERLAY).openings):
+                assert not any(each.refuses for each in edit.old)
+        for rule in table:
+            direct_access.shielded(rule, "weave")
     for each in listing:
         reverse_path.is_filter(each.get("rule", {}).get("expr", []))
-    set(direct_access.protected_bridges(listing, "weave"))
-    direct_access.read_rules(text, "weave")
     weave_net.plan_nft(listing, "weave")
     weave_net.plan(text, "weave")
     nft.fingerprint(listing)

@@ -34,8 +34,9 @@ _GROUPS: Final = (8, 32, 64)
 #: Print the legacy chains that were opened, and what else drops traffic of the network.
 _OPEN_CHAINS: Final = """
 import anyio
+from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.third_party import Backend, open_chains
-found = anyio.run(open_chains, "weave", Backend.LEGACY)
+found = anyio.run(open_chains, Overlay("weave"), Backend.LEGACY)
 for text in (*found.chains, *found.refused):
     print(text)
 """
@@ -151,6 +152,13 @@ async def rules_of_the_old_ebtables(hosts: Hosts) -> None:
         await ebtables("-P", "FORWARD", "DROP")
         assert await look() == ["ebtables-legacy FORWARD"]
         await tcp_arrives(one, other)
+        deny = ("FORWARD", "-p", "IPv4", "--ip-dst", "198.51.100.8", "-j", "DROP")
+        await ebtables("-A", *deny)
+        assert await look() == ["ebtables-legacy FORWARD"]
+        theirs, ours = (await ebtables("-L", "FORWARD")).strip().splitlines()[-2:]
+        assert "198.51.100.8" in theirs
+        assert "--logical-in weave" in ours
+        await ebtables("-D", *deny)
         await ebtables("-P", "FORWARD", "ACCEPT")
         assert await look() == []
         assert "entries: 0" in await ebtables("-L", "FORWARD")

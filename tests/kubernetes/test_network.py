@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
+from functools import partial
+
 import pytest
 
 from tests.kubernetes.checks import all_answer, owners
+from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
@@ -37,3 +41,36 @@ async def test_the_ring_is_initialised_once(cluster: Cluster, servers: web.Web) 
     found = [await owners(node) for node in cluster.nodes]
     assert found[1:] == found[:-1]
     assert sum(count for _, count in found[0]) == 1 << 20
+
+
+NO_ENDPOINTS = """
+apiVersion: v1
+kind: Service
+metadata: {name: nobody}
+spec: {selector: {app: nobody}, ports: [{port: 80}], ipFamilyPolicy: RequireDualStack}
+"""
+CONNECT = "import socket, sys; socket.create_connection((sys.argv[1], 80), 5)"
+
+
+async def test_the_refusals_of_kube_proxy_hold(cluster: Cluster, servers: web.Web) -> None:
+    """On a host whose policy is DROP, and without a warning."""
+    node = cluster.nodes[0]
+    host, pod = node.host, ("exec", servers.pods[node.name], "--", "python3", "-c", CONNECT)
+
+    async def has_rules(tool: str, address: str) -> bool:
+        listed = (await host.run(tool, "-S")).stdout
+        return "weft weave" in listed and f"-d {address}/" in listed
+
+    async with AsyncExitStack() as undo:
+        await cluster.apply(NO_ENDPOINTS)
+        undo.push_async_callback(cluster.kubectl, "delete", "service", "nobody")
+        addresses = (await cluster.get("service", "nobody"))["spec"]["clusterIPs"]
+        for tool, address in zip(("iptables", "ip6tables"), addresses, strict=True):
+            await host.run(tool, "-P", "FORWARD", "DROP")
+            undo.push_async_callback(host.run, tool, "-P", "FORWARD", "ACCEPT")
+            await until(partial(has_rules, tool, address), "the rules of both programs")
+            forward = (await host.run(tool, "-S", "FORWARD")).stdout
+            assert forward.index("KUBE-FORWARD") < forward.index("weft weave")
+            assert "ConnectionRefusedError" in (await cluster.ask(*pod, address)).stderr
+        assert not web.missing(servers, await web.probe_from_pod(cluster, servers, node.name))
+        assert "packet-filter" not in await host.weft_command("status")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import dataclass
 from pathlib import Path
 
 from tests.waiting import until
@@ -23,32 +24,41 @@ _BUS = """<busconfig>
 """
 
 
-async def start(host: Host) -> None:
-    """Start firewalld with its usual zone, and the routers' ports open. It ends with the lab."""
-    run = host.run_path.parent  # the lab's own /run
-    for folder in ("dbus", "firewalld-settings"):
-        (run / folder).mkdir()
-    (run / "bus.conf").write_text(_BUS)
-    shutil.copy(_ROOT / "etc/firewalld/firewalld.conf", run / "firewalld-settings")
-    host.spawn("dbus-daemon", "--nofork", "--config-file=/run/bus.conf")
-    await until((run / "dbus/system_bus_socket").exists, "a message bus")
-    daemon = host.spawn(
-        *(*_PYTHON, f"{_ROOT}/usr/sbin/firewalld", "--nofork", "--nopid"),
-        *("--log-target=console", "--system-config=/run/firewalld-settings"),
-        f"--default-config={_ROOT}/usr/lib/firewalld",
-    )
+@dataclass
+class Firewalld:
+    """An unpacked firewalld and the Python that runs it; by default, this Debian's."""
 
-    async def is_running() -> bool:
-        assert daemon.returncode is None, daemon.describe()
-        return await command(host, "--state", check=False) == "running"
+    root: Path = _ROOT
+    python: tuple[str, ...] = _PYTHON
+    table_owner: str = "no"
 
-    await until(is_running, "firewalld runs", poll_s=0.3)
-    ports = [f"--add-port={each}" for each in ("6783/tcp", "6783-6784/udp")]
-    await command(host, "--permanent", *ports)
-    await command(host, *ports)
+    async def start(self, host: Host) -> None:
+        """Start firewalld with its usual zone and the routers' ports open. It ends with the lab."""
+        run = host.run_path.parent  # the lab's own /run
+        for folder in ("dbus", "firewalld-settings"):
+            (run / folder).mkdir()
+        (run / "bus.conf").write_text(_BUS)
+        settings = (self.root / "etc/firewalld/firewalld.conf").read_text()
+        settings = settings.replace("TableOwner=yes", f"TableOwner={self.table_owner}")
+        (run / "firewalld-settings/firewalld.conf").write_text(settings)
+        host.spawn("dbus-daemon", "--nofork", "--config-file=/run/bus.conf")
+        await until((run / "dbus/system_bus_socket").exists, "a message bus")
+        daemon = host.spawn(
+            *(*self.python, f"{self.root}/usr/sbin/firewalld", "--nofork", "--nopid"),
+            *("--log-target=console", "--system-config=/run/firewalld-settings"),
+            f"--default-config={self.root}/usr/lib/firewalld",
+        )
 
+        async def is_running() -> bool:
+            assert daemon.returncode is None, daemon.describe()
+            return await self.command(host, "--state", check=False) == "running"
 
-async def command(host: Host, *words: str, check: bool = True) -> str:
-    """Run firewall-cmd; return its output."""
-    argv = (*_PYTHON, f"{_ROOT}/usr/bin/firewall-cmd", *words)
-    return (await host.run(*argv, check=check, timeout_s=60)).stdout.strip()
+        await until(is_running, "firewalld runs", poll_s=0.3)
+        ports = [f"--add-port={each}" for each in ("6783/tcp", "6783-6784/udp")]
+        await self.command(host, "--permanent", *ports)
+        await self.command(host, *ports)
+
+    async def command(self, host: Host, *words: str, check: bool = True) -> str:
+        """Run firewall-cmd; return its output."""
+        argv = (*self.python, f"{self.root}/usr/bin/firewall-cmd", *words)
+        return (await host.run(*argv, check=check, timeout_s=60)).stdout.strip()

@@ -205,3 +205,31 @@ async def test_the_guide(pair):
     await until_named(second, "web1", await address_of(first, "web1"))
     assert await second(*client.split()[1:]) == ident[:12]
     await first(*network.split()[1:-1], "--label=test", "shop")
+
+
+async def test_denies_in_docker_user_hold(pair):
+    for docker in pair:
+        host = docker.host
+        for name in ("open", "denied"):
+            await docker("run", "-d", "--net=weave", f"--name={name}", *SERVER)
+        allowed, denied = [await address_of(docker, name) for name in ("open", "denied")]
+        assert "packet-filter" not in str((await host.report())["WarningDetails"])
+        # dockerd sets this policy only if it has to switch forwarding on
+        await host.run("iptables", "-P", "FORWARD", "DROP")
+        rule = ("DOCKER-USER", "-d", denied, "-j", "DROP")
+        await host.run("iptables", "-I", *rule)
+
+        async def is_named(host=host) -> bool:
+            return "DOCKER-USER: the rule" in str((await host.report())["WarningDetails"])
+
+        await until(is_named, "the deny is named")
+        ping = ("exec", "open", "ping", "-c1", "-W1", denied)
+        assert (await docker.run(*ping, check=False)).returncode
+        assert await docker("run", "--rm", "--net=weave", IMAGE, *fetch(allowed))
+        await host.run("iptables", "-D", *rule)
+        assert await docker("exec", "open", *fetch(denied))
+
+        async def is_forgotten(is_named=is_named) -> bool:
+            return not await is_named()
+
+        await until(is_forgotten, "the warning is gone")

@@ -24,18 +24,24 @@ def of_debian(suite: str) -> Path:
     if not (home / "bin/nft").exists():
         root = home / "root"
         shutil.rmtree(home, ignore_errors=True)
-        home.mkdir(parents=True)
-        with tempfile.TemporaryDirectory() as work:
-            for package in _download(suite, Path(work)):
-                subprocess.run(["dpkg-deb", "--extract", package, root], check=True)
-        loader = next(root.glob("**/lib/*-linux-gnu/ld-linux*"))
-        libraries = ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
-        _write_command(home, loader, "--library-path", libraries, root / "usr/sbin/nft")
+        _write_command(home, *unpack(suite, "nftables", root), root / "usr/sbin/nft")
     return home / "bin"
 
 
-def _download(suite: str, work: Path) -> list[Path]:
-    """Download nftables and its dependencies, apart from the state of this machine's apt."""
+def unpack(suite: str, name: str, root: Path) -> tuple[str, ...]:
+    """Unpack a package and its dependencies once; return the command that runs their programs."""
+    if not (done := root / ".unpacked").exists():
+        root.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory() as work:
+            for package in _download(suite, name, Path(work)):
+                subprocess.run(["dpkg-deb", "--extract", package, root], check=True)
+        done.touch()
+    loader = next(root.glob("**/lib/*-linux-gnu/ld-linux*"))
+    return str(loader), "--library-path", ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
+
+
+def _download(suite: str, package: str, work: Path) -> list[Path]:
+    """Download a package and its dependencies, apart from the state of this machine's apt."""
     query = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian"]
     archives = subprocess.check_output(query, text=True).split() if _KEYRING.exists() else []
     if not archives:
@@ -53,7 +59,7 @@ def _download(suite: str, work: Path) -> list[Path]:
     )
     apt = ["apt-get", "-qq", "-c", work / "apt.conf"]
     subprocess.run([*apt, "update"], check=True)
-    download = ["install", "--download-only", "--no-install-recommends", "nftables"]
+    download = ["install", "--download-only", "--no-install-recommends", package]
     subprocess.run([*apt, *download], check=True)
     return list(work.glob("archives/*.deb"))
 
@@ -66,7 +72,7 @@ def of_image(home: Path) -> Path:
     for name in ("dev", "proc"):
         (root / name).mkdir(parents=True)
     (root / "dev/stdin").symlink_to("/proc/self/fd/0")
-    unpack = ["tar", "-xzC", root, "--anchored", "--exclude=dev", "--exclude=opt"]
+    extract = ["tar", "-xzC", root, "--anchored", "--exclude=dev", "--exclude=opt"]
     with tarfile.open(archive) as image:
 
         def read(entry: dict[str, str]) -> bytes:
@@ -74,7 +80,7 @@ def of_image(home: Path) -> Path:
 
         (manifest,) = json.load(image.extractfile("index.json"))["manifests"]
         for layer in json.loads(read(manifest))["layers"]:
-            subprocess.run(unpack, input=read(layer), check=True)
+            subprocess.run(extract, input=read(layer), check=True)
     _write_command(home, shutil.which("unshare"), "--mount-proc", "--root", root, "/usr/sbin/nft")
     return home / "bin"
 

@@ -52,8 +52,15 @@ class WarningCode(StrEnum):
     WEAK_PASSWORD = (
         "weak-password",
         _INFO,
-        "The password is short, or other users can read its file.",
-        "Use a random password of at least 8 bytes, in a file with mode 600.",
+        (
+            "The password can be guessed: it is shorter than about 20 characters, repetitive, or "
+            "published in a manual. One connection to the node's port lets a stranger try guesses "
+            "offline. Or other users can read the password's file."
+        ),
+        (
+            "Generate a password with `openssl rand -base64 32`, give it to all nodes, and keep it "
+            "in a file with mode 600."
+        ),
     )
     PASSWORD_WHITESPACE = (
         "password-whitespace",
@@ -261,6 +268,18 @@ class WarningCode(StrEnum):
             "program's rules drop its traffic, or cannot be read."
         ),
         "Remove the cause that the warning names; `weft doctor` has more. The node keeps retrying.",
+    )
+    PACKET_FILTER_DENY = (
+        "packet-filter-deny",
+        _INFO,
+        (
+            "A rule of the host's firewall drops a part of the containers' traffic. Or it has no "
+            "effect on them, because it follows a rule that drops all packets."
+        ),
+        (
+            "None if the rule is intended: the node never overrides an explicit deny. Otherwise "
+            "delete or move the rule that the warning names, or accept the traffic before it."
+        ),
     )
     PACKET_FILTER_CONFLICT = (
         "packet-filter-conflict",
@@ -575,8 +594,8 @@ class WarningCode(StrEnum):
             "allow no new addresses."
         ),
         (
-            "Use Linux 5.12 or newer with the modules `nfnetlink_queue`, `nft_compat` and "
-            "`xt_NFQUEUE`, and apply the manifest of this release. If the cluster has no Service "
+            "Use Linux 5.12 or newer with the modules `nfnetlink_queue` and "
+            "`nft_queue`, and apply the manifest of this release. If the cluster has no Service "
             "`kube-dns`, name its DNS servers in `POLICY_RESOLVERS`."
         ),
     )

@@ -18,6 +18,7 @@ class Check(msgspec.Struct, frozen=True):
     """The result of one check; ``remedy`` is empty if nothing has to be done.
 
     ``code`` is that of the warning by which a running node reports the same fault.
+    ``is_repairable`` is true if a node corrects the fault when it starts.
     """
 
     name: str
@@ -25,12 +26,23 @@ class Check(msgspec.Struct, frozen=True):
     detail: str
     remedy: str = ""
     code: WarningCode | None = None
+    is_repairable: bool = False
 
     @classmethod
     def of(cls, name: str, warning: NodeWarning) -> Check:
         """Return a warning of the running node as a check that has not passed."""
         state = FAIL if warning.code.severity is Severity.ERROR else WARN
         return cls(name, state, warning.text, warning.remedy, warning.code)
+
+    def repairable(self) -> Check:
+        """Return the check with the note that a node corrects its fault."""
+        return msgspec.structs.replace(self, is_repairable=True)
+
+    def before_launch(self) -> Check:
+        """Return the check for a host on which no node has started yet."""
+        if self.state == OK or not self.is_repairable:
+            return self
+        return Check(self.name, OK, f"{self.detail}; weft launch corrects that")
 
     def line(self) -> str:
         """Return the check as text for people, with the remedy on a line of its own."""

@@ -1,7 +1,8 @@
 """Named checks of everything on the host that a node depends on, each with a remedy.
 
 The checks change nothing, and need no running node. ``fail`` means that the network cannot work
-like this; ``warn`` means that it will not work well, or not for all containers. Source of truth:
+like this; ``warn`` means that it will not work well, or not for all containers. Before the first
+launch, what the launch corrects is neither. Source of truth:
 docs/protocol/node.md#bridge-settings, #packet-filter, #checked-behaviour, #kernel-facts.
 """
 
@@ -39,6 +40,8 @@ from weftnet.host.firewall import (
     third_party,
     weave_net,
 )
+from weftnet.host.firewall.chain_analysis import Scope
+from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.gateways import list_gateways
 from weftnet.host.kernel_tables import kernel_tables
 from weftnet.host.needed_settings import closed_forwarding, sysctl
@@ -47,6 +50,7 @@ from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, PORT
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
 
 DEFAULT_RANGE: Final = "10.32.0.0/12"
@@ -114,8 +118,22 @@ async def _examine(options: DoctorOptions) -> list[Check]:
         checks += await _guarded("overlap", _overlap, options)
     checks += examine_cluster(options.files, options.plan.ranges(options.range_), os.environ)
     node = options.node
+    if await _is_before_launch(options):
+        checks = [each.before_launch() for each in checks]
     checks += _node_warnings(node, checks)
     return [*checks, *_offloads(node), *_fast_path(node), *_flow_cache(node)]
+
+
+async def _is_before_launch(options: DoctorOptions) -> bool:
+    """Return whether no node has started since the boot; it leaves its bridge and its table."""
+    if options.node is not None:
+        return False
+    try:
+        if await anyio.to_thread.run_sync(bridges.read, options.bridge) is None:
+            return True
+        return await nft.list_table(Family.IPV4.nft, ruleset.table_name(options.bridge)) is None
+    except PlatformError:  # another check reports it
+        return False
 
 
 async def _guarded(
@@ -174,7 +192,7 @@ def _tun(device: Path = Path("/dev/net/tun")) -> Check:
 
 def _bridge_netfilter() -> Check:
     name = bridge_netfilter.MODULE
-    return either(
+    check = either(
         bridge_netfilter.is_loaded(),
         name,
         "the kernel module is loaded",
@@ -183,6 +201,7 @@ def _bridge_netfilter() -> Check:
         bridge_netfilter.REMEDY,
         WarningCode.BRIDGE_NETFILTER_MISSING,
     )
+    return check.repairable() if check.state != OK and bridge_netfilter.is_loadable() else check
 
 
 def _kernel_tables() -> Iterator[Check]:
@@ -271,7 +290,7 @@ async def _bridge(options: DoctorOptions) -> list[Check]:
                 f"bridge link set dev {PORT} {' '.join(state.port_wrong)}",
             )
         )
-    return checks
+    return [each.repairable() for each in checks]
 
 
 def _notices_moves(bridge: str, family: Family) -> bool:
@@ -281,7 +300,7 @@ def _notices_moves(bridge: str, family: Family) -> bool:
 
 async def _lans(options: DoctorOptions) -> list[Check]:
     reported = None if options.node is None else from_report(options.node)
-    return await examine_lans(options.bridge, reported)
+    return await examine_lans(await _overlay(options, options.bridge), reported)
 
 
 async def _predecessor(_: DoctorOptions) -> list[Check]:
@@ -332,7 +351,7 @@ async def _table(bridge: str, family: Family) -> Check:
         f"table {table} lacks {', '.join(sorted(missing))}",
         FAIL,
         "weft launch puts it back; to see which program removes it, run: nft monitor",
-    )
+    ).repairable()
 
 
 async def _forward_policy(options: DoctorOptions) -> list[Check]:
@@ -340,27 +359,37 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
     name = "forward policy"
     given = await anyio.to_thread.run_sync(_bridges_with_gateway)
     with_ipv6 = Family.IPV6 in options.plan.families
+    backend = third_party.Backend.of(os.environ)
     found: dict[third_party.Blocker, None] = {}
     for bridge in dict.fromkeys((options.bridge, *given)):
-        obstacles = await third_party.find_blockers(bridge, with_ipv6=with_ipv6)
+        obstacles = await third_party.find_blockers(await _overlay(options, bridge), backend)
         found |= dict.fromkeys(obstacles)
-        if not obstacles and (zone := await firewalld.other_zone(bridge)):
-            detail = f"firewalld has {bridge} in its zone {zone}, which may refuse traffic"
-            return [Check(name, WARN, detail, firewalld.command(bridge, "change"))]
+        if zone := await firewalld.other_zone(bridge):
+            detail = f"it has {bridge} in its zone {zone}, which may refuse traffic"
+            remedy = firewalld.command(bridge, "change")
+            found[third_party.Blocker("firewalld", detail, remedy, Scope.PARTIAL)] = None
     if with_ipv6 and (state := await anyio.to_thread.run_sync(bridges.read, options.bridge)):
         is_exposed = Family.IPV6 in map(Family.of, state.addresses)
         found |= dict.fromkeys(() if is_exposed else await reverse_path.find_filters())
     if not found:
         return [Check(name, OK, "no other program drops what goes between containers")]
-    return [
-        Check(
-            name,
-            WARN if each.is_partial else FAIL,
-            f"{each.chain}: {each.detail}",
-            each.remedy,
-        )
-        for each in found
-    ]
+    checks = []
+    for each in found:
+        # keeping containers from other networks is what the operator's denies are for
+        result = {Scope.TOTAL: FAIL, Scope.PARTIAL: WARN}.get(each.scope, OK)
+        detail, remedy = f"{each.chain}: {each.detail}", "" if result == OK else each.remedy
+        checks.append(Check(name, result, detail, remedy, is_repairable=each.is_liftable))
+    return checks
+
+
+async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:
+    """Describe the network on a bridge; a running node knows its range best."""
+    state = await anyio.to_thread.run_sync(bridges.read, bridge)
+    networks = [each.network for each in state.addresses] if state else []
+    if bridge == options.bridge:
+        running = ((options.node or {}).get("IPAM") or {}).get("Range")
+        networks += options.plan.ranges(IPv4Network(running or options.range_))
+    return Overlay(bridge, tuple(networks), Family.IPV6 in options.plan.families, uplinks())
 
 
 def _bridges_with_gateway() -> list[str]:

@@ -14,6 +14,7 @@ from weftnet.base.ip import Family
 from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.host.firewall import advertisements, bridge_table, direct_access, ruleset
+from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.needed_settings import sysctl
@@ -23,7 +24,7 @@ from weftnet.linux.settings.ipv6 import setting_name
 _JOINED: Final = "joined LANs"
 
 
-async def examine_lans(bridge: str, reported: Sequence[NodeWarning] | None) -> list[Check]:
+async def examine_lans(overlay: Overlay, reported: Sequence[NodeWarning] | None) -> list[Check]:
     """Check the joined LANs and the ports of the network's bridge.
 
     ``reported`` holds the warnings of the running node, None if no node runs.
@@ -31,21 +32,22 @@ async def examine_lans(bridge: str, reported: Sequence[NodeWarning] | None) -> l
     Raises:
         PlatformError: netlink or nft failed.
     """
+    bridge = overlay.bridge
     ports = BridgePorts(bridge)
     await anyio.to_thread.run_sync(ports.refresh, None)
     if not ports.index:
         return []
     lans = [each for each in ports.ports.values() if each.role is not Role.GUEST]
     checks = [_loop(each, reported) for each in sorted(lans, key=lambda port: port.name)]
-    return [*checks, *await _docker(bridge, ports), *await _advertisements(bridge, ports)]
+    return [*checks, *await _docker(overlay, ports), *await _advertisements(bridge, ports)]
 
 
-async def _docker(bridge: str, ports: BridgePorts) -> list[Check]:
+async def _docker(overlay: Overlay, ports: BridgePorts) -> list[Check]:
     """Check whether Docker lets the network reach containers on joined bridges."""
     joined = [port.other for port in ports.ports.values() if port.other]
-    shut = await direct_access.shut_bridges(bridge, joined) if joined else []
-    detail = f"{', '.join(shut)}: {direct_access.REASON}"
-    return [Check("Docker", FAIL, detail, direct_access.remedy(bridge))] if shut else []
+    shut = await direct_access.find_shut(overlay, joined) if joined else {}
+    remedy = direct_access.remedy(overlay.bridge)
+    return [Check("Docker", FAIL, text, remedy, is_repairable=can) for text, can in shut.items()]
 
 
 def _loop(port: BridgePort, reported: Sequence[NodeWarning] | None) -> Check:
@@ -99,7 +101,7 @@ async def _advertisements(bridge: str, ports: BridgePorts) -> list[Check]:
             f"{', '.join(open_ones)}: router advertisements are accepted; {why}",
             FAIL,
             _refuse(open_ones),
-        )
+        ).repairable()
     ]
     if filtered:
         detail = "router advertisements of containers are dropped before they reach this host"
@@ -108,7 +110,7 @@ async def _advertisements(bridge: str, ports: BridgePorts) -> list[Check]:
     if open_ones := _accepting(others):
         detail = f"{danger} by {', '.join(open_ones)}, which is joined"
         remedy = f"run weft launch with its packet filter, or refuse them: {_refuse(open_ones)}"
-        checks.append(Check("advertisements", FAIL, detail, remedy))
+        checks.append(Check("advertisements", FAIL, detail, remedy).repairable())
     return checks
 
 

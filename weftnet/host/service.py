@@ -148,6 +148,7 @@ class HostService:
         state: StateStore | None = None,
     ) -> None:
         self._settings = settings
+        self._ranges = () if addresses is None else settings.plan.ranges(addresses.universe)
         self._reconciler = Reconciler(settings.backend)
         self._exposer = Exposer(
             settings.bridge, addresses, self._apply_own, self._announce, unknown, state
@@ -339,6 +340,9 @@ class HostService:
             text = f"packet filter: {own.problem}"
             remedy = _REFUSING if own.has_failed else ""
             found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text, remedy))
+        for deny in dict.fromkeys(one for each in firewalls.values() for one in each.denies):
+            text = f"packet filter: {deny.chain}: {deny.detail}"
+            found.append(NodeWarning(WarningCode.PACKET_FILTER_DENY, text, deny.remedy))
         if any(each.has_conflict for each in firewalls.values()):
             found.append(_CONFLICT)
         if self._netfilter.problem:
@@ -379,6 +383,7 @@ class HostService:
             self._settings.rules(),
             exposed=tuple(self.exposed),
             local_ranges=self._local_ranges() if self._settings.no_masq_local else None,
+            ranges=self._ranges,
             ports=self._ports,
             other_routers=self._routers,
             joined=tuple(port.other or port.name for port in others if port.role is Role.JOIN),

@@ -10,6 +10,8 @@ from tests.host.firewall.programs import owner, watched
 from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.waiting import until
 from weftnet.host.firewall import third_party
+from weftnet.host.firewall.chain_analysis import Scope
+from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import HostRules
 
@@ -62,14 +64,14 @@ def test_a_chain_that_drops_everything_is_opened(rules: str, chain: str) -> None
         sh(f"{CONTAINERS}{rules}")
         before = sh("nft -s list ruleset")
         assert not passes()
-        (found,) = await third_party.find_blockers("weave")
+        (found,) = await third_party.find_blockers(Overlay("weave"))
         assert found.chain == chain
         firewall = Firewall(HostRules())
         for _ in range(2):
             await firewall.reconcile()
             assert (firewall.problem, firewall.opened) == ("", [chain])
             assert passes()
-        assert await third_party.find_blockers("weave") == []
+        assert await third_party.find_blockers(Overlay("weave")) == []
         assert "what the host's policy drops" not in rule_comments("ip", "weave")
         # somebody puts a rule before those of the node
         where = chain.removeprefix("bridge ")
@@ -107,8 +109,8 @@ def test_a_deliberate_drop_rule_is_reported(rule: str, hook: str) -> None:
         await firewall.reconcile()
         assert not passes()
         assert firewall.problem.startswith("bridge x f: the rule '")
-        (found,) = await third_party.find_blockers("weave")
-        assert (found.is_partial, found.detail in firewall.problem) == (False, True)
+        (found,) = await third_party.find_blockers(Overlay("weave"))
+        assert (found.scope, found.detail in firewall.problem) == (Scope.TOTAL, True)
         command = firewall.problem.rpartition("run: ")[2]
         sh(command)
         await firewall.reconcile()
@@ -147,13 +149,13 @@ async def test_what_does_not_concern_the_network_is_not_mentioned() -> None:
     firewall = Firewall(HostRules())
     await firewall.reconcile()
     assert firewall.problem == ""
-    assert await third_party.find_blockers("weave") == []
+    assert await third_party.find_blockers(Overlay("weave")) == []
     # weft doctor names a rule that may be missed some day
     sh("nft add rule bridge x f ip protocol icmp drop")
     await firewall.reconcile()
     assert firewall.problem == ""
-    (found,) = await third_party.find_blockers("weave")
-    assert found.is_partial
+    (found,) = await third_party.find_blockers(Overlay("weave"))
+    assert (found.scope, firewall.denies) == (Scope.PARTIAL, [found])
 
 
 @in_netns
@@ -162,9 +164,7 @@ async def test_a_table_that_only_its_owner_can_change() -> None:
     with owner("bridge guard", "f"):
         firewall = Firewall(HostRules())
         await firewall.reconcile()
-        assert firewall.problem.startswith(
-            "open bridge guard f: it drops forwarded packets, and its"
-        )
+        assert firewall.problem.startswith("bridge guard f: it drops forwarded packets, and its")
 
 
 @in_netns

@@ -294,7 +294,7 @@ def test_iptables_drops(tool: str) -> None:
         await firewall.reconcile()
         assert len(firewall.opened) == 1
         lines = sh(f"{tool} -S FORWARD").splitlines()
-        assert [line.split()[2:4] for line in lines[1:3]] == [["-o", "weave"], ["-i", "weave"]]
+        assert [line.split()[2:4] for line in lines[2:]] == [["-o", "weave"], ["-i", "weave"]]
         assert "what the host's policy drops" in rule_comments("ip", "weave")
         await firewall.reconcile()
         assert sh(f"{tool} -S FORWARD").splitlines() == lines
@@ -329,7 +329,7 @@ async def test_chains_of_nft_that_drop() -> None:
     async with watched(firewall):
         assert firewall.opened == ["inet firewalld filter_FORWARD", "inet strict f"]
         ours = ["weft weave out", "weft weave in"]
-        assert rule_comments("inet", "strict") == [*ours, ""]
+        assert rule_comments("inet", "strict") == ["", *ours]
         assert rule_comments("inet", "firewalld") == [*ours, ""]
     await third_party.close_chains("weave")
     sh("for family in ip bridge ip6; do nft delete table $family weave; done")

@@ -13,7 +13,7 @@ from tests.fuzz.packet_filters import listings
 from tests.host.netns_host import in_netns, sh
 from tests.tree import ROOT
 from weftnet.base.errors import NftError
-from weftnet.host.firewall.chain_rules import Condition, nft_rules
+from weftnet.host.firewall.chain_rules import Condition, nft_table
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.reverse_path import is_filter
 from weftnet.host.firewall.ruleset import HostRules
@@ -48,7 +48,7 @@ def test_any_part_of_a_listing_may_have_another_type(new):
 
 @given(SCALARS | st.dictionaries(st.sampled_from(["xt", "match", "jump", "newer"]), SCALARS))
 def test_an_unreadable_statement_is_an_unknown_condition(statement):
-    _, (rule,) = nft_rules(parsed(statement, DROP))
+    (rule,) = nft_table(parsed(statement, DROP))
     assert (rule.conditions, rule.verdict) == ((Condition(),), "drop")
 
 
@@ -88,4 +88,4 @@ async def test_a_chain_that_nft_cannot_list_hinders_no_other():
     await firewall.reconcile()
     assert (firewall.has_failed, firewall.opened) == (False, ["ip filter FORWARD"])
     aborts = sh("nft -j list chain ip a c >/dev/null || echo yes")
-    assert ("chain ip a c" in firewall.problem and "SIGABRT" in firewall.problem) == bool(aborts)
+    assert ("table ip a" in firewall.problem and "SIGABRT" in firewall.problem) == bool(aborts)

@@ -19,8 +19,10 @@ from weftnet.host.firewall import (
     ruleset,
     third_party,
 )
-from weftnet.host.firewall.chain_analysis import Chain, judge, third_party_chains
-from weftnet.host.firewall.chain_rules import listed_rules
+from weftnet.host.firewall.chain_analysis import Chain, Scope, judge, third_party_chains
+from weftnet.host.firewall.chain_flows import Overlay
+from weftnet.host.firewall.chain_openings import edits, plan
+from weftnet.host.firewall.chain_rules import listed_table
 from weftnet.host.firewall.firewall import desired_tables
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
@@ -261,6 +263,7 @@ def test_third_party_chains() -> None:
     ]
 
 
+FORWARD, NETWORK = Chain("ip", "filter", "FORWARD"), Overlay("weave", (OVERLAY.address.network,))
 OUR_IN = '-A FORWARD -i weave -m comment --comment "weft weave" -j ACCEPT\n'
 OUR_OUT = '-A FORWARD -o weave -m comment --comment "weft weave" -j ACCEPT\n'
 THEIRS = (
@@ -277,7 +280,8 @@ THEIRS = (
         ("-P FORWARD ACCEPT\n" + THEIRS, False, False, False),
         ("-P FORWARD DROP\n" + THEIRS, True, False, True),
         ("-P FORWARD DROP\n" + OUR_IN + OUR_IN + THEIRS, True, False, True),
-        ("-P FORWARD DROP\n" + OUR_IN + THEIRS + OUR_OUT, True, True, False),
+        ("-P FORWARD DROP\n" + OUR_IN + THEIRS + OUR_OUT, True, False, False),
+        ("-P FORWARD DROP\n" + THEIRS + OUR_IN + OUR_OUT, True, True, False),
         ("-P FORWARD DROP\n" + (OUR_IN + OUR_OUT) * 2, True, False, False),
         ("-P FORWARD DROP\n-A FORWARD -j DROP\n" + OUR_IN + OUR_OUT, True, False, True),
         ("-P FORWARD DROP\n-A FORWARD -j ACCEPT\n", False, False, False),
@@ -287,8 +291,11 @@ THEIRS = (
     ],
 )
 def test_chains_that_drop(text: str, drops: bool, is_opened: bool, is_closed: bool) -> None:
-    state = judge(Chain("ip", "filter", "FORWARD"), "weave", *listed_rules(text))
-    assert (state.drops, state.is_opened, state.is_closed) == (drops, is_opened, is_closed)
+    table = listed_table(text)
+    planned = plan(FORWARD, table, NETWORK)
+    assert planned.drops == drops
+    assert (drops and not edits(FORWARD, table, "weave", planned.openings)) == is_opened
+    assert judge(FORWARD, table, NETWORK).is_closed == is_closed
 
 
 @pytest.mark.parametrize(
@@ -309,9 +316,10 @@ def test_chains_that_drop(text: str, drops: bool, is_opened: bool, is_closed: bo
 )
 def test_rules_aimed_at_the_network(rules: tuple[str, ...], aimed: bool) -> None:
     text = "".join(f"-A FORWARD {each}\n" for each in rules)
-    state = judge(Chain("ip", "filter", "FORWARD"), "weave", *listed_rules(text))
-    assert [str(each) for each in state.aimed] == ([rules[-1]] if aimed else [])
-    assert not state.drops
+    table = listed_table(f"-N WEAVE-NPC\n-A WEAVE-NPC -p tcp -j ACCEPT\n{text}")
+    denies = judge(FORWARD, table, NETWORK).denies.values()
+    assert [str(rule) for scope, rule in denies if scope is Scope.TOTAL] == [rules[-1]] * aimed
+    assert not plan(FORWARD, table, NETWORK).drops
 
 
 def test_bridges_that_docker_protects_are_found() -> None:
@@ -321,9 +329,8 @@ def test_bridges_that_docker_protects_are_found() -> None:
         "-A PREROUTING ! -d 10.0.0.0/8 -i eth0 -j DROP\n-A PREROUTING ! -i eth1 -j ACCEPT\n"
         '-A PREROUTING -d 172.17.0.0/16 -i weave -m comment --comment "weft weave" -j ACCEPT\n'
     )
-    guarded, ours = direct_access.read_rules(text, "weave")
-    assert guarded == {"docker0", "lo"}
-    assert [rule[:4] for rule in ours] == [["-d", "172.17.0.0/16", "-i", "weave"]]
+    found = [direct_access.shielded(each, "weave") for each in listed_table(text)]
+    assert found == [{"docker0"}, set(), set(), set(), set()]
 
 
 def test_backend() -> None:

@@ -13,6 +13,7 @@ from tests.host.netns_host import in_netns, rule_comments, sh
 from weftnet.base.errors import NftError
 from weftnet.host import reset
 from weftnet.host.firewall import third_party
+from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.firewalld import other_zone
 from weftnet.host.firewall.ruleset import HostRules
@@ -31,14 +32,14 @@ TRANSLATED = (
 async def test_a_chain_that_was_written_for_nft() -> None:
     sh(TRANSLATED)
     before = sh("nft list table ip filter")
-    (closed,) = await third_party.find_blockers("weave")
+    (closed,) = await third_party.find_blockers(Overlay("weave"))
     assert closed.chain == "ip filter FORWARD"
     firewall = Firewall(HostRules())
     for _ in range(2):
         await firewall.reconcile()
         assert (firewall.problem, firewall.opened) == ("", ["ip filter FORWARD"])
-        assert rule_comments("ip", "filter") == [*PAIR, ""]
-    assert await third_party.find_blockers("weave") == []
+        assert rule_comments("ip", "filter") == ["", "weft weave", "weft weave"]
+    assert await third_party.find_blockers(Overlay("weave")) == []
     await third_party.close_chains("weave")
     assert sh("nft list table ip filter") == before
 
@@ -51,7 +52,7 @@ async def test_iptables_cannot_read_its_chain_any_more() -> None:
     sh("nft add rule ip filter FORWARD ct state new accept")
     await firewall.reconcile()
     assert firewall.problem == ""
-    assert await third_party.find_blockers("weave") == []
+    assert await third_party.find_blockers(Overlay("weave")) == []
     await third_party.close_chains("weave")
     assert rule_comments("ip", "filter") == [""]
 
@@ -85,7 +86,7 @@ def test_ipv6_between_containers(tool: str) -> None:
     async def run() -> None:
         sh(f"{tool} -P FORWARD DROP")
         before = sh(f"{tool} -S")
-        assert len(await third_party.find_blockers("weave")) == 1
+        assert len(await third_party.find_blockers(Overlay("weave"))) == 1
         firewall = Firewall(HostRules())
         for _ in range(2):
             await firewall.reconcile()
@@ -95,7 +96,7 @@ def test_ipv6_between_containers(tool: str) -> None:
         assert firewall.problem == ""
         assert "what the host's policy drops" not in rule_comments("ip", "weave")
         assert "what the host's policy drops" in rule_comments("ip6", "weave")
-        assert await third_party.find_blockers("weave") == []
+        assert await third_party.find_blockers(Overlay("weave")) == []
         await third_party.close_chains("weave")
         assert sh(f"{tool} -S") == before
 
@@ -119,11 +120,11 @@ def test_a_jump_target_that_drops_is_found(rules: str) -> None:
     @in_netns
     async def run() -> None:
         sh(rules)
-        assert len(await third_party.find_blockers("weave")) == 1
+        assert len(await third_party.find_blockers(Overlay("weave"))) == 1
         firewall = Firewall(HostRules())
         await firewall.reconcile()
         assert len(firewall.opened) == 1
-        assert await third_party.find_blockers("weave") == []
+        assert await third_party.find_blockers(Overlay("weave")) == []
 
     run()
 
@@ -144,7 +145,7 @@ def test_packets_that_do_not_get_as_far_as_the_forward_hook(hook: str, policy: s
         firewall = Firewall(HostRules())
         await firewall.reconcile()
         assert firewall.problem.startswith("inet x c: ")
-        (found,) = await third_party.find_blockers("weave")
+        (found,) = await third_party.find_blockers(Overlay("weave"))
         assert found.detail in firewall.problem
         sh(firewall.problem.rpartition(": ")[2])
         await firewall.reconcile()
@@ -173,16 +174,18 @@ async def test_a_refusal_does_not_keep_other_chains_closed() -> None:
         firewall = Firewall(HostRules())
         await firewall.reconcile()
         assert firewall.problem == (
-            "open inet a f: it drops forwarded packets, and its table belongs to another program;"
+            "inet a f: it drops forwarded packets, and its table belongs to another program;"
             " make that program accept packets from and to weave"
         )
         assert firewall.opened == ["ip x f"]
-        assert [each.chain for each in await third_party.find_blockers("weave")] == ["inet a f"]
+        assert [each.chain for each in await third_party.find_blockers(Overlay("weave"))] == [
+            "inet a f"
+        ]
         program.run("insert rule inet a f iifname weave accept")
         program.run("insert rule inet a f oifname weave counter accept")
         await firewall.reconcile()
         assert firewall.problem == ""
-        assert await third_party.find_blockers("weave") == []
+        assert await third_party.find_blockers(Overlay("weave")) == []
 
 
 COMMAND = (
@@ -209,7 +212,7 @@ def test_firewalld_is_configured_by_firewall_cmd(
             firewall = Firewall(HostRules())
             await firewall.reconcile()
             assert f"(not running); run '{COMMAND}'" in firewall.problem
-            (found,) = await third_party.find_blockers("weave")
+            (found,) = await third_party.find_blockers(Overlay("weave"))
             assert COMMAND in found.remedy
             tool.write_text(tool.read_text().replace("exit 252", "exit 0"))
             asked.unlink()
@@ -221,7 +224,7 @@ def test_firewalld_is_configured_by_firewall_cmd(
             await firewall.reconcile()
             assert (firewall.problem, firewall.opened) == ("", [])
             assert not asked.exists()
-            assert await third_party.find_blockers("weave") == []
+            assert await third_party.find_blockers(Overlay("weave")) == []
             assert await other_zone("weave") == "internal"
             asked.unlink()
             await reset.remove("weave")
@@ -313,4 +316,20 @@ async def test_a_raw_table_that_iptables_cannot_read() -> None:
     assert firewall.problem == ""
     await firewall.apply(replace(firewall.rules, joined=("docker0",)))
     await firewall.reconcile()
-    assert "trusted_host_interfaces=weave" in firewall.problem
+    assert (firewall.problem, rule_comments("ip", "raw")) == ("", ["weft weave", "", ""])
+
+
+@in_netns
+async def test_the_operators_denies_next_to_those_of_docker_hold() -> None:
+    raw, deny = "iptables-nft -t raw", "-p tcp -m tcp --dport 23 -j DROP"
+    sh(f"{DOCKER}; {raw} -A PREROUTING {deny}")
+    sh(f"{raw} -A PREROUTING -d 172.17.0.2 ! -i docker0 -j DROP")
+    sh(f"{raw} -A PREROUTING -s 198.51.100.8 -j DROP")
+    firewall = Firewall(HostRules(joined=("docker0",)))
+    await firewall.reconcile()
+    assert firewall.problem == ""
+    assert "weft weave" in sh(f"{raw} -S PREROUTING 2")
+    sh(f"{raw} -D PREROUTING {deny}; {raw} -A PREROUTING {deny}")
+    await firewall.reconcile()
+    assert f"would lift '{deny}'" in firewall.problem
+    assert "weft weave" not in sh(f"{raw} -S")

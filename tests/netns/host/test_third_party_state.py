@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from contextlib import closing
@@ -115,3 +116,27 @@ async def test_no_pod_starts_without_the_rules(crash: anyio.Path, tmp_path: Path
             assert "SIGSEGV" in await filter_warning(host)
             await crash.unlink()
             assert cluster.call(host, "ADD", pod, args=names).result["ips"]
+
+
+async def test_the_launch_corrects_what_doctor_has_promised() -> None:
+    async with Lab(1) as lab:
+        (host,) = lab.hosts
+        host.sysctl({"net/ipv4/ip_forward": 1, "net/bridge/bridge-nf-call-iptables": 0})
+        host.ip(
+            "link add weave type bridge stp_state 1",
+            "tuntap add vethwe-bridge mode tap vnet_hdr",
+            "link set vethwe-bridge master weave",
+            "link set vethwe-bridge type bridge_slave hairpin on isolated on",
+        )
+        host.sysctl({"net/ipv6/conf/weave/accept_ra": 1})
+        await host.run("iptables", "-P", "FORWARD", "DROP")
+
+        async def checks() -> list[dict[str, str]]:
+            words = ("doctor", "--json", "--http-addr", host.http_socket)
+            return json.loads(await host.weft_command(*words))
+
+        promised = {one["Name"] for one in await checks() if "launch corrects" in one["Detail"]}
+        assert promised >= {"bridge", "bridge-nf", "hairpin", "accept_ra", "forward policy"}
+        await host.start_weft(peers=[], attach=False)
+        await host.expose()
+        assert not promised & {one["Name"] for one in await checks() if one["State"] != "ok"}

@@ -190,10 +190,11 @@ async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
         strangers = [shop.start(host, f"other-{host.name}", "other") for host in (first, second)]
         flood = ("ping", "-q", "-n", "-i", "0.002", "-w", "200", address)
         floods = [shop.spawn(pod, *flood) for pod in strangers]
-        await firewalld.start(second)
-        await firewalld.command(second, "--permanent", "--zone=trusted", "--add-interface=weave")
+        daemon = firewalld.Firewalld()
+        await daemon.start(second)
+        await daemon.command(second, "--permanent", "--zone=trusted", "--add-interface=weave")
         for reload in ("--reload", "--complete-reload"):
-            assert await firewalld.command(second, reload) == "success"
+            assert await daemon.command(second, reload) == "success"
             await until(lambda: reaches(client, address), "the client is still let in")
         for each in floods:
             each.send_signal(signal.SIGINT)

@@ -11,6 +11,7 @@ Source of truth: docs/protocol/node.md#bridge-settings.
 from __future__ import annotations
 
 import logging
+import shutil
 import subprocess
 import time
 from contextlib import suppress
@@ -38,6 +39,18 @@ _TIMEOUT_S: Final = 10.0
 def is_loaded(settings: Path = _SETTINGS) -> bool:
     """Return whether the kernel has the module."""
     return settings.is_dir()
+
+
+def is_loadable() -> bool:
+    """Return whether modprobe finds the module. Blocks."""
+    # an unprivileged user's PATH may lack it
+    modprobe = shutil.which("modprobe") or "/sbin/modprobe"
+    try:
+        argv = [modprobe, "--dry-run", MODULE]
+        subprocess.run(argv, capture_output=True, check=True, timeout=_TIMEOUT_S)
+    except (OSError, subprocess.SubprocessError):
+        return False
+    return True
 
 
 class BridgeNetfilter:

@@ -1,39 +1,40 @@
-"""Editors that read third-party chains and add the node's accept rules, one for each tool.
+"""Editors that read a third-party table and change the node's rules in it, one for each tool.
 
-iptables-nft refuses to read chains that hold rules which it cannot express; nft edits those.
+Tables of iptables-nft are read by it, since nft does not show the options of extensions; unless it
+refuses, as it does for rules that it cannot express. They are always changed by nft: iptables reads
+nft's comments, but ``nft list ruleset`` loses those of iptables, or prints what it cannot load.
+
+Tables may hold long ban lists, so they are parsed in a worker thread.
 """
 
 from __future__ import annotations
 
 import logging
 import shlex
-from contextlib import suppress
-from typing import Final, Protocol
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Protocol
+
+import anyio.to_thread
 
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
-from weftnet.host.firewall.chain_analysis import BRIDGE, Chain, ChainState, Jump, judge
-from weftnet.host.firewall.chain_rules import Rule, listed_rules, nft_rules, to_nft, to_words
+from weftnet.host.firewall.chain_analysis import BRIDGE, Chain
+from weftnet.host.firewall.chain_openings import Edit
+from weftnet.host.firewall.chain_rules import Rule, Table, listed_table, nft_table, to_nft, to_words
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.iptables import find_iptables, run_iptables
+from weftnet.linux.packet_filter.iptables import find_iptables, run_iptables, split_words
 
 log = logging.getLogger(__name__)
 
-_ACCEPT: Final = {"accept": None}
-
 
 class Editor(Protocol):
-    """A tool that reads and changes one chain."""
+    """A tool, and a table as it has read it."""
 
-    async def read(self, name: str = "") -> ChainState:
-        """Read the chain, or another one of its table.
+    table: Table
 
-        Raises:
-            NftError: the tool refused, for example because there is no such chain.
-        """
-
-    async def change(self, state: ChainState, *, wanted: bool) -> None:
-        """Make the chain, last seen in ``state``, have each rule of the node once, or none.
+    async def change(self, edits: Sequence[Edit]) -> None:
+        """Make these changes. Read the table again afterwards: others may have changed it too.
 
         Raises:
             NftError: the tool refused.
@@ -43,132 +44,124 @@ class Editor(Protocol):
         """Return the command that deletes a rule of this table."""
 
 
-async def read_chain(chain: Chain, bridge: str) -> tuple[Editor, ChainState]:
-    """Read a chain, and those that it calls; return a suitable editor and the state.
+def by_table(chains: Iterable[Chain]) -> list[list[Chain]]:
+    """Group base chains by their tables."""
+    groups = defaultdict[tuple[str, str, bool], list[Chain]](list)
+    for each in chains:
+        groups[each.family, each.table, each.is_legacy].append(each)
+    return list(groups.values())
+
+
+async def read_table(chains: Sequence[Chain]) -> Editor:
+    """Read the table that has these base chains.
 
     Raises:
-        NftError: the tool for the chain is missing, or refused.
+        NftError: the tool for the table is missing, or refused.
     """
-    tool: str | None = None
-    before: _ListedChain | None = None
+    chain = chains[0]
     if chain.is_legacy:
-        tool = await find_iptables("legacy", chain.family)
-        if tool is None:
+        if (tool := await find_iptables("legacy", chain.family)) is None:
             raise NftError("open", str(chain), f"{chain.tool} not found; install it")
-    elif chain.is_iptables:
-        tool = await find_iptables("nf_tables", chain.family)
-    if tool is not None:
-        before = _ListedChain(tool, chain, bridge)
+        return _Legacy(tool, chain, await _list(tool, chain))
+    is_iptables = all(each.is_iptables for each in chains)
+    if is_iptables and (tool := await find_iptables("nf_tables", chain.family)):
         try:
-            return before, await _add_jump_targets(before, await before.read())
+            if chain.name in (table := await _list(tool, chain)).chains:
+                return _IptablesNft(tool, chain, table)
         except NftError as err:
-            if chain.is_legacy:
-                raise
-            log.debug("iptables cannot read the chain, nft does", extra=kv(err=str(err)))
-    editor = _NftChain(chain, bridge, before)
-    return editor, await _add_jump_targets(editor, await editor.read())
+            log.debug("iptables cannot read the table, nft does", extra=kv(err=str(err)))
+    listing = await nft.list_table(chain.family, chain.table, with_elements=False) or []
+    rules = await nft.list_rules(chain.family, chain.table)
+    return _Nft(chain, await anyio.to_thread.run_sync(nft_table, listing, rules))
 
 
-async def _add_jump_targets(editor: Editor, state: ChainState) -> ChainState:
-    """Add the states of all chains that every packet passes."""
-    ahead, seen = list(state.jumps), set[str]()
-    while ahead:
-        jump = ahead.pop(0)
-        if jump.target in seen or (state.drops and not jump.is_ahead):
-            continue
-        seen.add(jump.target)
-        with suppress(NftError):  # the target is not a chain
-            found = await editor.read(jump.target)
-            state.add(found, ahead=jump.is_ahead)
-            ahead += (Jump(each.target, each.is_ahead and jump.is_ahead) for each in found.jumps)
-    return state
+async def _list(tool: str, chain: Chain, *only: str) -> Table:
+    verb = "-L" if chain.family == BRIDGE else "-S"
+    text = await run_iptables(tool, "-t", chain.table, verb, *only)
+    return await anyio.to_thread.run_sync(listed_table, text)
 
 
-class _ListedChain:
-    """An editor that uses iptables or ebtables."""
+class _Listed:
+    """A table that iptables or ebtables has listed."""
 
-    def __init__(self, tool: str, chain: Chain, bridge: str) -> None:
-        self._tool = tool
-        self._chain = chain
-        self._bridge = bridge
-        is_ebtables = chain.family == BRIDGE
-        self._list = "-L" if is_ebtables else "-S"
-        mark = () if is_ebtables else ("-m", "comment", "--comment", f"weft {bridge}")
-        wanted = chain.wanted(bridge).values()
-        self._rules = [(*to_words(each), *mark, "-j", "ACCEPT") for each in wanted]
-
-    async def read(self, name: str = "") -> ChainState:
-        """Read the chain, or another one of its table."""
-        listed = await self._run(self._list, name or self._chain.name)
-        return judge(self._chain, self._bridge, *listed_rules(listed))
-
-    async def change(self, state: ChainState, *, wanted: bool) -> None:
-        """Make the chain have each of the node's rules once, or none of them."""
-        if state.is_opened if wanted else not state.ours:
-            return
-        for rule in state.ours:
-            await self._run("-D", self._chain.name, *rule.handle)
-        for words in self._rules if wanted else ():
-            await self._run("-I", self._chain.name, *words)
+    def __init__(self, tool: str, chain: Chain, table: Table) -> None:
+        self._tool, self._chain, self.table = tool, chain, table
 
     def deletion(self, rule: Rule) -> str:
         """Return the command that deletes a rule of this table."""
-        return shlex.join((self._tool, "-t", self._chain.table, "-D", rule.chain, *rule.handle))
-
-    async def withdraw(self) -> None:
-        """Remove the node's rules from a chain that cannot be read."""
-        for words in self._rules:
-            with suppress(NftError):  # iptables fails once no such rule is left
-                while True:
-                    await self._run("-D", self._chain.name, *words)
-
-    async def _run(self, *words: str) -> str:
-        return await run_iptables(self._tool, "-t", self._chain.table, *words)
+        where = (self._tool, "-t", self._chain.table, "-D", rule.chain)
+        return shlex.join((*where, *split_words(str(rule))))
 
 
-class _NftChain:
-    """An editor of any chain that uses nft.
+class _Legacy(_Listed):
+    """An editor that uses legacy iptables or ebtables."""
 
-    ``before`` is the iptables that may have added rules before nft was needed for this chain.
-    """
+    async def change(self, edits: Sequence[Edit]) -> None:
+        """Add the new rules before the old ones go, where possible."""
+        early: list[tuple[str, ...]] = []
+        late: list[tuple[str, ...]] = []
+        for edit in edits:
+            # By number, a race would delete another's rule. By words, the first equal rule goes.
+            deletions = [("-D", edit.chain, *split_words(each.listed)) for each in edit.old]
+            at, ahead = edit.at, sum(each.handle <= edit.at for each in edit.old)
+            if edit.new and ahead < len(edit.old):
+                early += deletions
+                at -= ahead
+            else:
+                late += deletions
+            is_end = edit.at == len(self.table.chains[edit.chain])
+            for number, rule in enumerate(edit.new, at + 1):
+                where = ("-A", edit.chain) if is_end else ("-I", edit.chain, str(number))
+                early.append((*where, *to_words(rule)))
+        for words in (*early, *late):
+            await run_iptables(self._tool, "-t", self._chain.table, *words)
 
-    def __init__(self, chain: Chain, bridge: str, before: _ListedChain | None) -> None:
-        self._before = before
-        self._bridge = bridge
-        self._chain = chain
-        self._where = {"family": chain.family, "table": chain.table, "chain": chain.name}
 
-    async def read(self, name: str = "") -> ChainState:
-        """Read the chain, or another one of its table."""
-        chain = self._chain
-        listed = await nft.list_chain(chain.family, chain.table, name or chain.name)
-        return judge(chain, self._bridge, *nft_rules(listed))
+class _IptablesNft(_Listed):
+    """An editor that reads by iptables-nft, and writes by nft."""
 
-    async def change(self, state: ChainState, *, wanted: bool) -> None:
-        """Make the chain have each of the node's rules once, or none of them."""
-        if not (state.is_opened if wanted else not state.ours):
-            commands = [
-                {"delete": {"rule": self._where | {"handle": each.handle}}} for each in state.ours
-            ]
-            await nft.transact([*commands, *(self._rules() if wanted else ())])
-        if self._before is not None:
-            await self._before.withdraw()
+    async def change(self, edits: Sequence[Edit]) -> None:
+        """Make all changes at once; none if the numbers of the rules have changed."""
+        chain, commands = self._chain, list[nft.Command]()
+        for edit in edits:
+            known = [each.listed for each in self.table.chains[edit.chain]]
+            kernel = await nft.list_rules(chain.family, chain.table, edit.chain)
+            current = [each.listed for each in await _list(self._tool, chain, edit.chain)]
+            if current != known or len(kernel) != len(known):
+                return
+            handles = [each.handle for each in kernel]
+            commands += _commands(chain, edit, handles, (handles[e.handle - 1] for e in edit.old))
+        await nft.transact(commands)
+
+
+class _Nft:
+    """An editor that uses nft."""
+
+    def __init__(self, chain: Chain, table: Table) -> None:
+        self._chain, self.table = chain, table
+
+    async def change(self, edits: Sequence[Edit]) -> None:
+        """Make all changes at once."""
+        commands: list[nft.Command] = []
+        for edit in edits:
+            handles = [each.handle for each in self.table.chains[edit.chain]]
+            commands += _commands(self._chain, edit, handles, (each.handle for each in edit.old))
+        await nft.transact(commands)
 
     def deletion(self, rule: Rule) -> str:
         """Return the command that deletes a rule of this table."""
         where = (self._chain.family, self._chain.table, rule.chain)
         return shlex.join(("nft", "delete", "rule", *where, "handle", str(rule.handle)))
 
-    def _rules(self) -> list[nft.Command]:
-        return [
-            {
-                "insert": {
-                    "rule": self._where
-                    | {
-                        "comment": f"weft {self._bridge} {name}",
-                        "expr": [*to_nft(each), _ACCEPT],
-                    }
-                }
-            }
-            for name, each in self._chain.wanted(self._bridge).items()
-        ]
+
+def _commands(
+    chain: Chain, edit: Edit, handles: Sequence[int], old: Iterable[int]
+) -> list[nft.Command]:
+    """Return nft's commands for an edit, given the handles of the chain and of the old rules."""
+    where: nft.Command = {"family": chain.family, "table": chain.table, "chain": edit.chain}
+    verb, place = ("insert", {"handle": handles[edit.at]}) if handles[edit.at :] else ("add", {})
+    new = ({"comment": each.comment, "expr": to_nft(each)} for each in edit.new)
+    return [
+        *({verb: {"rule": where | place | each}} for each in new),
+        *({"delete": {"rule": where | {"handle": each}}} for each in old),
+    ]

@@ -10,78 +10,101 @@ Source of truth: ``man 5 libnftables-json``, iptables(8), ebtables-legacy(8).
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
+from weftnet.base.ip import Family
+from weftnet.host.firewall.expressions import match, meta, payload
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.iptables import split_words
+from weftnet.linux.packet_filter.iptables import split_lines, split_words
+from weftnet.linux.packet_filter.nft_chains import KernelRule
 
 #: Keys of the conditions about ports and bridges, named as nft names them.
 IN, OUT, BRIDGE_IN, BRIDGE_OUT = "iifname", "oifname", "ibrname", "obrname"
+#: Keys of the conditions whose values are addresses, ``ADDRESS/LENGTH``, ``FIRST-LAST``, ``@SET``.
+SOURCE, DESTINATION = "saddr", "daddr"
 #: Key of the condition about the protocol, with the values ``ip``, ``ip6`` and ``arp``.
 PROTOCOL: Final = "protocol"
+#: Key of the conditions about transport protocols and ports; their values are not kept.
+TRANSPORT: Final = "transport"
 #: Key of the condition about the state of the connection.
 STATE: Final = "state"
-NEW: Final = "new"
-REPLIES: Final = ("established", "related")
+
+ACCEPT, DROP, REJECT, RETURN, JUMP, GOTO = "accept", "drop", "reject", "return", "jump", "goto"
+#: In place of a verdict: the rule only logs or counts; its verdict cannot be read.
+LOG, UNKNOWN = "log", "unknown"
+REFUSALS: Final = (DROP, REJECT)
+_VERDICTS: Final = (ACCEPT, RETURN, *REFUSALS)
 
 _INTERFACES: Final = {"iif": IN, "oif": OUT} | {
     key: key for key in (IN, OUT, BRIDGE_IN, BRIDGE_OUT)
 }
 _PROTOCOLS: Final = {"ipv4": "ip", "ipv6": "ip6"}
-_OPTIONS: Final = {
-    "-i": IN,
-    "-o": OUT,
-    "--logical-in": BRIDGE_IN,
-    "--logical-out": BRIDGE_OUT,
-    "--ctstate": STATE,
-    "--state": STATE,
+_SPELLINGS: Final = {
+    IN: ("-i",),
+    OUT: ("-o",),
+    BRIDGE_IN: ("--logical-in",),
+    BRIDGE_OUT: ("--logical-out",),
+    STATE: ("--ctstate", "--state"),
+    SOURCE: ("-s", "--src-range", "--ip-src", "--ip6-src"),
+    DESTINATION: ("-d", "--dst-range", "--ip-dst", "--ip6-dst"),
+    TRANSPORT: ("-p", "--dport", "--dports", "--sport", "--sports", "--icmp-type", "--icmpv6-type"),
 }
-_OPTION_OF: Final = {IN: "-i", OUT: "-o", BRIDGE_IN: "--logical-in", BRIDGE_OUT: "--logical-out"}
-#: Statements of nft, and targets of iptables, that do not decide about a packet.
-_PASSING: Final = frozenset({"counter", "log", "mangle"})
-_PASSING_TARGETS: Final = frozenset({"log", "nflog", "mark", "connmark", "tcpmss", "trace", "ct"})
-_HEAD: Final = re.compile(r"(?:-[PN]|Bridge chain:) ([^\s,]+)(?:.* (\S+))?$")
+_OPTIONS: Final = {option: key for key, options in _SPELLINGS.items() for option in options}
+#: Target of iptables → verdict. Other extensions change a packet and let it go on.
+_TARGETS: Final = {each.upper(): each for each in _VERDICTS} | {
+    "": LOG,
+    "CONTINUE": LOG,
+    "LOG": LOG,
+    "NFLOG": LOG,
+    "NFQUEUE": UNKNOWN,
+    "QUEUE": UNKNOWN,
+}
+#: Modules of iptables whose options say all about them.
+_MODULES: Final = frozenset(
+    {"comment", "conntrack", "icmp", "icmp6", "iprange", "multiport", "sctp", "state", "tcp", "udp"}
+)
+_BUILT_IN: Final = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
+_HEAD: Final = re.compile(r"(?:-[PN]|Bridge chain:) (\S+?),?(?: (?:.* )?(\S+))?$")
+_LINE: Final = re.compile(r"(?:-A (\S+) ?)?((?:(-[sd]) ([\d.:a-f/]+) )?(.*))", re.DOTALL)
 
-ACCEPT, DROP, REJECT, RETURN = "accept", "drop", "reject", "return"
-REFUSALS: Final = (DROP, REJECT)
 
-
-class Condition(msgspec.Struct, frozen=True):
+class Condition(msgspec.Struct, frozen=True, gc=False):
     """A condition: the property ``key`` of a packet has one of ``values``, or none if ``negated``.
 
     A ``*`` at the end of a name stands for any text. ``key`` is "" if the condition is not known.
     """
 
     key: str = ""
-    values: frozenset[str] = frozenset()
+    values: tuple[str, ...] = ()
     negated: bool = False
 
-    def __str__(self) -> str:
-        return f"{self.key or '…'} {'!= ' if self.negated else ''}{','.join(sorted(self.values))}"
+
+def condition(key: str, value: str, *, negated: bool = False) -> Condition:
+    """Return a condition with one value."""
+    return Condition(key, (value,), negated)
 
 
-def condition(key: str, *values: str) -> Condition:
-    """Return a condition that is not negated."""
-    return Condition(key, frozenset(values))
-
-
-class Rule(msgspec.Struct, frozen=True):
+class Rule(msgspec.Struct, frozen=True, gc=False):
     """A rule of a chain.
 
-    ``verdict`` is accept, drop, reject or return, or "" if the rule decides nothing; ``jump`` is
-    then the chain that it calls, if any. ``handle`` is the value by which the tool deletes the
-    rule from its ``chain``: nft's number, or the words of the rule.
+    ``verdict`` is "" if the rule changes a packet and lets it go on. ``target`` is the chain of a
+    jump or goto. ``handle`` is nft's handle, or the rule's number in a listing of another tool.
+    ``listed`` has nft's statements, or the other tool's arguments.
     """
 
-    chain: str
     conditions: tuple[Condition, ...]
     verdict: str
-    jump: str
-    comment: str
-    handle: Any
+    target: str = ""
+    comment: str = ""
+    chain: str = ""
+    handle: int = 0
+    listed: Any = ""
 
     @property
     def refuses(self) -> bool:
@@ -89,41 +112,106 @@ class Rule(msgspec.Struct, frozen=True):
         return self.verdict in REFUSALS
 
     def __str__(self) -> str:
-        if isinstance(self.handle, tuple):
-            return " ".join(self.handle)
-        return " ".join([*map(str, self.conditions), self.verdict])
+        return "".join(each if each.isprintable() else "?" for each in _text(self.listed)).strip()
 
 
-# Listings ----------------------------------------------------------------------------------------
+class Table(msgspec.Struct):
+    """The rules of a table by their chains, and the policies of those that have one."""
+
+    chains: dict[str, list[Rule]] = msgspec.field(default_factory=dict)
+    policies: dict[str, str] = msgspec.field(default_factory=dict)
+
+    def __iter__(self) -> Iterator[Rule]:
+        for rules in self.chains.values():
+            yield from rules
 
 
-def nft_rules(listing: nft.Listing) -> tuple[str, list[Rule]]:
-    """Return policy and rules of a chain that nft has listed."""
-    policy = next((each["chain"].get("policy", "") for each in listing if "chain" in each), "")
-    return policy, [_nft_rule(each["rule"]) for each in listing if "rule" in each]
+# nft ---------------------------------------------------------------------------------------------
 
 
-def _nft_rule(rule: dict[str, Any]) -> Rule:
+def nft_table(listing: nft.Listing, kernel: Iterable[KernelRule] | None = None) -> Table:
+    """Read a listing of nft. A verdict map becomes one rule for each element.
+
+    nft omits expressions that it does not know or takes as implied, and iptables' comments.
+    ``kernel`` are the same rules as the kernel has them, from which these are restored.
+    """
+    table = Table()
+    listed = defaultdict[int, list[Rule]](list)
+    for each in listing:
+        if "chain" in each:
+            table.chains[each["chain"]["name"]] = []
+            table.policies[each["chain"]["name"]] = each["chain"].get("policy", "")
+        elif "rule" in each:
+            listed[each["rule"]["handle"]] += _nft_rules(each["rule"])
+    if kernel is None:
+        rules = (rule for each in listed.values() for rule in each)
+    else:
+        rules = (rule for each in kernel for rule in _completed(listed[each.handle], each))
+    for rule in rules:
+        table.chains.setdefault(rule.chain, []).append(rule)
+    return table
+
+
+def _completed(rules: list[Rule], kernel: KernelRule) -> Iterator[Rule]:
+    if not rules:
+        yield Rule((Condition(),), UNKNOWN, chain=kernel.chain, handle=kernel.handle)
+    for rule in rules:
+        if not rule.conditions and not kernel.is_unconditional():
+            verdict = UNKNOWN if rule.verdict == LOG else rule.verdict
+            yield replace(rule, conditions=(Condition(),), verdict=verdict)
+        elif rule.verdict in (ACCEPT, RETURN) and not rule.comment:
+            yield replace(rule, comment=kernel.iptables_comment())
+        else:
+            yield rule
+
+
+def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
     conditions: list[Condition] = []
-    verdict = jump = ""
+    outcomes = [Rule((), LOG)]
     for statement in rule["expr"]:
-        (kind,) = statement
         match statement:
-            case {"jump": {"target": str(target)}} | {"goto": {"target": str(target)}}:
-                jump = target
             case {"match": {"op": "==" | "!=" | "in" as op, "left": left, "right": right}}:
                 conditions.append(_nft_condition(left, right, negated=op == "!="))
+            case {"counter": _} | {"log": _} | {"xt": {"type": "match", "name": "comment"}}:
+                pass
+            case {"match": _} | {"limit": _} | {"xt": {"type": "match"}}:
+                conditions.append(Condition())
             # extensions of iptables; nft 1.0.2 lists each as null
             case {"xt": {"type": "target", "name": str(name)}}:
-                verdict = name.lower() if name.lower() in REFUSALS else verdict
-            case {"xt": {"type": "match", "name": "comment"}}:
-                pass
-            case _ if kind in (ACCEPT, DROP, REJECT, RETURN):
-                verdict = kind
-            case _ if kind not in _PASSING:
-                conditions.append(Condition())
-    comment = rule.get("comment", "")
-    return Rule(rule["chain"], tuple(conditions), verdict, jump, comment, rule["handle"])
+                outcomes = [Rule((), _TARGETS.get(name, ""))]
+            case {"mangle": _}:
+                outcomes = [Rule((), "")]
+            case {"vmap": {"key": key, "data": {"set": list(elements)}}}:
+                outcomes = [_nft_element(key, each) for each in elements]
+            case {"vmap": _}:  # a named map, which may lead to any chain
+                outcomes = [Rule((Condition(),), JUMP)]
+            case {"reject": {"type": "tcp reset"}}:
+                outcomes = [Rule((Condition(TRANSPORT),), REJECT)]
+            case _:
+                outcomes = [Rule((), *_nft_verdict(statement))]
+                conditions += [Condition()] if outcomes[0].verdict == UNKNOWN else []
+    rest = (rule.get("comment", ""), rule["chain"], rule["handle"], rule["expr"])
+    return [
+        Rule((*conditions, *one.conditions), one.verdict, one.target, *rest) for one in outcomes
+    ]
+
+
+def _nft_element(key: Any, element: Any) -> Rule:
+    match element:
+        case [value, verdict]:
+            return Rule((_nft_condition(key, value, negated=False),), *_nft_verdict(verdict))
+    return Rule((Condition(),), UNKNOWN)
+
+
+def _nft_verdict(statement: Any) -> tuple[str, str]:
+    match statement:
+        case {"jump": {"target": str(target)}}:
+            return JUMP, target
+        case {"goto": {"target": str(target)}}:
+            return GOTO, target
+        case dict():
+            return next((each for each in _VERDICTS if each in statement), UNKNOWN), ""
+    return UNKNOWN, ""
 
 
 def _nft_condition(left: Any, right: Any, *, negated: bool) -> Condition:
@@ -135,58 +223,106 @@ def _nft_condition(left: Any, right: Any, *, negated: bool) -> Condition:
             key = PROTOCOL
         case {"payload": {"protocol": "ether", "field": "type"}}:
             key = PROTOCOL
+        case {"payload": {"protocol": "ip" | "ip6", "field": "saddr" | "daddr" as field}}:
+            key = field
         case {"ct": {"key": "state"}}:
             key = STATE
-    if isinstance(right, dict):
-        right = right.get("set")
-    values = right if isinstance(right, list) else [right]
-    known = all(isinstance(each, str) and each[:1] != "@" for each in values)
-    if not key or not known:
+        case (
+            {"meta": {"key": "l4proto"}}
+            | {"payload": {"field": "protocol" | "nexthdr" | "sport" | "dport"}}
+            | {"payload": {"protocol": "icmp" | "icmpv6", "field": "type"}}
+        ):
+            return Condition(TRANSPORT)
+    right = right.get("set", right) if isinstance(right, dict) else right
+    values = [_text(each) for each in (right if isinstance(right, list) else [right])]
+    if not key or (key not in (SOURCE, DESTINATION) and any(one[:1] == "@" for one in values)):
         return Condition()
-    named = frozenset(_PROTOCOLS.get(str(each), str(each)) for each in values)
-    return Condition(key, named, negated)
+    return Condition(key, tuple(_PROTOCOLS.get(each, each) for each in values), negated)
 
 
-def listed_rules(text: str) -> tuple[str, list[Rule]]:
-    """Return policy and rules from the output of ``iptables -S CHAIN`` or ``ebtables -L CHAIN``."""
-    chain = policy = ""
-    rules: list[Rule] = []
-    for line in text.splitlines():
-        if (found := _HEAD.match(line)) is not None:
-            chain, policy = found[1], (found[2] or "").lower()
-        elif line.startswith("-"):
-            words = split_words(line)
-            rules.append(_listed_rule(chain, tuple(words[2:] if words[0] == "-A" else words)))
-    return policy, rules
+def _text(part: Any) -> str:
+    """Write a part of a JSON rule much as nft does, so that an operator recognises it."""
+    match part:
+        case list():
+            text = " ".join(filter(None, map(_text, part)))
+        case None | {"counter": _}:
+            text = ""
+        case {"match": {"op": op, "left": left, "right": right}}:
+            text = _text([left, None if op in ("==", "in") else op, right])
+        case {"payload": {"protocol": protocol, "field": field}}:
+            text = f"{protocol} {field}"
+        case {"meta": {"key": key}} | {"target": key}:
+            text = str(key)
+        case {"prefix": {"addr": address, "len": length}}:
+            text = f"{address}/{length}"
+        case {"range": [first, last]}:
+            text = f"{first}-{last}"
+        case {"set": list(elements)}:
+            text = f"{{ {', '.join(map(_text, elements[:4]))}{', …' if elements[4:] else ''} }}"
+        case dict():
+            silent = ("key", "data", "expr", "type", "name")
+            text = _text([each if key in silent else [key, each] for key, each in part.items()])
+        case _:
+            text = str(part)
+    return text
 
 
-def _listed_rule(chain: str, words: tuple[str, ...]) -> Rule:
+# iptables and ebtables ---------------------------------------------------------------------------
+
+
+def listed_table(text: str) -> Table:
+    """Read the output of ``iptables -S`` or ``ebtables -L``."""
+    table, chain = Table(), ""
+    lines: list[tuple[str, re.Match[str]]] = []
+    for line in split_lines(text):
+        if (head := _HEAD.match(line)) is not None:
+            chain = head[1]
+            table.chains[chain], table.policies[chain] = [], (head[2] or "").lower()
+        elif line.startswith("-") and (found := _LINE.match(line)):
+            lines.append((found[1] or chain, found))
+    for chain, found in lines:
+        # the rules of a ban list differ only in their first address, so the rest is parsed once
+        _, whole, option, address, rest = found.groups()
+        conditions, verdict, target, comment = _parse_arguments(rest)
+        if option:
+            conditions = (Condition(_OPTIONS[option], (address,)), *conditions)
+        if target not in table.chains:
+            verdict, target = _TARGETS.get(target, ""), ""
+        rules = table.chains.setdefault(chain, [])
+        rules.append(Rule(conditions, verdict, target, comment, chain, len(rules) + 1, whole))
+    for chain, policy in table.policies.items():
+        # ebtables gives policies also to the user's chains
+        if policy in (ACCEPT, DROP) and chain not in _BUILT_IN:
+            rules = table.chains[chain]
+            rules.append(Rule((), policy, "", "", chain, len(rules) + 1, f"policy {policy}"))
+    return table
+
+
+@lru_cache(maxsize=64)
+def _parse_arguments(text: str) -> tuple[tuple[Condition, ...], str, str, str]:
+    """Return conditions, jump or goto, target and comment."""
     conditions: list[Condition] = []
-    target = comment = ""
-    for option, values, negated in _options(words):
-        value = values[0] if values else ""
-        if option in ("-j", "-g"):
-            target = value
-            break  # the options of the target follow
+    comment = ""
+    for option, values, negated in _options(split_words(text)):
+        value, key = values[0] if values else "", _OPTIONS.get(option, "")
+        if option in ("-j", "-g"):  # the options of the target follow
+            return tuple(conditions), JUMP if option == "-j" else GOTO, value, comment
         if option == "--comment":
             comment = value
-        elif option in _OPTIONS:
-            names = value.lower().split(",") if _OPTIONS[option] == STATE else [value]
-            named = frozenset(re.sub(r"\+$", "*", each) for each in names)
-            conditions.append(Condition(_OPTIONS[option], named, negated))
-        elif option == "-p" and value.lower() in ("ipv4", "ipv6", "arp"):  # of ebtables
-            named = frozenset({_PROTOCOLS.get(value.lower(), value.lower())})
-            conditions.append(Condition(PROTOCOL, named, negated))
-        elif option != "-m":
-            conditions.append(Condition())
-    verdict = target.lower()
-    if verdict in (ACCEPT, RETURN, *REFUSALS):
-        return Rule(chain, tuple(conditions), verdict, "", comment, words)
-    jump = "" if verdict in _PASSING_TARGETS or verdict == "continue" else target
-    return Rule(chain, tuple(conditions), "", jump, comment, words)
+        elif option == "-p" and value in ("IPv4", "IPv6", "ARP"):  # of ebtables
+            name = _PROTOCOLS.get(value.lower(), value.lower())
+            conditions.append(condition(PROTOCOL, name, negated=negated))
+        elif key == STATE:
+            conditions.append(Condition(key, tuple(value.lower().split(",")), negated))
+        elif key not in ("", TRANSPORT):
+            conditions.append(condition(key, re.sub(r"\+$", "*", value), negated=negated))
+        # a module such as "socket" is a condition even without options
+        elif (option != "-m" or value not in _MODULES) and not option.startswith("--log"):
+            conditions.append(Condition(key))
+    return tuple(conditions), JUMP, "", comment
 
 
-def _options(words: tuple[str, ...]) -> Iterator[tuple[str, list[str], bool]]:
+def _options(words: list[str]) -> Iterator[tuple[str, list[str], bool]]:
     """Yield option, values and negation; ``!`` is before the option, or before its value."""
     at, negated = 0, False
     while at < len(words):
@@ -197,11 +333,11 @@ def _options(words: tuple[str, ...]) -> Iterator[tuple[str, list[str], bool]]:
             continue
         values: list[str] = []
         if option == "--comment":  # may begin with "-"
-            values, at = list(words[at : at + 1]), at + 1
+            values, at = words[at : at + 1], at + 1
         while at < len(words) and not words[at].startswith("-"):
             if words[at] != "!":
                 values.append(words[at])
-            elif not values:
+            elif not values and not "".join(words[at + 1 : at + 2]).startswith("-"):
                 negated = True
             else:  # it belongs to the next option
                 break
@@ -213,18 +349,22 @@ def _options(words: tuple[str, ...]) -> Iterator[tuple[str, list[str], bool]]:
 # The node's own rules ----------------------------------------------------------------------------
 
 
-def to_words(conditions: tuple[Condition, ...]) -> list[str]:
-    """Return conditions about one interface each as words for iptables and ebtables."""
-    return [
-        word
-        for each in conditions
-        for word in (_OPTION_OF[each.key], re.sub(r"\*$", "+", min(each.values)))
-    ]
+def to_words(rule: Rule) -> list[str]:
+    """Return a rule of the node as arguments for iptables or ebtables."""
+    words = [one for each in rule.conditions for one in (_SPELLINGS[each.key][0], *each.values)]
+    mark = ["-m", "comment", "--comment", rule.comment] if rule.comment else []
+    return [*words, *mark, "-j", rule.verdict.upper()]
 
 
-def to_nft(conditions: tuple[Condition, ...]) -> list[dict[str, Any]]:
-    """Return conditions about one interface each as statements for nft."""
-    return [
-        {"match": {"op": "==", "left": {"meta": {"key": each.key}}, "right": min(each.values)}}
-        for each in conditions
-    ]
+def to_nft(rule: Rule) -> list[nft.Command]:
+    """Return a rule of the node as statements for nft."""
+    return [*map(_statement, rule.conditions), {"counter": None}, {rule.verdict: None}]
+
+
+def _statement(each: Condition) -> nft.Command:
+    (value,) = each.values
+    if each.key != DESTINATION:
+        return meta(each.key, value, "!=" if each.negated else "==")
+    address, length = value.split("/")
+    network = {"prefix": {"addr": address, "len": int(length)}}
+    return match(payload(Family.of(address).nft, DESTINATION), network)

@@ -3,29 +3,31 @@
 Since version 28.2 Docker drops, in ``raw PREROUTING``, packets to a container that did not arrive
 by the container's own bridge. After ``weft attach-bridge`` packets from the network arrive by the
 network's bridge. A user who joins two bridges wants them connected, so an accept rule for the
-joined bridge's subnets, of IPv4 and of IPv6, is put before Docker's rules. If Docker writes its
-rules with nft, this cannot work: a drop is final there, and only Docker can allow the access.
+joined bridge's subnets, of IPv4 and of IPv6, is put just before Docker's rules.
+
+Only Docker can allow the access if it writes its rules with nft, where a drop is final; or if the
+accept rule would also lift a deny of the operator's that comes after Docker's rules.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+from ipaddress import ip_network
 from typing import Final
 
 import anyio.to_thread
+from msgspec.structs import replace
 
-from weftnet.base.errors import NftError
 from weftnet.host.bridge import subnets_of
-from weftnet.host.firewall.chain_rules import DROP, IN, nft_rules
-from weftnet.host.firewall.third_party import Backend
+from weftnet.host.firewall.chain_analysis import BRIDGE, Chain, judge, third_party_chains
+from weftnet.host.firewall.chain_editors import read_table
+from weftnet.host.firewall.chain_flows import Overlay
+from weftnet.host.firewall.chain_openings import Edit, edits, mark
+from weftnet.host.firewall.chain_rules import ACCEPT, DESTINATION, DROP, IN, Rule, Table, condition
+from weftnet.host.firewall.third_party import Backend, converge, has_tool
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.iptables import (
-    find_iptables,
-    legacy_tables,
-    run_iptables,
-    split_words,
-)
+from weftnet.linux.packet_filter.iptables import legacy_tables
 
 _TABLE: Final = "raw"
 _CHAIN: Final = "PREROUTING"
@@ -37,9 +39,8 @@ REASON: Final = "Docker drops packets from the network to its containers"
 #: Tables in which Docker adds and removes such rules.
 TABLES: Final = frozenset({_TABLE, "docker-bridges"})
 
-
-#: Family, tool, bridges with such drop rules, and the node's accept rules.
-_Table = tuple[str, str, set[str], list[list[str]]]
+#: Joined bridge → its subnets of one family.
+_Subnets = Mapping[str, list[str]]
 
 
 def remedy(bridge: str) -> str:
@@ -53,59 +54,82 @@ def remedy(bridge: str) -> str:
 # Pure --------------------------------------------------------------------------------------------
 
 
-def protected_bridges(listing: nft.Listing, bridge: str) -> Iterator[str]:
-    """Find bridges for whose containers a chain of nft drops packets that arrive by ``bridge``."""
-    for rule in nft_rules(listing)[1]:
-        for each in rule.conditions if rule.verdict == DROP else ():
-            if each.key == IN and each.negated and bridge not in each.values:
-                yield from each.values
+def shielded(rule: Rule, bridge: str) -> set[str]:
+    """Return the bridges for whose container a rule of Docker drops what arrives by ``bridge``."""
+    by_key = {each.key: each for each in rule.conditions}
+    if rule.verdict != DROP or by_key.keys() != {DESTINATION, IN} or by_key[DESTINATION].negated:
+        return set()
+    is_one = all(each.partition("/")[2] in ("", "32", "128") for each in by_key[DESTINATION].values)
+    names = set(by_key[IN].values)
+    return names if is_one and by_key[IN].negated and bridge not in names else set()
 
 
-def read_rules(text: str, bridge: str) -> tuple[set[str], list[list[str]]]:
-    """Find guarded bridges and the node's rules in the output of ``iptables -S PREROUTING``."""
-    guarded: set[str] = set()
-    ours: list[list[str]] = []
-    for line in text.splitlines():
-        words = split_words(line)[2:]
-        if words[-2:] == ["-j", "DROP"]:
-            triples = zip(words, words[1:], words[2:], strict=False)
-            guarded |= {name for *flags, name in triples if flags == ["!", "-i"]}
-        if _mark(bridge) in words:
-            ours.append(words)
-    return guarded, ours
+def _shields(chain: Chain, table: Table, bridge: str, joined: Collection[str]) -> dict[int, str]:
+    """Return the joined bridge that each of Docker's rules shields, by the rule's index."""
+    rules = enumerate(table.chains.get(chain.name, ()))
+    return {at: name for at, rule in rules for name in shielded(rule, bridge) if name in joined}
 
 
-def _mark(bridge: str) -> str:
-    return f"weft {bridge}"
+def _later_denies(chain: Chain, overlay: Overlay, subnets: _Subnets, table: Table) -> list[Rule]:
+    """List the operator's denies that an accept rule before Docker's rules would lift."""
+    bridge, rules = overlay.bridge, table.chains.get(chain.name, [])
+    first = min(_shields(chain, table, bridge, subnets), default=len(rules))
+    later = [one for one in rules[first:] if not shielded(one, bridge) and one.verdict != ACCEPT]
+    networks = (*overlay.networks, *(ip_network(one) for each in subnets.values() for one in each))
+    rest = Table(table.chains | {chain.name: later})
+    found = judge(chain, rest, replace(overlay, networks=networks))
+    return [rule for _, rule in found.denies.values()]
 
 
-def _accept(bridge: str, subnet: str) -> list[str]:
-    comment = ["-m", "comment", "--comment", _mark(bridge)]
-    return ["-d", subnet, "-i", bridge, *comment, "-j", "ACCEPT"]
+def _edits(chain: Chain, overlay: Overlay, subnets: _Subnets, table: Table) -> list[Edit]:
+    bridge = overlay.bridge
+    shields = _shields(chain, table, bridge, subnets)
+    if not shields or _later_denies(chain, overlay, subnets, table):
+        return edits(chain, table, bridge)
+    new = tuple(
+        Rule((condition(IN, bridge), condition(DESTINATION, each)), ACCEPT, comment=mark(bridge))
+        for name in sorted(set(shields.values()))
+        for each in subnets[name]
+    )
+    return edits(chain, table, bridge, [Edit(chain.name, min(shields), new)])
+
+
+def _is_editable(chain: Chain) -> bool:
+    return chain.is_iptables and chain.table == _TABLE
+
+
+def _obstacles(chain: Chain, overlay: Overlay, subnets: _Subnets, table: Table) -> Iterator[str]:
+    """Describe the shields of a chain that the node cannot lift."""
+    if names := ", ".join(sorted(set(_shields(chain, table, overlay.bridge, subnets).values()))):
+        if not _is_editable(chain):
+            yield f"{names}: {REASON}"
+        elif denies := _later_denies(chain, overlay, subnets, table):
+            yield f"{names}: {REASON}, and accepting them would lift '{denies[0]}' of {chain}"
 
 
 # Shell -------------------------------------------------------------------------------------------
 
 
-async def open_joined(bridge: str, joined: Collection[str], backend: Backend) -> None:
+async def open_joined(overlay: Overlay, joined: Collection[str], backend: Backend) -> list[str]:
     """Add accept rules that are needed, and remove those that no longer are.
 
-    ``joined`` are the bridges that are joined to the network.
+    ``joined`` are the bridges that are joined to the network. Returns the reasons why some stay
+    shut, with the remedy.
 
     Raises:
-        NftError: a tool refused, or only Docker can allow the access; the text has the remedy.
+        NftError: a tool refused.
     """
-    tables, shut = await _read(bridge, set(joined), backend)
-    for family, tool, guarded, ours in tables:
-        wanted = await _accept_rules(bridge, family, guarded & set(joined))
-        if sorted(ours) == sorted(wanted):
+    shut: list[str] = []
+    for chain in await _chains(backend):
+        subnets = await _subnets(chain, joined)
+        if _is_editable(chain):
+            editor = await converge([chain], partial(_edits, chain, overlay, subnets))
+        elif joined:
+            editor = await read_table([chain])
+        else:
             continue
-        for words in ours:
-            await run_iptables(tool, "-t", _TABLE, "-D", _CHAIN, *words)
-        for words in wanted:
-            await run_iptables(tool, "-t", _TABLE, "-I", _CHAIN, *words)
-    if shut:
-        raise NftError("open", ", ".join(sorted(shut)), f"{REASON}; {remedy(bridge)}")
+        shut += _obstacles(chain, overlay, subnets, editor.table)
+    return [f"{each}; {remedy(overlay.bridge)}" for each in dict.fromkeys(shut)]
 
 
 async def close(bridge: str) -> None:
@@ -114,62 +138,37 @@ async def close(bridge: str) -> None:
     Raises:
         NftError: a tool refused.
     """
-    await open_joined(bridge, (), Backend.AUTO)
+    await open_joined(Overlay(bridge), (), Backend.AUTO)
 
 
-async def shut_bridges(bridge: str, joined: Collection[str]) -> list[str]:
-    """Find joined bridges whose containers the network does not reach; change nothing.
+async def find_shut(overlay: Overlay, joined: Collection[str]) -> dict[str, bool]:
+    """Describe joined bridges that the network does not reach, with whether a node opens each.
 
     Raises:
         NftError: a tool refused.
     """
-    tables, shut = await _read(bridge, set(joined), Backend.AUTO)
-    for family, _, guarded, ours in tables:
-        for name in guarded & set(joined):
-            if any(rule not in ours for rule in await _accept_rules(bridge, family, {name})):
-                shut.add(name)
-    return sorted(shut)
+    found: dict[str, bool] = {}
+    for chain in await _chains(Backend.AUTO):
+        subnets, table = await _subnets(chain, joined), (await read_table([chain])).table
+        if obstacles := list(_obstacles(chain, overlay, subnets, table)):
+            found |= dict.fromkeys(obstacles, False)
+        elif any(each.new for each in _edits(chain, overlay, subnets, table)):
+            for name in _shields(chain, table, overlay.bridge, joined).values():
+                found.setdefault(f"{name}: {REASON}", True)
+    return found
 
 
-async def _accept_rules(bridge: str, family: str, others: set[str]) -> list[list[str]]:
-    found = [await anyio.to_thread.run_sync(subnets_of, name, family) for name in sorted(others)]
-    return [_accept(bridge, subnet) for subnets in found for subnet in subnets]
+async def _subnets(chain: Chain, joined: Collection[str]) -> _Subnets:
+    return {one: await anyio.to_thread.run_sync(subnets_of, one, chain.family) for one in joined}
 
 
-async def _read(bridge: str, joined: set[str], backend: Backend) -> tuple[list[_Table], set[str]]:
-    """Read the rules of each iptables, and find joined bridges that chains of nft guard.
-
-    An iptables is only run if its table exists, since reading would make the table.
-    """
-    tables: list[_Table] = []
-    chains = await _chains()
-    for family in _FAMILIES:
-        chain = (family, _TABLE, _CHAIN)
-        if backend is not Backend.LEGACY and chain in chains:
-            with suppress(NftError):  # another program has moved the table to nft
-                tables += await _read_table("nf_tables", family, bridge)
-                chains.remove(chain)
-        if backend is not Backend.NFT and _TABLE in legacy_tables(family):
-            tables += await _read_table("legacy", family, bridge)
-    shut: set[str] = set()
-    for chain in chains if joined else ():
-        shut |= joined.intersection(protected_bridges(await nft.list_chain(*chain), bridge))
-    return tables, shut
-
-
-async def _read_table(kind: str, family: str, bridge: str) -> list[_Table]:
-    tool = await find_iptables(kind, family)
-    if tool is None:
-        return []
-    listed = await run_iptables(tool, "-t", _TABLE, "-S", _CHAIN)
-    return [(family, tool, *read_rules(listed, bridge))]
-
-
-async def _chains() -> list[tuple[str, str, str]]:
-    """List family, table and name of the filter chains for arriving packets."""
-    chains = (each["chain"] for each in (await nft.list_chains("filter") if nft.have_nft() else ()))
-    return [
-        (chain["family"], chain["table"], chain["name"])
-        for chain in chains
-        if chain["hook"] == "prerouting"
-    ]
+async def _chains(backend: Backend) -> list[Chain]:
+    """List the filter chains for arriving packets. Reading a legacy table would create it."""
+    found: list[Chain] = []
+    if backend is not Backend.LEGACY and nft.have_nft():
+        found += third_party_chains(await nft.list_chains("filter"), ("prerouting",))
+    for family in () if backend is Backend.NFT else _FAMILIES:
+        chain = Chain(family, _TABLE, _CHAIN, "prerouting", is_legacy=True)
+        if _TABLE in legacy_tables(family) and await has_tool(chain):
+            found.append(chain)
+    return [each for each in found if each.family != BRIDGE]

@@ -32,11 +32,13 @@ from weftnet.host.firewall import (
     third_party,
     tracking,
 )
+from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.nft_events import TableChange
 from weftnet.linux.packet_filter.own_changes import OwnChanges
+from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import kernel_families
 
 log = logging.getLogger(__name__)
@@ -44,6 +46,8 @@ log = logging.getLogger(__name__)
 RECONCILE_S: Final = 60.0
 #: So many repairs within two intervals mean that another program reverts each of them.
 _REPAIRS_MAX: Final = 20
+#: Reading so many third-party rules earns a second of rest, in which their changes wait.
+_RULES_PER_S: Final = 2000
 #: The families of the node's tables, with their numbers in notifications.
 TABLE_FAMILIES: Final = {Family.IPV4.nft: 2, bridge_table.FAMILY: 7, Family.IPV6.nft: 10}
 _INET: Final = 1
@@ -90,6 +94,9 @@ class Firewall:
         self.statistics = FirewallStatistics()
         #: Third-party chains that drop packets and were opened for the bridge.
         self.opened: list[str] = []
+        #: Explicit denies in third-party chains that stop a part of the overlay's traffic.
+        self.denies: list[third_party.Blocker] = []
+        self._rested_at = 0.0
         #: Table and name of each third-party chain that the last check read.
         self._read: set[tuple[str, str]] = set()
         #: Reason why the packet filter is incomplete; "" if it is complete.
@@ -104,6 +111,11 @@ class Firewall:
         """True if repairs are so frequent that another program must be reverting them."""
         recent, now_s = self._repaired_at, time.monotonic()
         return len(recent) == _REPAIRS_MAX and now_s - recent[0] < 2 * RECONCILE_S
+
+    @property
+    def rest_s(self) -> float:
+        """How long changes of third-party chains should wait, as those of a long ban list."""
+        return max(0.0, self._rested_at - time.monotonic())
 
     async def apply(self, rules: HostRules) -> None:
         """Make ``rules`` the desired state, and return when the kernel has them.
@@ -200,8 +212,11 @@ class Firewall:
 
     async def _open_third_party(self) -> list[str]:
         """Open third-party chains for the bridge; return the reasons why some stay closed."""
-        bridge = self.rules.bridge
-        found = await third_party.open_chains(bridge, self._backend, with_ipv6=self.rules.with_ipv6)
+        rules = self.rules
+        overlay = Overlay(rules.bridge, rules.networks, rules.with_ipv6, uplinks())
+        found = await third_party.open_chains(overlay, self._backend)
+        self.denies = found.denies
+        self._rested_at = time.monotonic() + found.rule_count // _RULES_PER_S
         if found.chains != self.opened:
             chains = ", ".join(found.chains) or "none"
             log.info("third-party chains opened", extra=kv(chains=chains))
@@ -213,7 +228,7 @@ class Firewall:
         if self.rules.has_unrouted_twins and self._backend is not third_party.Backend.LEGACY:
             found.refused += map(str, await reverse_path.find_filters())
         try:
-            await direct_access.open_joined(bridge, self.rules.joined, self._backend)
+            found.refused += await direct_access.open_joined(overlay, rules.joined, self._backend)
         except NftError as err:
             found.refused.append(str(err))
         return found.refused

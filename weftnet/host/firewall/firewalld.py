@@ -19,6 +19,8 @@ from weftnet.linux.packet_filter import nft
 log = logging.getLogger(__name__)
 
 TABLE: Final = ("inet", "firewalld")
+#: End of the name of the chain in which firewalld 2 has the default for each pair of interfaces.
+DISPATCH: Final = "FORWARD_POLICIES"
 _TOOL: Final = "firewall-cmd"
 _TRUSTED: Final = "trusted"
 _ZONE: Final = f"--zone={_TRUSTED}"
@@ -28,6 +30,11 @@ def command(bridge: str, verb: str = "add") -> str:
     """Return the command for the user; the verb ``change`` moves the bridge from another zone."""
     words = f"{_ZONE} --{verb}-interface={bridge}"
     return f"{_TOOL} --permanent {words} && {_TOOL} {words}"
+
+
+def has_command() -> bool:
+    """Return whether firewall-cmd is installed."""
+    return shutil.which(_TOOL) is not None
 
 
 async def knows(bridge: str) -> bool:
@@ -52,7 +59,7 @@ async def other_zone(bridge: str) -> str:
     Raises:
         NftError: firewalld's rules cannot be listed.
     """
-    if shutil.which(_TOOL) is None or not await knows(bridge):
+    if not has_command() or not await knows(bridge):
         return ""
     status, stdout, _ = await nft.run_tool((_TOOL, f"--get-zone-of-interface={bridge}"))
     zone = stdout.strip()
@@ -92,7 +99,7 @@ async def forget(bridge: str) -> None:
 
 async def _change_zone(what: str) -> str:
     """Change the permanent and the runtime configuration; return the reason of a failure, or ""."""
-    if shutil.which(_TOOL) is None:
+    if not has_command():
         return f"the command {_TOOL} is not installed here"
     reasons: list[str] = []
     for permanent in (("--permanent",), ()):

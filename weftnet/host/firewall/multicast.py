@@ -26,9 +26,9 @@ PORTS_SET: Final = "ports"
 MEMBERS_SETS: Final = {Family.IPV4: "members", Family.IPV6: "members6"}
 _SENDERS_SET: Final = "multicast-senders"
 _SENDERS_KEPT_S: Final = 60
-#: NF_BR_PRI_FILTER_BRIDGED. br_netfilter takes IP packets at priority -1 or 0, depending on the
-#: kernel, and returns them to the chains above 0. So a chain at 0 may never see them.
-_PRIORITY: Final = -200
+#: Just before ebtables' filter. br_netfilter takes IP packets at priority -1 or 0, depending on the
+#: kernel, and chains of these priorities may never see them.
+_PRIORITY: Final = -201
 _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 _OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
 _BEYOND_LINK: Final = match({"&": [payload("ip6", "daddr"), "ff0f::"]}, "ff02::", "!=")

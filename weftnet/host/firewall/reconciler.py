@@ -1,8 +1,8 @@
 """The one loop that keeps the packet filters of all bridges in their desired state.
 
 The kernel reports changes of nftables on a netlink socket, and an affected bridge is checked soon
-after. Every bridge is also checked once a minute, since changes by legacy iptables are not
-reported, and sooner after a failure.
+after. Legacy iptables and ebtables have no notifications, so the sizes of their tables are polled.
+Every bridge is also checked once a minute, and sooner after a failure.
 """
 
 from __future__ import annotations
@@ -22,14 +22,16 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
 from weftnet.host.firewall.ruleset import HostRules
-from weftnet.host.firewall.third_party import Backend
+from weftnet.host.firewall.third_party import Backend, legacy_chains
 from weftnet.linux.packet_filter.nft_events import NftEvents
+from weftnet.linux.packet_filter.per_packet.legacy import table_size
 
 log = logging.getLogger(__name__)
 
 #: Delay between a change and the check, since changes come in bursts.
 _DEBOUNCE_S: Final = 0.1
 _RETRY_S: Final = 5.0
+_POLL_S: Final = 2.0
 
 
 class Reconciler:
@@ -75,6 +77,8 @@ class Reconciler:
         """Check and repair until cancelled; a failure is kept in the firewall's ``problem``."""
         async with anyio.create_task_group() as tasks:
             await tasks.start(self._watch)
+            if self._backend is not Backend.NFT:
+                tasks.start_soon(self._poll_legacy, _legacy_sizes())
             task_status.started()
             while True:
                 next_s = min(self._due.values(), default=math.inf)
@@ -106,9 +110,20 @@ class Reconciler:
                 changes, lost = await events.wait()
                 for bridge, firewall in list(self.firewalls.items()):
                     if await firewall.is_affected(changes) or lost:
-                        # if another program reverts each repair, do not race it at full speed
-                        pause_s = _RETRY_S if firewall.has_conflict else 0.0
-                        self._schedule(bridge, _DEBOUNCE_S + pause_s)
+                        is_own = any(each.table == firewall.rules.table for each in changes)
+                        self._schedule_repair(bridge, 0.0 if is_own or lost else firewall.rest_s)
+
+    async def _poll_legacy(self, sizes: list[bytes]) -> None:
+        while True:
+            await anyio.sleep(_POLL_S)
+            before, sizes = sizes, _legacy_sizes()
+            for bridge, firewall in self.firewalls.items() if sizes != before else ():
+                self._schedule_repair(bridge, firewall.rest_s)
+
+    def _schedule_repair(self, bridge: str, rest_s: float) -> None:
+        # if another program reverts each repair, do not race it at full speed
+        pause_s = _RETRY_S if self.firewalls[bridge].has_conflict else 0.0
+        self._schedule(bridge, _DEBOUNCE_S + max(pause_s, rest_s))
 
     def _schedule(self, bridge: str, delay_s: float) -> None:
         """Have a bridge checked after ``delay_s`` at the latest."""
@@ -116,3 +131,8 @@ class Reconciler:
         if due_s < self._due.get(bridge, math.inf):
             self._due[bridge] = due_s
             self._rescheduled.set()
+
+
+def _legacy_sizes() -> list[bytes]:
+    tables = {(each.family, each.table) for each in legacy_chains()}
+    return [table_size(*each) for each in sorted(tables)]

@@ -75,12 +75,14 @@ _LINK_LOCAL: Final = IPv6Network("fe80::/10")
 _LINK_GROUPS: Final = IPv6Network("ff02::/16")
 #: The ICMPv6 types of MLD queries, neighbour solicitations and neighbour advertisements.
 _DISCOVERY: Final = (130, 135, 136)
+# No chain has the priority of a hook of the kernel, such as a table of iptables: the order of their
+# registration would decide. Ref: linux/netfilter_ipv4.h.
 _SRCNAT: Final = 100
 _DSTNAT: Final = -100
-_FILTER: Final = 0
 _CONNTRACK: Final = -200
-#: The priority before connection tracking.
-_RAW: Final = -300
+#: Just before the tables "filter" and "raw"; the latter comes before connection tracking.
+_FILTER: Final = -1
+_RAW: Final = -301
 
 
 class Exposed(msgspec.Struct, frozen=True):
@@ -103,6 +105,7 @@ class HostRules:
     - ``docker_bridge``: name of Docker's bridge, "" for none.
     - ``docker_driver``: whether the node is a network driver for Docker.
     - ``has_prefix``: true if the network has an IPv6 prefix.
+    - ``ranges``: the address range of the network, and its IPv6 prefix.
     - ``strict``: the families in which a third-party chain that drops packets was opened for the
       bridge. The node's table then drops what that chain would have dropped.
     - ``joined``: other bridges of this host that are joined to the network's bridge. Masquerade of
@@ -129,6 +132,7 @@ class HostRules:
     docker_bridge: str = ""
     docker_driver: bool = False
     has_prefix: bool = False
+    ranges: tuple[Network, ...] = ()
     strict: frozenset[Family] = frozenset()
     joined: tuple[str, ...] = ()
     unmanaged_ports: tuple[str, ...] = ()
@@ -148,6 +152,12 @@ class HostRules:
     def with_ipv6(self) -> bool:
         """True if the network has a prefix, or the host is exposed by IPv6."""
         return self.has_prefix or bool(_networks(self, Family.IPV6))
+
+    @property
+    def networks(self) -> tuple[Network, ...]:
+        """The networks in which containers are known to have addresses."""
+        used = {each.network for port in self.ports.values() for each in port.addresses}
+        return tuple({*self.ranges, *used, *(each.address.network for each in self.exposed)})
 
     @property
     def has_unrouted_twins(self) -> bool:
@@ -244,7 +254,8 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     # a kernel may lack NAT for IPv6, which many networks do not need
     if family is Family.IPV4 or rules.joined or published or _masqueraded(rules, family):
         yield "joined", "postrouting", "nat", _SRCNAT - 1, _from_joined(rules, family)
-        yield "postrouting", "postrouting", "nat", _SRCNAT, _postrouting(rules, family)
+        # the first translation wins, and the operator's come first
+        yield "postrouting", "postrouting", "nat", _SRCNAT + 1, _postrouting(rules, family)
     yield "forward", "forward", "filter", _FILTER, _forward(rules, family)
     yield "input", "input", "filter", _FILTER, _input(rules, family)
     if rules.joined and not rules.pods_to_router:

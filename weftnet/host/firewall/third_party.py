@@ -1,9 +1,9 @@
 """Accept rules for the network's bridge in third-party chains that drop forwarded packets.
 
 Docker sets the policy of iptables' FORWARD chain to DROP, and firewalld rejects packets at the end
-of its own chain. An accept in the node's table cannot undo that. So the node puts its accept rules
-at the top of such a chain, for packets that arrive by the bridge and for those that leave by it. It
-uses the tool that owns the chain (:mod:`weftnet.host.firewall.chain_editors`). Packets to the
+of its own chain. An accept in the node's table cannot undo that. So the node puts accept rules just
+before such a default (:mod:`weftnet.host.firewall.chain_openings`), for packets that arrive by the
+bridge and for those that leave by it. They move when a deny is added behind them. Packets to the
 overlay that the chain would have dropped are then dropped in the node's table
 (:attr:`~weftnet.host.firewall.ruleset.HostRules.strict`). The rules are removed when the chain no
 longer drops packets, and at reset. Reading a legacy table would create it, so the node reads only
@@ -11,7 +11,7 @@ those that exist.
 
 The same is done for frames that the family ``bridge`` or ebtables would not forward between ports.
 What the node does not override is reported with a remedy: chains of that family at other hooks, and
-rules that drop the network's packets by their conditions.
+explicit denies.
 
 A table may belong to one program, and then no other can change its rules. The node has to ask that
 program instead: see :mod:`weftnet.host.firewall.firewalld`.
@@ -21,12 +21,12 @@ Source of truth: docs/protocol/node.md#packet-filter.
 
 from __future__ import annotations
 
-import errno
-import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
+from functools import partial
 from typing import Final
 
+import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
@@ -37,21 +37,36 @@ from weftnet.host.firewall.chain_analysis import (
     BRIDGE,
     FORWARD,
     Chain,
-    ChainState,
+    Scope,
+    judge,
+    reachable,
     third_party_chains,
 )
-from weftnet.host.firewall.chain_editors import Editor, read_chain
-from weftnet.host.firewall.chain_rules import Rule, to_words
+from weftnet.host.firewall.chain_editors import Editor, by_table, read_table
+from weftnet.host.firewall.chain_flows import PORTS, Overlay
+from weftnet.host.firewall.chain_openings import Edit, Plan, edits, plan
+from weftnet.host.firewall.chain_rules import IN, OUT, Rule, Table
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables
 
-log = logging.getLogger(__name__)
-
 BACKEND_VARIABLE: Final = "IPTABLES_BACKEND"
-#: Legacy table of ebtables → hooks of its chains.
+#: So many denies of a chain are named for each scope; a ban list would fill pages.
+_NAMED_MAX: Final = 3
+_ATTEMPTS: Final = 3
+_IPTABLES: Final = {
+    "filter": (FORWARD,),
+    "mangle": ("prerouting", FORWARD, "postrouting"),
+    "raw": ("prerouting",),
+}
 _EBTABLES: Final = {
     "filter": ("input", FORWARD, "output"),
     "nat": ("prerouting", "output", "postrouting"),
+}
+#: Family → legacy table → hooks of its chains that may drop the overlay's traffic.
+_LEGACY: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
+    "ip": _IPTABLES,
+    "ip6": _IPTABLES,
+    BRIDGE: _EBTABLES,
 }
 
 
@@ -81,70 +96,109 @@ class Backend(StrEnum):
             raise ConfigError(f"{BACKEND_VARIABLE}: {text!r} is not one of {known}") from err
 
 
-class Opened(msgspec.Struct):
-    """The result of opening third-party chains.
-
-    ``chains`` drop packets and were opened. ``strict`` has the families whose routed packets they
-    handle. ``refused`` holds the reasons why traffic is still dropped, with remedies. ``read`` has
-    table and name of every chain that was read. ``changed`` is true if one had to be opened.
-    """
-
-    chains: list[str] = msgspec.field(default_factory=list)
-    refused: list[str] = msgspec.field(default_factory=list)
-    strict: set[Family] = msgspec.field(default_factory=set)
-    read: set[tuple[str, str]] = msgspec.field(default_factory=set)
-    changed: bool = False
-
-
 class Blocker(msgspec.Struct, frozen=True):
     """A third-party chain, or a rule in it, that drops traffic of the network.
 
-    ``is_partial`` is true if it drops only some of the frames.
+    ``is_liftable`` is true for a default that a running node lifts.
     """
 
     chain: str
     detail: str
     remedy: str
-    is_partial: bool = False
+    scope: Scope = Scope.TOTAL
+    is_liftable: bool = False
 
     def __str__(self) -> str:
         return f"{self.chain}: {self.detail}; {self.remedy}"
 
 
-async def open_chains(bridge: str, backend: Backend, *, with_ipv6: bool = False) -> Opened:
-    """Add the node's rules to chains that drop packets, and remove them from all others.
+class Opened(msgspec.Struct):
+    """The result of opening third-party chains.
 
-    ``with_ipv6`` is true if containers need IPv6, so that rules against it are reported.
+    - ``chains``: those that drop packets and were opened.
+    - ``strict``: the families whose routed packets they handle.
+    - ``refused``: the reasons why the overlay is still blocked, with remedies.
+    - ``denies``: rules that stop a part of its traffic.
+    - ``read``: table and name of every chain that the result depends on.
+    - ``rule_count``: the number of rules that were read.
+    - ``changed``: true if rules of the node were missing, and not only moved behind a deny.
+    """
+
+    chains: list[str] = msgspec.field(default_factory=list)
+    strict: set[Family] = msgspec.field(default_factory=set)
+    refused: list[str] = msgspec.field(default_factory=list)
+    denies: list[Blocker] = msgspec.field(default_factory=list)
+    read: set[tuple[str, str]] = msgspec.field(default_factory=set)
+    rule_count: int = 0
+    changed: bool = False
+
+
+async def open_chains(overlay: Overlay, backend: Backend) -> Opened:
+    """Add the node's rules to chains that drop packets, and remove them from all others.
 
     Raises:
         NftError: the chains cannot be listed.
     """
     found = Opened()
-    for chain in await _chains(backend, with_ipv6=with_ipv6):
-        found.read.add((chain.table, chain.name))
-        if chain.is_legacy and chain.family == BRIDGE and not await _has_tool(chain):
-            continue  # ebtables may only be in use elsewhere; weft doctor reports what is missing
+    for chains in by_table(await _chains(backend)):
+        found.read |= {(each.table, each.name) for each in chains}
+        if await _is_unreadable(chains[0]):
+            continue  # weft doctor reports what is missing
         try:
-            editor, state = await read_chain(chain, bridge)
-            if chain.hook != FORWARD:
-                found.refused += map(str, _blockers(chain, bridge, editor, state))
-                continue
-            aimed = [] if state.drops and not state.is_opened else state.aimed
-            try:
-                await editor.change(state, wanted=state.drops)
-            except NftError as err:
-                if err.errno != errno.EPERM:
-                    raise
-                await _open_by_owner(chain, bridge, state)
-                state.drops = False
-            if state.drops:
-                found.chains.append(str(chain))
-                found.changed |= not state.is_opened
-                found.strict.update(chain.ip_families)
-            found.refused += (str(_aimed(chain, editor, rule)) for rule in aimed)
-        except NftError as err:  # still open the other chains
+            await _open_table(chains, overlay, found)
+        except NftError as err:  # still open the other tables
             found.refused.append(str(err))
     return found
+
+
+async def _open_table(chains: list[Chain], overlay: Overlay, found: Opened) -> None:
+    def needed(table: Table) -> list[Edit]:
+        plans = {each: plan(each, table, overlay) for each in chains if each.hook == FORWARD}
+        dropping[:] = [chain for chain, each in plans.items() if each.drops]
+        found.strict.update(family for each in dropping for family in each.ip_families)
+        openings = [one for each in plans.values() for one in each.openings]
+        names = {name for each in chains for name in reachable(table, each.name)}
+        called = {each.chain for each in openings} - {each.name for each in chains}
+        if called or any(each.shared for each in plans.values()):
+            names |= table.chains.keys()  # any chain may begin or cease to share the opened one
+        found.read |= {(chains[0].table, name) for name in names}
+        changes = edits(chains[0], table, overlay.bridge, openings) if plans else []
+        found.changed |= any(len(each.new) > len(each.old) for each in changes)
+        return changes
+
+    dropping: list[Chain] = []
+    if await _is_owned(chains[0]):
+        if chains[0].is_firewalld:
+            await firewalld.trust(overlay.bridge)
+        editor = await read_table(chains)
+        found.read |= {(chains[0].table, name) for name in editor.table.chains}
+    else:
+        editor = await converge(chains, needed)
+    found.chains += map(str, dropping)
+    found.rule_count += sum(map(len, editor.table.chains.values()))
+    for each in await _examine(chains, editor, overlay):
+        if each.scope is Scope.TOTAL:
+            found.refused.append(str(each))
+        elif each.scope is not Scope.UNKNOWN:
+            found.denies.append(each)
+
+
+async def converge(chains: Sequence[Chain], needed: Callable[[Table], list[Edit]]) -> Editor:
+    """Edit the table of these chains until it needs no edits, which a worker thread computes.
+
+    Raises:
+        NftError: a tool refused, or another program was faster each time.
+    """
+    failure = NftError("edit", str(chains[0]), "another program keeps changing its table")
+    for left in reversed(range(_ATTEMPTS + 1)):
+        editor = await read_table(chains)
+        if not (changes := await anyio.to_thread.run_sync(needed, editor.table)):
+            return editor
+        try:
+            await editor.change(changes if left else ())
+        except NftError as err:  # as when a firewall is being reloaded
+            failure = err
+    raise failure
 
 
 async def close_chains(bridge: str) -> None:
@@ -153,70 +207,62 @@ async def close_chains(bridge: str) -> None:
     Raises:
         NftError: a tool refused.
     """
-    for chain in await _chains(Backend.AUTO if nft.have_nft() else Backend.LEGACY):
-        if chain.hook == FORWARD and (not chain.is_legacy or await _has_tool(chain)):
-            editor, state = await read_chain(chain, bridge)
-            await editor.change(state, wanted=False)
+    found = await _chains(Backend.AUTO if nft.have_nft() else Backend.LEGACY)
+    for chains in by_table(each for each in found if each.hook == FORWARD):
+        if not chains[0].is_legacy or await has_tool(chains[0]):
+            await converge(chains, partial(edits, chains[0], bridge=bridge))
 
 
-async def find_blockers(bridge: str, *, with_ipv6: bool = False) -> list[Blocker]:
-    """Find what drops the bridge's traffic in third-party chains; change nothing.
+async def find_blockers(overlay: Overlay, backend: Backend = Backend.AUTO) -> list[Blocker]:
+    """Find what drops the overlay's traffic in third-party chains; change nothing.
+
+    ``backend`` says which chains a node would open.
 
     Raises:
         NftError: a tool refused, or is missing.
     """
     found: list[Blocker] = []
-    for chain in await _chains(Backend.AUTO, with_ipv6=with_ipv6):
-        if chain.is_legacy and chain.family == BRIDGE and not await _has_tool(chain):
+    managed = await _chains(backend)
+    for chains in by_table(await _chains(Backend.AUTO)):
+        if await _is_unreadable(first := chains[0]):
             detail = "this table may drop frames of containers, but cannot be read"
-            found.append(Blocker(str(chain), detail, f"install {chain.tool}", is_partial=True))
+            found.append(Blocker(str(first), detail, f"install {first.tool}", Scope.PARTIAL))
             continue
-        editor, state = await read_chain(chain, bridge)
-        if not chain.is_firewalld:
-            found += _blockers(chain, bridge, editor, state)
-        elif state.is_closed and not await firewalld.knows(bridge):
-            remedy = f"weft launch opens it, or run: {firewalld.command(bridge)}"
-            found.append(Blocker(str(chain), _DROPS, remedy))
-        found += (_partial(chain, editor, rule) for rule in state.partial)
+        blockers = await _examine(chains, await read_table(chains), overlay)
+        found += (one if first in managed else replace(one, is_liftable=False) for one in blockers)
     return found
 
 
-async def _chains(backend: Backend, *, with_ipv6: bool = False) -> list[Chain]:
+async def _chains(backend: Backend) -> list[Chain]:
     found: list[Chain] = []
     if backend in (Backend.AUTO, Backend.NFT):
         found += third_party_chains(await nft.list_chains("filter"))
     if backend in (Backend.AUTO, Backend.LEGACY):
-        found += _legacy_chains()
-    return [replace(each, with_ipv6=with_ipv6) for each in found]
+        found += legacy_chains()
+    return found
 
 
-def _legacy_chains() -> Iterator[Chain]:
-    for family in ("ip", "ip6"):
-        if "filter" in legacy_tables(family):
-            yield Chain(family, "filter", "FORWARD", is_legacy=True)
-    for table in sorted(legacy_tables(BRIDGE) & _EBTABLES.keys()):
-        for hook in _EBTABLES[table]:
-            yield Chain(BRIDGE, table, hook.upper(), hook, is_legacy=True)
+def legacy_chains() -> Iterator[Chain]:
+    """Yield the base chains of the legacy tables that exist."""
+    for family, hooks in _LEGACY.items():
+        for table in sorted(legacy_tables(family) & hooks.keys()):
+            for hook in hooks[table]:
+                yield Chain(family, table, hook.upper(), hook, is_legacy=True)
 
 
-async def _has_tool(chain: Chain) -> bool:
+async def has_tool(chain: Chain) -> bool:
+    """Return whether the tool for a legacy chain is installed."""
     return await find_iptables("legacy", chain.family) is not None
 
 
-async def _open_by_owner(chain: Chain, bridge: str, state: ChainState) -> None:
-    """Have the program that owns a chain open it.
+async def _is_unreadable(chain: Chain) -> bool:
+    """Return whether a legacy table that seldom drops anything lacks its tool."""
+    is_minor = chain.family == BRIDGE or chain.table != "filter"
+    return chain.is_legacy and is_minor and not await has_tool(chain)
 
-    Raises:
-        NftError: only the user can configure that program.
-    """
-    if chain.is_firewalld:
-        await firewalld.trust(bridge)
-    elif state.is_closed:
-        reason = (
-            "it drops forwarded packets, and its table belongs to another program; make that"
-            f" program accept packets from and to {bridge}"
-        )
-        raise NftError("open", str(chain), reason, errno.EPERM)
+
+async def _is_owned(chain: Chain) -> bool:
+    return not chain.is_legacy and await nft.is_owned(chain.family, chain.table)
 
 
 # Descriptions ------------------------------------------------------------------------------------
@@ -229,39 +275,72 @@ _TRAFFIC: Final = {
 }
 
 
-def _blockers(chain: Chain, bridge: str, editor: Editor, state: ChainState) -> Iterator[Blocker]:
-    """Describe what a chain drops; the rules of a closed chain make no difference."""
-    if not state.is_closed:
-        yield from (_aimed(chain, editor, rule) for rule in state.aimed)
-    elif chain.hook == FORWARD:
-        remedy = (
-            "weft launch adds accept rules, unless IPTABLES_BACKEND says otherwise; if the table"
-            f" belongs to another program, make that program accept packets from and to {bridge}"
-        )
-        yield Blocker(str(chain), _DROPS, remedy)
-    else:
+async def _examine(chains: list[Chain], editor: Editor, overlay: Overlay) -> list[Blocker]:
+    """Describe what the base chains of a table drop."""
+    found: list[Blocker] = []
+    for chain in chains:
+        judged = await anyio.to_thread.run_sync(judge, chain, editor.table, overlay)
+        planned = await anyio.to_thread.run_sync(plan, chain, editor.table, overlay)
+        if judged.is_closed:
+            found += await _closed(chain, overlay.bridge, planned)
+        for scope in reversed(Scope):
+            rules = [rule for each, rule in judged.denies.values() if each is scope]
+            found += _denies(chain, editor, scope, rules)
+        for rule in planned.unreached[:1] if chain.hook == FORWARD else ():
+            detail = f"the rule '{rule}' has no effect on containers"
+            remedy = "move it ahead of the rule that drops all packets"
+            found.append(Blocker(_place(chain, rule), detail, remedy, Scope.PARTIAL))
+    return found
+
+
+async def _closed(chain: Chain, bridge: str, planned: Plan) -> list[Blocker]:
+    """Describe a default that packets of the bridge reach."""
+    detail, is_liftable = _DROPS, False
+    if chain.hook != FORWARD:
         detail = f"it drops {_TRAFFIC.get(chain.hook, 'frames of containers')}"
-        yield Blocker(str(chain), detail, f"let it accept them: {_acceptance(chain, bridge)}")
+        remedy = f"let it accept them: {_acceptance(chain, bridge)}"
+    elif (is_owned := await _is_owned(chain)) and chain.is_firewalld:
+        if await firewalld.knows(bridge):
+            return []
+        remedy = f"weft launch opens it, or run: {firewalld.command(bridge)}"
+        is_liftable = firewalld.has_command()
+    elif is_owned:
+        detail += ", and its table belongs to another program"
+        remedy = f"make that program accept packets from and to {bridge}"
+    elif planned.shared:
+        detail += f" at the end of the chain {planned.shared[0]}, which other rules call too"
+        remedy = f"give it a chain of its own, or accept packets from and to {bridge} yourself"
+    else:
+        remedy = f"weft launch adds accept rules, unless {BACKEND_VARIABLE} says otherwise"
+        is_liftable = True
+    return [Blocker(str(chain), detail, remedy, is_liftable=is_liftable)]
 
 
 def _acceptance(chain: Chain, bridge: str) -> str:
-    """Return the command that opens a chain of the family bridge."""
-    (conditions,) = chain.wanted(bridge).values()
+    """Return the command that opens a chain at another hook than forward."""
+    side, key = ("in", IN) if chain.hook in ("prerouting", "input") else ("out", OUT)
     if chain.is_legacy:
-        words = " ".join(to_words(conditions))
-        return f"{chain.tool} -t {chain.table} -I {chain.name} {words} -j ACCEPT"
-    ((key, name),) = ((each.key, *each.values) for each in conditions)
-    return f'nft insert rule {chain} {key} "{name}" accept'
+        option = f"--logical-{side}" if chain.family == BRIDGE else f"-{side[0]}"
+        return f"{chain.tool} -t {chain.table} -I {chain.name} {option} {bridge} -j ACCEPT"
+    return f'nft insert rule {chain} {key} "{PORTS if chain.family == BRIDGE else bridge}" accept'
 
 
-def _aimed(chain: Chain, editor: Editor, rule: Rule) -> Blocker:
+def _denies(chain: Chain, editor: Editor, scope: Scope, rules: list[Rule]) -> Iterator[Blocker]:
     what = _TRAFFIC.get(chain.hook, "traffic between containers")
-    detail = f"the rule '{rule}' drops {what}"
-    remedy = f"if that is not wanted, run: {editor.deletion(rule)}"
-    return Blocker(str(replace(chain, name=rule.chain)), detail, remedy)
+    effect = {
+        Scope.TOTAL: f"drops {what}",
+        Scope.PARTIAL: f"drops some {what}",
+        Scope.ROUTED: "drops some traffic between containers and other networks",
+        Scope.UNKNOWN: "also applies to containers",
+    }[scope]
+    for number, rule in enumerate(rules[:_NAMED_MAX], 1):
+        more = f" (and {len(rules) - number} more)" if number == _NAMED_MAX < len(rules) else ""
+        remedy = f"if that is not wanted, run: {editor.deletion(rule)}"
+        if chain.is_firewalld or rule.chain.startswith("ufw"):  # a reload would restore the rule
+            tool = "firewall-cmd" if chain.is_firewalld else "ufw"
+            remedy = f"if that is not wanted, remove it with {tool}"
+        yield Blocker(_place(chain, rule), f"the rule '{rule}'{more} {effect}", remedy, scope)
 
 
-def _partial(chain: Chain, editor: Editor, rule: Rule) -> Blocker:
-    detail = f"the rule '{rule}' drops some frames of containers"
-    remedy = f"if that is not wanted, run: {editor.deletion(rule)}"
-    return Blocker(str(replace(chain, name=rule.chain)), detail, remedy, is_partial=True)
+def _place(chain: Chain, rule: Rule) -> str:
+    return str(replace(chain, name=rule.chain))

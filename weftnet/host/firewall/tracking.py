@@ -13,7 +13,9 @@ from typing import Final
 from weftnet.base.errors import NftError
 from weftnet.base.ip import Family
 from weftnet.host.firewall.chain_analysis import Chain, third_party_chains
-from weftnet.host.firewall.chain_editors import read_chain
+from weftnet.host.firewall.chain_editors import by_table, read_table
+from weftnet.host.firewall.chain_flows import Overlay
+from weftnet.host.firewall.chain_openings import plan
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 
@@ -30,15 +32,15 @@ async def tracked_families(bridge: str) -> set[Family]:
         if legacy_in_use(family.nft):
             chains += [Chain(family.nft, "filter", one.upper(), one, True) for one in _HOOKS]
     found: set[Family] = set()
-    for chain in chains:
-        if not found.issuperset(chain.ip_families) and await _may_drop(chain, bridge):
-            found.update(chain.ip_families)
+    for group in by_table(chains):
+        if not found.issuperset(group[0].ip_families) and await _may_drop(group, bridge):
+            found.update(group[0].ip_families)
     return found
 
 
-async def _may_drop(chain: Chain, bridge: str) -> bool:
+async def _may_drop(chains: list[Chain], bridge: str) -> bool:
     try:
-        _, state = await read_chain(chain, bridge)
+        editor = await read_table(chains)
     except NftError:
         return True
-    return state.drops
+    return any(plan(each, editor.table, Overlay(bridge)).drops for each in chains)

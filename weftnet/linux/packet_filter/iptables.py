@@ -21,6 +21,12 @@ TOOLS: Final = {"ip": "iptables", "ip6": "ip6tables", "bridge": "ebtables"}
 _WAIT: Final = ("-w", "5")
 _WORD: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
 _ESCAPED: Final = re.compile(r"\\(.)")
+_LINE: Final = re.compile(r'(?:[^\n"]+|(?<= )"(?:[^"\\]|\\.){0,256}"(?!\S)|")+')
+
+
+def split_lines(text: str) -> list[str]:
+    """Split a listing into its rules, whose comments may have line breaks."""
+    return _LINE.findall(text)
 
 
 def split_words(line: str) -> list[str]:

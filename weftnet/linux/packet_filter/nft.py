@@ -14,16 +14,16 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network, summarize_address_range
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import NftError
-from weftnet.linux.packet_filter.nft_chains import dump_chains
+from weftnet.linux.packet_filter.nft_chains import KernelRule, dump_chains, dump_rules, has_owner
 
 OLDEST: Final = (1, 0, 2)
 #: Since this version, the user data of named sets crashes older ones.
@@ -36,6 +36,7 @@ _DENIED: Final = os.strerror(errno.EPERM)
 _MISSING: Final = os.strerror(errno.ENOENT)
 _SIGNALS: Final = {each.value: each.name for each in signal.Signals}
 
+_T = TypeVar("_T")
 #: A command or expression in the JSON form of libnftables.
 Command = dict[str, Any]
 #: Objects in a listing of nft; each is a dictionary with one key, the object's kind.
@@ -128,13 +129,13 @@ async def _execute(commands: Sequence[Command], *options: str) -> tuple[int, str
     return await run_tool((_NAME, *options, "-j", "-f", "-"), content)
 
 
-async def list_table(family: str, name: str) -> Listing | None:
+async def list_table(family: str, name: str, *, with_elements: bool = True) -> Listing | None:
     """List the objects of one table; return None if there is no such table.
 
     Raises:
         NftError: nft failed.
     """
-    return await _list("table", family=family, name=name)
+    return await _list("table", *(() if with_elements else ("--terse",)), family=family, name=name)
 
 
 async def list_chains(of_type: str = "") -> Listing:
@@ -143,8 +144,22 @@ async def list_chains(of_type: str = "") -> Listing:
     Raises:
         NftError: the kernel has no nftables, or this process lacks the privilege.
     """
+    return [{"chain": each} for each in await _ask_kernel(dump_chains, of_type)]
+
+
+async def list_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
+    """List the rules of a table or chain as the kernel has them. Raises as :func:`list_chains`."""
+    return await _ask_kernel(dump_rules, family, table, chain)
+
+
+async def is_owned(family: str, table: str) -> bool:
+    """Return whether only one program can change a table. Raises as :func:`list_chains`."""
+    return await _ask_kernel(has_owner, family, table)
+
+
+async def _ask_kernel(request: Callable[..., _T], *names: str) -> _T:
     try:
-        return [{"chain": each} for each in await anyio.to_thread.run_sync(dump_chains, of_type)]
+        return await anyio.to_thread.run_sync(request, *names)
     except PermissionError as err:
         raise _denial("list", "nftables") from err
     except OSError as err:
@@ -160,11 +175,11 @@ async def list_chain(family: str, table: str, name: str) -> Listing:
     return await _list("chain", family=family, table=table, name=name) or []
 
 
-async def _list(kind: str, **where: str) -> Listing | None:
+async def _list(kind: str, *options: str, **where: str) -> Listing | None:
     # as arguments, names would be parsed: a chain may be called "drop", or "a;flush ruleset"
-    status, stdout, stderr = await _execute([{"list": {kind: where}}])
+    status, stdout, stderr = await _execute([{"list": {kind: where}}], *options)
     if status == 0:
-        return parse_listing(stdout)
+        return await anyio.to_thread.run_sync(parse_listing, stdout)
     subject = " ".join((kind, *where.values()))
     if status < 0 or _MISSING not in stderr:
         raise await _failure("list", subject, status, stderr)

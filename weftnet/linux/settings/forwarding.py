@@ -64,6 +64,11 @@ def sysctl_command(changes: dict[str, str]) -> str:
     return " ".join(["sysctl -w", *(f"{setting}={value}" for setting, value in changes.items())])
 
 
+def uplinks(proc: Path = PROC) -> tuple[str, ...]:
+    """Return the interfaces of the default routes of both families."""
+    return tuple({*ipv4_uplinks(proc), *_ipv6_uplinks(proc)})
+
+
 def ipv4_uplinks(proc: Path = PROC) -> Iterator[str]:
     """Yield the interfaces of IPv4 default routes."""
     for row in _rows(proc / "route"):

@@ -62,7 +62,8 @@ _OWN_SET: Final = "own"
 _FILTER: Final = -5
 #: After IPVS, which takes the packets for Services from the input hook.
 _INPUT_FILTER: Final = 105
-_BRIDGE_FILTER: Final = -200
+#: Just before ebtables' filter.
+_BRIDGE_FILTER: Final = -201
 _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 _OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
 _ACCEPT: Final[Command] = {"accept": None}

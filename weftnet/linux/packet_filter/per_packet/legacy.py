@@ -86,8 +86,7 @@ class LegacyTables:
 
     def _update(self, kernel: socket.socket, family: str, name: str, table: _Table) -> None:
         is_ip = family != "bridge"
-        request = bytearray(name.encode().ljust((IP_INFO if is_ip else _BRIDGE_INFO).size, b"\0"))
-        info = bytes(_get(kernel, _IP_GET_INFO if is_ip else _BRIDGE_GET_INFO, request))
+        info = _info(kernel, family, name)
         if info == table.info and time.monotonic() < table.due:
             return
         started = time.thread_time()
@@ -104,6 +103,22 @@ class LegacyTables:
                 finding = search_ebtables(entries, self._traffic)
             table.reason = finding.describe(f"{TOOLS[family]}-legacy {name}") if finding else ""
             table.info, table.digest = info, hash(entries)
+
+
+def table_size(family: str, name: str) -> bytes:
+    """Return a value that changes with the size of an existing table; b"" if it cannot be read."""
+    af = socket.AF_INET6 if family == "ip6" else socket.AF_INET
+    try:
+        with socket.socket(af, socket.SOCK_DGRAM) as kernel:
+            return _info(kernel, family, name)
+    except OSError:
+        return b""
+
+
+def _info(kernel: socket.socket, family: str, name: str) -> bytes:
+    is_ip = family != "bridge"
+    request = bytearray(name.encode().ljust((IP_INFO if is_ip else _BRIDGE_INFO).size, b"\0"))
+    return bytes(_get(kernel, _IP_GET_INFO if is_ip else _BRIDGE_GET_INFO, request))
 
 
 def _ip_entries(kernel: socket.socket, info: bytes, family: Family) -> bytes:

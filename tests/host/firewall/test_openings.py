@@ -1,0 +1,173 @@
+"""Where the node's rules go among the operator's, and which of those it names."""
+
+from __future__ import annotations
+
+import time
+from ipaddress import IPv4Address, ip_network
+
+import pytest
+
+from tests.host.netns_host import in_netns, sh
+from weftnet.host.firewall.chain_analysis import Chain, Scope, judge
+from weftnet.host.firewall.chain_flows import Overlay
+from weftnet.host.firewall.chain_openings import plan
+from weftnet.host.firewall.chain_rules import Table, listed_table, nft_table
+from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.ruleset import HostRules
+from weftnet.linux.packet_filter import nft
+
+FORWARD = Chain("ip", "filter", "FORWARD")
+OVERLAY = Overlay("weave", (ip_network("10.32.0.0/12"),), uplinks=("eth0",))
+BAN = "-s 198.51.100.8/32"
+
+
+def table(rules: str, policy: str = "DROP") -> Table:
+    """Read rules that are separated by ";"; F stands for FORWARD."""
+    lines = [f"-A {each.strip()}".replace("-A F ", "-A FORWARD ") for each in rules.split(";")]
+    chains = (f"-N {each}" for each in ("a", "b", "F_ZONES", "FORWARD_POLICIES"))
+    return listed_table("\n".join([f"-P FORWARD {policy}", *chains, *lines]))
+
+
+@pytest.mark.parametrize(
+    ("rules", "places"),
+    [
+        (f"F -j a; a {BAN} -j DROP; a -j RETURN", "FORWARD 1 accept"),
+        (f"F {BAN} -j DROP; F -j REJECT", "FORWARD 1 accept"),
+        (f"F {BAN} -j DROP; F -j RETURN; F -j ACCEPT", "FORWARD 1 accept"),
+        ("F -m socket -j DROP", "FORWARD 1 accept"),
+        ('F -m comment --comment "x\n-A FORWARD -j DROP y" -j MARK', "FORWARD 1 accept"),
+        # the default's log rules stay with it; others see the overlay's packets
+        (f"F {BAN} -j DROP; F -m limit --limit 1/s -j LOG; F -j DROP", "FORWARD 1 accept"),
+        (f"F -j LOG; F {BAN} -j DROP", "FORWARD 2 accept"),
+        ("F -j b; F -j a; F -j b; a -j LOG", "FORWARD 1 accept"),
+        ("F -j LOG; F -j a; a -j LOG; a -j REJECT", "FORWARD 0 accept"),
+        # defaults of called chains
+        (f"F -j a; a {BAN} -j DROP; a -j DROP", "a 1 return, FORWARD 1 accept"),
+        (f"F -j a; F {BAN} -j DROP; a -j DROP", "a 0 return, FORWARD 2 accept"),
+        (f"F -g a; a {BAN} -j DROP", "a 1 accept"),
+        # shared chains
+        (f"F {BAN} -j a; F -j a; a -j LOG; a -j DROP", "FORWARD 1 accept"),
+        ("INPUT -j a; F -j a; a -p tcp -j ACCEPT; a -j b; b -j DROP", "FORWARD 0 accept"),
+        ("F -p udp -j a; F -j a; a -p tcp -j REJECT; a -j DROP", "FORWARD 2 accept"),
+    ],
+)
+def test_places(rules: str, places: str) -> None:
+    found = plan(FORWARD, table(rules), OVERLAY).openings
+    assert ", ".join(f"{one.chain} {one.at} {one.new[0].verdict}" for one in found) == places
+
+
+#: firewalld 1 and 2 with an interface in the default zone, here "a".
+ZONES = "F -j F_ZONES; F_ZONES -i eth0 -g a; F_ZONES -g a; a -j b; a -j REJECT"
+POLICIES = "F -j P; P -o eth0 -j a; %s P -o eth0 -j REJECT; P -j a; P -j REJECT; a -p 1 -j DROP"
+
+
+@pytest.mark.parametrize(
+    ("rules", "chain"),
+    [
+        (ZONES, "a"),
+        (f"F_ZONES {BAN} -g a; {ZONES}", "F_ZONES"),
+        (POLICIES % "", "a"),
+        (POLICIES % f"P {BAN} -j a;", "FORWARD_POLICIES"),
+        (POLICIES % "P -o eth0 -j b; b -p tcp -j DROP;", "FORWARD_POLICIES"),
+    ],
+)
+def test_the_default_zone_of_firewalld_is_opened_unless_that_lifts_a_deny(rules, chain) -> None:
+    found = table(rules.replace(" P", " FORWARD_POLICIES"), "ACCEPT")
+    assert [each.chain for each in plan(FORWARD, found, OVERLAY).openings] == [chain]
+
+
+def test_a_deny_behind_the_default_is_reported() -> None:
+    (rule,) = plan(FORWARD, table(f"F -j REJECT; F {BAN} -j DROP"), OVERLAY).unreached
+    assert str(rule) == f"{BAN} -j DROP"
+
+
+@pytest.mark.parametrize(
+    ("rules", "scope"),
+    [
+        ("F -s 10.0.0.0/8 -j DROP", Scope.TOTAL),
+        ("F ! -s 192.0.2.0/24 -j a; a -j LOG; a -j DROP", Scope.TOTAL),
+        ("F -i weave -j RETURN", Scope.TOTAL),
+        ("F -d 10.32.0.7/32 -j DROP", Scope.PARTIAL),
+        ("F -m iprange --src-range 10.31.0.0-10.32.0.9 -j DROP", Scope.PARTIAL),
+        ("F -p tcp -m tcp --dport 25 -j REJECT", Scope.PARTIAL),
+        ("F -i weave -m set --match-set x dst -j DROP", Scope.PARTIAL),
+        ("F -d 192.0.2.8/32 -j DROP", Scope.ROUTED),
+        ("F -i eth0 -j DROP", Scope.ROUTED),
+        ("F -i eth1 -o weave -j DROP", Scope.ROUTED),
+        ("F -m set --match-set x src -j DROP", Scope.UNKNOWN),
+        (f"F {BAN} -j DROP", None),
+        ("F -i eth0 -m conntrack --ctstate NEW -j DROP", None),
+        ("F -m conntrack --ctstate INVALID -j DROP", None),
+        ("F -j a; a -s 10.32.0.0/12 -j RETURN; a -s 10.32.0.0/16 -j DROP", None),
+        ("F -o eth0 -j a; F -o eth0 -j REJECT; a -i weave -j ACCEPT", None),
+        # as Docker and libvirt guard their own bridges
+        ("F ! -i docker0 -o docker0 -j DROP; F ! -d 172.18.0.0/16 -i br-1 -j DROP", None),
+        ("F -i virbr0 -j REJECT; F -o virbr0 -j REJECT", None),
+    ],
+)
+def test_denies(rules: str, scope: Scope | None) -> None:
+    found = judge(FORWARD, table(rules), OVERLAY).denies.values()
+    expected = [(scope, rules.partition(";")[0].removeprefix("F "))] if scope else []
+    assert [(each, str(rule)) for each, rule in found] == expected
+
+
+@in_netns
+async def test_what_nft_omits_is_a_condition() -> None:
+    sh(
+        "nft 'table inet t { chain f { type filter hook forward priority 0; policy drop;"
+        " meta nfproto ipv4 reject with icmp type host-prohibited; meta mark 1 drop;"
+        " meta mark 2 drop; }; }'"
+    )
+    # a real omission, and those of an nft that does not know an expression
+    *listing, _ = await nft.list_table("inet", "t")
+    del listing[-1]["rule"]["expr"][0]
+    found = nft_table(listing, await nft.list_rules("inet", "t"))
+    (opening,) = plan(Chain("inet", "t", "f"), found, OVERLAY).openings
+    assert opening.at == 3
+
+
+@in_netns
+async def test_verdict_maps() -> None:
+    sh(
+        "nft 'table inet t { chain no { drop; }; chain f { type filter hook forward priority 0;"
+        " ip daddr vmap { 192.0.2.8 : jump no, 192.0.2.9 : accept }; jump no; }; }'"
+    )
+    firewall = Firewall(HostRules(ranges=OVERLAY.networks))
+    await firewall.reconcile()
+    assert (firewall.problem, len(firewall.denies)) == ("", 1)
+    assert "192.0.2.8" in firewall.denies[0].detail
+    assert "weave" not in sh("nft list chain inet t no")
+
+
+@in_netns
+async def test_two_bridges_do_not_compete_for_the_last_place() -> None:
+    sh("iptables-nft -A FORWARD -j LOG; iptables-nft -P FORWARD DROP")
+    firewalls = [Firewall(HostRules(name)) for name in ("weave", "storage")]
+    listings = []
+    for each in firewalls * 2:
+        await each.reconcile()
+        listings.append(sh("nft -j list chain ip filter FORWARD"))
+    assert listings[1] == listings[3]
+
+
+@pytest.mark.netns
+def test_a_long_ban_list(tmp_path) -> None:
+    first = IPv4Address("198.18.0.0")
+    bans = "".join(f"-A bans -{'sd'[n % 2]} {first + n} -j DROP\n" for n in range(20_000))
+    rules = f"*filter\n:FORWARD DROP\n:bans -\n-A FORWARD -j bans\n{bans}COMMIT\n"
+    (tmp_path / "rules").write_text(rules)
+
+    @in_netns
+    async def run() -> None:
+        sh(f"iptables-nft-restore {tmp_path}/rules")
+        firewall = Firewall(HostRules(ranges=OVERLAY.networks))
+        await firewall.reconcile()
+        total_s, loop_s = time.process_time(), time.thread_time()
+        await firewall.reconcile()
+        total_s, loop_s = time.process_time() - total_s, time.thread_time() - loop_s
+        assert loop_s < total_s / 4
+        assert total_s < firewall.rest_s
+        assert (firewall.problem, len(firewall.denies)) == ("", 3)
+        assert "(and 9997 more)" in firewall.denies[-1].detail
+
+    run()

@@ -1,0 +1,60 @@
+"""A check of a whole node that holds with every version of firewalld."""
+
+from __future__ import annotations
+
+from tests.netns.firewalld import Firewalld
+from tests.netns.host.nft_checks import filter_warning
+from tests.waiting import until
+from weftnet.base.ip import Family
+from weftnet.lab.lab import Lab
+
+
+async def check_denies_hold(firewalld: Firewalld) -> str:
+    """Deny two addresses by a policy, while all else works; return firewalld's table."""
+    async with Lab(2, containers=0) as lab:
+        host, outside = lab.hosts
+        host.sysctl({"net/ipv4/ip_forward": 1, "net/ipv6/conf/all/forwarding": 1})
+        for each in lab.hosts:
+            each.sysctl({"net/ipv6/conf/eth0/disable_ipv6": 0})
+        denied = ("192.0.2.8", "2001:db8::8")
+        host.ip(f"route replace default via {outside.address}")
+        host.ip("addr add 2001:db8::1/64 dev eth0 nodad")
+        outside.ip(f"addr add {denied[0]}/32 dev eth0", f"addr add {denied[1]}/64 dev eth0 nodad")
+        await firewalld.start(host)
+        await firewalld.command(host, "--add-interface=eth0")
+        await host.start_weft("--ipalloc-range6", "fd00:77::/56", peers=[], attach=False)
+        gateways = await host.expose()
+        client, server = (lab.new_guest(host, name) for name in ("client", "server"))
+        _, allowed = await client.attach(), await server.attach()
+        for gateway, address in zip(gateways, denied, strict=True):
+            client.ip(f"route replace default via {gateway}")
+            assert (await client.ping(address, count=1, wait_s=10.0)).ok, address
+        stock = str((await host.report())["WarningDetails"])
+        assert "packet-filter" not in stock, stock
+        await firewalld.command(host, "--runtime-to-permanent")
+        rules = "".join(
+            f'<rule family="ipv{Family.of(one).version}">'
+            f'<destination address="{one}"/><drop/></rule>'
+            for one in denied
+        )
+        zones = '<ingress-zone name="ANY"/><egress-zone name="ANY"/>'
+        (host.run_path / "own.xml").write_text(f'<policy target="CONTINUE">{zones}{rules}</policy>')
+        policy = f"--new-policy-from-file=/run/{host.name}/own.xml"
+        await firewalld.command(host, "--permanent", policy)
+        await firewalld.command(host, "--reload")
+
+        async def is_named() -> bool:
+            named = str((await host.report())["WarningDetails"])
+            is_all = all(f"daddr {each} drop" in named for each in denied)
+            return is_all and not await filter_warning(host)
+
+        await until(is_named, "the denies are named")
+        table = (await host.run("nft", "list", "table", "inet", "firewalld")).stdout
+        for address in (*allowed, outside.address):
+            assert (await client.ping(address, count=1, wait_s=10.0)).ok, f"{address}\n{table}"
+        for address in denied:
+            assert not (await client.ping(address, count=1, wait_s=0.4)).ok, f"{address}\n{table}"
+        for command in ("status", "doctor"):
+            shown = await host.weft_command(command, "--http-addr", host.http_socket, check=False)
+            assert all(f"daddr {each} drop" in shown for each in denied)
+        return table
