@@ -152,11 +152,11 @@ async def rules_of_the_old_ebtables(hosts: Hosts) -> None:
         await ebtables("-P", "FORWARD", "DROP")
         assert await look() == ["ebtables-legacy FORWARD"]
         await tcp_arrives(one, other)
-        deny = ("FORWARD", "-p", "IPv4", "--ip-dst", "198.51.100.8", "-j", "DROP")
+        deny = ("FORWARD", "-s", "12:34:56:78:9a:bc", "-j", "DROP")
         await ebtables("-A", *deny)
         assert await look() == ["ebtables-legacy FORWARD"]
         theirs, ours = (await ebtables("-L", "FORWARD")).strip().splitlines()[-2:]
-        assert "198.51.100.8" in theirs
+        assert "12:34:56:78:9a:bc" in theirs
         assert "--logical-in weave" in ours
         await ebtables("-D", *deny)
         await ebtables("-P", "FORWARD", "ACCEPT")
