@@ -38,6 +38,7 @@ from weftnet.cni.lent import StandaloneHostLocal
 from weftnet.cni.netavark.front import NetavarkFront
 from weftnet.cni.netavark.messages import DRIVER
 from weftnet.cni.netavark.plugin import PodmanNet
+from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.orphans import PODS_DIRECTORY, NetnsWatch, SandboxWatch, query_sandboxes
 from weftnet.cni.plugin import Plugin
 from weftnet.cni.pod_addressing import PodAddressing
@@ -68,11 +69,12 @@ class CniSettings(msgspec.Struct, frozen=True):
     """The paths of the CNI side.
 
     ``socket`` is where stubs connect. ``state`` holds the directories ``pending-del``, where the
-    stub writes too, and ``cni``.
+    stub writes too, and ``cni``. ``networks`` has the runtime's network lists.
     """
 
     socket: Path
     state: Path
+    networks: Path = NETWORKS
 
 
 class CniService:
@@ -131,7 +133,7 @@ class CniService:
             gateways = Gateways(bridges, addresses, ipams, records.exposed, exposure, dns)
             parts = (attachments, ipams, gateways, bridges, exposure.own, readiness, mtu, dns)
             plugins: dict[str, Plugin] = {
-                "weave-net": WeaveNet(*parts, naming, addressing),
+                "weave-net": WeaveNet(*parts, naming, addressing, settings.networks),
                 DRIVER: PodmanNet(*parts, naming),
                 "weft-host-local": StandaloneHostLocal(local, records.lent, weave),
             }

@@ -13,6 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Network
+from pathlib import Path
 from typing import Any, Final
 
 import anyio
@@ -41,6 +42,7 @@ from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
 from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
 from weftnet.cni.memo import Memo, compose, expected_state
+from weftnet.cni.network_lists import may_add_qdisc
 from weftnet.cni.plugin import Call
 from weftnet.cni.pod_addressing import PodAddressing
 from weftnet.cni.readiness import Readiness
@@ -80,7 +82,8 @@ class WeaveNet:
 
     ``readiness`` returns the node's problem, if it has one. ``mtu`` and ``dns`` return the MTU and
     the resolver settings of containers on the node's own bridge whose configuration names none.
-    ``naming`` is None on a node without DNS, ``addressing`` outside of a cluster.
+    ``naming`` is None on a node without DNS, ``addressing`` outside of a cluster. ``networks`` is
+    the directory of network lists; None for a runtime that chains no plugins.
     """
 
     def __init__(
@@ -95,7 +98,9 @@ class WeaveNet:
         dns: Callable[[], dict[str, Any]] | None = None,
         naming: Naming | None = None,
         addressing: PodAddressing | None = None,
+        networks: Path | None = None,
     ) -> None:
+        self._networks = networks
         self._naming = naming
         self._addressing = addressing
         self._mtu = mtu or int
@@ -288,6 +293,9 @@ class WeaveNet:
             if call.base.ipam_type in HOST_LOCAL_TYPES
             else "",
         )
+        may_get_qdisc = self._networks is not None and await anyio.to_thread.run_sync(
+            may_add_qdisc, self._networks, call.base.name
+        )
         return await self._attachments.attach(
             AttachRequest(
                 container=call.container_id,
@@ -307,6 +315,7 @@ class WeaveNet:
                 timeout_s=allocation_timeout(config.timeout_s),
                 owner_is_dead=owner_is_dead,
                 arrived_at=call.arrived_at,
+                may_get_qdisc=may_get_qdisc,
             )
         )
 

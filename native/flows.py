@@ -7,12 +7,24 @@ import os
 import struct
 from typing import Any, Final
 
+import msgspec
+
 from weftnet.base.errors import PlatformError
 from weftnet.native import ffi, lib
 from weftnet.native.fast import FastMaps, load_error
 
 FLOWS_MAX: Final = lib.WN_FLOWS_MAX
 _REPORT: Final = struct.Struct(f"={lib.WN_FLOW_KEY_LEN}sI")
+
+
+class FlowState(msgspec.Struct, frozen=True):
+    """What the programs have seen of a flow; see ``wn_flow_state``."""
+
+    active_at: float
+    is_unacknowledged: bool
+    is_probing: bool
+    has_reset: bool
+    has_stray_reset: bool
 
 
 class FlowMaps:
@@ -45,9 +57,13 @@ class FlowMaps:
         """Start or stop the programs; stopped ones leave every packet to the ordinary path."""
         lib.wn_flows_run(self.c, on)
 
-    def set_port(self, index: int, nsid: int | None) -> None:
-        """Name the namespace behind a port that has the programs; None removes the port."""
-        lib.wn_flows_set_port(self.c, index, -1 if nsid is None else nsid)
+    def set_port(self, index: int, bridge: int, nsid: int, mtu: int) -> None:
+        """Describe a port that has the programs, with namespace and MTU of the container's end."""
+        lib.wn_flows_set_port(self.c, index, bridge, nsid, mtu)
+
+    def remove_port(self, index: int) -> None:
+        """Cache no more flows of a port."""
+        lib.wn_flows_remove_port(self.c, index)
 
     def set_uplink(self, peer: int, *, hooked: bool) -> None:
         """Say whether flows to and from a peer index can be cached."""
@@ -67,10 +83,17 @@ class FlowMaps:
         """Remove one direction of a flow, if it is there."""
         lib.wn_flows_remove(self.c, key)
 
-    def idle_s(self, key: bytes) -> float | None:
-        """Return the least time since a direction has had a packet; None if the flow has ended."""
-        found = lib.wn_flows_idle_ms(self.c, key)
-        return None if found < 0 else found / 1000
+    def make_dormant(self, key: bytes) -> None:
+        """Stop caching one direction of an idle flow, but go on tracking TCP."""
+        lib.wn_flows_make_dormant(self.c, key)
+
+    def read(self, key: bytes) -> FlowState | None:
+        """Return the state of a flow; None if SYN or FIN has ended it."""
+        found = ffi.new("wn_flow_state *")
+        if lib.wn_flows_read(self.c, key, found) != lib.WN_OK:
+            return None
+        flags = found.is_unacknowledged, found.is_probing, found.has_reset, found.has_stray_reset
+        return FlowState(found.active_ns / 1e9, *map(bool, flags))
 
     def delivered_bytes(self, index: int) -> int:
         """Return the bytes that the cache has put into the container behind a port."""

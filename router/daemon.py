@@ -215,7 +215,7 @@ class Router:
             layout,
             port,
             fast,
-            FlowCache(fast, layout.bridge, self._esp_manager.vxlan_port, not_cached),
+            FlowCache(fast, layout.bridge, layout.port, self._esp_manager.vxlan_port, not_cached),
             self._datapath,
             self._udp,
             self._box,

@@ -162,7 +162,8 @@ class Running:
     def announce(self) -> None:
         """Notify control and systemd that the router forwards."""
         layout = self.bridge.layout
-        self._emit(RouterReady(layout.bridge, layout.port, self._udp.port, layout.mtu))
+        caches = self._settings.flow_cache
+        self._emit(RouterReady(layout.bridge, layout.port, self._udp.port, layout.mtu, caches))
         log.info(
             "forwarding",
             extra=kv(

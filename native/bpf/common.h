@@ -54,6 +54,12 @@ struct tunnel_key {
 #define FLOOD_PER_MS 20
 #define FLOOD_OVER_MS 20
 
+/* The flow cache tags packets in tc_index, on which no rule or route can depend. */
+#define ENTERED 0x7761 /* it waits for this packet at an exit */
+#define ORIGIN 0x8000  /* likewise, and the other bits name the device that last received the packet */
+
+INLINE __u32 origin_at(__u32 ifindex) { return ORIGIN | (ifindex & (ORIGIN - 1)); }
+
 INLINE struct wn_ip mapped(__u32 ipv4) { return (struct wn_ip){{0, 0, be32(0xffff), ipv4}}; }
 
 INLINE int is_mapped(const struct wn_ip *ip) { return !(ip->words[0] | ip->words[1] | (ip->words[2] ^ be32(0xffff))); }

@@ -134,6 +134,8 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
         return TC_ACT_UNSPEC;
     touch(from);
     count(&peer, segments_of(skb), skb->len, 0);
+    if (skb->tc_index == ENTERED) /* the VXLAN device clears ingress_ifindex */
+        skb->tc_index = origin_at(skb->ingress_ifindex);
     return (int)redirect(set->vxlan, 0);
 }
 

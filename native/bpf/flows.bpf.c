@@ -9,6 +9,9 @@
  * directly. So no rule, route, neighbour or MTU has to be watched: what has changed holds from the next period on. A
  * packet that the host drops never leaves, and none is cached behind it. None overtakes another either.
  *
+ * Only the host's own work is skipped. A packet may leave to a router or a firewall and return with the same addresses
+ * and ports, so an exit counts only for the very packet that has entered, and only if it has stayed in the host.
+ *
  * The router adds a flow once port_out has reported it and conntrack calls it established. Everything unusual takes
  * the ordinary path, and no program here ends the classification of such a packet.
  *
@@ -20,6 +23,7 @@ static long (*const map_delete)(void *map, const void *key) = (void *)BPF_FUNC_m
 static long (*const ringbuf_output)(void *map, const void *data, __u64 size,
                                     __u64 flags) = (void *)BPF_FUNC_ringbuf_output;
 static long (*const adjust_room)(void *skb, __s32 len, __u32 mode, __u64 flags) = (void *)BPF_FUNC_skb_adjust_room;
+static long (*const csum_level)(void *skb, __u64 level) = (void *)BPF_FUNC_csum_level;
 static long (*const change_proto)(void *skb, __u16 type, __u64 flags) = (void *)BPF_FUNC_skb_change_proto;
 static long (*const change_type)(void *skb, __u32 type) = (void *)BPF_FUNC_skb_change_type;
 static long (*const redirect_peer)(__u32 ifindex, __u64 flags) = (void *)BPF_FUNC_redirect_peer;
@@ -32,11 +36,11 @@ struct map flows SECTION("maps"), candidates SECTION("maps"), reports SECTION("m
     uplinks SECTION("maps"), cache SECTION("maps"), hooks SECTION("maps");
 
 #define ORDINARY TC_ACT_UNSPEC
-#define ENCAPSULATE                                                                         \
-    (BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH | \
-     BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN))
+#define KEEP_OFFLOADS (BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET)
+#define ENCAPSULATE \
+    (KEEP_OFFLOADS | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN))
 #define PACKET_HOST 0
-/* The tc_index of a cached packet from the VXLAN device to the uplink. No rule or route can depend on that field. */
+/* The tc_index of a cached packet from the VXLAN device to the uplink. */
 #define CACHED 0x7760
 
 /* A flow is reported after so many packets, and again at each power of two. They count for 2^11 ticks, 2 to 20 s. */
@@ -80,6 +84,35 @@ INLINE void flush_packets(struct wn_flow *flow)
     flow->packets = 0;
 }
 
+/* Leave the rest of the period to the ordinary path. */
+INLINE int suspend(struct wn_flow *flow)
+{
+    flow->pending = SUSPENDED;
+    return ORDINARY;
+}
+
+/* Track TCP in place of conntrack, which never finds the window again once it has missed packets. The router corrects
+ * conntrack's entry from this. An RST has to have the next sequence number, as in RFC 5961, section 3.2. */
+INLINE void track(struct wn_flow *flow, const struct packet *packet)
+{
+    struct wn_flow_tcp *tcp = &flow->tcp;
+    const __u32 sequence = be32(packet->tcp.sequence), ack = be32(packet->tcp.ack);
+    if (packet->tcp.flags & RST) {
+        const struct wn_flow *reply = map_lookup(&flows, &flow->reply);
+        if (!reply || !reply->tcp.is_known || !tcp->is_known || sequence == reply->tcp.ack || sequence == tcp->end)
+            tcp->has_reset = 1;
+        else
+            tcp->has_stray_reset = 1;
+    } else if (is_tcp(packet) && packet->tcp.flags & ACK) {
+        if (!tcp->is_known || (__s32)(ack - tcp->ack) > 0)
+            tcp->ack = ack;
+        tcp->end = sequence + packet->payload;
+        tcp->window = packet->tcp.window;
+        tcp->has_sent_data |= packet->payload != 0;
+        tcp->is_known = 1;
+    }
+}
+
 /* ---- entry ---------------------------------------------------------------------------------------------------- */
 
 /* Begin a period with this packet, if it enters where the other direction leaves. Otherwise a container could feed
@@ -88,14 +121,14 @@ INLINE void begin_period(struct wn_flow *flow, __u32 ifindex, const struct packe
 {
     const struct wn_flow *reply = map_lookup(&flows, &flow->reply);
     flow->longest = 0;
-    flow->entry.ifindex = 0;
+    flow->until_ns = 0;
+    suspend(flow);
     flush_packets(flow);
     if (!reply || reply->exit.ifindex != ifindex || reply->exit.seen_ns + EXIT_AGE_NS < now)
         return;
-    const __u16 *source = packet->head.macs + 3, *known = (const __u16 *)reply->exit.fields.macs;
-    if (!reply->exit.tunnel_len && (source[0] != known[0] || source[1] != known[1] || source[2] != known[2]))
+    if (!reply->exit.tunnel_len && !same_mac(source_mac(&packet->fields), reply->exit.fields.macs))
         return;
-    flow->pending = 0;
+    flow->pending = flow->is_dormant ? SUSPENDED : 0;
     flow->entry = (struct wn_flow_entry){ifindex, reply->exit.tunnel_len, reply->exit.peer,
                                          source_of(&reply->exit.outer, reply->exit.tunnel_len), packet->fields};
     /* Both directions end together. So if conntrack has lost the flow, it next sees the end that speaks first, as it
@@ -103,7 +136,7 @@ INLINE void begin_period(struct wn_flow *flow, __u32 ifindex, const struct packe
     flow->until_ns = reply->until_ns > now ? reply->until_ns : now + WN_PERIOD_NS;
 }
 
-/* Return the flow of a packet if it enters as those of the running period do. */
+/* Return the flow of a packet if it enters where those of the last period did. */
 INLINE struct wn_flow *enter(struct __sk_buff *skb, __u32 at, struct packet *packet)
 {
     struct wn_flow *flow = parse(skb, at, packet) ? map_lookup(&flows, &packet->key) : 0;
@@ -112,33 +145,34 @@ INLINE struct wn_flow *enter(struct __sk_buff *skb, __u32 at, struct packet *pac
     inspect(skb, at, packet);
     /* the kernel's tick is a mere variable, so the clock is read only once for each */
     const __u32 tick = (__u32)jiffies64();
-    if (flow->tick != tick || !flow->entry.ifindex) {
+    if (flow->tick != tick || !flow->until_ns) {
         const __u64 now = ktime_get_ns();
         flow->tick = tick;
-        if (now >= flow->until_ns || !flow->entry.ifindex)
+        flow->active_ns = now;
+        if (now >= flow->until_ns)
             begin_period(flow, skb->ifindex, packet, now);
     }
     return flow->entry.ifindex == skb->ifindex && flow->entry.tunnel_len == at ? flow : 0;
 }
 
 /* Return whether a packet may be cached. If not, later ones wait until it has left. */
-INLINE int may_cache(struct wn_flow *flow, const struct packet *packet, int is_fit)
+INLINE int may_cache(struct __sk_buff *skb, struct wn_flow *flow, const struct packet *packet, int is_fit)
 {
-    if (!packet->is_plain || !same_fields(&packet->fields, &flow->entry.fields)) {
-        flow->pending = SUSPENDED;
-        return 0;
-    }
-    if (is_fit && flow->pending <= 0 && packet->len <= flow->longest)
+    track(flow, packet);
+    if (!packet->is_plain || !same_fields(&packet->fields, &flow->entry.fields))
+        suspend(flow);
+    else if (is_fit && flow->pending <= 0 && packet->len <= flow->longest)
         return 1;
-    if (flow->pending < SUSPENDED)
-        __sync_fetch_and_add(&flow->pending, (__s32)packet->weight);
+    else if (flow->pending < SUSPENDED)
+        __sync_fetch_and_add(&flow->pending, weight_of(packet));
+    skb->tc_index = ENTERED;
     return 0;
 }
 
 INLINE void account(struct wn_flow *flow, const struct packet *packet, __u32 segments)
 {
     flow->packets += segments;
-    flow->unseen += packet->weight;
+    flow->unseen += packet->payload;
 }
 
 /* Put a frame into the container at which its flow leaves. */
@@ -146,7 +180,7 @@ INLINE int deliver(struct __sk_buff *skb, struct packet *packet, const struct wn
 {
     if (rewrite(skb, 0, packet, flow) || change_type(skb, PACKET_HOST))
         return TC_ACT_SHOT;
-    skb->mark = 0; /* as a veth pair does between namespaces */
+    skb->mark = skb->priority = 0; /* as a veth pair does between namespaces */
     struct wn_flow_port *port = map_lookup(&ports, &flow->exit.ifindex);
     if (port)
         __sync_fetch_and_add(&port->delivered, skb->len);
@@ -165,12 +199,6 @@ INLINE int fits_tunnel(struct __sk_buff *skb, const struct packet *packet, const
         return 1;
     struct wn_fast_mac *to = find_mac((const __u8 *)exit->fields.macs);
     return to && !is_flood(to);
-}
-
-INLINE int suspend(struct wn_flow *flow)
-{
-    flow->pending = SUSPENDED;
-    return ORDINARY;
 }
 
 /* Send a frame to the neighbour at which its flow leaves.
@@ -208,12 +236,13 @@ INLINE int encapsulate(struct __sk_buff *skb, struct packet *packet, struct wn_f
 SECTION("tc_port_in") int port_in(struct __sk_buff *skb)
 {
     struct packet packet;
+    skb->tc_index = 0; /* a veth pair keeps a tag, also one that the container has set */
     struct wn_flow *flow = skb->vlan_present ? 0 : enter(skb, 0, &packet);
     if (!flow)
         return ORDINARY;
     const int is_remote = flow->exit.tunnel_len != 0;
     const struct wn_fast_peer *via = is_remote ? find_neighbour(&flow->exit.peer) : 0;
-    if (!may_cache(flow, &packet, via ? fits_tunnel(skb, &packet, flow, via) : !is_remote))
+    if (!may_cache(skb, flow, &packet, via ? fits_tunnel(skb, &packet, flow, via) : !is_remote))
         return ORDINARY;
     if (via)
         return encapsulate(skb, &packet, flow, via);
@@ -237,17 +266,19 @@ SECTION("tc_uplink_in") int uplink_in(struct __sk_buff *skb)
     /* a socket for any address does not show that the container keeps a super-frame of UDP */
     const int is_fit = (!ecn || ecn == ecn_of(&packet)) && (is_tcp(&packet) || !skb->gso_size) &&
                        !flow->exit.tunnel_len && is_intact(skb, &outer, len, &packet);
-    if (!may_cache(flow, &packet, is_fit))
+    if (!may_cache(skb, flow, &packet, is_fit))
         return ORDINARY;
     const __u32 segments = segments_of(skb), room = is_ipv6(&packet) ? TUNNEL6_LEN : TUNNEL4_LEN;
     /* The container takes the packet for one of the outer family, which adjust_room changes only from Linux 6.3 on.
      * This changes it, and gives the outer headers the length that they have in the other family. */
     if (room != len && change_proto(skb, packet.key.type, 0))
         return suspend(flow);
-    if (adjust_room(skb, -(__s32)room, BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO)) {
+    if (adjust_room(skb, -(__s32)room, BPF_ADJ_ROOM_MAC, KEEP_OFFLOADS)) {
         suspend(flow);
         return room == len ? ORDINARY : TC_ACT_SHOT;
     }
+    /* Of the checksums that the card or GRO has verified, the outer UDP header uses up one, also if it is zero. */
+    csum_level(skb, BPF_CSUM_LEVEL_DEC);
     count(&flow->entry.peer, segments, skb->len, 1);
     account(flow, &packet, segments);
     return deliver(skb, &packet, flow);
@@ -255,35 +286,75 @@ SECTION("tc_uplink_in") int uplink_in(struct __sk_buff *skb)
 
 /* ---- exit ----------------------------------------------------------------------------------------------------- */
 
-/* Return the direction to which a packet belongs that leaves the host, given the other one. A packet that opens or
- * closes a connection ends both, since the next connection has a new entry in conntrack. */
-INLINE struct wn_flow *leave(struct __sk_buff *skb, __u32 at, struct packet *packet, struct wn_flow *reply)
+/* Return the direction to which a packet belongs that leaves the host, given the other one. SYN and FIN end both:
+ * conntrack follows them without sequence numbers, and the next connection has a new entry. */
+INLINE struct wn_flow *leave(struct __sk_buff *skb, __u32 at, struct packet *packet, struct wn_flow *reply,
+                             __u32 origin)
 {
     const struct wn_flow_key key = reply->reply;
     struct wn_flow *flow = map_lookup(&flows, &key);
+    if (!flow)
+        return 0;
     inspect(skb, at, packet);
-    if (!flow || !(packet->flags & (FIN | SYN | RST)))
-        return packet->is_plain ? flow : 0;
-    flush_packets(flow);
-    flush_packets(reply);
-    map_delete(&flows, &flow->reply);
-    map_delete(&flows, &key);
-    return 0;
+    if (packet->tcp.flags & (FIN | SYN)) {
+        flush_packets(flow);
+        flush_packets(reply);
+        map_delete(&flows, &flow->reply);
+        map_delete(&flows, &key);
+        return 0;
+    }
+    if (!origin)
+        track(flow, packet);
+    flow->active_ns = ktime_get_ns();
+    return packet->is_plain ? flow : 0;
+}
+
+/* Return whether a tagged packet was only bridged since its entry, or routed once. The tag alone does not show that,
+ * since it survives a veth pair without the programs. But the kernel records each device that receives a packet. If
+ * that is the bridge itself, the TTL counts the hops. */
+INLINE int has_stayed(const struct wn_flow *flow, const struct packet *packet, __u32 origin,
+                      const struct wn_flow_port *port)
+{
+    const struct wn_flow_entry *entry = &flow->entry;
+    const struct wn_fast_settings *set = find_settings();
+    const void *source = source_mac(&packet->fields);
+    if (!set || !port)
+        return 0;
+    if (origin == origin_at(port->bridge))
+        return same_mac(source, entry->fields.macs) && packet->fields.ttl + 1 == entry->fields.ttl;
+    return origin == origin_at(entry->tunnel_len ? set->port : entry->ifindex) &&
+           same_mac(source, source_mac(&entry->fields));
+}
+
+/* Return whether to record the exit of a packet. That is also where the other direction may enter, so any packet will
+ * do until the period has its exit. A direction that leaves at two places is not cached. */
+INLINE int may_record(struct __sk_buff *skb, struct wn_flow *flow, const struct packet *packet, int is_own)
+{
+    if (flow->longest && flow->until_ns <= flow->active_ns) { /* its packets may no longer pass an entry */
+        suspend(flow);
+        flow->longest = 0;
+    }
+    const int has_moved = flow->exit.ifindex != skb->ifindex || !same_mac(flow->exit.fields.macs, packet->fields.macs);
+    if (has_moved && (flow->longest || !is_own))
+        suspend(flow);
+    if (!has_moved)
+        flow->exit.seen_ns = flow->active_ns;
+    return !flow->longest || (is_own && !has_moved);
 }
 
 /* Record that a packet has left by the ordinary path; the caller has set what only an uplink has. */
-INLINE void record(struct __sk_buff *skb, struct wn_flow *flow, const struct packet *packet, __u32 tunnel_len)
+INLINE void record(struct __sk_buff *skb, struct wn_flow *flow, const struct packet *packet, __u32 tunnel_len,
+                   int is_own)
 {
     flow->exit.ifindex = skb->ifindex;
     flow->exit.tunnel_len = tunnel_len;
     flow->exit.fields = packet->fields;
-    flow->exit.seen_ns = ktime_get_ns();
-    if (flow->pending <= 0)
+    flow->exit.seen_ns = flow->active_ns;
+    if (!is_own || flow->pending <= 0 || flow->pending >= SUSPENDED)
         return;
     if (packet->len > flow->longest)
         flow->longest = packet->len;
-    if (flow->pending < SUSPENDED)
-        __sync_fetch_and_add(&flow->pending, -(__s32)packet->weight);
+    __sync_fetch_and_add(&flow->pending, -weight_of(packet));
 }
 
 /* Return whether the packet ends at a socket of the container. Only there may the cache deliver one: it keeps the
@@ -354,24 +425,31 @@ INLINE int report(struct wn_flow_port *port, __u32 ifindex, const struct wn_flow
 SECTION("tc_port_out") int port_out(struct __sk_buff *skb)
 {
     struct packet packet;
+    const __u32 origin = skb->tc_index == ENTERED ? origin_at(skb->ingress_ifindex) : 0;
+    if (origin)
+        skb->tc_index = 0;
     if (skb->vlan_present || !parse(skb, 0, &packet))
         return ORDINARY;
     const struct wn_flow_key key = reversed(&packet.key);
     struct wn_flow *reply = map_lookup(&flows, &key);
-    struct wn_flow *flow = reply ? leave(skb, 0, &packet, reply) : 0;
-    if (!flow && (reply || !has_lasted(&key) || !is_from_hook(skb, &packet)))
+    struct wn_flow *flow = reply ? leave(skb, 0, &packet, reply, origin) : 0;
+    const int is_candidate = (!reply || reply->is_dormant) && has_lasted(&key) && is_from_hook(skb, &packet);
+    if (!flow && !is_candidate)
         return ORDINARY;
     const __u32 ifindex = skb->ifindex;
     struct wn_flow_port *port = map_lookup(&ports, &ifindex);
     if (!port || !has_socket(skb, &packet, port))
-        return ORDINARY;
-    if (!flow || !reply) {
+        return flow ? suspend(flow) : ORDINARY;
+    if (is_candidate)
         report(port, ifindex, &key);
+    if (!flow || !reply)
         return ORDINARY;
-    }
     if (flow->unseen + reply->unseen > UNSEEN_MAX && report(port, ifindex, &key))
         flow->unseen = reply->unseen = 0;
-    record(skb, flow, &packet, 0);
+    /* the veth pair is yet to drop what is too long for the container's end */
+    const int is_own = has_stayed(flow, &packet, origin, port) && packet.len <= port->mtu;
+    if (may_record(skb, flow, &packet, is_own))
+        record(skb, flow, &packet, 0, is_own);
     return ORDINARY;
 }
 
@@ -387,17 +465,23 @@ SECTION("tc_uplink_out") int uplink_out(struct __sk_buff *skb)
     const __u32 len = skb->ingress_ifindex ? 0 : parse_tunnel(skb, &outer);
     if (!len || !parse(skb, len, &packet))
         return ORDINARY;
+    const __u32 origin = skb->tc_index & ORIGIN ? skb->tc_index : 0;
+    if (origin)
+        skb->tc_index = 0;
     const struct wn_flow_key key = reversed(&packet.key);
     struct wn_flow *reply = map_lookup(&flows, &key);
-    struct wn_flow *flow = reply ? leave(skb, len, &packet, reply) : 0;
+    struct wn_flow *flow = reply ? leave(skb, len, &packet, reply, origin) : 0;
     const struct wn_fast_mac *to = flow ? find_mac((const __u8 *)packet.head.macs) : 0;
     if (!to)
+        return ORDINARY;
+    const int is_own = has_stayed(flow, &packet, origin, map_lookup(&ports, &flow->entry.ifindex));
+    if (!may_record(skb, flow, &packet, is_own))
         return ORDINARY;
     flow->exit.peer = to->peer;
     flow->exit.mark = skb->mark;
     flow->exit.priority = skb->priority;
     flow->exit.outer = outer;
-    record(skb, flow, &packet, len);
+    record(skb, flow, &packet, len, is_own);
     return ORDINARY;
 }
 

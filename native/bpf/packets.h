@@ -29,7 +29,7 @@ static long (*const l4_csum_replace)(void *skb, __u32 at, __u64 from, __u64 to,
 #define TUNNEL4_LEN ((__u32)IPV4_LEN + UDP_LEN + VXLAN_LEN + ETH_HLEN)
 #define TUNNEL6_LEN ((__u32)IPV6_LEN + UDP_LEN + VXLAN_LEN + ETH_HLEN)
 enum { FIN = 1, SYN = 2, RST = 4, ACK = 16, URG = 32 };
-enum { TCP_CHECKSUM_AT = 16, UDP_LEN_AT = 4, UDP_CHECKSUM_AT = 6, TCP_FLAGS_AT = 12 };
+enum { TCP_CHECKSUM_AT = 16, UDP_LEN_AT = 4, UDP_CHECKSUM_AT = 6, TCP_SEQUENCE_AT = 4 };
 
 /* The headers of a frame as far as the ports; `padding` aligns the IP header. */
 struct headers {
@@ -50,14 +50,21 @@ struct headers {
 #define HEADERS4_LEN (ETH_HLEN + IPV4_LEN + PORTS_LEN)
 #define HEADERS6_LEN (ETH_HLEN + IPV6_LEN + PORTS_LEN)
 
+/* The part of TCP's header behind the ports. */
+struct tcp {
+    __u32 sequence, ack;
+    __u8 offset, flags;
+    __u16 window;
+};
+
 struct packet {
     struct headers head;
     struct wn_flow_key key;
     struct wn_flow_fields fields;
-    __u32 len;    /* of the longest IP packet that it becomes */
-    __u32 weight; /* its payload, which segmentation and GRO preserve; 1 for none */
-    __u16 flags;  /* of TCP */
-    __u16 is_plain;
+    __u32 len; /* of the longest IP packet that it becomes */
+    __u32 payload;
+    struct tcp tcp;
+    __u32 is_plain;
 };
 
 INLINE __u16 fold(__u64 sum)
@@ -87,6 +94,14 @@ INLINE void copy_macs(void *to, const void *from)
     for (int i = 0; i < 6; i++)
         target[i] = source[i];
 }
+
+INLINE int same_mac(const void *one, const void *other)
+{
+    const __u16 *first = one, *second = other;
+    return !((first[0] ^ second[0]) | (first[1] ^ second[1]) | (first[2] ^ second[2]));
+}
+
+INLINE const void *source_mac(const struct wn_flow_fields *fields) { return (const __u8 *)fields->macs + ETH_ALEN; }
 
 INLINE int same_fields(const struct wn_flow_fields *one, const struct wn_flow_fields *other)
 {
@@ -143,10 +158,11 @@ INLINE int parse(struct __sk_buff *skb, __u32 at, struct packet *packet)
 /* Read the rest, which only packets of known flows need. */
 INLINE void inspect(struct __sk_buff *skb, __u32 at, struct packet *packet)
 {
-    __u8 tcp[2] = {UDP_LEN << 2, ACK};
-    if (is_tcp(packet) && load_bytes(skb, at + transport_at(packet) + TCP_FLAGS_AT, tcp, sizeof tcp))
-        tcp[1] = 0;
-    __u32 total, headers = (tcp[0] >> 4) * 4u;
+    struct tcp *tcp = &packet->tcp;
+    *tcp = (struct tcp){.offset = UDP_LEN << 2, .flags = ACK};
+    if (is_tcp(packet) && load_bytes(skb, at + transport_at(packet) + TCP_SEQUENCE_AT, tcp, sizeof *tcp))
+        tcp->flags = 0;
+    __u32 total, headers = (tcp->offset >> 4) * 4u;
     int is_whole = 1;
     if (is_ipv6(packet)) {
         const struct wn_ipv6 *ip = &packet->head.v6.ip;
@@ -164,11 +180,13 @@ INLINE void inspect(struct __sk_buff *skb, __u32 at, struct packet *packet)
     }
     copy_macs(packet->fields.macs, packet->head.macs);
     packet->len = skb->gso_size && headers + skb->gso_size < total ? headers + skb->gso_size : total;
-    packet->weight = total > headers ? total - headers : 1;
-    packet->flags = tcp[1];
-    packet->is_plain = (tcp[1] & (FIN | SYN | RST | ACK | URG)) == ACK && is_whole && total >= headers &&
+    packet->payload = total > headers ? total - headers : 0;
+    packet->is_plain = (tcp->flags & (FIN | SYN | RST | ACK | URG)) == ACK && is_whole && total >= headers &&
                        total == skb->len - at - ETH_HLEN;
 }
+
+/* Return a measure of a packet that segmentation and GRO preserve. */
+INLINE __s32 weight_of(const struct packet *packet) { return packet->payload ? (__s32)packet->payload : 1; }
 
 /* Adjust the checksum of TCP or UDP for a packet that becomes the reverse of `reply`; return 0 on success. */
 INLINE long translate(struct __sk_buff *skb, __u32 at, const struct packet *packet, const struct wn_flow_key *reply)

@@ -28,8 +28,9 @@ enum { WN_FLOWS_PORT_IN = 0, WN_FLOWS_PORT_OUT = 1, WN_FLOWS_UPLINK_IN = 2, WN_F
 int wn_flows_hook(const wn_flows *flows, int hook);
 /* Start or stop all programs. */
 int wn_flows_run(wn_flows *flows, int on);
-/* Name the network namespace behind a port that has the programs; a negative ID removes the port. */
-int wn_flows_set_port(wn_flows *flows, uint32_t ifindex, int32_t nsid);
+/* Describe a port that has the programs: its bridge, and the namespace ID and the MTU of the container's end. */
+int wn_flows_set_port(wn_flows *flows, uint32_t ifindex, uint32_t bridge, int32_t nsid, uint32_t mtu);
+void wn_flows_remove_port(wn_flows *flows, uint32_t ifindex);
 /* Say whether flows to and from a peer index may be cached. Its uplink must have the programs. */
 int wn_flows_set_uplink(wn_flows *flows, uint16_t peer, int hooked);
 
@@ -40,8 +41,19 @@ size_t wn_flows_take_reports(wn_flows *flows, uint8_t *out, size_t most);
 /* Add a flow by the keys of both directions, as their packets enter the host. */
 int wn_flows_add(wn_flows *flows, const uint8_t *one, const uint8_t *other);
 void wn_flows_remove(wn_flows *flows, const uint8_t *key);
-/* Return the least time since a direction has had a packet, in ms; WN_ERR_SYSCALL if the flow has ended. */
-int64_t wn_flows_idle_ms(const wn_flows *flows, const uint8_t *key);
+/* Stop caching one direction, but go on tracking TCP. Only for idle flows: a packet at this moment is not tracked. */
+void wn_flows_make_dormant(wn_flows *flows, const uint8_t *key);
+
+/* What the programs have seen of a flow. The flags are for TCP. */
+typedef struct {
+    uint64_t active_ns; /* the time of the last packet, CLOCK_MONOTONIC */
+    int is_unacknowledged;
+    int is_probing; /* a closed window */
+    int has_reset;
+    int has_stray_reset; /* an RST with an unexpected sequence number */
+} wn_flow_state;
+/* Read a flow by the key of either direction; WN_ERR_SYSCALL if SYN or FIN has ended it. */
+int wn_flows_read(const wn_flows *flows, const uint8_t *key, wn_flow_state *state);
 /* Return the number of packets that the cache has forwarded, without those of running periods. */
 uint64_t wn_flows_packets(const wn_flows *flows);
 /* Return the bytes that the cache has put into the container behind a port. */

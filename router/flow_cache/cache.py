@@ -1,7 +1,7 @@
 """The router's part of the flow cache: it admits flows, and keeps the programs on their devices.
 
-Nothing here runs for each packet, and no task wakes up while no flow is cached and no device
-changes.
+Nothing here runs for each packet, and no task wakes up while no flow is cached or dormant and no
+device changes.
 
 A per-packet rule for IPv4 turns the cache off. One for IPv6 leaves out only the flows and the
 neighbours of that family, and is looked for only when there are any.
@@ -28,16 +28,15 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.linux import tc
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.flow_filters import remove_filters
 from weftnet.linux.netlink import split
-from weftnet.linux.packet_filter.established import EstablishedFlows, family_of
+from weftnet.linux.packet_filter.established import EstablishedFlows, family_of, is_accounting
 from weftnet.linux.packet_filter.per_packet.watch import PerPacketRules
 from weftnet.linux.rtnetlink import DELLINK, NEWLINK
 from weftnet.linux.xfrm import Direction
 from weftnet.native.fast import FastMaps
 from weftnet.native.flows import FlowMaps
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
-from weftnet.router.flow_cache.devices import Devices
+from weftnet.router.flow_cache.devices import Devices, remove_leftovers
 from weftnet.router.flow_cache.flows import Flows
 
 log = logging.getLogger(__name__)
@@ -56,13 +55,17 @@ _ADMISSION_PAUSE_S: Final = 0.0005
 
 
 class FlowCache:
-    """The flow cache of a router. With a ``reason`` it only removes what another has left."""
+    """The flow cache of a router, whose own port on ``bridge`` is ``port``.
+
+    With a ``reason`` it only removes what another router has left.
+    """
 
     def __init__(
-        self, fast: FastPath | NoFastPath, bridge: str, vxlan_port: int, reason: str = ""
+        self, fast: FastPath | NoFastPath, bridge: str, port: str, vxlan_port: int, reason: str = ""
     ) -> None:
         self._fast = fast
         self._bridge = bridge
+        self._port = port
         self._vxlan_port = vxlan_port
         self._off = reason
         self._active: _Active | None = None
@@ -72,7 +75,9 @@ class FlowCache:
         """Why the cache is off; "" if it is on."""
         if self._active is None:
             return self._off or "the router is starting"
-        return self._active.rules.reason
+        if reason := self._active.rules.reason or self._active.devices.obstacle:
+            return reason
+        return "conntrack counts each packet (nf_conntrack_acct)" if is_accounting() else ""
 
     async def run(self) -> None:
         """Cache flows until cancelled. The kernel goes on until :meth:`close`."""
@@ -80,14 +85,16 @@ class FlowCache:
             try:
                 with anyio.CancelScope(shield=True):  # what is open must reach close()
                     maps = await anyio.to_thread.run_sync(self._load)
-                    self._active = _Active(maps, self._fast, self._bridge, self._vxlan_port)
+                    self._active = _Active(
+                        maps, self._fast, self._bridge, self._port, self._vxlan_port
+                    )
             except (PlatformError, OSError) as err:
                 self._off = str(err)
         if self._active is not None:
             await self._active.run()
         log.info("no flow cache", extra=kv(reason=self.reason))
         with suppress(PlatformError):
-            await anyio.to_thread.run_sync(remove_filters, lambda _, port: port == self._vxlan_port)
+            await anyio.to_thread.run_sync(remove_leftovers, self._bridge, self._vxlan_port)
 
     def _load(self) -> FlowMaps:
         # containers of one host need no fast path
@@ -111,8 +118,8 @@ class FlowCache:
 
     def not_cached(self, name: bytes, *, is_fast: bool) -> str:
         """Return why the flows to and from a peer are not cached; "" if they are."""
-        if self.reason or self._active is None:
-            return self.reason
+        if (reason := self.reason) or self._active is None:
+            return reason
         if not is_fast:
             return "the router forwards its frames"
         if (link := self._fast.clear_links.get(name)) is None:
@@ -128,10 +135,10 @@ class _Active:
     """A flow cache whose programs are loaded."""
 
     def __init__(
-        self, maps: FlowMaps, fast: FastPath | NoFastPath, bridge: str, vxlan_port: int
+        self, maps: FlowMaps, fast: FastPath | NoFastPath, bridge: str, port: str, vxlan_port: int
     ) -> None:
         self.maps = maps
-        self.devices = Devices(maps, bridge, vxlan_port)
+        self.devices = Devices(maps, bridge, port, vxlan_port)
         self.rules = PerPacketRules(bridge, vxlan_port, Family.IPV4, self._rules_changed)
         self.ipv6_rules = PerPacketRules(bridge, vxlan_port, Family.IPV6, self._ipv6_rules_changed)
         self._fast = fast
@@ -264,10 +271,10 @@ class _Active:
     async def _expire(self, admitted: Trigger) -> None:
         while True:
             self._watch_rules()
-            if not self.flows:
+            if not self.flows and not self.flows.has_dormant:
                 await admitted.wait()
             await anyio.sleep(_EXPIRE_S)
-            keys = self.flows.snapshot()
+            keys = self.flows.list_due()
             for at in range(0, len(keys), _BATCH):
-                self.flows.expire(keys[at : at + _BATCH])
+                self.flows.check(keys[at : at + _BATCH])
                 await anyio.lowlevel.checkpoint()

@@ -1,8 +1,7 @@
 """The ports and uplinks that have the flow cache's programs, and why others do not.
 
-A new port gets them once its container has sent something, or after half a minute. By then all CNI
-plugins have run, and ``bandwidth`` has had the chance to add its ingress qdisc. Containers that end
-sooner cost nothing.
+A new port gets them once its container has sent something, or after half a minute. So containers
+that end sooner cost nothing.
 
 One worker thread at a time calls the methods, which block.
 """
@@ -17,14 +16,15 @@ from typing import Final
 from weftnet.base.errors import PlatformError
 from weftnet.base.flow_cache import BUSY_BYTES
 from weftnet.linux import link_requests, tc, traffic
+from weftnet.linux.devices import VXLAN
+from weftnet.linux.flow_filters import remove_filters
 from weftnet.linux.links import Link, find_link, find_link_of, read_link
 from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.xfrm import Direction
 from weftnet.native.flows import FlowMaps
-from weftnet.router.flow_cache.hooks import Hooks
+from weftnet.router.flow_cache.hooks import Bypass, Hooks
 
-#: Longer than a runtime waits for the node's CNI plugin.
 SETTLED_S: Final = 30.0
 _ETHERNET_ADDRESS_LEN: Final = len("00:00:00:00:00:00")
 
@@ -33,24 +33,31 @@ _ETHERNET_ADDRESS_LEN: Final = len("00:00:00:00:00:00")
 class _Device:
     """A device, with the reason why it does not have the programs.
 
-    ``settled_at`` is set for a port that is still new.
+    The rest is for ports. ``settled_at`` is set while one is new. ``end`` is the container's end
+    of ``link``, as it was when the cache had ``delivered`` so many bytes to it.
     """
 
     hooks: Hooks
-    nsid: int | None = None
-    settled_at: float | None = None
     refusal: str = ""
     is_checked: bool = False
-    had_other_programs: bool = False
+    link: Link | None = None
+    settled_at: float | None = None
+    end: Link | None = None
+    delivered: int = 0
 
 
 class Devices:
     """The containers' ports on a bridge, and the uplinks that lead to neighbours."""
 
-    def __init__(self, maps: FlowMaps, bridge: str, vxlan_port: int) -> None:
+    def __init__(self, maps: FlowMaps, bridge: str, router_port: str, vxlan_port: int) -> None:
         self._maps = maps
         self._bridge = bridge
         self._vxlan_port = vxlan_port
+        #: The devices in the middle of the ordinary path, and whether it passes their egress side.
+        self._between = {bridge: True, router_port: False, VXLAN.format(vxlan_port): True}
+        self._bypassed: list[Bypass] = []
+        #: What all cached packets would skip on those devices; "" for nothing.
+        self.obstacle = ""
         self._ports: dict[int, _Device] = {}
         self._uplinks: dict[int, _Device] = {}
         #: Peer index → its uplink, or why it has none.
@@ -69,7 +76,7 @@ class Devices:
     @property
     def has_refusals(self) -> bool:
         """True while a device is left out."""
-        return any(each.refusal for each in self._all())
+        return bool(self.obstacle) or any(each.refusal for each in self._all())
 
     def update(
         self, neighbours: Mapping[int, Direction] | None, *, links: bool, filters: bool
@@ -88,11 +95,15 @@ class Devices:
             if neighbours is not None:
                 self._update_uplinks(netlink, neighbours)
             self._settle()
+            if links or filters or any(each.has_tcx_changed() for each in self._bypassed):
+                filters |= self._update_obstacle(netlink)
+            settled = [each for each in self._all() if each.settled_at is None]
+            for each in settled:
+                self._update_end(netlink, each)
             due = [
                 each
-                for each in self._all()
-                if each.settled_at is None
-                and (filters or not each.is_checked or _has_tcx_changed(each))
+                for each in settled
+                if filters or not each.is_checked or each.hooks.has_tcx_changed()
             ]
             qdiscs = tc.all_qdiscs(netlink) if due else tc.Qdiscs({}, {})
             for each in due:
@@ -116,21 +127,50 @@ class Devices:
     def _all(self) -> list[_Device]:
         return [*self._uplinks.values(), *self._ports.values()]
 
+    def _update_obstacle(self, netlink: RouteSocket) -> bool:
+        """Check the devices in the middle of the ordinary path; return whether that changed."""
+        found = filter(None, (find_link(netlink, name) for name in self._between))
+        self._bypassed = [
+            Bypass(each.index, each.name, is_whole=self._between.get(each.name, False))
+            for each in found
+            if each.up
+        ]
+        before, qdiscs = self.obstacle, tc.all_qdiscs(netlink)
+        obstacles = [each.obstacle(netlink, qdiscs) for each in self._bypassed]
+        self.obstacle = next(filter(None, obstacles), "")
+        return self.obstacle != before
+
+    def _update_end(self, netlink: RouteSocket, port: _Device) -> None:
+        """Poll the container's end of a port in use; only its own namespace gets notifications."""
+        if (link := port.link) is None:
+            return
+        delivered = self._maps.delivered_bytes(link.index)
+        if (
+            port.is_checked
+            and delivered == port.delivered
+            and port.end
+            and _is_plain(link, port.end)
+        ):
+            return
+        try:
+            end = find_link_of(netlink, link.peer_index, netnsid=link.peer_nsid)
+        except PlatformError:  # the namespace is ending
+            end = None
+        port.is_checked &= end == port.end
+        port.end, port.delivered = end, delivered
+
     def _update_ports(self, netlink: RouteSocket) -> None:
-        bridge = find_link(netlink, self._bridge)
-        request = None if bridge is None else link_requests.list_links(master=bridge.index)
-        listed = [] if request is None else netlink.listed(request, read_link)
-        links = {each.index: each for each in listed if _leads_to_container(each)}
+        links = _list_ports(netlink, self._bridge)
         for index in self._ports.keys() - links.keys():
-            self._maps.set_port(index, None)
+            self._maps.remove_port(index)
             self._ports.pop(index).hooks.detach(netlink)
         for index, link in links.items():
             if (port := self._ports.get(index)) is None:
                 hooks = Hooks(index, link.name, self._vxlan_port, is_port=True)
                 settled_at = None if hooks.has_filters(netlink) else time.monotonic() + SETTLED_S
-                self._ports[index] = _Device(hooks, link.peer_nsid, settled_at)
-            elif (port.hooks.name, port.nsid) != (link.name, link.peer_nsid):
-                port.hooks.name, port.nsid, port.is_checked = link.name, link.peer_nsid, False
+                self._ports[index] = _Device(hooks, link=link, settled_at=settled_at)
+            elif port.link != link:
+                port.hooks.name, port.link, port.is_checked = link.name, link, False
 
     def _settle(self) -> None:
         """End the wait of the new ports that are busy or old enough."""
@@ -164,19 +204,21 @@ class Devices:
         return self._uplinks.setdefault(link.index, _Device(hooks))
 
     def _check(self, netlink: RouteSocket, device: _Device, qdiscs: tc.Qdiscs) -> None:
-        hooks, is_port = device.hooks, device.nsid is not None
-        programs = self._maps.port_programs if is_port else self._maps.uplink_programs
+        hooks, link, end = device.hooks, device.link, device.end
+        programs = self._maps.uplink_programs if link is None else self._maps.port_programs
         try:
-            device.refusal = hooks.obstacle(netlink, qdiscs)
+            device.refusal = hooks.obstacle(netlink, qdiscs) or _obstacle_inside(device)
             if device.refusal:
                 hooks.detach(netlink)
             else:
-                hooks.attach(netlink, programs)
+                hooks.attach(netlink, qdiscs, programs)
         except PlatformError as err:  # usually the device is gone
             device.refusal = str(err)
-        device.is_checked, device.had_other_programs = True, hooks.has_other_programs()
-        if is_port:
-            self._maps.set_port(hooks.index, None if device.refusal else device.nsid)
+        device.is_checked = True
+        if link and end and link.peer_nsid is not None and not (device.refusal or self.obstacle):
+            self._maps.set_port(link.index, link.bridge, link.peer_nsid, end.mtu)
+        else:
+            self._maps.remove_port(hooks.index)
 
     def _update_peers(self) -> None:
         reasons = {
@@ -188,10 +230,34 @@ class Devices:
         self.refused_peers = {peer: reason for peer, reason in reasons.items() if reason}
 
 
+def remove_leftovers(bridge: str, vxlan_port: int) -> None:
+    """Remove the filters of an earlier router."""
+    with RouteSocket() as netlink:
+        ports = _list_ports(netlink, bridge)
+    remove_filters(lambda _, udp_port: udp_port == vxlan_port, keep_qdisc_of=ports)
+
+
+def _list_ports(netlink: RouteSocket, name: str) -> dict[int, Link]:
+    if (bridge := find_link(netlink, name)) is None:
+        return {}
+    listed = netlink.listed(link_requests.list_links(master=bridge.index), read_link)
+    return {each.index: each for each in listed if _leads_to_container(each)}
+
+
 def _leads_to_container(link: Link) -> bool:
     return link.kind == "veth" and link.peer_nsid is not None and link.peer_nsid >= 0
 
 
-def _has_tcx_changed(device: _Device) -> bool:
-    """Return whether a device is worth another check, although no filter has changed."""
-    return device.hooks.has_other_programs() != device.had_other_programs
+def _is_plain(link: Link, end: Link) -> bool:
+    """Return whether the container's end of a port keeps no packet out of the cache."""
+    return not end.has_xdp and end.mtu >= link.mtu
+
+
+def _obstacle_inside(device: _Device) -> str:
+    """Return what cached packets would skip in the container, whose driver they do not pass."""
+    if device.link is None:
+        return ""
+    where = f"the container's end of {device.link.name}"
+    if device.end is None:
+        return f"{where} is not found"
+    return f"{where} has an XDP program" if device.end.has_xdp else ""

@@ -1,55 +1,92 @@
-"""The flows in the cache: which of the reported ones enter it, and when they leave."""
+"""The flows in the cache: which of the reported ones enter it, and when they leave.
+
+conntrack never finds a TCP window again once it has missed packets. So an idle connection stays in
+the kernel's map as a dormant one: none of its packets is cached, but the programs track it until
+it ends, and its entry in conntrack is corrected from that.
+"""
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections import Counter
+import time
+from collections import Counter, OrderedDict
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 import msgspec
 
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
-from weftnet.linux.packet_filter.established import EstablishedFlows, family_of, ports_of
-from weftnet.native.flows import FLOWS_MAX, FlowMaps
+from weftnet.linux.packet_filter.established import (
+    Entry,
+    EstablishedFlows,
+    TcpState,
+    family_of,
+    is_tcp,
+    ports_of,
+    tcp_timeout_s,
+)
+from weftnet.native.flows import FLOWS_MAX, FlowMaps, FlowState
 
 log = logging.getLogger(__name__)
 
-#: Most flows for one container, so that it leaves room for the others.
+#: Most cached flows for one container, so that it leaves room for the others.
 PER_PORT_MAX: Final = FLOWS_MAX // 4
-#: A flow leaves after so long without a packet.
+#: A flow is no longer cached after so long without a packet.
 IDLE_S: Final = 1.0
+#: So many dormant connections are checked in a round; all of them well within conntrack's 300 s.
+_DORMANT_PER_ROUND: Final = 256
 #: Network policy reads the responses of DNS servers.
 _DNS: Final = (53).to_bytes(2, "big")
+#: How much older than a flow's last packet the timeout of its entry may be.
+_LAG_S: Final = 5
 
 
-class _Flow(msgspec.Struct, frozen=True):
-    """The key of a flow's replies, and the port that has reported it."""
+class _Flow(msgspec.Struct):
+    """The key of a flow's replies, and the port that has reported it.
+
+    The entry in conntrack was last corrected for ``state``, and then lasted until ``expires_at``.
+    """
 
     reply: bytes
     port: int
+    state: FlowState | None = None
+    expires_at: float = 0.0
 
 
 class Flows:
-    """The flows in the kernel's map, by the key of their original direction."""
+    """The flows in the kernel's map, by the key of their original direction.
+
+    The length and :attr:`per_family` count those that are cached.
+    """
 
     def __init__(self, maps: FlowMaps, conntrack: EstablishedFlows) -> None:
         self._maps = maps
         self._conntrack = conntrack
-        self._flows: dict[bytes, _Flow] = {}
+        self._cached: dict[bytes, _Flow] = {}
+        self._dormant = OrderedDict[bytes, _Flow]()
         self._per_port = Counter[int]()
         self.per_family = Counter[Family]()
         #: Why conntrack did not know the last flow that was reported; "" if it did.
         self.untracked = ""
 
     def __len__(self) -> int:
-        return len(self._flows)
+        return len(self._cached)
+
+    @property
+    def has_dormant(self) -> bool:
+        """True while a connection is tracked that is no longer cached."""
+        return bool(self._dormant)
 
     def snapshot(self) -> list[bytes]:
         """Return the keys of all flows."""
-        return list(self._flows)
+        return [*self._cached, *self._dormant]
+
+    def list_due(self) -> list[bytes]:
+        """Return the keys for the next round of :meth:`check`."""
+        return [*self._cached, *islice(self._dormant, _DORMANT_PER_ROUND)]
 
     def admit(self, key: bytes, port: int) -> None:
         """Add a reported flow if conntrack calls it established; refresh one that is there."""
@@ -58,49 +95,135 @@ class Flows:
         try:
             entry = self._conntrack.find(key)
             self.untracked = ""
-            if entry is None or _DNS in (ports_of(entry.original)[1], ports_of(entry.reply)[0]):
+            if entry is None or not self._is_admissible(entry, port):
                 return
-            known = self._flows.get(entry.original)
-            if known is None and (len(self) >= FLOWS_MAX or self._per_port[port] >= PER_PORT_MAX):
-                return
-            self._conntrack.loosen(entry)
+            if is_tcp(key):
+                self._conntrack.loosen(entry, entry)
         except OSError as err:
             is_unknown = err.errno == errno.ENOENT
             self.untracked = "it has no entry" if is_unknown else err.strerror or str(err)
             return
-        if known is not None:
-            if known.reply == entry.reply and self._maps.idle_s(entry.reply) is not None:
-                return
-            self._remove(entry.original)
-        if self._maps.add(entry.original, entry.reply):
-            self._flows[entry.original] = _Flow(entry.reply, port)
+        key = entry.original
+        known = self._cached.get(key)
+        if known is not None and known.reply == entry.reply and self._maps.read(key) is not None:
+            return
+        for each in (key, entry.reply):  # after a flush, conntrack may have reversed the flow
+            self._remove(each)
+        if len(self._cached) + len(self._dormant) >= FLOWS_MAX:
+            self.release(next(iter(self._dormant)))
+        if self._maps.add(key, entry.reply):
+            self._cached[key] = _Flow(entry.reply, port)
             self._per_port[port] += 1
             self.per_family[family_of(key)] += 1
 
-    def expire(self, keys: Iterable[bytes]) -> None:
-        """Remove those of these flows that have ended or are idle."""
+    def _is_admissible(self, entry: Entry, port: int) -> bool:
+        key = entry.original
+        if entry.state != TcpState.ESTABLISHED:
+            return False
+        if _DNS in (ports_of(key)[1], ports_of(entry.reply)[0]):
+            return False
+        if (state := self._maps.read(key)) is not None and state.has_reset:
+            return False  # the report is older than the RST
+        return key in self._cached or (
+            len(self) < FLOWS_MAX and self._per_port[port] < PER_PORT_MAX
+        )
+
+    def check(self, keys: Iterable[bytes]) -> None:
+        """Stop caching those of these flows that have ended or are idle, and correct conntrack."""
         for key in keys:
-            if (flow := self._flows.get(key)) is None:
+            if (flow := self._find(key)) is None:
                 continue
-            idle = map(self._maps.idle_s, (key, flow.reply))
-            if not any(each is not None and each < IDLE_S for each in idle):
+            state, now = self._maps.read(key), time.monotonic()
+            if state is None or state.has_reset:
                 self.release(key)
+            elif key in self._dormant:
+                self._dormant.move_to_end(key)
+                if state != flow.state or now >= flow.expires_at:
+                    self._correct(key, flow)
+            elif now - state.active_at >= IDLE_S:
+                self._make_dormant(key, flow)
+            elif state.has_stray_reset:
+                self._correct(key, flow)
 
     def release(self, key: bytes) -> None:
         """Leave a flow to the ordinary path, with an entry in conntrack that is fit for it."""
+        flow = self._find(key)
+        if flow and is_tcp(key) and (flow.state is None or flow.state != self._maps.read(key)):
+            self._correct(key, flow)
         self._remove(key)
+
+    def _find(self, key: bytes) -> _Flow | None:
+        return self._cached.get(key) or self._dormant.get(key)
+
+    def _make_dormant(self, key: bytes, flow: _Flow) -> None:
+        if not is_tcp(key):
+            self._remove(key)
+            return
+        self._uncount(key)
+        self._dormant[key] = flow
+        for each in (key, flow.reply):
+            self._maps.make_dormant(each)
+        self._correct(key, flow)
+
+    def _correct(self, key: bytes, flow: _Flow) -> None:
+        """Correct a connection's entry in conntrack; remove the flow if that entry is gone."""
         try:
-            if (entry := self._conntrack.find(key)) is not None:
-                self._conntrack.loosen(entry)
+            entry = self._conntrack.find(key)
+            # the entry of the next connection between these ports is not liberal
+            if entry is not None and entry.is_liberal and entry.reply == flow.reply:
+                # read last, so that a SYN has the least time to come between
+                state = flow.state = self._maps.read(key)
+                if state is not None and key in self._cached:
+                    # the acknowledgement may yet be cached, and then not restore the timeout
+                    state = msgspec.structs.replace(state, is_unacknowledged=False)
+                wanted = entry if state is None else _corrected(entry, state)
+                self._conntrack.loosen(entry, wanted)
+                flow.expires_at = time.monotonic() + wanted.timeout_s
+                return
         except OSError as err:
             if err.errno != errno.ENOENT:
                 log.debug("conntrack entry not updated", extra=kv(err=str(err)))
+        self._remove(key)
 
     def _remove(self, key: bytes) -> None:
-        flow = self._flows.pop(key)
+        if (flow := self._find(key)) is None:
+            return
         self._maps.remove(key)
         self._maps.remove(flow.reply)
+        if self._dormant.pop(key, None) is None:
+            self._uncount(key)
+
+    def _uncount(self, key: bytes) -> None:
+        port = self._cached.pop(key).port
         self.per_family[family_of(key)] -= 1
-        self._per_port[flow.port] -= 1
-        if not self._per_port[flow.port]:
-            del self._per_port[flow.port]
+        self._per_port[port] -= 1
+        if not self._per_port[port]:
+            del self._per_port[port]
+
+
+def _corrected(entry: Entry, flow: FlowState) -> Entry:
+    """Return the entry that conntrack would have if it had seen each packet of a connection.
+
+    Ref: Linux net/netfilter/nf_conntrack_proto_tcp.c, nf_conntrack_tcp_packet().
+    """
+    idle_s = int(time.monotonic() - flow.active_at)
+
+    def lasting(timeout: str, state: int = TcpState.ESTABLISHED) -> Entry:
+        left_s = max(tcp_timeout_s(timeout) - idle_s, 1)
+        return msgspec.structs.replace(entry, state=state, timeout_s=left_s)
+
+    is_alive = flow.has_stray_reset and not flow.has_reset
+    if is_alive and entry.state in (TcpState.ESTABLISHED, TcpState.CLOSE):
+        entry = lasting("established")  # without the window, conntrack believes any RST
+    if entry.state != TcpState.ESTABLISHED:
+        return entry
+    if flow.has_reset:
+        return lasting("close", TcpState.CLOSE)
+    if flow.is_unacknowledged or flow.is_probing:
+        stalled = lasting("unacknowledged" if flow.is_unacknowledged else "max_retrans")
+        return stalled if stalled.timeout_s < entry.timeout_s else entry
+    # any other timeout than these two is right, or is that of an operator's timeout policy
+    for stale in map(lasting, ("unacknowledged", "max_retrans")):
+        if abs(stale.timeout_s - entry.timeout_s) <= _LAG_S:
+            return lasting("established")
+    return entry

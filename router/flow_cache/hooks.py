@@ -1,8 +1,9 @@
 """The attachment of the flow cache's programs to one device.
 
-A clsact qdisc excludes the ingress qdisc that traffic shaping begins with, so an uplink gets tcx
-links where the kernel has them. Ports do not: closing a link waits for an RCU grace period, and
-with a hundred containers a router would take seconds to end.
+A device drops what it should send while the kernel adds or deletes a qdisc. So a port gets filters
+only if it has a clsact qdisc already, which it keeps, and tcx links otherwise. Filters come first
+there, since closing a link waits for an RCU grace period. An uplink gets tcx links where the
+kernel has them: a clsact qdisc excludes the ingress qdisc that traffic shaping begins with.
 
 All functions block, and raise PlatformError if the kernel refuses.
 """
@@ -17,17 +18,46 @@ from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.native.flows import count_tcx, link_tcx
 
 
-class Hooks:
-    """Both programs on one device. ``is_port``: cached packets skip its egress side, too."""
+class Bypass:
+    """A device whose ingress side cached packets skip; if ``is_whole``, its egress side too."""
 
-    def __init__(self, index: int, name: str, udp_port: int, *, is_port: bool) -> None:
+    def __init__(self, index: int, name: str, *, is_whole: bool) -> None:
         self.index = index
         self.name = name
+        self._is_whole = is_whole
+        self._sides = list(tc.Side) if is_whole else [tc.Side.INGRESS]
+        self._links: list[int] = []
+        self._had_other_programs = False
+
+    def obstacle(self, netlink: RouteSocket, qdiscs: tc.Qdiscs) -> str:
+        """Return what cached packets would skip; "" for nothing."""
+        self._had_other_programs = self._has_other_programs()
+        root = qdiscs.roots.get(self.index, tc.NOQUEUE)
+        if self._is_whole and root != tc.NOQUEUE:
+            return f"{self.name} has the qdisc {root}"
+        for side in self._sides if self.index in qdiscs.ingress else ():
+            if (other := tc.Hook(self.index, self.name, side).other(netlink)) is not None:
+                return f"{self.name} has a tc filter {other.kind} of another program"
+        return f"{self.name} has a tcx link of another program" if self._had_other_programs else ""
+
+    def has_tcx_changed(self) -> bool:
+        """Return whether :meth:`obstacle` is outdated by tcx, which sends no notification."""
+        return self._has_other_programs() != self._had_other_programs
+
+    def _has_other_programs(self) -> bool:
+        counts = (count_tcx(self.index, egress=each is tc.Side.EGRESS) for each in self._sides)
+        return any((each or 0) > len(self._links) // 2 for each in counts)
+
+
+class Hooks(Bypass):
+    """Both programs on a port or an uplink."""
+
+    def __init__(self, index: int, name: str, udp_port: int, *, is_port: bool) -> None:
+        super().__init__(index, name, is_whole=is_port)
         self._is_port = is_port
         self._filters = filters_of(index, name, udp_port)
-        self._by_tcx = not is_port and count_tcx(index, egress=False) is not None
-        self._links: list[int] = []
-        self._keeps_qdisc = False
+        self._has_tcx = count_tcx(index, egress=False) is not None
+        self._keeps_qdisc = is_port
         self.is_attached = False
 
     def has_filters(self, netlink: RouteSocket) -> bool:
@@ -36,33 +66,24 @@ class Hooks:
 
     def obstacle(self, netlink: RouteSocket, qdiscs: tc.Qdiscs) -> str:
         """Return what cached packets would skip, or what keeps the programs out; "" for nothing."""
-        root = qdiscs.roots.get(self.index, tc.NOQUEUE)
-        if self._is_port and root != tc.NOQUEUE:
-            return f"{self.name} has the qdisc {root}"
-        kind = qdiscs.ingress.get(self.index)
-        if kind not in (None, tc.CLSACT) and not self._by_tcx:
+        skipped, kind = super().obstacle(netlink, qdiscs), qdiscs.ingress.get(self.index)
+        if skipped or self._has_tcx or kind == tc.CLSACT:
+            return skipped
+        if kind is not None:
             return f"{self.name} has an ingress qdisc"
-        for hook in self._filters[: 1 + self._is_port] if kind else ():
-            if (other := hook.other(netlink)) is not None:
-                return f"{self.name} has a tc filter {other.kind} of another program"
-        return f"{self.name} has a tcx link of another program" if self.has_other_programs() else ""
+        return f"{self.name} has no clsact qdisc, and the kernel no tcx" if self._is_port else ""
 
-    def has_other_programs(self) -> bool:
-        """Return whether there are tcx programs in the way; the kernel sends no notification."""
-        ours = len(self._links) // 2
-        sides = (False, True) if self._is_port else (False,)
-        return any((count_tcx(self.index, egress=each) or 0) > ours for each in sides)
-
-    def attach(self, netlink: RouteSocket, programs: tuple[int, int]) -> None:
+    def attach(self, netlink: RouteSocket, qdiscs: tc.Qdiscs, programs: tuple[int, int]) -> None:
         """Attach the programs for ingress and egress, unless they are there."""
-        if self._by_tcx:
+        is_prepared = self._is_port and qdiscs.ingress.get(self.index) == tc.CLSACT
+        if self._links or (self._has_tcx and not is_prepared):
             for at in range(len(self._links), len(programs)):
                 self._links.append(link_tcx(programs[at], self.index, egress=bool(at)))
         elif not (was_there := self.has_filters(netlink)) or not self.is_attached:
             ours = was_there or any(each.is_attached(netlink) for each in self._filters)
             pairs = zip(self._filters, programs, strict=True)
             made = [hook.attach(netlink, program) for hook, program in pairs]
-            self._keeps_qdisc = not (ours or any(made))
+            self._keeps_qdisc = self._is_port or not (ours or any(made))
         self.is_attached = True
 
     def detach(self, netlink: RouteSocket) -> None:

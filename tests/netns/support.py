@@ -8,10 +8,8 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from types import TracebackType
@@ -120,23 +118,6 @@ def attachment(container: Container) -> tuple[Any, ...]:
     return os.fstat(container.namespace.net_fd).st_ino, ends, host.ports()
 
 
-async def add_clsact(host: Node, *ports: str) -> None:
-    """Give containers' ports the qdisc that the flow cache would add at their first 4 kB.
-
-    The kernel drops frames during that change (docs/design/flow-cache.md#hooks), which must not
-    count against what a test is about.
-    """
-    for port in ports:
-        await host.run("tc", "qdisc", "add", "dev", port, "clsact", check=False)
-
-
-async def add_clsact_for(*containers: Container) -> None:
-    """Do :func:`add_clsact` for the port of each container."""
-    for each in containers:
-        index = int(each.read(f"/sys/class/net/{each.interface}/iflink"))
-        await add_clsact(each.host, each.host.call(partial(socket.if_indextoname, index)))
-
-
 class Pinging:
     """A ping every 10 ms in the background, which shows what was lost during a change.
 
@@ -155,7 +136,6 @@ class Pinging:
         self.longest_gap_s = 0.0
 
     async def __aenter__(self) -> Self:
-        await add_clsact_for(self._source, self._target)
         argv = ("ping", "-n", "-D", "-i", f"{PING_INTERVAL_S}", "-W", "1", self._target.ipv4)
         self._process = self._source.spawn(*argv)
         await until(lambda: self.answers > 0, "the first answer")

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 from tests.netns.flow_cache import network as plans
-from tests.netns.flow_cache.changes import Change, Policy, nft
+from tests.netns.flow_cache.changes import Change, Command, Policy, nft
+from tests.netns.flow_cache.endings import check_endings
 from tests.netns.flow_cache.flows import Plan
 from tests.netns.flow_cache.streams import transfer_cached
 from tests.netns.flow_cache.twins import FOLLOWS_S, Traffic, find_broken
 from tests.vm import uplinks
 from tests.vm.probes import expect
+from tests.waiting import until
 from weftnet.lab.node import Node
 
 _BULK_LEN: Final = 2_000_000
@@ -45,6 +47,26 @@ def _checksum_errors(node: Node) -> int:
         for names, values in zip(rows[::2], rows[1::2], strict=True)
         if "InCsumErrors" in names
     )
+
+
+async def connections_end_as_usual(traffic: Traffic) -> None:
+    """Check the entries that they leave in this kernel's conntrack."""
+    traffic.warm_up()
+    check_endings(traffic.networks, [plans.SERVICE_TCP], patience_s=60)
+
+
+async def only_ports_with_a_qdisc_are_hooked(traffic: Traffic) -> None:
+    """Check that the router, without tcx, adds no qdisc to a port in use."""
+    host, port = traffic.cached.hosts["h1"], traffic.cached.pods["b"].port
+
+    async def is_left_out() -> bool:
+        ports = (await host.report())["FlowCache"]["RefusedPorts"]
+        return any(each["Reason"].startswith(f"{port} has no clsact qdisc") for each in ports)
+
+    qdisc = f"dev {port} clsact"
+    with traffic.changed(Command("h1", f"tc qdisc del {qdisc}", f"tc qdisc add {qdisc}")):
+        await until(is_left_out, "the port is left out")
+    traffic.warm_up()
 
 
 async def a_drop_rule_stops_cached_flows(traffic: Traffic) -> None:

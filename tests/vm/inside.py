@@ -70,7 +70,12 @@ CHECKS: Final = {
     **_for_each(
         uplinks.DRIVERS, flow_cache.flows_are_cached, flow_cache.cached_streams_arrive_intact
     ),
-    **_once(flow_cache.a_drop_rule_stops_cached_flows, flow_cache.a_policy_ends_cached_flows),
+    **_once(
+        flow_cache.connections_end_as_usual,
+        flow_cache.only_ports_with_a_qdisc_are_hooked,
+        flow_cache.a_drop_rule_stops_cached_flows,
+        flow_cache.a_policy_ends_cached_flows,
+    ),
     **_for_each(
         Family,
         ipvs.ipvs_keeps_the_source,

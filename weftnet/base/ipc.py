@@ -382,6 +382,7 @@ class RouterReady(msgspec.Struct, frozen=True, tag="ready"):
     interface: str
     udp_port: int
     mtu: int
+    flow_cache: bool = True
 
 
 class ForwarderReport(msgspec.Struct, frozen=True, tag=False):

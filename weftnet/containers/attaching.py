@@ -80,6 +80,7 @@ class AttachRequest(msgspec.Struct, frozen=True):
     owner_is_dead: bool = False
     arrived_at: float | None = None
     restores: bool = False
+    may_get_qdisc: bool = False
 
     def check(self) -> None:
         """Raise ConfigError if the request is invalid on any node."""
@@ -326,6 +327,7 @@ class Attaching:
             multicast_route=request.multicast_route,
             legacy_name=self._legacy_name,
             label=request.label,
+            may_get_qdisc=request.may_get_qdisc,
         )
 
     def _surplus(self, record: Attachment) -> list[Interface]:

@@ -5,7 +5,8 @@ is atomic: after a failure the new pair is deleted, or, if the pair existed befo
 it are removed.
 
 1. One request creates the pair, with the container's end in its namespace under its final name.
-2. Both ends get their sysctl settings while they are down.
+2. Both ends get their sysctl settings while they are down, and the host end the qdisc for the flow
+   cache: adding that later would drop frames.
 3. The host end gets its alias and hairpin mode and goes up. Then one batch adds the addresses to
    the container's end, sets it up and adds the routes.
 4. Once the bridge's port forwards, the addresses are announced, except the silent ones.
@@ -26,7 +27,7 @@ import contextlib
 import errno
 import logging
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -40,6 +41,7 @@ from weftnet.containers.inventory import (
     is_host_end,
 )
 from weftnet.linux import link_requests as req
+from weftnet.linux import tc
 from weftnet.linux.errors import BridgeMissingError, InterfaceExistsError
 from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
 from weftnet.linux.interface_names import DEFAULT_IFNAME, Alias, host_ifname
@@ -70,7 +72,8 @@ class DesiredInterface(msgspec.Struct, frozen=True):
     None means the bridge's MTU, ``mac`` None an address that the kernel chooses. A gateway outside
     all networks of ``addresses`` gets a route of its own first. ``label`` goes into the alias.
     For ``has_derived_mac``, and the addresses that are ``silent`` with that MAC address, see
-    :mod:`weftnet.containers.derived_macs`.
+    :mod:`weftnet.containers.derived_macs`. ``may_get_qdisc``: another CNI plugin may add an ingress
+    qdisc to the host end, which ours would exclude.
     """
 
     container: str
@@ -86,6 +89,7 @@ class DesiredInterface(msgspec.Struct, frozen=True):
     label: str = ""
     has_derived_mac: bool = False
     silent: tuple[Interface, ...] = ()
+    may_get_qdisc: bool = False
 
     @property
     def alias(self) -> Alias:
@@ -135,7 +139,8 @@ class Attacher:
         NetlinkError: a netlink socket cannot be opened.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, has_flow_cache: Callable[[], bool] = lambda: False) -> None:
+        self._has_flow_cache = has_flow_cache
         self.host = RouteSocket()
         self._announcer = ArpAnnouncer()
         #: Pairs with derived MAC addresses that await :meth:`finish`, by host end.
@@ -346,6 +351,9 @@ class Attacher:
 
     def _finish_host_end(self, host: Link, desired: DesiredInterface) -> None:
         guard_host_end(host.name)
+        if not host.up and not desired.may_get_qdisc and self._has_flow_cache():
+            # a kernel that refuses costs only speed, and the router reports it
+            self.host.batch([tc.add_clsact(host.index, host.name)])
         self.host.one(
             req.finish_host_end(host.index, host.name, str(desired.alias), hairpin=desired.hairpin)
         )

@@ -31,6 +31,7 @@ from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
 from weftnet.cni.leftovers import Leftovers
 from weftnet.cni.memo import published_ports
+from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.pod_addressing import PodAddressing
 from weftnet.cni.readiness import Problem
 from weftnet.cni.records import AddressRecords
@@ -141,7 +142,7 @@ class MeshControl(Control):
 
         ipam_store = IpamStore(store)
         save_bridge(store, options.bridge)
-        attacher = Attacher()
+        attacher = Attacher(self._has_flow_cache)
         held.callback(attacher.close)
         attached = AttachmentStore(store)
         found = prepare(attached, attacher, options.bridge, ipam_store.ident_at)
@@ -384,12 +385,16 @@ class MeshControl(Control):
         ours = None if options.expect_npc else [self.host.rules_applied, *replacements]
         await clean_up(options.bridge, self._router_ready, ours, filters=filters(options))
 
+    def _has_flow_cache(self) -> bool:
+        return (ready := self.link.core.ready) is None or ready.flow_cache
+
     def _make_cni(self) -> CniService:
         """Open the socket for CNI plugins."""
-        return self._cni_service(None, None)
+        return self._cni_service(Path(self.attachments.host.files.path(str(NETWORKS))), None, None)
 
     def _cni_service(
         self,
+        networks: Path,
         mtu: Callable[[], int] | None,
         admission: Admission | None,
         addressing: PodAddressing | None = None,
@@ -398,7 +403,9 @@ class MeshControl(Control):
         options = self.options
         return CniService(
             CniSettings(
-                options.control_socket.with_name(CNI_SOCKET), Path(options.db_prefix).parent
+                options.control_socket.with_name(CNI_SOCKET),
+                Path(options.db_prefix).parent,
+                networks,
             ),
             self.attachments,
             self._records,

@@ -11,31 +11,18 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from weftnet.base.ip import Family, Network
 from weftnet.base.warnings import WarningCode
 from weftnet.cni.install import CONFLIST, NAMES, WRITABLE, plugin_directory
+from weftnet.cni.network_lists import NETWORKS, SUFFIXES, NetworkList, first_file, read_list
 from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.host.files import HostFiles
 
 _API: Final = "KUBERNETES_SERVICE_HOST"
-_LISTS: Final = (".conf", ".conflist", ".json")
 _LOG_READERS: Final = Path("/proc/thread-self/net/netfilter/nfnetlink_log")
 #: The group of the packet log by which weave-npc learns of connections that it blocked.
 _LOG_GROUP: Final = "86"
-NETWORKS: Final = Path("/etc/cni/net.d")
 _MULTUS: Final = ("multus", "multus-shim")
-_FILE_LEN_MAX: Final = 1 << 20
-
-
-class _Network(msgspec.Struct, rename="camel"):
-    """The keys of a network list or of one plugin that say which plugins run."""
-
-    type: str = ""
-    plugins: list[_Network] | None = None
-    delegates: list[_Network] | None = None
-    cluster_network: str = ""
 
 
 def examine_cluster(
@@ -59,14 +46,9 @@ def first_network(directory: Path) -> Check | None:
 
     A file that passes pods on to our plugin is no fault, as that of Multus or a service mesh.
     """
-    try:
-        paths = [path for path in directory.iterdir() if path.suffix in _LISTS]
-        name = min((path.name for path in paths if not path.is_dir()), default=CONFLIST)
-    except OSError:
+    if (path := first_file(directory)) is None or (name := path.name) >= CONFLIST:
         return None
-    if name >= CONFLIST:
-        return None
-    plugins = _plugins(directory / name)
+    plugins = read_list(path).chain
     if _has_ours(plugins):
         return None
     remedy = f"remove {name} if it is left from another pod network, and start its pods again"
@@ -83,25 +65,15 @@ def first_network(directory: Path) -> Check | None:
     )
 
 
-def _plugins(path: Path) -> list[_Network]:
-    """Read the plugins of a network's file; none if it cannot be read."""
-    try:
-        with path.open("rb") as file:
-            network = msgspec.json.decode(file.read(_FILE_LEN_MAX), type=_Network)
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
-        return []
-    return network.plugins or [network]
-
-
-def _has_ours(networks: Iterable[_Network]) -> bool:
+def _has_ours(networks: Iterable[NetworkList]) -> bool:
     return any(each.type == NAMES[0] or _has_ours(each.plugins or ()) for each in networks)
 
 
-def _delegates_to_us(multus: _Network, directory: Path) -> bool:
+def _delegates_to_us(multus: NetworkList, directory: Path) -> bool:
     """Return whether the default network of Multus is ours, or is named where we cannot see it."""
     default = Path(multus.cluster_network)
-    if default.suffix in _LISTS:  # a path in the pod of Multus, which mounts the same directory
-        return default.name == CONFLIST or _has_ours(_plugins(directory / default.name))
+    if default.suffix in SUFFIXES:  # a path in the pod of Multus, which mounts the same directory
+        return default.name == CONFLIST or _has_ours(read_list(directory / default.name).chain)
     return bool(multus.cluster_network) or not multus.delegates or _has_ours(multus.delegates)
 
 

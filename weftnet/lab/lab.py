@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import platform
 import re
+import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import combinations
@@ -41,6 +42,8 @@ from weftnet.lab.host import Host
 from weftnet.lab.namespaces import Namespaces
 from weftnet.lab.node import SYSCTLS, Node
 from weftnet.lab.process import CommandError
+from weftnet.linux import tc
+from weftnet.linux.rtnetlink import RouteSocket
 
 MTU_MAX = 65535
 SWITCH = "sw0"
@@ -215,6 +218,7 @@ class Lab:
         peer = f"name {inside} address {mac} netns {container.namespace.net_path}"
         container.sysctl(SYSCTLS)
         host.ip(f"link add {container.port} type veth peer {peer}")
+        host.call(lambda: _prepare_port(container.port))
         host.sysctl({f"net/ipv6/conf/{container.port}/disable_ipv6": 1})
         container.ip(
             "link set lo up",
@@ -427,3 +431,9 @@ async def _until_reachable(one: Container, other: Container, timeout_s: float) -
             raise CommandError(message) from cause
         if cause is not None:
             await anyio.sleep(0.1)
+
+
+def _prepare_port(name: str) -> None:
+    """Add the qdisc for the flow cache's filters, as ``weft attach`` does."""
+    with RouteSocket() as netlink:
+        netlink.batch([tc.add_clsact(socket.if_nametoindex(name), name)])

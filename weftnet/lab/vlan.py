@@ -138,8 +138,8 @@ def _pop_program(vid: int, ifindex: int) -> bytes:
     return test + take + _move(0, _ACTION_UNSPEC) + _EXIT
 
 
-def _load(program: bytes) -> int:
-    """Load a classifier and return its descriptor.
+def load_program(program: bytes, kind: int) -> int:
+    """Load a BPF program and return its descriptor.
 
     Raises:
         OSError: the kernel refuses, or this machine's call number is unknown.
@@ -148,7 +148,7 @@ def _load(program: bytes) -> int:
     licence = ctypes.create_string_buffer(b"GPL")
     attributes = struct.pack(
         "=IIQQ32x",
-        _BPF_PROG_TYPE_SCHED_CLS,
+        kind,
         len(program) // 8,
         ctypes.addressof(code),
         ctypes.addressof(licence),
@@ -175,7 +175,7 @@ def _attach(ifindex: int, program: bytes, name: str, *, priority: int) -> None:
     Raises:
         OSError: the kernel refuses.
     """
-    fd = _load(program)
+    fd = load_program(program, _BPF_PROG_TYPE_SCHED_CLS)
     try:
         options = (
             _attribute(_TCA_BPF_FD, struct.pack("=I", fd))

@@ -5,7 +5,7 @@ Calls block, and raise NetlinkError if the kernel refuses.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 from weftnet.linux import tc
@@ -21,7 +21,7 @@ def filters_of(index: int, name: str, udp_port: int) -> list[tc.Hook]:
     return [tc.Hook(index, name, side, _HANDLE | udp_port) for side in tc.Side]
 
 
-def remove_filters(is_left: Callable[[int, int], bool]) -> None:
+def remove_filters(is_left: Callable[[int, int], bool], keep_qdisc_of: Container[int] = ()) -> None:
     """Remove the filters for whose device index and VXLAN port ``is_left`` holds."""
     with RouteSocket() as netlink:
         for index, kind in tc.qdiscs(netlink).items():
@@ -30,4 +30,5 @@ def remove_filters(is_left: Callable[[int, int], bool]) -> None:
                 for each in tc.Hook(index, name, side).filters(netlink):
                     udp_port = each.handle & _UDP_PORT
                     if each.handle == _HANDLE | udp_port and is_left(index, udp_port):
-                        tc.Hook(index, name, side, each.handle).detach(netlink)
+                        hook = tc.Hook(index, name, side, each.handle)
+                        hook.detach(netlink, keep_qdisc=index in keep_qdisc_of)

@@ -31,6 +31,7 @@ _ADDRESS, _IFNAME, _MTU, _LINK, _MASTER = 1, 3, 4, 5, 10
 _PROTINFO, _LINKINFO, _IFALIAS, _LINK_NETNSID = 12, 18, 20, 37
 _KIND, _SLAVE_KIND, _SLAVE_DATA = 1, 4, 5
 _STATE, _HAIRPIN = 1, 4
+_XDP, _XDP_ATTACHED = 43, 2
 _FORWARDING: Final = 3
 _UP: Final = 1
 
@@ -55,6 +56,7 @@ class Link(msgspec.Struct, frozen=True):
     peer_nsid: int | None
     hairpin: bool
     forwards: bool
+    has_xdp: bool = False
 
 
 def read_link(message: bytes) -> Link:
@@ -80,6 +82,7 @@ def read_link(message: bytes) -> Link:
         peer_nsid=None if nsid is None else int.from_bytes(nsid, sys.byteorder, signed=True),
         hairpin=_number(settings.get(_HAIRPIN)) != 0,
         forwards=_number(settings.get(_STATE)) == _FORWARDING,
+        has_xdp=_number(read_attributes(found.get(_XDP, b"")).get(_XDP_ATTACHED)) != 0,
     )
 
 

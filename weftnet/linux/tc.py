@@ -92,7 +92,7 @@ class Hook(msgspec.Struct, frozen=True):
         Raises:
             NetlinkError: with EEXIST if an ingress qdisc keeps the egress side from existing.
         """
-        made = not netlink.one(self._qdisc(_NEWQDISC, rt.MAKE), errno.EEXIST).errno
+        made = not netlink.one(add_clsact(self.index, self.name), errno.EEXIST).errno
         # an ingress qdisc would take the filter, and run it for the wrong direction
         if not made and self.side is Side.EGRESS and qdiscs(netlink).get(self.index) != CLSACT:
             reason = "it has an ingress qdisc; replace it with clsact"
@@ -114,14 +114,20 @@ class Hook(msgspec.Struct, frozen=True):
         netlink.one(Request(_DELTFILTER, self._filter(), self.name), *gone)
         sides = (Hook(self.index, self.name, side) for side in Side)
         if not keep_qdisc and not any(each.filters(netlink) for each in sides):
-            netlink.one(self._qdisc(_DELQDISC), *gone)
+            netlink.one(_clsact(_DELQDISC, self.index, self.name), *gone)
 
     def _filter(self) -> bytes:
         return _HEAD.pack(self.index, self.handle, self.side, _OURS) + attribute(_KIND, "bpf")
 
-    def _qdisc(self, kind: int, flags: int = 0) -> Request:
-        body = _HEAD.pack(self.index, _QDISC, _QDISC_PARENT, 0) + attribute(_KIND, CLSACT)
-        return Request(kind, body, self.name, flags)
+
+def add_clsact(index: int, name: str) -> Request:
+    """Request a clsact qdisc. An interface that is up drops what it should send meanwhile."""
+    return _clsact(_NEWQDISC, index, name, rt.MAKE)
+
+
+def _clsact(kind: int, index: int, name: str, flags: int = 0) -> Request:
+    body = _HEAD.pack(index, _QDISC, _QDISC_PARENT, 0) + attribute(_KIND, CLSACT)
+    return Request(kind, body, name, flags)
 
 
 def qdiscs(netlink: RouteSocket) -> dict[int, str]:

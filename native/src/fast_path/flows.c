@@ -125,14 +125,14 @@ int wn_flows_run(wn_flows *flows, int on)
     return WN_OK;
 }
 
-int wn_flows_set_port(wn_flows *flows, uint32_t ifindex, int32_t nsid)
+int wn_flows_set_port(wn_flows *flows, uint32_t ifindex, uint32_t bridge, int32_t nsid, uint32_t mtu)
 {
-    const struct wn_flow_port port = {.delivered = wn_flows_delivered(flows, ifindex), .nsid = nsid};
-    if (nsid >= 0)
-        return wn_bpf_put(flows->maps[WN_MAP_PORTS], &ifindex, &port);
-    wn_bpf_delete(flows->maps[WN_MAP_PORTS], &ifindex);
-    return WN_OK;
+    const struct wn_flow_port port = {
+        .delivered = wn_flows_delivered(flows, ifindex), .nsid = nsid, .mtu = mtu, .bridge = bridge};
+    return wn_bpf_put(flows->maps[WN_MAP_PORTS], &ifindex, &port);
 }
+
+void wn_flows_remove_port(wn_flows *flows, uint32_t ifindex) { wn_bpf_delete(flows->maps[WN_MAP_PORTS], &ifindex); }
 
 int wn_flows_set_uplink(wn_flows *flows, uint16_t peer, int hooked)
 {
@@ -168,7 +168,7 @@ static uint64_t now_ns(void)
 
 static int add_direction(wn_flows *flows, const uint8_t *key, const uint8_t *reply)
 {
-    struct wn_flow flow = {.until_ns = now_ns()};
+    struct wn_flow flow = {.active_ns = now_ns()};
     memcpy(&flow.reply, reply, sizeof flow.reply);
     return wn_bpf_put(flows->maps[WN_MAP_FLOWS], key, &flow);
 }
@@ -190,13 +190,38 @@ void wn_flows_remove(wn_flows *flows, const uint8_t *key)
     wn_bpf_delete(flows->maps[WN_MAP_FLOWS], key);
 }
 
-int64_t wn_flows_idle_ms(const wn_flows *flows, const uint8_t *key)
+void wn_flows_make_dormant(wn_flows *flows, const uint8_t *key)
 {
     struct wn_flow flow;
     if (wn_bpf_get(flows->maps[WN_MAP_FLOWS], key, &flow) != WN_OK)
+        return;
+    flows->packets += flow.packets;
+    flow.packets = 0;
+    flow.until_ns = flow.unseen = 0;
+    flow.is_dormant = 1;
+    wn_bpf_put(flows->maps[WN_MAP_FLOWS], key, &flow);
+}
+
+static void add_sender(wn_flow_state *state, const struct wn_flow_tcp *sender, const struct wn_flow_tcp *receiver)
+{
+    const int32_t ahead = sender->is_known ? (int32_t)(sender->end - receiver->ack) : 0;
+    state->is_unacknowledged |= receiver->is_known ? ahead > 0 : sender->has_sent_data;
+    /* a window probe has the sequence number of the last acknowledged byte */
+    state->is_probing |= receiver->is_known && !receiver->window && ahead < 0;
+    state->has_reset |= sender->has_reset;
+    state->has_stray_reset |= sender->has_stray_reset;
+}
+
+int wn_flows_read(const wn_flows *flows, const uint8_t *key, wn_flow_state *state)
+{
+    struct wn_flow one, other;
+    if (wn_bpf_get(flows->maps[WN_MAP_FLOWS], key, &one) != WN_OK ||
+        wn_bpf_get(flows->maps[WN_MAP_FLOWS], &one.reply, &other) != WN_OK)
         return WN_ERR_SYSCALL;
-    const uint64_t now = now_ns(), last = flow.until_ns > flow.exit.seen_ns ? flow.until_ns : flow.exit.seen_ns;
-    return now > last ? (int64_t)((now - last) / 1000000) : 0;
+    *state = (wn_flow_state){.active_ns = one.active_ns > other.active_ns ? one.active_ns : other.active_ns};
+    add_sender(state, &one.tcp, &other.tcp);
+    add_sender(state, &other.tcp, &one.tcp);
+    return WN_OK;
 }
 
 uint64_t wn_flows_packets(const wn_flows *flows)

@@ -81,15 +81,27 @@ struct wn_flow_entry {
     struct wn_flow_fields fields;
 };
 
+/* What conntrack would know of a direction of TCP if it saw each packet. Numbers are in host order. */
+struct wn_flow_tcp {
+    __u32 end; /* the sequence number behind the last segment */
+    __u32 ack; /* the highest acknowledgement number */
+    __u16 window;
+    __u8 is_known, has_sent_data;
+    __u8 has_reset, has_stray_reset; /* an RST with the expected sequence number, and one with another */
+};
+
 /* One direction of a flow, under the key with which its packets enter the host. */
 struct wn_flow {
     struct wn_flow_key reply; /* the key of the other direction; reversed, it is that of packets that leave */
-    __u64 until_ns;           /* the end of the period, CLOCK_MONOTONIC */
+    __u64 until_ns;           /* the end of the period, CLOCK_MONOTONIC; 0 while none can begin */
+    __u64 active_ns;          /* the time of the last packet */
     __u64 unseen;             /* bytes that conntrack has not seen since the last report */
     __u32 tick;               /* the kernel's tick in which the clock was last read */
     __s32 pending;            /* payload that has taken the ordinary path in this period, and has not left yet */
     __u32 longest;            /* the longest packet that has left in this period */
     __u32 packets;            /* forwarded by the cache in this period */
+    __u32 is_dormant;         /* no packet is cached; the programs only track TCP */
+    struct wn_flow_tcp tcp;
     struct wn_flow_entry entry;
     struct wn_flow_exit exit;
 };
@@ -107,6 +119,8 @@ struct wn_flow_report {
 struct wn_flow_port {
     __u64 delivered; /* bytes of cached frames for the container, which the port's own counters miss */
     __s32 nsid;
+    __u32 mtu;    /* of the container's end */
+    __u32 bridge; /* interface index */
     __u32 window; /* the second for which `reports` counts */
     __u32 reports;
 };

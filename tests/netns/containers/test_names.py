@@ -19,7 +19,7 @@ import pytest
 
 from tests.containers.runtimes.test_names import docker_at
 from tests.netns.node.test_adopt import RANGE, start, weave_net_was_here
-from tests.netns.support import TOOLS, add_clsact_for, http_get, netns
+from tests.netns.support import TOOLS, http_get, netns
 from tests.state.bolt_file import CONTAINER, VALUES, bolt_file
 from tests.waiting import until
 from weftnet.lab.guest import Guest
@@ -94,7 +94,6 @@ async def follow(client: Node, host: Host) -> None:
 async def new_container(lab: Lab, host: Host, name: str, *words: str) -> Guest:
     guest = lab.new_guest(host, name)
     await guest.attach(*words)
-    await add_clsact_for(guest)  # each query is sent only once
     await follow(guest, host)
     return guest
 

@@ -14,7 +14,7 @@ from contextlib import ExitStack
 import anyio
 import pytest
 
-from tests.netns.support import add_clsact_for, counters, grown, netns, new_container
+from tests.netns.support import counters, grown, netns, new_container
 from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
@@ -76,7 +76,6 @@ async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
 async def test_groups_reach_everybody_once(nodes: int, topology: str) -> None:
     async with Lab(nodes, topology, containers=2) as lab:
         await lab.start_weft()
-        await add_clsact_for(*lab.containers)
         groups = {
             "broadcast": "ff:ff:ff:ff:ff:ff",
             "multicast": "01:00:5e:01:02:03",
@@ -117,7 +116,6 @@ async def test_a_known_address_reaches_one_only(topology: str) -> None:
 @pytest.mark.smoke
 async def test_local_traffic_stays_local(shared_lab: Lab) -> None:
     one, neighbour = shared_lab.hosts[0].containers
-    await add_clsact_for(one, neighbour)
     assert (await one.ping(neighbour)).lost == 0
     before = await counters(shared_lab.hosts[0])
     assert (await one.ping(neighbour, count=50)).lost == 0

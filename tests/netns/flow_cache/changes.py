@@ -6,16 +6,21 @@ import itertools
 import os
 import signal
 import socket
+import struct
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from tests.netns.flow_cache.flows import VXLAN_PORT, Plan
-from tests.netns.flow_cache.network import HOSTS, PLANS, Network
+from tests.netns.flow_cache.network import HOSTS, PLANS, Network, flush_conntrack
 from weftnet.base.ip import Family
+from weftnet.lab.vlan import load_program
+from weftnet.linux.netlink import attribute
 from weftnet.linux.packet_filter.revoked_flows import MARK
+from weftnet.linux.rtnetlink import NEWLINK, Request, RouteSocket
 
 _POLICIES: Final = "/apis/networking.k8s.io/v1/networkpolicies"
+_XDP_PROGRAM, _IFLA_XDP = 6, 43
 _tables = itertools.count()
 
 
@@ -90,7 +95,7 @@ class Flush(Change):
     spoils = PLANS
 
     def apply(self, network: Network) -> None:
-        network.flush_conntrack(self.host)
+        flush_conntrack(network.nodes[self.host])
 
 
 @dataclass(frozen=True)
@@ -173,6 +178,44 @@ class KillRouter(Change):
 
     def undo(self, network: Network) -> None:
         os.kill(self._supervisors.pop(network), signal.SIGCONT)
+
+
+@dataclass(frozen=True)
+class PauseRouter(Change):
+    """SIGSTOP for a host's router, so that its programs go on whatever else changes."""
+
+    host: str
+
+    def apply(self, network: Network) -> None:
+        network.hosts[self.host].kill_router(signal.SIGSTOP)
+
+    def undo(self, network: Network) -> None:
+        network.hosts[self.host].kill_router(signal.SIGCONT)
+
+
+@dataclass(frozen=True)
+class DropByXdp(Change):
+    """A program in the driver of a pod's interface that drops all frames."""
+
+    pod: str
+    spoils = PLANS
+
+    def apply(self, network: Network) -> None:
+        code = struct.pack("=BBhiBBhi", 0xB7, 0, 0, 1, 0x95, 0, 0, 0)  # return XDP_DROP
+        program = load_program(code, _XDP_PROGRAM)
+
+        def attach() -> None:
+            link = struct.pack("=4xi8x", socket.if_nametoindex("eth0"))
+            with RouteSocket() as netlink:
+                netlink.one(
+                    Request(NEWLINK, link + attribute(_IFLA_XDP, attribute(1, program)), "")
+                )
+
+        network.pods[self.pod].call(attach)
+        os.close(program)
+
+    def undo(self, network: Network) -> None:
+        network.run(self.pod, "ip link set eth0 xdp off")
 
 
 @dataclass(frozen=True)

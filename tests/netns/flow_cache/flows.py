@@ -75,7 +75,7 @@ class Flow:
 
     def __init__(self, plan: Plan, client: Container, server: Container) -> None:
         self.plan = plan
-        self._pods = client, server
+        self.pods = client, server
         self.ends: list[socket.socket] = []
         self.lengths: tuple[int, ...] = LENGTHS
         self.client_port = 0
@@ -86,7 +86,7 @@ class Flow:
         """Replace the sockets. If a TCP handshake fails, the flow has none."""
         self.close()
         self.client_port = client_port
-        plan, (client_pod, server_pod) = self.plan, self._pods
+        plan, (client_pod, server_pod) = self.plan, self.pods
         address = server_pod.ipv4 if plan.family is Family.IPV4 else server_pod.ipv6
         target = (plan.service, plan.service_port) if plan.service else (address, plan.port)
         self.targets = [target, None]

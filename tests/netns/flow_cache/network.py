@@ -30,6 +30,7 @@ from weftnet.lab.plan import container_address6
 from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket
 from weftnet.linux.packet_filter.nft_counters import list_counters
 from weftnet.linux.rtnetlink import GETFLOW
+from weftnet.native.flows import count_tcx
 
 if TYPE_CHECKING:
     from tests.cluster.server import ApiServer
@@ -149,11 +150,6 @@ class Network:
         command, stdin = (Template(text).substitute(self._variables) for text in (command, stdin))
         return self.lab.namespaces.tool(self.nodes[node].namespace, shlex.split(command), stdin)
 
-    def flush_conntrack(self, host: str) -> None:
-        """Do what ``conntrack -F`` does."""
-        with self.nodes[host].call(lambda: NetlinkSocket(NETFILTER)) as kernel:
-            kernel.request(_DELETE_FLOW, bytes(4), ACK)
-
     def find_conntrack(self, host: str, plan: Plan) -> str:
         """Return the line of a flow's entry in a host's conntrack table, or ""."""
         port = self.flows[plan].client_port
@@ -201,6 +197,19 @@ class Network:
         }
 
 
+def flush_conntrack(node: Node) -> None:
+    """Do what ``conntrack -F`` does."""
+    with node.call(lambda: NetlinkSocket(NETFILTER)) as kernel:
+        kernel.request(_DELETE_FLOW, bytes(4), ACK)
+
+
+def use_tcx(pod: Container) -> None:
+    """Remove the qdisc of an idle pod's port, if the kernel has tcx to hook it instead."""
+    host = pod.host
+    if host.call(lambda: count_tcx(socket.if_nametoindex(pod.port), egress=False)) is not None:
+        host.namespaces.tool(host.namespace, ["tc", "qdisc", "del", "dev", pod.port, "clsact"])
+
+
 def _open_loopback() -> socket.socket:
     made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     made.settimeout(PATIENCE_S)
@@ -225,6 +234,8 @@ async def launched(*options: str, plans: Sequence[Plan] = PLANS) -> AsyncIterato
     """Run a network by ``weft launch``, which needs no more of nftables than its bridge family."""
     count = len({HOSTS[pod] for plan in plans for pod in (plan.client, plan.server)})
     async with Lab(count, containers=2, underlay=UNDERLAY[:count]) as lab:
+        for pod in lab.containers[::3]:  # a and d, so that the flows mix both kinds of hooks
+            use_tcx(pod)
         async with anyio.create_task_group() as tasks:
             for host in lab.hosts:
                 tasks.start_soon(

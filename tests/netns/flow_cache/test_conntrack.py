@@ -10,9 +10,12 @@ import socket
 import pytest
 
 from tests.netns.flow_cache.changes import Sysctl
+from tests.netns.flow_cache.endings import check_endings
 from tests.netns.flow_cache.flows import Plan, abort
 from tests.netns.flow_cache.network import (
     HOSTS,
+    LOCAL_TCP,
+    LOCAL_UDP,
     MASQUERADED_TCP,
     PLANS,
     SERVICE_TCP,
@@ -91,3 +94,20 @@ async def test_an_idle_connection_keeps_its_long_timeout(twins: Twins) -> None:
     await until(
         lambda: min(_read_timeouts(network, SERVICE_TCP)) > _UNACKNOWLEDGED_S, "a long timeout"
     )
+
+
+async def test_each_ending_leaves_the_same_entry(twins: Twins) -> None:
+    twins.warm_up()
+    check_endings(twins.networks, (LOCAL_TCP, SERVICE_TCP, TCP6_OVER_6), patience_s=15)
+
+
+async def test_accounting_counts_each_packet(twins: Twins) -> None:
+    with twins.changed(Sysctl("h1", {f"{_SETTINGS}acct": 1})):
+        twins.reopen([LOCAL_UDP])
+        twins.compare()
+        cached, plain = (each.find_conntrack("h1", LOCAL_UDP) for each in twins.networks)
+        cache = (await twins.cached.hosts["h1"].report())["FlowCache"]
+    twins.reopen([LOCAL_UDP])
+    assert " packets=" in cached
+    assert cached.split()[5:] == plain.split()[5:]
+    assert "nf_conntrack_acct" in cache["Reason"]

@@ -12,12 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.cni.calls.runtime import run_plugin
-from tests.netns.flow_cache.changes import Command, Sysctl, ip
-from tests.netns.flow_cache.flows import INNER_AT, Headers, Plan
+from tests.netns.flow_cache.changes import Command, DropByXdp, Sysctl, ip, nft
+from tests.netns.flow_cache.flows import INNER_AT, LENGTHS, VXLAN_PORT, Headers, Plan
 from tests.netns.flow_cache.network import (
+    HOSTS,
     LOCAL_SERVICE_UDP,
     LOCAL_UDP,
     MASQUERADED_TCP,
+    PLANS,
     REMOTE_TCP,
     REMOTE_UDP,
     SERVICE_TCP,
@@ -25,14 +27,16 @@ from tests.netns.flow_cache.network import (
     TCP4_OVER_6,
     TCP6_OVER_4,
     TCP6_OVER_6,
+    UDP4_OVER_6,
     Network,
 )
 from tests.netns.flow_cache.streams import connected, drain, transfer, transfer_cached
-from tests.netns.flow_cache.twins import FOLLOWS_S, Twins, find_broken
+from tests.netns.flow_cache.twins import FOLLOWS_S, MESSAGES, Twins, find_broken
 from tests.netns.support import netns, new_container
 from weftnet.base.ip import Family
 from weftnet.lab.container import Container
 from weftnet.lab.node import Node
+from weftnet.linux.devices import VXLAN
 
 pytestmark = [*netns(), pytest.mark.alone]
 
@@ -43,6 +47,7 @@ _SEGMENTING = "tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off"
 _OFFLOADS = {
     "no tunnel offload": (_SEGMENTING, "", ""),
     "GRO": ("gro on tso off", "tso off", ""),
+    "GRO by lists": ("tx off rx off gro on rx-gro-list on rx-udp-gro-forwarding on", "tx off", ""),
     "no checksum offload on uplinks": ("tx off rx off", "", ""),
     "no checksum offload at all": ("tx off rx off", "", "tx off rx off"),
 }
@@ -74,8 +79,11 @@ async def test_offloads(twins: Twins, name: str) -> None:
     changes = [_ethtool(host, "eth0", uplinks) for host in network.hosts]
     changes += [_ethtool("switch", host.port, ports) for host in network.lab.hosts if ports]
     changes += [_ethtool(pod, "eth0", pods) for pod in network.pods if pods]
+    errors = sum(map(_count_checksum_errors, network.nodes.values()))
     with twins.changed(*changes):
         twins.warm_up()
+        cached, plain = twins.observe()
+        assert cached == plain
         for plan in (REMOTE_TCP, SERVICE_TCP, MASQUERADED_TCP):
             for direction in (0, 1):
                 transfer_cached(network, plan, 10_000_000, direction)
@@ -85,7 +93,7 @@ async def test_offloads(twins: Twins, name: str) -> None:
             transfer_cached(network, plan, 5_000_000, direction)
             if "tx off" in uplinks and plan is not TCP6_OVER_4:
                 _assert_outer_checksums(network)
-    assert not any(map(_count_checksum_errors, network.nodes.values()))
+    assert sum(map(_count_checksum_errors, network.nodes.values())) == errors
 
 
 async def test_a_container_that_forwards(twins: Twins) -> None:
@@ -114,6 +122,69 @@ async def test_a_container_that_forwards(twins: Twins) -> None:
         uncached = network.count_uncached()
     gateway.ip("link del inner")
     assert uncached["h1", REMOTE_TCP.number] * 10 < uncached["h2", REMOTE_TCP.number]
+
+
+async def test_containers_that_bridge_and_shape(twins: Twins) -> None:
+    """The shaper segments super-frames that have the offload flags of their tunnel."""
+    redirect = "u32 match u32 0 0 action mirred egress redirect dev shaper"
+    mac = twins.cached.pods["d"].mac
+    with twins.changed(
+        Command("c", "ip link add shaper up type ifb", "ip link del shaper"),
+        Command("c", f"tc qdisc add dev shaper root tbf rate {_RATE_BITS} burst 20k limit 1m"),
+        Command("c", "tc qdisc add dev eth0 ingress", "tc qdisc del dev eth0 ingress"),
+        Command("c", f"tc filter add dev eth0 ingress {redirect}"),
+        Command("d", f"ip link add inner address {mac} up type bridge", "ip link del inner"),
+        Command("d", "ip link set eth0 master inner"),
+        Command("d", "ip route add $b dev inner src $d"),
+    ):
+        assert not find_broken(twins.compare((REMOTE_TCP, REMOTE_UDP, SERVICE_TCP, SERVICE_UDP)))
+        transfer_cached(twins.cached, SERVICE_TCP, 10_000_000)
+        for plan in (REMOTE_TCP, TCP6_OVER_4):
+            drain(twins.cached.flows[plan].ends)
+            _assert_shaped(twins.cached.flows[plan].ends)
+    twins.reopen(PLANS)
+
+
+async def test_containers_that_filter(twins: Twins) -> None:
+    rule = f"udp dport {REMOTE_UDP.port} numgen inc mod 2 0 drop"
+    with twins.changed(DropByXdp("b"), nft("c", "netdev", "ingress device eth0", rule)):
+        broken = find_broken(twins.compare([plan for plan in PLANS if plan.protocol == "udp"]))
+        (port,) = (await twins.cached.hosts["h1"].report())["FlowCache"]["RefusedPorts"]
+    assert broken == {REMOTE_UDP, LOCAL_UDP, SERVICE_UDP, UDP4_OVER_6}
+    assert port["Reason"].endswith("has an XDP program")
+
+
+async def test_a_lower_mtu_inside_a_container(twins: Twins) -> None:
+    mtu = twins.cached.hosts["h1"].mtu("weave")
+    for network in twins.networks:
+        network.flows[LOCAL_UDP].lengths = (mtu - 28, 500)
+    with twins.changed(Command("b", "ip link set eth0 mtu 1280", f"ip link set eth0 mtu {mtu}")):
+        twins.run(FOLLOWS_S / 2)  # the router polls for it
+        outcome = twins.compare()
+    for network in twins.networks:
+        network.flows[LOCAL_UDP].lengths = LENGTHS
+    assert outcome[LOCAL_UDP, 0].count == MESSAGES / 2
+
+
+async def test_qdiscs_on_the_ordinary_path(twins: Twins) -> None:
+    places = {"h2": "weave", "h3": VXLAN.format(VXLAN_PORT)}
+    with twins.changed(
+        *(
+            Command(
+                host, f"tc qdisc add dev {device} root pfifo", f"tc qdisc del dev {device} root"
+            )
+            for host, device in places.items()
+        )
+    ):
+        assert not find_broken(twins.compare())
+        twins.cached.count_uncached()
+        twins.observe()
+        uncached = twins.find_uncached()
+        for host, device in places.items():
+            cache = (await twins.cached.hosts[host].report())["FlowCache"]
+            assert cache["Reason"] == f"{device} has the qdisc pfifo"
+    ends = {(plan, HOSTS[pod]) for plan in PLANS for pod in (plan.client, plan.server)}
+    assert set(uncached) == {f"{plan} on {host}" for plan, host in ends if host in places}
 
 
 def _divert(host: str, device: str, side: str, plan: Plan, *, at: int = 0) -> list[Command]:

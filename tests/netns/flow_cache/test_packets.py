@@ -11,7 +11,13 @@ from contextlib import suppress
 
 import pytest
 
-from tests.netns.flow_cache.changes import Command, SocketOption, congestion, traffic_class
+from tests.netns.flow_cache.changes import (
+    Command,
+    PauseRouter,
+    SocketOption,
+    congestion,
+    traffic_class,
+)
 from tests.netns.flow_cache.flows import INNER_AT, Flow, Headers, Plan, read_tag
 from tests.netns.flow_cache.network import (
     MASQUERADED_UDP,
@@ -181,7 +187,7 @@ async def test_udp_keeps_its_order(twins: Twins) -> None:
     network, plan = twins.cached, MASQUERADED_UDP
     add = "tc qdisc add dev weave root tbf rate 20mbit burst 1600 limit 100000"
     with (
-        twins.changed(Command("h2", add, "tc qdisc del dev weave root")),
+        twins.changed(PauseRouter("h2"), Command("h2", add, "tc qdisc del dev weave root")),
         network.hosts["h2"].call(lambda: socket.socket(type=socket.SOCK_DGRAM)) as filler,
     ):
         network.count_uncached()
@@ -193,3 +199,22 @@ async def test_udp_keeps_its_order(twins: Twins) -> None:
         assert numbers == list(range(len(numbers)))
         assert len(numbers) >= sent - _BURST
     assert 0 < uncached["h2", plan.number] < sent
+
+
+@pytest.mark.parametrize("features", ["gro on", "gro on rx-gro-list on"])
+async def test_a_damaged_payload_is_dropped(twins: Twins, features: str) -> None:
+    """GRO counts the outer checksum as verified, which says nothing about the inner one."""
+    lab, undone = twins.cached.lab, features.replace(" on", " off")
+    port = lab.hosts[1].port
+    with (
+        twins.changed(
+            Command("h2", f"ethtool -K eth0 {features}", f"ethtool -K eth0 {undone}"),
+            Command("switch", f"ethtool -K {port} tso off", f"ethtool -K {port} tso on"),
+        ),
+        lab.switch.call(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)) as raw,
+    ):
+        raw.bind((port, 0))
+        datagram = _copy_datagram(twins)
+        intact = _replace(datagram, INNER_AT + 40, Headers(datagram[INNER_AT:]).compute_checksum())
+        assert _count_arrivals(twins, raw.send, intact) == MESSAGES
+        assert _count_arrivals(twins, raw.send, intact[:-1] + b"!") == 0

@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import permutations
 
-from tests.netns.support import add_clsact_for
 from tests.waiting import until
 from weftnet.base.ip import Family, pack
 from weftnet.lab.container import Container
@@ -66,7 +65,6 @@ def _join(container: Container) -> socket.socket:
 
 async def check_group(containers: Sequence[Container]) -> None:
     """Check that each container's datagram to a group reaches all, and once."""
-    await add_clsact_for(*containers)
     with ExitStack() as stack:
         members = [stack.enter_context(e.call(lambda e=e: _join(e))) for e in containers]
         for member in members:

@@ -22,7 +22,7 @@ import pytest
 from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, SLICES, SYSTEM_SERVICES
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
-from tests.netns.support import add_clsact, http_get, netns
+from tests.netns.support import http_get, netns
 from tests.policy.domains.packets import framed, response
 from tests.waiting import until
 from weftnet.lab.host import Host
@@ -198,7 +198,6 @@ async def test_pods_reach_what_they_have_resolved(tmp_path: Path) -> None:
             scene = Scene(cluster, host, stack)
             await scene.connect()
             web, job = scene.start("shop", "web"), scene.start("shop", "job")
-            await add_clsact(host, *host.ports())
             await _check_resolvers(scene, web, job)
             await _check_limits(scene, web, job)
             await _check_outages(scene, web)

@@ -37,6 +37,7 @@ class KubeControl(MeshControl):
 
     def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
         settings = KubeSettings.of(os.environ, options)
+        self._networks = settings.networks
         self._guard = StateGuard(options, settings)
         super().__init__(options, held)
         mesh, host = self.mesh, self.host
@@ -120,7 +121,7 @@ class KubeControl(MeshControl):
 
     def _make_cni(self) -> CniService:
         return self._cni_service(
-            self._kube.pod_mtu, self._admit, self._annotated, self._require_serving
+            self._networks, self._kube.pod_mtu, self._admit, self._annotated, self._require_serving
         )
 
     async def _require_serving(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, Self
+from typing import Self
 
 import msgspec
 
@@ -18,13 +18,12 @@ from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Network
 from weftnet.cluster.api import Server
 from weftnet.cni.install import ConflistOptions, parse_plugins
+from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.control.kube.allowed_peers import parse_allowed
 from weftnet.control.kube.variables import given_node_name
 from weftnet.control.options.node import ControlOptions
 from weftnet.host.address_spec import AddressSpec, parse_specs
-
-_NETWORKS: Final = Path("/etc/cni/net.d")
 
 
 def node_name(environ: Mapping[str, str]) -> str:
@@ -74,7 +73,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
             node=node_name(environ),
             expose=specs,
             plugins=Path(plugins) if plugins else None,
-            networks=Path(environ.get("WEAVE_CNI_CONFIG_DIR") or _NETWORKS),
+            networks=Path(environ.get("WEAVE_CNI_CONFIG_DIR") or NETWORKS),
             conflist=ConflistOptions(
                 router_socket=options.control_socket.with_name(CNI_SOCKET),
                 pending=Path(options.db_prefix).parent / "pending-del",

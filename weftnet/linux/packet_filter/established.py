@@ -13,6 +13,7 @@ Source of truth: Linux net/netfilter/nf_conntrack_proto_tcp.c, nfnetlink_conntra
 
 from __future__ import annotations
 
+import enum
 import socket
 import struct
 from pathlib import Path
@@ -37,14 +38,24 @@ _ADDRESSES, _TRANSPORT = 1, 2
 _ENDS: Final = {Family.IPV4: (1, 2), Family.IPV6: (3, 4)}
 _PROTOCOL, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
 _TCP, _STATE, _FLAGS_ORIGINAL, _FLAGS_REPLY = 1, 1, 4, 5
-#: CTA_HELP and the adjustments of sequence numbers: the kernel has to see or change each packet.
-_PER_PACKET: Final = frozenset({5, 15, 16})
-_SEEN_REPLY: Final = 0x2
-_ESTABLISHED: Final = b"\3"
+#: CTA_HELP, counters, and adjustments of sequence numbers: the kernel has to see each packet.
+_PER_PACKET: Final = frozenset({5, 9, 15, 16})
+_SEEN_REPLY, _FIXED_TIMEOUT = 0x2, 0x400
 _LIBERAL, _UNACKNOWLEDGED, _MAXACK_SET = 0x08, 0x10, 0x20
 _SETTINGS: Final = Path("/proc/sys/net/netfilter")
-#: A timeout is taken for that of unacknowledged data if it is at most so much below it.
-_ELAPSED_MAX_S: Final = 30
+_CHANGED_FLAGS: Final = _LIBERAL | _UNACKNOWLEDGED | _MAXACK_SET
+
+
+class TcpState(enum.IntEnum):
+    """Those of conntrack's states that depend on sequence numbers."""
+
+    ESTABLISHED = 3
+    CLOSE = 8
+
+
+def is_tcp(key: bytes) -> bool:
+    """Return whether a flow is one of TCP."""
+    return key[-1] == socket.IPPROTO_TCP
 
 
 def family_of(key: bytes) -> Family:
@@ -58,16 +69,21 @@ def ports_of(key: bytes) -> tuple[bytes, ...]:
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """An established flow: the keys of both directions before NAT, and its remaining time."""
+    """A flow: the keys of both directions before NAT, and its remaining time.
+
+    ``flags`` are TCP's, of each direction. A flow of UDP has none, and counts as established.
+    """
 
     original: bytes
     reply: bytes
     timeout_s: int
+    state: int
+    flags: bytes
 
     @property
-    def is_tcp(self) -> bool:
-        """True unless the flow is one of UDP."""
-        return self.original[-1] == socket.IPPROTO_TCP
+    def is_liberal(self) -> bool:
+        """True if the entry accepts packets outside of its window."""
+        return all(each & _LIBERAL for each in self.flags)
 
 
 class EstablishedFlows(NetlinkSocket):
@@ -81,33 +97,47 @@ class EstablishedFlows(NetlinkSocket):
         super().__init__(NETFILTER)
 
     def find(self, key: bytes) -> Entry | None:
-        """Return the entry for either direction's key; None unless it is plainly established."""
+        """Return the entry for either direction's key; None if its flow must not be cached."""
         response = self.request(GETFLOW, _select(key))
         found = read_attributes(response[HEADER.size + _NFGENMSG_LEN :])
-        if not (_number(found[_STATUS]) & _SEEN_REPLY and _PER_PACKET.isdisjoint(found)):
+        status = _number(found[_STATUS]) & (_SEEN_REPLY | _FIXED_TIMEOUT)
+        if status != _SEEN_REPLY or not _PER_PACKET.isdisjoint(found):
             return None
-        entry = Entry(
-            _key(found[_ORIGINAL]), _key(found[_REPLY]), _number(found.get(_TIMEOUT, b""))
+        tcp = read_attributes(read_attributes(found.get(_PROTOINFO, b"")).get(_TCP, b""))
+        return Entry(
+            _key(found[_ORIGINAL]),
+            _key(found[_REPLY]),
+            _number(found.get(_TIMEOUT, b"")),
+            _number(tcp.get(_STATE, b"")) if is_tcp(key) else TcpState.ESTABLISHED,
+            b"".join(tcp.get(each, b"")[:1] for each in (_FLAGS_ORIGINAL, _FLAGS_REPLY)),
         )
-        state = read_attributes(read_attributes(found.get(_PROTOINFO, b"")).get(_TCP, b""))
-        return entry if not entry.is_tcp or state.get(_STATE) == _ESTABLISHED else None
 
-    def loosen(self, entry: Entry) -> None:
-        """Let an entry accept its packets after a gap, and keep it as long as an idle one."""
-        if not entry.is_tcp:
+    def loosen(self, entry: Entry, wanted: Entry) -> None:
+        """Let a TCP entry accept packets after a gap, with the state and timeout of ``wanted``.
+
+        Only what differs is written, since a packet may have changed the rest meanwhile.
+        """
+        if wanted == entry and all(each & _CHANGED_FLAGS == _LIBERAL for each in entry.flags):
             return
-        flags = bytes((_LIBERAL, _LIBERAL | _UNACKNOWLEDGED | _MAXACK_SET))
-        both = attribute(_FLAGS_ORIGINAL, flags) + attribute(_FLAGS_REPLY, flags)
+        flags = bytes((_LIBERAL, _CHANGED_FLAGS))
+        tcp = attribute(_FLAGS_ORIGINAL, flags) + attribute(_FLAGS_REPLY, flags)
+        if wanted.state != entry.state:
+            tcp += attribute(_STATE, bytes((wanted.state,)))
         body = _select(entry.original)
-        body += attribute(_PROTOINFO | _NESTED, attribute(_TCP | _NESTED, both))
-        if 0 <= _timeout_s("unacknowledged") - entry.timeout_s <= _ELAPSED_MAX_S:
-            longest = max(entry.timeout_s, _timeout_s("established"))
-            body += attribute(_TIMEOUT, longest.to_bytes(4, "big"))
+        body += attribute(_PROTOINFO | _NESTED, attribute(_TCP | _NESTED, tcp))
+        if wanted.timeout_s != entry.timeout_s:
+            body += attribute(_TIMEOUT, wanted.timeout_s.to_bytes(4, "big"))
         self.request(_UPDATE, body, ACK)
 
 
-def _timeout_s(state: str) -> int:
-    return int(sysctl.read(_SETTINGS / f"nf_conntrack_tcp_timeout_{state}") or 0)
+def tcp_timeout_s(name: str) -> int:
+    """Return one of the host's timeouts, such as "established"."""
+    return int(sysctl.read(_SETTINGS / f"nf_conntrack_tcp_timeout_{name}") or 0)
+
+
+def is_accounting() -> bool:
+    """Return whether conntrack counts the packets of new flows."""
+    return sysctl.read(_SETTINGS / "nf_conntrack_acct") == "1"
 
 
 def _number(value: bytes) -> int:
