@@ -45,7 +45,7 @@ class WarningCode(StrEnum):
         _INFO,
         "Traffic between hosts is not encrypted, and anyone who reaches the port can join.",
         (
-            "Launch every node with `--password-file`. On Kubernetes, create the Secret "
+            "Add `--password-file` on every node. On Kubernetes, create the Secret "
             "`weave-passwd`. Without a password, keep the ports closed to other machines."
         ),
     )
@@ -84,7 +84,7 @@ class WarningCode(StrEnum):
         "old-password",
         _INFO,
         "A password rotation is not finished: the old password is still accepted.",
-        "When every node has the new password, launch each again without `--old-password-file`.",
+        "When every node has the new password, remove `--old-password-file` and restart.",
     )
     OLD_PROTOCOL = (
         "old-protocol",
@@ -114,7 +114,7 @@ class WarningCode(StrEnum):
         "name-collision",
         _ERROR,
         "Two routers have the same peer name, usually because a host was cloned with its state.",
-        "Launch one of them with another `--name`.",
+        "Give one of them another `--name`.",
     )
     CONNECTION_LIMIT = (
         "connection-limit",
@@ -154,7 +154,7 @@ class WarningCode(StrEnum):
         _ERROR,
         "A peer has another IPv6 prefix, so containers of the two hosts may not reach each other.",
         (
-            "Launch all nodes with the same `--ipalloc-range6`, or `IPALLOC_RANGE6` on Kubernetes. "
+            "Give all nodes the same `--ipalloc-range6`, or `IPALLOC_RANGE6` on Kubernetes. "
             "Then restart the containers that have an address of the wrong prefix."
         ),
     )
@@ -163,15 +163,15 @@ class WarningCode(StrEnum):
         _INFO,
         "Only some nodes have an IPv6 prefix. Containers on the others get no IPv6 address.",
         (
-            "This is normal while the prefix is added node by node. Launch the remaining nodes "
-            "with `--ipalloc-range6`, or `IPALLOC_RANGE6` on Kubernetes."
+            "This is normal while the prefix is added node by node. Give the remaining nodes "
+            "`--ipalloc-range6`, or `IPALLOC_RANGE6` on Kubernetes."
         ),
     )
     PEER_MTU = (
         "peer-mtu",
         _WARNING,
         "A Weave Net peer probably has a smaller MTU, and drops this node's largest packets.",
-        "Launch with `--mtu 1376`, or set `WEAVE_MTU`, while Weave Net routers are in the network.",
+        "Add `--mtu 1376`, or set `WEAVE_MTU`, while Weave Net routers are in the network.",
     )
 
     # State and addresses
@@ -350,7 +350,7 @@ class WarningCode(StrEnum):
         "The node cannot open its sockets in `/run/docker/plugins`, so `--net=weave` fails.",
         (
             "Stop the other program that listens there, such as Weave Net or a second node, and "
-            "restart the node. Launch a node that Docker does not need with `--no-docker-plugin`."
+            "restart the node. If Docker does not need the node, add `--no-docker-plugin`."
         ),
     )
     DOCKER_NETWORK = (
