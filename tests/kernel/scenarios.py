@@ -27,6 +27,7 @@ from tests.netns.flow_cache.twins import open_twins
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
+from weftnet.lab.process import CommandError
 
 SCENARIOS: Final[dict[str, Callable[[Hosts], Awaitable[None]]]] = {}
 
@@ -89,6 +90,20 @@ async def the_fast_path_is_there(hosts: Hosts) -> None:
     argv = (sys.executable, "-m", "weftnet.router.fast_path.check", "6784")
     done = await hosts.lab.hosts[0].run(*argv, env=weft_environment(), timeout_s=120.0)
     assert done.stdout == "", done.stdout
+
+
+@_scenario
+async def a_refused_attach_names_what_the_kernel_lacks(hosts: Hosts) -> None:
+    """Check the error on this kernel, which has no nftables for IP."""
+    guest = hosts.lab.new_guest(hosts.lab.hosts[0], "refused")
+    try:
+        await guest.attach()
+    except CommandError as err:
+        refusal = str(err)
+    else:
+        refusal = "attached"
+    assert "CONFIG_NF_TABLES_IPV4" in refusal, refusal
+    assert "IPTABLES_BACKEND=none" in refusal, refusal
 
 
 @_scenario

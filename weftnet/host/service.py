@@ -263,7 +263,8 @@ class HostService:
             try:
                 await self._apply_own()
             except NftError as err:
-                raise NftError("apply", "the packet filter", str(err), err.errno) from err
+                reason = f"{err}; {_REFUSING}"
+                raise NftError("apply", "the packet filter", reason, err.errno) from err
 
     async def apply_ports(self, ports: Ports) -> None:
         """Apply the rules for these containers at once, before their programs start.

@@ -34,6 +34,7 @@ _VOLATILE: Final = frozenset({"handle", "packets", "bytes", "index", "position"}
 _NAME: Final = "nft"
 _DENIED: Final = os.strerror(errno.EPERM)
 _MISSING: Final = os.strerror(errno.ENOENT)
+_UNSUPPORTED: Final = os.strerror(errno.EOPNOTSUPP)
 _SIGNALS: Final = {each.value: each.name for each in signal.Signals}
 
 _T = TypeVar("_T")
@@ -326,6 +327,11 @@ async def _failure(operation: str, subject: str, status: int, stderr: str) -> Nf
         reasons.append(
             f"it probably cannot read a set that {_named(_NEW_SETS)} or newer has made, perhaps "
             "from a container; upgrade nftables, or delete that set with the newer nft"
+        )
+    if _UNSUPPORTED in stderr:
+        reasons.append(
+            "the kernel probably lacks a part of nftables, such as CONFIG_NF_TABLES_IPV4, "
+            "CONFIG_NF_TABLES_IPV6 or CONFIG_NF_TABLES_BRIDGE"
         )
     if problem := version_problem(installed):
         reasons.append(problem)
