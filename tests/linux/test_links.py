@@ -45,6 +45,7 @@ def _by_pyroute2(message: Any) -> tuple[object, ...]:
         message.get_attr("IFLA_LINK_NETNSID"),
         port is not None and bool(port.get_attr("IFLA_BRPORT_MODE")),
         port is not None and port.get_attr("IFLA_BRPORT_STATE") == 3,
+        message.get_nested("IFLA_XDP", "IFLA_XDP_ATTACHED") is not None,
     )
 
 

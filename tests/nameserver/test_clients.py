@@ -10,6 +10,7 @@ import pytest
 
 from tests.nameserver.test_responder import responder
 from tests.native.namespace import in_new_netns
+from tests.waiting import until_sync
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family
 from weftnet.nameserver.clients import Clients
@@ -120,6 +121,9 @@ def test_on_all_addresses_the_response_comes_from_the_one_queried():
     targets = [("127.0.0.1", target) for target in ("127.0.0.7", "127.0.0.8")]
     assert responses("0.0.0.0", Clients(1024), *targets) == [dns.rcode.NOERROR] * 2
     ip("addr add fd00::7 dev lo nodad", "addr add fd00::8 dev lo nodad")
+    # even without DAD, the kernel adds their routes from a work queue
+    show = ["ip", "-6", "route", "show", "table", "local"]
+    until_sync(lambda: subprocess.check_output(show).count(b"fd00::") == 2, "both are local")
     targets = [("::1", target) for target in ("fd00::7", "fd00::8")]
     with socket.socket(type=socket.SOCK_DGRAM) as ipv4:
         ipv4.bind(("0.0.0.0", 53))
