@@ -70,10 +70,10 @@ async def main(directory: Path, universe: str, default: str) -> None:
     with contextlib.ExitStack() as held:
         state = held.enter_context(StateStore.open(f"{directory}/weft-"))
         store = Disk(state, directory)
-        attacher = Attacher()
+        attacher = Attacher(has_flow_cache=lambda: True)
         held.callback(attacher.close)
         found = prepare(store, attacher, "weave")
-        settings = CniSettings(directory / "cni.sock", directory / "state")
+        settings = CniSettings(directory / "cni.sock", directory / "state", directory / "net.d")
         records = AddressRecords(settings.state)
         others = Leftovers(records, state, HostFiles())
         attachments = Attachments(store, attacher, allocator, others)

@@ -252,13 +252,26 @@ def test_weave_ipam_alone(node: Node, pod: Pod) -> None:
 def test_reference_plugins_take_our_result(
     node: Node, pod: Pod, chained: str, version: str
 ) -> None:
+    network = {"name": "weave", "plugins": [{"type": "weave-net"}, {"type": chained}]}
+    (node.folder / "net.d").mkdir(exist_ok=True)
+    listed = node.folder / "net.d" / "10-weave.conflist"
+    listed.write_text(json.dumps(network))
     result = node.call("ADD", node.config(cniVersion=version), pod).result
+    listed.unlink()
+    # the flow cache's qdisc would exclude the one that limits a pod's egress
+    qdiscs = [
+        node.host.run("tc", "qdisc", "show", "dev", each["name"])
+        for each in result["interfaces"]
+        if "sandbox" not in each
+    ]
+    assert ("clsact" in "".join(qdiscs)) == (chained != "bandwidth")
     keys: dict[str, Any] = {"type": chained, "prevResult": result, "cniVersion": version}
     if chained == "portmap":
         mappings = [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]
         keys |= {"snat": True, "runtimeConfig": {"portMappings": mappings}}
     elif chained == "bandwidth":
         keys |= {"ingressRate": 1_000_000, "ingressBurst": 1_000_000}
+        keys |= {"egressRate": 1_000_000, "egressBurst": 1_000_000}
     elif chained == "tuning":
         keys |= {"mtu": 1300}
     second = node.config(**keys)

@@ -238,7 +238,11 @@ def _assert_shaped(ends: list[socket.socket]) -> None:
 async def test_the_bandwidth_plugin_shapes_a_new_container(twins: Twins) -> None:
     network = twins.cached
     pod, other = new_container(network.lab, network.hosts["h1"], 9), network.pods["c"]
-    twins.run(0.6)  # the router sees the port before the plugin runs
+    # CNI adds no qdisc ahead of this plugin, but the lab does
+    await pod.host.run("tc", "qdisc", "del", "dev", pod.port, "clsact")
+    with connected(pod, other, other.ipv4, 5002) as ends:
+        transfer(ends, 100_000)
+    twins.run(0.6)  # the router sees an active port before the plugin runs
     _call_bandwidth("ADD", pod, "ingress", "egress")
     with connected(pod, other, other.ipv4, 5001) as ends:
         _assert_shaped(ends)
