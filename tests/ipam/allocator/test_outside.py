@@ -113,13 +113,14 @@ def test_list_is_announced_on_change_and_periodically() -> None:
     assert announced(one, before) == 1
 
 
-def test_new_peer_receives_the_list_soon() -> None:
+@pytest.mark.parametrize("alone_s", [0, SPACING_S])
+def test_new_peer_receives_the_list_soon(alone_s: float) -> None:
     cluster = Cluster(2)
     cluster.lose(2)
     one = cluster.hosts[0]
     one.claim("a", "10.9.0.1/24")
     before = len(one.sent)
-    cluster.pass_time(SPACING_S)
+    cluster.pass_time(alone_s)
     cluster.lose()
     cluster.pass_time(4)
     assert announced(one, before) == 1

@@ -11,14 +11,15 @@ from tests.sim.ipam.node import Faults
 from tests.sim.ipam.node import name_of as node_name
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
-from weftnet.ipam.address import Range
+from weftnet.ipam.address import Cidr, Range
+from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
 from weftnet.ipam.allocator.lifecycle import DEPARTURE_S, LEAVING_S
 from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.options import KnownPeer, Mode
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.status import State
-from weftnet.ipam.store import Entry
+from weftnet.ipam.store import Allocation, Entry
 from weftnet.ipam.wire import GossipState
 
 
@@ -53,6 +54,23 @@ def test_take_over_waits_for_a_dead_peer_to_leave_the_topology() -> None:
     gained = one.results[one.last()].value
     assert isinstance(gained, int)
     assert gained > 0
+
+
+def test_claims_are_served_while_a_later_hold_down_lasts() -> None:
+    """Host 2 has a container of host 3, as after a change of name, and its list is lost."""
+    cluster = Cluster(4)
+    one, two, three, four = cluster.hosts
+    used = three.allocate("a")
+    four.allocate("a")
+    cluster.lose(3, 4)
+    two.restart(Allocation(*Cidr.parse(used), "a", True))
+    cluster.lose(3, 4)
+    cluster.pass_time(1)
+    one.ask("take_over", "host3")
+    cluster.pass_time(2)
+    one.ask("take_over", "host4")
+    cluster.pass_time(HOLD_DOWN_S - 2)
+    assert one.claim("b", used).endswith("(host2) - it is in use there")
 
 
 def test_an_ambiguous_nickname_is_refused() -> None:

@@ -108,9 +108,10 @@ class HoldDown:
             return None
         self._ranges = still
         self.withhold()
-        if still:
-            return []
-        requests, self._requests = list(self._requests), {}
+        # a claim must not wait for other ranges: its address can be allocated from now on
+        requests = [one for one in self._requests if not self.covers(one[1])]
+        for one in requests:
+            del self._requests[one]
         users = self._outside.users
         return sorted(
             requests, key=lambda one: (one[1].size > 1, one[0] not in users(one[1].start))

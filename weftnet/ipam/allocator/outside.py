@@ -206,7 +206,9 @@ class OutsideLists:
         self._announce_at = (
             now + ANNOUNCE_S * self._rng.uniform(0.9, 1.1) if self._announced else None
         )
-        self._welcome_from = now + SPACING_S
+        # The list at the start reaches nobody, and the pause would outlast a peer's hold-down.
+        if self._peers.known:
+            self._welcome_from = now + SPACING_S
 
     def messages(self) -> list[bytes]:
         """Return our lists as they are now, or the message that this node leaves."""
