@@ -195,13 +195,25 @@ class PauseRouter(Change):
 
 @dataclass(frozen=True)
 class DropByXdp(Change):
-    """A program in the driver of a pod's interface that drops all frames."""
+    """A program in the driver of a pod's interface that drops the flows' messages.
+
+    ARP and NDP pass: neighbour entries would fail at another random time in each network.
+    """
 
     pod: str
     spoils = PLANS
 
     def apply(self, network: Network) -> None:
-        code = struct.pack("=BBhiBBhi", 0xB7, 0, 0, 1, 0x95, 0, 0, 0)  # return XDP_DROP
+        instructions = (
+            (0x61, 0x12, 0, 0),  # r2 = data
+            (0x61, 0x13, 4, 0),  # r3 = data_end
+            (0x07, 0x02, 0, 200),  # r2 += 200
+            (0xB7, 0x00, 0, 2),  # r0 = XDP_PASS
+            (0x2D, 0x32, 1, 0),  # if r2 > r3, skip one
+            (0xB7, 0x00, 0, 1),  # r0 = XDP_DROP
+            (0x95, 0x00, 0, 0),  # return r0
+        )
+        code = b"".join(struct.pack("<BBhi", *each) for each in instructions)
         program = load_program(code, _XDP_PROGRAM)
 
         def attach() -> None:
