@@ -61,10 +61,10 @@ def test_claims_are_served_while_a_later_hold_down_lasts() -> None:
     cluster = Cluster(4)
     one, two, three, four = cluster.hosts
     used = three.allocate("a")
-    four.allocate("a")
+    four.allocate("a")  # gives host 4 space to hold down
     cluster.lose(3, 4)
     two.restart(Allocation(*Cidr.parse(used), "a", True))
-    cluster.lose(3, 4)
+    cluster.lose(3, 4)  # gives the restarted host the topology
     cluster.pass_time(1)
     one.ask("take_over", "host3")
     cluster.pass_time(2)

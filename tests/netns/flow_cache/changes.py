@@ -207,7 +207,7 @@ class DropByXdp(Change):
         instructions = (
             (0x61, 0x12, 0, 0),  # r2 = data
             (0x61, 0x13, 4, 0),  # r3 = data_end
-            (0x07, 0x02, 0, 200),  # r2 += 200
+            (0x07, 0x02, 0, 200),  # r2 += 200, longer than ARP and NDP, shorter than a message
             (0xB7, 0x00, 0, 2),  # r0 = XDP_PASS
             (0x2D, 0x32, 1, 0),  # if r2 > r3, skip one
             (0xB7, 0x00, 0, 1),  # r0 = XDP_DROP
