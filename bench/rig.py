@@ -20,8 +20,8 @@ from typing import Self
 
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from weftnet.base.counters import DROP_REASONS, Counter
 from weftnet.base.ip import Family
+from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Tables
 from weftnet.native.sockets import open_pair, sockets_to_c

@@ -1,6 +1,6 @@
 """The router's end of the control link, which reconnects after each loss.
 
-While control is down, the state that it last sent stays applied. Ref: weftnet/base/ipc.py.
+While control is down, the state that it last sent stays applied. Ref: weftnet/contract/ipc.py.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from anyio.abc import SocketStream
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.base.ipc import (
+from weftnet.base.log import kv
+from weftnet.base.signals import Signal
+from weftnet.base.trigger import Trigger
+from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     MessageReader,
     RouterHello,
@@ -25,9 +28,6 @@ from weftnet.base.ipc import (
     decode_for_router,
     encode,
 )
-from weftnet.base.log import kv
-from weftnet.base.signals import Signal
-from weftnet.base.trigger import Trigger
 from weftnet.router.event_queue import EventQueue
 
 log = logging.getLogger(__name__)

@@ -10,15 +10,15 @@ from typing import Final
 
 import anyio
 
-from weftnet.base.ipc import Delta, Snapshot
 from weftnet.base.log import kv
 from weftnet.base.trigger import Notification
+from weftnet.contract.ipc import Delta, Snapshot
 from weftnet.crypto.sealed import Progress
+from weftnet.router.connections.connections import SleeveConnections
+from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_link import ControlLink
+from weftnet.router.direct_paths.paths import Paths
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
-from weftnet.router.on_demand.paths import Paths
-from weftnet.router.paths.connections import SleeveConnections
-from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.retention import RoutingState

@@ -24,7 +24,14 @@ import anyio
 import anyio.to_thread
 
 from weftnet.base.errors import PlatformError, WeftError
-from weftnet.base.ipc import (
+from weftnet.base.log import kv, setup
+from weftnet.base.standby import wait_for_activation
+from weftnet.capture.adopt import adopt
+from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
+from weftnet.capture.device import FramePort
+from weftnet.capture.renamed import restore_names
+from weftnet.capture.tap import HandedTap, TapPort
+from weftnet.contract.ipc import (
     FloodUpdate,
     NeedSnapshot,
     OpenPath,
@@ -36,22 +43,19 @@ from weftnet.base.ipc import (
     Snapshot,
     ToRouter,
 )
-from weftnet.base.log import kv, setup
-from weftnet.base.overlays import VXLAN_PORT_STEP
-from weftnet.base.standby import wait_for_activation
-from weftnet.capture.adopt import adopt
-from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
-from weftnet.capture.device import FramePort
-from weftnet.capture.renamed import restore_names
-from weftnet.capture.tap import HandedTap, TapPort
+from weftnet.contract.overlays import VXLAN_PORT_STEP
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import SealedBox
 from weftnet.linux.devices import PORT, index_of
 from weftnet.native.datapath import Datapath
 from weftnet.router.bridge_repair import open_port
+from weftnet.router.connections.connections import SleeveConnections
+from weftnet.router.connections.static_links import StaticLinks
+from weftnet.router.connections.underlay import overlay_mtu, uplinks
 from weftnet.router.control_link import ControlLink
 from weftnet.router.control_state import ControlState
 from weftnet.router.datapath_events import DatapathEvents
+from weftnet.router.direct_paths.paths import Paths
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath
@@ -64,10 +68,6 @@ from weftnet.router.handover import (
     take_over,
     wait_for_successor,
 )
-from weftnet.router.on_demand.paths import Paths
-from weftnet.router.paths.connections import SleeveConnections
-from weftnet.router.paths.static_links import StaticLinks
-from weftnet.router.paths.underlay import overlay_mtu, uplinks
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.pipeline.udp import SleeveSocket, path_mtu

@@ -8,10 +8,10 @@ from weftnet.base.log import kv
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Event
 from weftnet.native.paths import is_path
+from weftnet.router.connections.connections import SleeveConnections
+from weftnet.router.connections.static_links import StaticLinks
+from weftnet.router.direct_paths.paths import Paths
 from weftnet.router.fast_path.fast_path import FastPath
-from weftnet.router.on_demand.paths import Paths
-from weftnet.router.paths.connections import SleeveConnections
-from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.peer_table import PeerTable
 
 log = logging.getLogger(__name__)

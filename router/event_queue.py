@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Hashable
 from typing import Final
 
-from weftnet.base.ipc import OverlayMessage, RouterReport, ToControl
-from weftnet.base.overlays import HEARTBEAT_ACK
+from weftnet.contract.ipc import OverlayMessage, RouterReport, ToControl
+from weftnet.contract.overlays import HEARTBEAT_ACK
 
 #: Length from which events are merged and replies dropped.
 BACKLOG_MAX: Final = 256

@@ -38,16 +38,16 @@ import msgspec
 from anyio.abc import UNIXSocketStream
 
 from weftnet.base.ip import Family
-from weftnet.base.ipc import SCHEMA_VERSION, BroadcastRoute, Connection, Snapshot
 from weftnet.base.log import kv
+from weftnet.contract.ipc import SCHEMA_VERSION, BroadcastRoute, Connection, Snapshot
 from weftnet.crypto.sealed import Progress, progress
 from weftnet.native.datapath import Datapath
 from weftnet.native.floods import FloodTable, Membership
 from weftnet.native.sockets import SocketPair
-from weftnet.router.on_demand.paths import HandedPath
-from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
-from weftnet.router.paths.forwarder import State
-from weftnet.router.paths.keys import HandedKeys
+from weftnet.router.connections.connections import SleeveConnection, SleeveConnections
+from weftnet.router.connections.forwarder import State
+from weftnet.router.connections.keys import HandedKeys
+from weftnet.router.direct_paths.paths import HandedPath
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.settings import RouterSettings
 

@@ -17,7 +17,7 @@ import msgspec
 
 from weftnet.base.errors import CryptoError, RemoteProtocolError
 from weftnet.base.ip import Family
-from weftnet.base.ipc import Connection, Delta, Peer, Snapshot
+from weftnet.contract.ipc import Connection, Delta, Peer, Snapshot
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import Progress, resume, set_key
 from weftnet.native import lib

@@ -8,18 +8,18 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.counters import Counter
 from weftnet.base.ip import join_host_port
-from weftnet.base.ipc import ForwarderReport, MacReport, Peer
-from weftnet.base.overlays import FAST
+from weftnet.contract.counters import Counter
+from weftnet.contract.ipc import ForwarderReport, MacReport, Peer
+from weftnet.contract.overlays import FAST
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, ForwarderStats
 from weftnet.native.fast import FastCounts
+from weftnet.router.connections.connections import SleeveConnection, SleeveConnections
+from weftnet.router.connections.keys import ForwarderKeys
+from weftnet.router.direct_paths.paths import Paths
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.flow_cache.cache import FlowCache
-from weftnet.router.on_demand.paths import Paths
-from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
-from weftnet.router.paths.keys import ForwarderKeys
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.udp import SleeveSocket
 

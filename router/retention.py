@@ -35,7 +35,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.ipc import BroadcastRoute, Connection, Peer, UnicastRoute
+from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, UnicastRoute
 
 #: Enough for a new connection after a kill: control starts, loads its state, and is dialled again.
 RETENTION_S: Final = 10.0

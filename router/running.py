@@ -14,11 +14,11 @@ import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import CaptureError, LocalProtocolError
-from weftnet.base.ipc import BridgeRepaired, RouterReady, ToControl
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier
 from weftnet.capture.bridge import BridgeLayout
 from weftnet.capture.device import FramePort
+from weftnet.contract.ipc import BridgeRepaired, RouterReady, ToControl
 from weftnet.native.datapath import Datapath
 from weftnet.router.bridge_repair import BridgeRepair
 from weftnet.router.datapath_events import DatapathEvents

@@ -23,7 +23,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from tests import weave_host
-from tests.state.bolt_file import bolt_file, owned, ring
+from tests.migration.bolt_file import bolt_file, owned, ring
 from weftnet.base.go import gob
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.store import Allocation, Identity, Stored

@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 
 from manual import default_of, leaves, options_of, spellings, synopsis, visible_commands
 
-from weftnet.base.counters import DROP_REASONS, Counter
-from weftnet.base.warnings import WarningCode
+from weftnet.contract.counters import DROP_REASONS, Counter
+from weftnet.contract.warnings import WarningCode
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
 _NOTICE: Final = "<!-- Generated from the code by `make reference`. Do not edit. -->"
@@ -152,7 +152,7 @@ def metrics() -> Iterator[str]:
 
 
 def _declared_metrics() -> Iterator[_Metric]:
-    for path in (_ROOT / "weftnet" / "control").rglob("*.py"):
+    for path in (_ROOT / "weftnet" / "api").rglob("*.py"):
         source = path.read_text(encoding="utf-8")
         if "MetricFamily" in source:
             module = ".".join(path.relative_to(_ROOT).with_suffix("").parts)

@@ -50,7 +50,7 @@ from weftnet.mesh.gossip.gossip_router import ROUND_BYTES
 from weftnet.mesh.gossip.topology_gossip import PART_RECORDS
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.topology import CHANNEL, encode_update
-from weftnet.router.paths.forwarder import FAST_HEARTBEAT_S, SLOW_HEARTBEAT_S, TICK_S
+from weftnet.router.connections.forwarder import FAST_HEARTBEAT_S, SLOW_HEARTBEAT_S, TICK_S
 
 _HEARTBEAT_LEN: Final = 22
 _PROBE_LEN: Final = 1390

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from weftnet.base.names import PeerName
-from weftnet.control.paths.wire import CHANNEL as PATHS
+from weftnet.control.direct_paths.wire import CHANNEL as PATHS
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.settings import DEFAULT_RANGE

@@ -1,4 +1,4 @@
-/* weft_counters.h - the list of all counters, expanded here to an enum. weftnet/base/counters.py repeats the
+/* weft_counters.h - the list of all counters, expanded here to an enum. weftnet/contract/counters.py repeats the
  * names and explains each, and a test keeps the two equal. X(C name, exported name). */
 #ifndef WEFT_COUNTERS_H
 #define WEFT_COUNTERS_H

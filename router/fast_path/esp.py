@@ -25,8 +25,8 @@ import anyio
 
 from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.base.ip import Family
-from weftnet.base.ipc import Connection
 from weftnet.base.timer_scale import scaled
+from weftnet.contract.ipc import Connection
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.esp import Offer
 from weftnet.crypto.renewal import Key, Renewal

@@ -25,18 +25,20 @@ import msgspec
 
 from weftnet.base.errors import PlatformError, RemoteProtocolError
 from weftnet.base.ip import Family, pack
-from weftnet.base.ipc import Connection, OverlayFailed, OverlayMessage, ToControl
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.base.overlays import FAST, FAST_OFFER, FAST_SILENCE, VXLAN_PORT_STEP
 from weftnet.base.signals import Signal
 from weftnet.base.timers import TimerTask
+from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, ToControl
+from weftnet.contract.overlays import FAST, FAST_OFFER, FAST_SILENCE, VXLAN_PORT_STEP
 from weftnet.linux import tc
 from weftnet.linux.event_socket import watch_route_events
 from weftnet.linux.routes import ADDRESS_GROUP
 from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts, Vnis
+from weftnet.router.connections.connections import SleeveConnection, SleeveConnections
+from weftnet.router.connections.forwarder import State
 from weftnet.router.fast_path import pmtu_hints
 from weftnet.router.fast_path.esp import EspLink, EspManager, esp_mtu
 from weftnet.router.fast_path.kernel import KernelPath
@@ -47,8 +49,6 @@ from weftnet.router.fast_path.link import (
     SendHeartbeat,
     SendMessage,
 )
-from weftnet.router.paths.connections import SleeveConnection, SleeveConnections
-from weftnet.router.paths.forwarder import State
 from weftnet.router.peer_table import Neighbour, PeerTable
 
 log = logging.getLogger(__name__)

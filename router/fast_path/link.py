@@ -2,8 +2,8 @@
 
     trying ──heartbeats both ways──▶ up ──silence──▶ on hold ──a heartbeat──▶ up
 
-A link runs next to the connection's sleeve side (:mod:`weftnet.router.paths.forwarder`) and only
-decides whether the kernel may forward frames. While the link is not up, all frames go over the
+A link runs next to the connection's sleeve side (:mod:`weftnet.router.connections.forwarder`) and
+only decides whether the kernel may forward frames. While the link is not up, all frames go over the
 sleeve.
 
 A heartbeat is as long as the longest packet, so a path with too low an MTU never comes up. Each end
@@ -22,10 +22,10 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.overlays import FAST_ACK, FAST_SILENCE
 from weftnet.base.timer_scale import scaled
 from weftnet.base.timers import last_tick
-from weftnet.router.paths.forwarder import TICK_S
+from weftnet.contract.overlays import FAST_ACK, FAST_SILENCE
+from weftnet.router.connections.forwarder import TICK_S
 
 FAST_HEARTBEAT_S: Final = 0.5
 SLOW_HEARTBEAT_S: Final = scaled(10.0)

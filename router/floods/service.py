@@ -17,9 +17,9 @@ import anyio
 import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.base.floods import GROUPS_MAX
-from weftnet.base.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners, ToControl
 from weftnet.base.log import kv
+from weftnet.contract.floods import GROUPS_MAX
+from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners, ToControl
 from weftnet.native.datapath import VNET_LEN, Datapath
 from weftnet.native.floods import FloodTable, Snooped
 from weftnet.router.floods.querier import INTERVAL_S, Querier, Step, igmp_query, mld_query

@@ -23,9 +23,9 @@ import anyio.to_thread
 
 from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family
-from weftnet.base.ipc import FlowCacheReport
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
+from weftnet.contract.ipc import FlowCacheReport
 from weftnet.linux import tc
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.netlink import split

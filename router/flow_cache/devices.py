@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from weftnet.base.errors import PlatformError
-from weftnet.base.flow_cache import BUSY_BYTES
+from weftnet.contract.flow_cache import BUSY_BYTES
 from weftnet.linux import link_requests, tc, traffic
 from weftnet.linux.devices import VXLAN
 from weftnet.linux.flow_filters import remove_filters

@@ -21,10 +21,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from weftnet.base.counters import Counter
-from weftnet.base.ipc import Peer
 from weftnet.base.log import UNLIMITED, kv
 from weftnet.base.names import PeerName, format_peer
+from weftnet.contract.counters import Counter
+from weftnet.contract.ipc import Peer
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch
 

@@ -16,9 +16,9 @@ from typing import Final
 
 import anyio
 
-from weftnet.base.counters import COUNTER_NAMES, Counter
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
+from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.native.datapath import Datapath
 from weftnet.router.pipeline.udp import SleeveSocket
 

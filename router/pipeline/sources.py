@@ -11,8 +11,8 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Final, Protocol
 
-from weftnet.base.counters import COUNTER_NAMES, Counter
 from weftnet.base.errors import CaptureError
+from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.native.fast import FastMaps
 from weftnet.router.pipeline.channel import Pool

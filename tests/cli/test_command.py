@@ -13,8 +13,8 @@ import pytest
 from tests.control.processes import PEERS, ROOT, weft
 from weftnet.base.version import described
 from weftnet.cli.processes import router_argv
-from weftnet.control.options.node import RouterOptions
 from weftnet.control.run_lock import RunLock
+from weftnet.options.node import RouterOptions
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.api.served import Served
+from tests.api.served import Served
 from weftnet.cli import completion
 from weftnet.cli.main import main
 

@@ -13,8 +13,8 @@ import typer
 from tests.control.processes import weft
 from weftnet.cli.dataclass_options import arguments, takes
 from weftnet.cli.processes import control_argv, router_argv
-from weftnet.control.options.common import PANELS
-from weftnet.control.options.node import ControlOptions, LaunchOptions, RouterOptions
+from weftnet.options.common import PANELS
+from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
 
 R = TypeVar("R")
 

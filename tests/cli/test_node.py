@@ -13,18 +13,18 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.control.api.served import Served
-from tests.control.api.views import forwarder, live, member, node, target
+from tests.api.served import Served
+from tests.api.views import forwarder, live, member, node, target
 from tests.control.processes import ROOT, weft
 from tests.control.router_link.fake_router import READY
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.api.views import status
 from weftnet.cli.commands.own_bridge import own_bridge
-from weftnet.control.api.views import status
-from weftnet.control.options import common as options
-from weftnet.control.options import node as node_options
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.run_lock import LOCK_NAME
 from weftnet.host import files
 from weftnet.mesh import options as mesh_options
+from weftnet.options import common as options
+from weftnet.options import node as node_options
 from weftnet.state import store as state
 from weftnet.state.own_bridge import save_bridge
 from weftnet.state.store import StateStore

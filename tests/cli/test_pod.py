@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.control.processes import ROOT, weft
-from weftnet.cli.launch import spare
 from weftnet.cni.install import CONFLIST
+from weftnet.kube import spare
 
 pytestmark = pytest.mark.root
 

@@ -12,7 +12,7 @@ import pytest
 import typer
 from rich.text import Text
 
-from tests.control.api.served import Served
+from tests.api.served import Served
 from tests.control.processes import ROOT
 from weftnet.base.version import VERSION
 from weftnet.cli import commands, main
@@ -65,7 +65,7 @@ def test_version_imports_little() -> None:
 def test_the_spare_does_not_import_the_parser(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WEFT_SPARE_SOCKET", raising=False)
     found = _imported("kube-spare")
-    assert "weftnet.cli.launch.spare" in found
+    assert "weftnet.kube.spare" in found
     assert not found & {*_SLOW, "typer", "msgspec"}
 
 

@@ -19,10 +19,10 @@ from weftnet.cli.commands.kube import launch_arguments
 from weftnet.cli.launch.stored import given
 from weftnet.cli.legacy import variable_warnings
 from weftnet.containers.runtimes import names
-from weftnet.control.kube.settings import KubeSettings, node_name
-from weftnet.control.options.node import LaunchOptions
 from weftnet.control.password import find_password
 from weftnet.host.firewall.third_party import Backend
+from weftnet.kube.settings import KubeSettings, node_name
+from weftnet.options.node import LaunchOptions
 
 #: What the script ``weave`` of release 2.8.1 takes from its environment.
 OF_THE_SCRIPT = {

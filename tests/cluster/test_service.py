@@ -13,10 +13,10 @@ import pytest
 from tests.cluster.server import ApiServer, listen
 from tests.waiting import until
 from weftnet.base.errors import TakeOverRefusedError
-from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster import planner, reconciler, service
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.service import ClusterService
+from weftnet.contract.warnings import NodeWarning, WarningCode
 
 pytestmark = pytest.mark.anyio
 

@@ -377,7 +377,7 @@ def test_invalid_extra_plugins(tmp_path: Path, extra: str) -> None:
 
 def test_defaults_are_the_daemons() -> None:
     from weftnet.cni.service import CNI_SOCKET
-    from weftnet.control.options import common as options
+    from weftnet.options import common as options
 
     assert str(options.DEFAULT_CONTROL_SOCKET.with_name(CNI_SOCKET)) == "/run/weave/cni.sock"
     assert str(Path(options.DEFAULT_PREFIX).parent) == "/var/lib/weave"

@@ -7,9 +7,9 @@ import pytest
 
 from tests.host.netns_host import in_netns, sh
 from tests.native.namespace import KernelSide, no_ip6
-from weftnet.base.floods import DIRECTED_MAC
 from weftnet.containers import mac_announcer
 from weftnet.containers.mac_announcer import MacAnnouncer, announcement
+from weftnet.contract.floods import DIRECTED_MAC
 from weftnet.linux.devices import PORT
 
 MACS = [bytes((2, 0, 0, 0, 0, number)) for number in (1, 2)]

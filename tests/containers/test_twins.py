@@ -26,9 +26,9 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.gateways import is_gateway
-from weftnet.containers.lasting.default_route import set_default_routes
-from weftnet.containers.lasting.entries import Entry, EntryStore
-from weftnet.containers.lasting.operations import LastingAttachments, Wanted
+from weftnet.containers.persistent.default_route import set_default_routes
+from weftnet.containers.persistent.entries import Entry, EntryStore
+from weftnet.containers.persistent.operations import LastingAttachments, Wanted
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.origin import Origin
 from weftnet.host.address_spec import FromSubnet, parse_specs

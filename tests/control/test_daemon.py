@@ -14,7 +14,7 @@ import pytest
 from tests.control.processes import PEER_3, PEERS, Control, weft
 from tests.control.router_link.fake_router import READY, FakeRouter, report
 from tests.waiting import until_sync
-from weftnet.base.ipc import (
+from weftnet.contract.ipc import (
     Connection,
     Delta,
     NeedSnapshot,

@@ -13,9 +13,9 @@ from weftnet.base.errors import ConfigError
 from weftnet.cni.memo import Memo
 from weftnet.containers.records import Attachment
 from weftnet.control.names import Containers, parse_names
-from weftnet.control.options.names import DOMAIN, NameOptions
 from weftnet.nameserver.domain import DEFAULT
 from weftnet.nameserver.local import Attached
+from weftnet.options.names import DOMAIN, NameOptions
 
 IDENT = "0123456789ab" + "c" * 52
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from weftnet.base.errors import ConfigError, StartRefusedError
-from weftnet.control.options.node import ControlOptions
 from weftnet.control.password import (
     NO_PASSWORD,
     Password,
@@ -20,6 +19,7 @@ from weftnet.control.password import (
     is_guessable,
     take_password,
 )
+from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
 
 

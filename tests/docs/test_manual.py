@@ -11,7 +11,7 @@ import pytest
 
 from tests.docs.pages import DOCS, Page, has_shape
 from tests.tree import ROOT, tracked
-from weftnet.base.warnings import WarningCode
+from weftnet.contract.warnings import WarningCode
 
 PAGES = {str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md")}
 #: Pages whose examples no test takes from the page, and why.

@@ -17,19 +17,19 @@ from tests.host.netns_host import ruleset, sh
 from tests.native.namespace import in_new_netns
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ConfigError, NetlinkError
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control import reset
 from weftnet.doctor import examination as doctor
 from weftnet.doctor.check import OK, Check
 from weftnet.doctor.examination import DoctorOptions
 from weftnet.doctor.managers import examine_managers
-from weftnet.host import reset
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.gateways import add_gateway
 from weftnet.host.joined_bridges import join_bridges
-from weftnet.host.prepare import DROP_INS
+from weftnet.kube.prepare import DROP_INS
 from weftnet.linux.rtnetlink import RouteSocket
 
 WELL = (

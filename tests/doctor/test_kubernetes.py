@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.server import ApiServer, listen
-from tests.control.adopt.shapes import leave
 from tests.control.processes import weft
+from tests.migration.shapes import leave
 from tests.native.namespace import in_new_netns
 from weftnet.base.address_plan import parse_plan
 from weftnet.cni.install import CONFLIST

@@ -12,9 +12,9 @@ from tests.fuzz.core import NAMES, Op
 from tests.fuzz.dns import ipv6_seeds, one_message
 from tests.fuzz.wire import FEATURES, KEY
 from tests.golden import load
-from weftnet.base import ipc
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
+from weftnet.contract import ipc
 from weftnet.crypto.tcp import TcpSealer
 from weftnet.ipam.allocator import outside
 from weftnet.mesh.connection.framing import frame

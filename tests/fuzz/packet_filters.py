@@ -9,7 +9,7 @@ from ipaddress import ip_network
 from tests.fuzz.source import Source
 from weftnet.base.errors import NftError
 from weftnet.base.ip import Family
-from weftnet.host.firewall import direct_access, reverse_path, weave_net
+from weftnet.host.firewall import direct_access, reverse_path
 from weftnet.host.firewall.chain_analysis import Chain, Scope, judge
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import edits, plan
@@ -31,6 +31,7 @@ from weftnet.linux.packet_filter.per_packet.rules import (
     condense,
 )
 from weftnet.linux.packet_filter.per_packet.watch import UNREADABLE
+from weftnet.migration import weave_rules
 
 OVERLAY = Overlay("weave", (ip_network("10.32.0.0/12"),), uplinks=("eth0",))
 TRAFFICS = [cached_traffic("weave", 6784, family) for family in Family]
@@ -103,8 +104,8 @@ def listings(data: bytes) -> None:
             direct_access.shielded(rule, "weave")
     for each in listing:
         reverse_path.is_filter(each.get("rule", {}).get("expr", []))
-    weave_net.plan_nft(listing, "weave")
-    weave_net.plan(text, "weave")
+    weave_rules.plan_nft(listing, "weave")
+    weave_rules.plan(text, "weave")
     nft.fingerprint(listing)
     nft.holds(listing, [])
     nft.networks(listing, "s")

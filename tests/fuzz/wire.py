@@ -11,13 +11,13 @@ from ipaddress import ip_address
 from typing import Any
 
 from tests.fuzz.source import Source, either_way, told
-from weftnet.base import ipc
 from weftnet.base.errors import CryptoError, DecryptError, RemoteProtocolError
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.containers.derived_macs import DerivedMacs
+from weftnet.contract import ipc
+from weftnet.control.direct_paths import wire as path_wire
 from weftnet.control.floods.wire import decode_groups, decode_unused, encode_groups, encode_unused
-from weftnet.control.paths import wire as path_wire
 from weftnet.crypto.ciphers import Cipher, choose
 from weftnet.crypto.handshake import KeyPair, session_key
 from weftnet.crypto.renewal import LIFETIME_S, Renewal

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.host.netns_host import in_netns, sh
-from weftnet.host import reset
+from weftnet.control import reset
 
 
 @in_netns

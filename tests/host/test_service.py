@@ -18,8 +18,8 @@ from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.host.netns_host import ruleset as text
 from tests.native.namespace import in_new_netns
 from tests.waiting import until
+from weftnet.api.http_addr import loopback_ports
 from weftnet.base.errors import ConfigError, NetlinkError, RequestCancelledError
-from weftnet.control.http_addr import loopback_ports
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, parse_spec, parse_specs
 from weftnet.host.firewall.ports import Port

@@ -17,8 +17,8 @@ from tests.host.test_service import BRIDGE, DEFAULT, _Elsewhere, running
 from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import NetlinkError
-from weftnet.base.warnings import WarningCode
-from weftnet.host import reset
+from weftnet.contract.warnings import WarningCode
+from weftnet.control import reset
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.bridge import add_address
 from weftnet.host.expose import Exposer

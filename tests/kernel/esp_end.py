@@ -23,16 +23,16 @@ from anyio.abc import ByteStream, SocketAttribute, SocketListener, SocketStream
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from tests.router.fakes import FakeSocket
-from weftnet.base.ipc import Connection, Delta, OverlayMessage, Peer, Snapshot, ToControl
 from weftnet.capture.tap import TapPort, open_tap
+from weftnet.contract.ipc import Connection, Delta, OverlayMessage, Peer, Snapshot, ToControl
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native.datapath import Batch, Datapath
+from weftnet.router.connections.connections import SleeveConnections
+from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_state import ControlState
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath
-from weftnet.router.paths.connections import SleeveConnections
-from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.peer_table import PeerTable
 
 MTU: Final = 1414

@@ -13,10 +13,11 @@ from tests import weave_host
 from tests.weave_host import run
 from weftnet.capture.adopt import adopt
 from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
-from weftnet.containers.hand_back import fit_containers, make_datapath
-from weftnet.host import reset, weave_net_ipsec
+from weftnet.control import reset
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import index_of
+from weftnet.migration import weave_ipsec
+from weftnet.migration.hand_back import fit_containers, make_datapath
 from weftnet.router.fast_path.check import refusal
 
 MAC = "ce:01:00:00:00:01"
@@ -31,7 +32,7 @@ def default_mode() -> None:
     adopt(LAYOUT)
     check_name_conflicts(LAYOUT)
     assert refusal(6784) == ""
-    anyio.run(weave_net_ipsec.remove, "weave")
+    anyio.run(weave_ipsec.remove, "weave")
     assert run("ip", "xfrm", "state") == run("ip", "xfrm", "policy") == ""
 
 

@@ -13,7 +13,7 @@ import yaml
 from tests.helm import needs_helm, render
 from tests.monitoring.programs import ALERTS, DASHBOARD, program, rendered
 from tests.tree import ROOT
-from weftnet.base.warnings import Severity, WarningCode
+from weftnet.contract.warnings import Severity, WarningCode
 
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
 #: The series of a healthy node among three, with a sample a minute.

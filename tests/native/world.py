@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.ip import Family
+from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath, Event, Message, Tables
 from weftnet.native.sockets import SocketPair, sockets_to_c

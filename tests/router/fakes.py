@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import anyio
 import anyio.lowlevel
 
-from weftnet.base.ipc import Delta, Snapshot
+from weftnet.contract.ipc import Delta, Snapshot
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Message
 from weftnet.router.peer_table import PeerTable

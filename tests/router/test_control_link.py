@@ -15,9 +15,9 @@ import pytest
 from tests.native.io.test_udp import free_port
 from tests.waiting import until
 from weftnet.base.backoff import Backoff
-from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.base.ipc import (
+from weftnet.contract.counters import COUNTER_NAMES
+from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     Delta,
     MessageReader,

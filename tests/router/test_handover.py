@@ -18,12 +18,13 @@ import pytest
 from tests.router.fakes import apply
 from tests.router.test_peer_table import P1, SNAPSHOT, US, connection
 from weftnet.base.ip import Family
-from weftnet.base.ipc import Snapshot
+from weftnet.contract.ipc import Snapshot
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import progress
 from weftnet.linux.syscalls import memfd_create
 from weftnet.native.datapath import Datapath
 from weftnet.native.sockets import SocketPair
+from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.handover import (
     SOCKET_NAME,
     Handover,
@@ -33,7 +34,6 @@ from weftnet.router.handover import (
     take_over,
     wait_for_successor,
 )
-from weftnet.router.paths.connections import SleeveConnections
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.settings import RouterSettings, parse
 

@@ -21,7 +21,7 @@ from tests.native.world import (
 )
 from tests.router.fakes import apply
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.base.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.peer_table import PeerTable

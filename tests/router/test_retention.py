@@ -18,7 +18,7 @@ from tests.router.test_peer_table import (
     name,
     peer,
 )
-from weftnet.base.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.native import lib
 from weftnet.router.retention import PREFERRED_S, RETENTION_S, Retention, RoutingState
 

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.api.served import Served
+from tests.api.served import Served
 from tests.ui.browser import Browser, browser
 from tests.ui.network import Network, container
+from weftnet.api.attach import ContainerHost
+from weftnet.api.guard import RefusedError
+from weftnet.api.node_view import NodeView
 from weftnet.cni.leftovers import Leftovers
 from weftnet.cni.records import AddressRecords
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
-from weftnet.control.api.attach import ContainerHost
-from weftnet.control.api.guard import RefusedError
-from weftnet.control.node import NodeView
 from weftnet.host.files import HostFiles
 from weftnet.state.store import StateStore
 

@@ -8,11 +8,11 @@ import random
 from dataclasses import dataclass, field
 from ipaddress import IPv4Interface
 
-from tests.control.api.views import member, node
-from weftnet.base.ipc import ForwarderReport, Peer, Snapshot, UnicastRoute
+from tests.api.views import member, node
+from weftnet.api.node_view import ConnectionView, LinkView, NodeView, PeerView
 from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
-from weftnet.control.node import ConnectionView, LinkView, NodeView, PeerView
+from weftnet.contract.ipc import ForwarderReport, Peer, Snapshot, UnicastRoute
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PeerShare, State
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace as with_fields
 
 from tests.ui.network import Network
 from tests.ui.views import seen
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.password import NO_PASSWORD
 from weftnet.ipam.address import Cidr
 from weftnet.ui.findings import changes, findings

@@ -12,7 +12,7 @@ from msgspec.structs import replace as with_fields
 
 from tests.ui.network import Network, name_of
 from tests.ui.views import seen
-from weftnet.control.api.views.overview import overview
+from weftnet.api.views.overview import overview
 from weftnet.ui.markup import svg
 from weftnet.ui.mesh_map import Focus, draw_mesh
 from weftnet.ui.page import Query, page

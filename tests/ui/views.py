@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.ui.network import Network
-from weftnet.control.api.views.overview import counts, overview
+from weftnet.api.views.overview import counts, overview
 from weftnet.ui.meter import Meter
 from weftnet.ui.overview import Overview
 

@@ -14,6 +14,7 @@ from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlencode
 
+from weftnet.api.http_addr import OPTION, HttpAddr, UnixAddr, parse_http_addrs
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.http_request import (
     TARGET_LEN_MAX,
@@ -22,7 +23,6 @@ from weftnet.base.http_request import (
     ServerDownError,
     request,
 )
-from weftnet.control.http_addr import OPTION, HttpAddr, UnixAddr, parse_http_addrs
 
 JSON: Final = "application/json"
 EXIT_NOT_LAUNCHED: Final = 1

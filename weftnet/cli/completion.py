@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from weftnet.base.errors import WeftError
 from weftnet.cli import client
-from weftnet.control.options.common import DEFAULT_HTTP_ADDR
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 _NAMED: Final = Path("/var/run/netns")
 _TIMEOUT_S: Final = 2.0

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
+from weftnet.api.views.printable import printable
 from weftnet.cli import client
-from weftnet.control.api.views.printable import printable
 from weftnet.policy.watch.records import ClusterDenials, Denial
 
 _RETRY_S: Final = 1.0

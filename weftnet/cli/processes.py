@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from weftnet.base.importing import code_directory
 from weftnet.cli.dataclass_options import arguments
-from weftnet.control.options.node import ControlOptions, RouterOptions
+from weftnet.options.node import ControlOptions, RouterOptions
 
 
 def router_argv(options: RouterOptions) -> list[str]:

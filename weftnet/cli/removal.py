@@ -20,14 +20,14 @@ from weftnet.cni.readiness import LastReady
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
-from weftnet.control.adopt.take_over import adopted_path
-from weftnet.control.kube.addressing import cache as addressing
-from weftnet.control.options.common import DEFAULT_CONTROL_SOCKET
+from weftnet.control.reset import Keep, clean
 from weftnet.control.run_lock import RunLock
 from weftnet.host.exposure import withdraw
 from weftnet.host.files import HostFiles
-from weftnet.host.prepare import remove_drop_ins
-from weftnet.host.reset import Keep, clean
+from weftnet.kube.addressing import cache as addressing
+from weftnet.kube.prepare import remove_drop_ins
+from weftnet.migration.take_over import adopted_path
+from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
 from weftnet.state.password_record import PasswordRecord

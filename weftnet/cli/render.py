@@ -8,10 +8,10 @@ from typing import Any, Final
 from rich.console import Console
 from rich.table import Table
 
-from weftnet.base import flow_cache
+from weftnet.api.views.printable import printable
 from weftnet.base.console import literal_console
-from weftnet.base.counters import Counter
-from weftnet.control.api.views.printable import printable
+from weftnet.contract import flow_cache
+from weftnet.contract.counters import Counter
 
 _WIDE: Final = 200
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Protocol
 
-from weftnet.base.warnings import NodeWarning
+from weftnet.contract.warnings import NodeWarning
 
 
 class LocalNode(Protocol):

@@ -24,7 +24,6 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
-from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import BACKOFF_S, ApiError
 from weftnet.cluster.events import NodeEvents, timestamp
@@ -33,6 +32,7 @@ from weftnet.cluster.node_cache import NodeCache
 from weftnet.cluster.nodes import PATH, UNAVAILABLE, ClusterNode, contacts_of, peers_of
 from weftnet.cluster.peer_list import ANNOTATIONS_LEN_MAX, NAME, ListedPeer
 from weftnet.cluster.reconciler import PeerListReconciler
+from weftnet.contract.warnings import NodeWarning, WarningCode
 
 log = logging.getLogger(__name__)
 

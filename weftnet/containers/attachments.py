@@ -33,7 +33,6 @@ import msgspec
 
 from weftnet.base.errors import NftError
 from weftnet.base.ip import Interface
-from weftnet.base.warnings import NodeWarning
 from weftnet.containers.allocations import Allocations, OtherIpams
 from weftnet.containers.attach_queue import AttachQueue
 from weftnet.containers.attaching import Attaching, AttachRequest
@@ -44,6 +43,7 @@ from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import write_alias
+from weftnet.contract.warnings import NodeWarning
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.files import HostFiles
 from weftnet.ipam.addresses import Addresses

@@ -3,7 +3,7 @@
 Nobody runs ``weft detach`` for a container that ends by itself, and a runtime may crash before it
 can report the end. But the kernel deletes the host end of the pair with the container's namespace.
 A container that is back within :data:`ENDED_S` seconds was only restarted and keeps its addresses.
-A lasting attachment (:mod:`weftnet.containers.lasting`) keeps its own for any time.
+A lasting attachment (:mod:`weftnet.containers.persistent`) keeps its own for any time.
 
 Containers that end while the node does not run are found at its start
 (:mod:`weftnet.containers.recovery`).

@@ -25,9 +25,9 @@ from typing import Final
 
 import anyio
 
-from weftnet.base.floods import DIRECTED_MAC
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
+from weftnet.contract.floods import DIRECTED_MAC
 from weftnet.linux.devices import PORT
 
 #: Time between announcements, well below the ten minutes after which routers expire an FDB entry.

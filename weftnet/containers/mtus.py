@@ -20,11 +20,11 @@ from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.ip import IPV6_MTU_MIN
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
-from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import has_ipv6
 from weftnet.containers.records import Attachment
 from weftnet.containers.registry import AttachmentRegistry, LockedContainer
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import Link, find_link, find_link_of, set_mtu

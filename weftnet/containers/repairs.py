@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 
 #: With this many repairs of one port within a minute, some other program keeps changing the port.
 OFTEN: Final = 5

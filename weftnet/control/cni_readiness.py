@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from weftnet.api.node_view import Membership
 from weftnet.cni.codes import Code
 from weftnet.cni.readiness import Problem
-from weftnet.control.node import Membership
 from weftnet.ipam.status import IpamView, State
 
 _CANNOT_ALLOCATE: Final = (State.ELECTING, State.WAITING, State.UNREACHABLE, State.STOPPED)

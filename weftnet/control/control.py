@@ -1,7 +1,7 @@
 """What every control process has: the link to its router, a state to show, and a list of parts.
 
 The kinds of node are subclasses: :mod:`weftnet.control.static_control` with a peers file,
-:mod:`weftnet.control.mesh_control` in a mesh, and :mod:`weftnet.control.kube.control` in a pod.
+:mod:`weftnet.control.mesh_control` in a mesh, and :mod:`weftnet.kube.control` in a pod.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from weftnet.base.ipc import RouterReport, Snapshot
+from weftnet.api.app import Services
+from weftnet.api.node_view import Membership, NodeView, Remedies
 from weftnet.base.signals import Signal
 from weftnet.base.version import VERSION
-from weftnet.control.api.app import Tenants
-from weftnet.control.node import Membership, NodeView
-from weftnet.control.options.node import ControlOptions
+from weftnet.contract.ipc import RouterReport, Snapshot
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
+from weftnet.options.node import ControlOptions
 
 
 class Part(NamedTuple):
@@ -38,6 +38,8 @@ class Part(NamedTuple):
 class Control(abc.ABC):
     """The control plane of one node. ``snapshot`` is the router's first desired state."""
 
+    remedies = Remedies()
+
     def __init__(
         self,
         options: ControlOptions,
@@ -54,7 +56,7 @@ class Control(abc.ABC):
         """List the parts, with ``api`` among them, in the order of start and stop."""
 
     @abc.abstractmethod
-    def tenants(self) -> Tenants:
+    def services(self) -> Services:
         """Return the services that the API offers besides the status."""
 
     @abc.abstractmethod
@@ -90,4 +92,5 @@ class Control(abc.ABC):
             path_mtus=core.path_mtus,
             report=report,
             now_s=time.time(),
+            remedies=self.remedies,
         )

@@ -21,36 +21,36 @@ import anyio.to_thread
 from anyio.abc import SocketListener
 from msgspec.structs import replace
 
+from weftnet.api.app import build_app, build_metrics_app, build_status_app
+from weftnet.api.http_addr import listen_all, parse_group
+from weftnet.api.metrics_port import MetricsPorts
+from weftnet.api.node_view import NodeView
+from weftnet.api.server import ApiServer
+from weftnet.api.shares import api_shares, monitoring_shares
 from weftnet.base.errors import WeftError
 from weftnet.base.sdnotify import Notifier
-from weftnet.control.adopt.dependents import log_dependents
-from weftnet.control.api.app import build_app, build_metrics_app, build_status_app
-from weftnet.control.api.server import ApiServer
-from weftnet.control.api.shares import api_shares, monitoring_shares
 from weftnet.control.control import Control, Part
-from weftnet.control.http_addr import listen_all, parse_group
 from weftnet.control.mesh_control import MeshControl
-from weftnet.control.metrics_port import MetricsPorts
-from weftnet.control.node import NodeView
-from weftnet.control.options.node import ControlOptions
 from weftnet.control.run_lock import RunLock
 from weftnet.control.static_control import StaticControl
+from weftnet.doctor.weave_docker import log_dependents
 from weftnet.linux import open_files
 from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.unix_sockets import listen_unix
+from weftnet.options.node import ControlOptions
 
 ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
 _STOP_S: Final = 3
 
 
-async def run(options: ControlOptions) -> None:
-    """Serve until SIGTERM or SIGINT.
+async def run(options: ControlOptions, kind: type[MeshControl]) -> None:
+    """Serve until SIGTERM or SIGINT. A node without a peers file is of the class ``kind``.
 
     Raises:
         ConfigError: an option, the state or the peers file is wrong, or a socket is taken.
     """
     try:
-        await _run(options)
+        await _run(options, kind)
     except BaseExceptionGroup as group:
         ours, others = group.split(WeftError)
         if ours is None or others is not None:
@@ -58,13 +58,14 @@ async def run(options: ControlOptions) -> None:
         raise _first(ours) from None
 
 
-async def _run(options: ControlOptions) -> None:
+async def _run(options: ControlOptions, kind: type[MeshControl]) -> None:
     with (
         anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals,
         contextlib.ExitStack() as held,
     ):
         open_files.raise_limit()
-        control = _make_control(options, held)
+        static = options.static
+        control = kind(options, held) if static is None else StaticControl(options, static)
         notifier = Notifier()
         control.router_changed.connect(partial(_notify_router_state, notifier, control))
         link_socket = _link_socket(options, held)
@@ -99,16 +100,6 @@ async def _run(options: ControlOptions) -> None:
         control.stopped()
 
 
-def _make_control(options: ControlOptions, held: contextlib.ExitStack) -> Control:
-    if options.static is not None:
-        return StaticControl(options, options.static)
-    if not options.kubernetes:
-        return MeshControl(options, held)
-    from weftnet.control.kube.control import KubeControl
-
-    return KubeControl(options, held)
-
-
 def _status(control: Control) -> str:
     router = "router ready" if control.link.core.ready else "waiting for the router"
     return f"{control.summary()}, {router}"
@@ -131,7 +122,7 @@ class _HttpServers:
         self._metrics = MetricsPorts(options, held)
         self._metrics_app = build_metrics_app(self._observe)
         apps = [
-            (build_app(self._observe, control.tenants(), group), api, sockets),
+            (build_app(self._observe, control.services(), group), api, sockets),
             (build_status_app(self._observe), monitoring, status),
             (self._metrics_app, monitoring, self._metrics.sockets),
         ]

@@ -23,9 +23,12 @@ import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
+from weftnet.api.app import Services
+from weftnet.api.attach import ContainerHost
+from weftnet.api.http_addr import loopback_ports
+from weftnet.api.node_view import Membership, NodeView, Remedies
 from weftnet.base.address_plan import AddressPlan, parse_plan
 from weftnet.base.errors import ConfigError, OptionError
-from weftnet.base.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.base.signals import Signal
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
@@ -40,26 +43,20 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.gateways import is_gateway
 from weftnet.containers.interfaces import Attacher
-from weftnet.containers.lasting.entries import EntryStore
-from weftnet.containers.lasting.follower import Follower
-from weftnet.containers.lasting.operations import LastingAttachments, revive
 from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.monitor import AttachmentMonitor
+from weftnet.containers.persistent.entries import EntryStore
+from weftnet.containers.persistent.follower import Follower
+from weftnet.containers.persistent.operations import LastingAttachments, revive
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
 from weftnet.containers.runtimes.events import RuntimeEvents
 from weftnet.containers.runtimes.unmanaged import UnmanagedContainers, sockets_of
-from weftnet.control.adopt.clean_up import clean_up
-from weftnet.control.adopt.conflicts import refuse_running
-from weftnet.control.adopt.take_over import Adoption, open_state
-from weftnet.control.api.app import Tenants
-from weftnet.control.api.attach import ContainerHost
+from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
-from weftnet.control.docker import DockerDriver
 from weftnet.control.floods.mac_history import HistoryKeeper
 from weftnet.control.floods.service import FloodOptions, FloodService
-from weftnet.control.http_addr import loopback_ports
 from weftnet.control.identity import (
     assign_name,
     bridge_mac,
@@ -68,18 +65,16 @@ from weftnet.control.identity import (
     random_name,
     weave_name,
 )
-from weftnet.control.kube.remedies import warning_in_pod
 from weftnet.control.membership.mesh_service import (
     MeshService,
     MeshSettings,
     MeshSignals,
     parse_subnets,
 )
-from weftnet.control.names import make_names, rename_container
-from weftnet.control.node import Membership, NodeView
-from weftnet.control.options.node import ControlOptions
+from weftnet.control.names import make_names
 from weftnet.control.password import check_password, take_password
 from weftnet.crypto.ciphers import offer
+from weftnet.docker.driver import DockerDriver
 from weftnet.docker.pools import Pools
 from weftnet.host import bridge as bridges
 from weftnet.host.exposure import HostExposure
@@ -94,6 +89,10 @@ from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
 from weftnet.ipam.store import Allocation
 from weftnet.ipam.twins import Twins
+from weftnet.migration.clean_up import clean_up
+from weftnet.migration.conflicts import refuse_running
+from weftnet.migration.take_over import Adoption, open_state
+from weftnet.options.node import ControlOptions
 from weftnet.state.own_bridge import save_bridge
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
@@ -132,7 +131,7 @@ class MeshControl(Control):
         host_settings = _host_settings(options, plan)
         universe = None if allocation is None else allocation.universe.range
         self.mesh, store = _open_mesh(
-            options, plan, files, universe, held, signals, self._send_path
+            options, plan, files, universe, held, signals, self.remedies, self._send_path
         )
         super().__init__(options, self.mesh.snapshot(), self.mesh.handle_router_message)
         self._held = held
@@ -200,7 +199,7 @@ class MeshControl(Control):
             None if addresses is None else addresses.universe,
             plan,
         )
-        rename = None if self.names is None else partial(rename_container, self.names)
+        rename = None if self.names is None else self.names.rename_container
         self._lasting = LastingAttachments(attachments, entry_store, entries, rename)
         self._follower = Follower(self._lasting, self.runtime_events)
         stored = attached.load()
@@ -305,10 +304,10 @@ class MeshControl(Control):
             self._mesh_part(),
         ]
 
-    def tenants(self) -> Tenants:
+    def services(self) -> Services:
         """Return the services of this node."""
         owned = None if self.ipam is None else partial(owned_by, self.ipam)
-        return Tenants(
+        return Services(
             commands=self.mesh,
             ipam=self.ipam,
             plan=self.plan,
@@ -494,12 +493,12 @@ def _open_mesh(
     universe: Range | None,
     held: contextlib.ExitStack,
     signals: MeshSignals,
+    remedies: Remedies,
     to_router: Callable[[OpenPath | PathRefused], bool],
 ) -> tuple[MeshService, StateStore]:
     password = take_password(options.password_file, os.environ, options.old_password_file)
     check_password(options, password)
-    if options.kubernetes:
-        password = password._replace(warnings=tuple(map(warning_in_pod, password.warnings)))
+    password = password._replace(warnings=tuple(map(remedies.adapt, password.warnings)))
     subnets = parse_subnets(options.trusted_subnets)
     given = None if options.name is None else parse_name(options.name)
     fresh = partial(weave_name, files) if options.adopt else random_name

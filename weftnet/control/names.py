@@ -19,8 +19,6 @@ from weftnet.cni.memo import Memo
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.hostnames import fetch_hostnames
 from weftnet.containers.runtimes.unmanaged import runs, sockets_of
-from weftnet.control.options.names import NameOptions
-from weftnet.control.options.node import ControlOptions
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.host.files import HostFiles
 from weftnet.linux.interface_names import HOST_PREFIX
@@ -32,6 +30,8 @@ from weftnet.nameserver.local import Attached
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
+from weftnet.options.names import NameOptions
+from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
 
 #: The form of ids that runtimes generate. Any other id is a name.
@@ -109,19 +109,6 @@ def make_names(
     containers = Containers(records, options.bridge, sockets_of(files))
     resolver_file = partial(files.path, options.resolv_conf)
     return NameService(settings, mesh, NameStore(state), containers, resolver_file)
-
-
-async def rename_container(
-    names: NameService, ident: str, new: Iterable[str], old: Iterable[str]
-) -> None:
-    """Give a container the DNS names ``new``, and remove the ``old`` ones.
-
-    Raises:
-        ConfigError: the disk write failed.
-    """
-    for full in filter(None, map(names.domain.of_container, old)):
-        await names.local.remove(ident, full, None)
-    await names.local.name_container(ident, new)
 
 
 def parse_names(options: NameOptions, bridge: str, docker_bridge: str) -> NameSettings:

@@ -26,8 +26,8 @@ from typing import Final, NamedTuple
 
 from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.base.text import EncodingError, without_mark
-from weftnet.base.warnings import NodeWarning, WarningCode
-from weftnet.control.options.node import ControlOptions
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
 
 VARIABLE: Final = "WEAVE_PASSWORD"

@@ -10,17 +10,17 @@ import logging
 import os
 from pathlib import Path
 
+from weftnet.api.app import Services
+from weftnet.api.node_view import Membership
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
-from weftnet.base.ipc import RouterReport
 from weftnet.base.log import kv
-from weftnet.control.api.app import Tenants
+from weftnet.contract.ipc import RouterReport
 from weftnet.control.control import Control, Part
 from weftnet.control.membership.peers_file import identify, read_file, snapshot_of
 from weftnet.control.membership.static_membership import membership
-from weftnet.control.node import Membership
-from weftnet.control.options.node import ControlOptions
 from weftnet.control.password import check_password, take_password
+from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
 
 log = logging.getLogger(__name__)
@@ -55,9 +55,9 @@ class StaticControl(Control):
         """List only the API, since a peers file does not change by itself."""
         return [api]
 
-    def tenants(self) -> Tenants:
+    def services(self) -> Services:
         """Return no services."""
-        return Tenants()
+        return Services()
 
     def membership(self, report: RouterReport | None) -> Membership:
         """Return the table."""

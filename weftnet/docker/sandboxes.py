@@ -22,9 +22,9 @@ from anyio.abc import TaskGroup
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
-from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.linux import open_files
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.netns import Netns

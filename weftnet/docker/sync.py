@@ -23,11 +23,11 @@ from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
-from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.activation import Activation
 from weftnet.containers.runtimes.events import Connected, Event, Notice
 from weftnet.containers.runtimes.hostnames import Rename, hostnames
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoints import Endpoints, is_endpoint, port_of
 from weftnet.docker.engine import Engine, EngineError, Member, NetworkInfo
 from weftnet.docker.messages import DRIVERS

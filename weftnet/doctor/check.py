@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.warnings import NodeWarning, Severity, WarningCode
+from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 
 OK: Final = "ok"
 WARN: Final = "warn"

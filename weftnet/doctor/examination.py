@@ -18,12 +18,12 @@ import anyio
 import anyio.to_thread
 import msgspec
 
-from weftnet.base import flow_cache
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.ip import Family, Network
-from weftnet.base.offloads import refusals
-from weftnet.base.warnings import Severity, WarningCode, from_report
+from weftnet.contract import flow_cache
+from weftnet.contract.offloads import refusals
+from weftnet.contract.warnings import Severity, WarningCode, from_report
 from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
@@ -32,14 +32,7 @@ from weftnet.doctor.weave_docker import examine_docker, examine_docker_host
 from weftnet.host import bridge as bridges
 from weftnet.host import overlap
 from weftnet.host.files import PROC, HostFiles
-from weftnet.host.firewall import (
-    bridge_netfilter,
-    firewalld,
-    reverse_path,
-    ruleset,
-    third_party,
-    weave_net,
-)
+from weftnet.host.firewall import bridge_netfilter, firewalld, reverse_path, ruleset, third_party
 from weftnet.host.firewall.chain_analysis import Scope
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.gateways import list_gateways
@@ -52,6 +45,7 @@ from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
+from weftnet.migration import weave_rules
 
 DEFAULT_RANGE: Final = "10.32.0.0/12"
 _REACHABLE_MS: Final = "5000"
@@ -415,7 +409,7 @@ async def _iptables(options: DoctorOptions) -> list[Check]:
 
 
 async def _weave_net(_: DoctorOptions) -> list[Check]:
-    found = await weave_net.leftovers()
+    found = await weave_rules.leftovers()
     if not found:
         return [Check("Weave Net", OK, "nothing of it is left here")]
     remedy = "if it does not run here any more: weft launch --adopt, once, removes it"

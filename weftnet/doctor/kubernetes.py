@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.ip import Family, Network
-from weftnet.base.warnings import WarningCode
 from weftnet.cni.install import CONFLIST, NAMES, WRITABLE, plugin_directory
 from weftnet.cni.network_lists import NETWORKS, SUFFIXES, NetworkList, first_file, read_list
+from weftnet.contract.warnings import WarningCode
 from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.host.files import HostFiles
 

@@ -11,7 +11,7 @@ from typing import Final
 import anyio.to_thread
 
 from weftnet.base.ip import Family
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.host.firewall import advertisements, bridge_table, direct_access, ruleset
 from weftnet.host.firewall.chain_flows import Overlay

@@ -7,17 +7,20 @@ Ref: Weave Net 2.8.1 proxy/proxy.go, containerShouldAttach; prog/net-plugin/conf
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
+import anyio.to_thread
 import msgspec
 
 from weftnet.base.http_request import RequestError, ServerDownError, request
 from weftnet.doctor.check import OK, WARN, Check
 from weftnet.host.files import HostFiles
+from weftnet.options.node import ControlOptions
 
 _DOCKER_SOCKET: Final = "/var/run/docker.sock"
 _TIMEOUT_S: Final = 10.0
@@ -146,3 +149,19 @@ def _list(socket: Path, target: str, kind: type[list[_Item]]) -> list[_Item]:
 
 def _joined(names: Sequence[str]) -> str:
     return ", ".join(name if name.isprintable() else ascii(name) for name in sorted(names))
+
+
+log = logging.getLogger(__name__)
+
+
+def find_dependents(options: ControlOptions) -> list[str]:
+    """Return a sentence for each finding, if the node replaces Weave Net. Blocking."""
+    if not options.adopt or options.kubernetes:
+        return []
+    return dependents(HostFiles.of(options.host_root, options.proc_path))
+
+
+async def log_dependents(options: ControlOptions) -> None:
+    """Log the findings. The start must not wait for this: at boot, Docker waits for the node."""
+    for line in await anyio.to_thread.run_sync(find_dependents, options, abandon_on_cancel=True):
+        log.warning(line)

@@ -41,7 +41,7 @@ from weftnet.base.errors import (
 )
 from weftnet.base.ip import Family, Interface
 from weftnet.base.log import kv
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, check_length
 from weftnet.host.exposed_store import ExposedStore

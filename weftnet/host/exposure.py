@@ -19,10 +19,10 @@ from weftnet.base.errors import NetlinkError, NftError
 from weftnet.base.ip import Family, Interface
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall import ruleset
+from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.gateways import add_gateway, list_gateways, remove_gateway
-from weftnet.host.reset import remove_rules
 from weftnet.host.service import HostService
 from weftnet.linux.devices import index_of
 from weftnet.linux.packet_filter import nft

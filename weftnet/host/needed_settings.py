@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from weftnet.base.ip import Family
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.kernel_tables import kernel_tables
 from weftnet.linux.settings import forwarding
 from weftnet.linux.settings.ipv6 import ipv6_problem, setting_name

@@ -16,7 +16,7 @@
         await host.expose([FromSubnet(None)])
 
 Call all methods on the service's own event loop. A stop changes nothing on the host, so containers
-and host stay connected without the daemon. :mod:`weftnet.host.reset` removes everything.
+and host stay connected without the daemon. :mod:`weftnet.control.reset` removes everything.
 
 Source of truth: docs/protocol/node.md#bridge, #exposed-addresses, #packet-filter, #bridged-frames.
 """
@@ -42,7 +42,7 @@ from weftnet.base.log import kv
 from weftnet.base.names import Mac
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.expose import Exposer

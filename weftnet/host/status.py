@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from weftnet.base.warnings import NodeWarning
+from weftnet.contract.warnings import NodeWarning
 
 
 class HostView(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import permutations
 from typing import Any
 
-from weftnet.base.flow_cache import BUSY_BYTES
+from weftnet.contract.flow_cache import BUSY_BYTES
 from weftnet.lab.host import Host
 from weftnet.lab.process import CommandError
 

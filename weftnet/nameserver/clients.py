@@ -12,7 +12,7 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family
 from weftnet.base.quota import Quota
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.linux.links import find_link_of
 from weftnet.linux.open_files import Budget
 from weftnet.linux.routes import route

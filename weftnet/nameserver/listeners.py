@@ -13,7 +13,7 @@ from anyio.abc import TaskGroup
 
 from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.responder import Responder

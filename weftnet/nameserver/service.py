@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -31,7 +31,7 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.ip import Family, Network, join_host_port
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Trigger
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.linux import open_files
 from weftnet.linux.addresses import addresses_of
 from weftnet.linux.link_events import LinkEvents
@@ -137,6 +137,16 @@ class NameService:
                     is_idle = self._is_settled() and not self._listeners.problems
                     await self._change.wait(None if is_idle else RETRY_S, debounce_s=DEBOUNCE_S)
                     await self._reconcile(tasks)
+
+    async def rename_container(self, ident: str, new: Iterable[str], old: Iterable[str]) -> None:
+        """Give a container the DNS names ``new``, and remove the ``old`` ones.
+
+        Raises:
+            ConfigError: the disk write failed.
+        """
+        for full in filter(None, map(self.domain.of_container, old)):
+            await self.local.remove(ident, full, None)
+        await self.local.name_container(ident, new)
 
     def reconcile_soon(self) -> None:
         """Reconcile with the host's containers and addresses soon, because some have changed."""

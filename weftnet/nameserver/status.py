@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.warnings import NodeWarning
+from weftnet.contract.warnings import NodeWarning
 from weftnet.mesh.gossip.dns_wire import Name, State
 
 #: The text of a node that has no address on which it could listen, with the remedy.

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from weftnet.base.ip import Family
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall.bridge_netfilter import REMEDY
 from weftnet.policy.knowledge.api_cache import ApiCache
 from weftnet.policy.rules.cluster_policy import VERSION

@@ -31,8 +31,8 @@ from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Notification, Trigger
-from weftnet.base.warnings import NodeWarning
 from weftnet.cluster.api import Api
+from weftnet.contract.warnings import NodeWarning
 from weftnet.host import bridge as bridges
 from weftnet.linux.packet_filter.conntrack import delete_address_flows
 from weftnet.policy import faults

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.policy.rules.model import Namespaces, Policy
 from weftnet.policy.rules.modes import Modes
 

@@ -15,6 +15,14 @@ from typing import Final
 from weftnet.base.errors import ConfigError
 
 _OTHERS_WRITE: Final = stat.S_IWGRP | stat.S_IWOTH
+#: The magic number of a bbolt file, such as Weave Net's state. It follows a header of 16 bytes.
+BOLT_MAGIC: Final = 0xED0CDAED
+BOLT_START_LEN: Final = 20
+
+
+def is_bolt(start: bytes) -> bool:
+    """Return whether a file is a bbolt file, by its first ``BOLT_START_LEN`` bytes."""
+    return start[16:BOLT_START_LEN] == BOLT_MAGIC.to_bytes(4, "little")
 
 
 def make_private(path: Path) -> None:

@@ -34,9 +34,16 @@ from typing import Any, Final, Self
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.linux.lock_holder import in_use_message
-from weftnet.state.bolt import BOLT_START_LEN, is_bolt
 from weftnet.state.disk_watch import DiskStalledError, DiskWatch, log_if_slow
-from weftnet.state.file import file_at, make_directory, make_private, new_file, wal_path
+from weftnet.state.file import (
+    BOLT_START_LEN,
+    file_at,
+    is_bolt,
+    make_directory,
+    make_private,
+    new_file,
+    wal_path,
+)
 from weftnet.state.strict_tables import drop_strict, supports_strict, without_strict
 
 DEFAULT_PREFIX: Final = "/var/lib/weave/weft-"

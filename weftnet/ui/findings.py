@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.warnings import NodeWarning, Severity, WarningCode
+from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ui.formatting import latency
 from weftnet.ui.overview import Host, Level, Overview, State
 

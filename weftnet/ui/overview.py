@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
-from weftnet.base.warnings import NodeWarning
+from weftnet.contract.warnings import NodeWarning
 
 #: A path is slow if its latency is this many times the median of all paths, and at least SLOW_MS.
 SLOW_TIMES: Final = 3

@@ -13,7 +13,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.cli.launch import detached
 from weftnet.cli.launch.stored import command_line, given
 from weftnet.cli.main import main
-from weftnet.control.options.node import LaunchOptions
+from weftnet.options.node import LaunchOptions
 
 
 def _options(**values: object) -> LaunchOptions:

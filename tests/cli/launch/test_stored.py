@@ -10,7 +10,7 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.cli.launch.stored import Launch, Stored
 from weftnet.cli.main import app
-from weftnet.control.options.node import LaunchOptions
+from weftnet.options.node import LaunchOptions
 
 STORED = "h2 --password-file /pw --mtu 1400"
 

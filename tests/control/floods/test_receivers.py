@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from weftnet.base.floods import Receives
 from weftnet.base.names import PeerName
+from weftnet.contract.floods import Receives
 from weftnet.control.floods.receivers import Receivers
 from weftnet.control.floods.wire import CHANNEL, encode_groups
 from weftnet.ipam.store import Change, Entry

@@ -17,7 +17,8 @@ import pytest
 
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
-from weftnet.base.ipc import (
+from weftnet.base.names import PeerName
+from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     BroadcastRoute,
     Connection,
@@ -33,7 +34,6 @@ from weftnet.base.ipc import (
     decode_for_router,
     encode,
 )
-from weftnet.base.names import PeerName
 from weftnet.control.membership import mesh_service
 from weftnet.control.membership.mesh_service import (
     MeshService,

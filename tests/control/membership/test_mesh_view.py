@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.sim.mesh.net import Net, name_of
+from weftnet.api.node_view import PeerView
 from weftnet.control.membership.mesh_view import PeerViews
-from weftnet.control.node import PeerView
 
 
 def test_records_are_cached_until_they_change() -> None:

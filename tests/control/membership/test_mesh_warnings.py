@@ -7,8 +7,8 @@ import pytest
 from tests.sim.mesh.net import Net, name_of
 from tests.sim.mesh.thin import start
 from weftnet.base.names import PeerName
-from weftnet.base.warnings import WarningCode
 from weftnet.cli.commands.ipam import silent_targets
+from weftnet.contract.warnings import WarningCode
 from weftnet.control.membership import mesh_warnings
 from weftnet.control.membership.mesh_warnings import SilentNeighbours, old_routers
 from weftnet.mesh import events

@@ -1,6 +1,6 @@
 """Warnings about events come, stay for a while, and never grow without limit."""
 
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.recent_warnings import (
     REFUSED_MAX,
     SAME_PASSWORD,

@@ -16,8 +16,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from weftnet.base.counters import COUNTER_NAMES
-from weftnet.base.ipc import (
+from weftnet.contract.counters import COUNTER_NAMES
+from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     ForwarderReport,
     MacReport,

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from weftnet.base.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.control.router_link.diff import diff
 
 _NAMES = st.sampled_from([bytes([0, 0, 0, 0, 0, n]) for n in range(1, 6)])
@@ -36,7 +36,7 @@ _STATES = st.builds(
 
 
 def _apply(old: Snapshot, delta: Delta) -> Snapshot:
-    """Apply a delta to a snapshot by the rules of weftnet/base/ipc.py."""
+    """Apply a delta to a snapshot by the rules of weftnet/contract/ipc.py."""
     peers = {peer.name: peer for peer in old.peers} | {peer.name: peer for peer in delta.peers}
     connections = {each.peer: each for each in old.connections}
     connections |= {each.peer: each for each in delta.connections}

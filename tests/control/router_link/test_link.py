@@ -7,7 +7,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from weftnet.base.ipc import SCHEMA_VERSION, OverlayMessage, RouterHello, Snapshot, encode
+from weftnet.contract.ipc import SCHEMA_VERSION, OverlayMessage, RouterHello, Snapshot, encode
 from weftnet.control.router_link.link import WRITE_QUEUE_LEN, LinkServer, RouterUnavailableError
 
 pytestmark = pytest.mark.anyio

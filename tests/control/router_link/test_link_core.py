@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.control.router_link.fake_router import READY, report
-from weftnet.base.ipc import (
+from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     BridgeRepaired,
     BroadcastRoute,

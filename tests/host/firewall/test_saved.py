@@ -15,7 +15,7 @@ from tests.host.netns_host import in_netns, sh
 from tests.policy.chance import Chance, both
 from tests.policy.test_kernel import CLUSTERS, PODS, STEPS, Control
 from weftnet.base.ip import Family
-from weftnet.host import reset
+from weftnet.control import reset
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.firewall.ruleset import Exposed, HostRules

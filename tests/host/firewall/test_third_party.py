@@ -11,7 +11,7 @@ import pytest
 from tests.host.firewall.programs import owner
 from tests.host.netns_host import in_netns, rule_comments, sh
 from weftnet.base.errors import NftError
-from weftnet.host import reset
+from weftnet.control import reset
 from weftnet.host.firewall import third_party
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.firewall import Firewall

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from tests.control.processes import ROOT
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
-from weftnet.control.options import node as node_options
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.options import Mode
 from weftnet.ipam.settings import DEFAULT_RANGE, parse_ipam
+from weftnet.options import node as node_options
 
 A, B = PeerName.parse("ce:01:00:00:00:01"), PeerName.parse("ce:02:00:00:00:02")
 

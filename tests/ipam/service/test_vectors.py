@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.control.api.views import samples
+from tests.api.views import samples
 from tests.control.membership.meshed import members
 
 #: Whole processes, on a machine that may be busy.

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from bench.rig import udp_frame
 from tests.native.world import only_socket
-from weftnet.base.counters import COUNTER_NAMES, Counter
+from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath, Tables
 

@@ -26,7 +26,7 @@ from tests.native.world import (
     name_of,
     record,
 )
-from weftnet.base.counters import COUNTER_NAMES
+from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 

@@ -12,7 +12,7 @@ from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, IPv6, IPv6ExtHdrHopByHo
 from scapy.layers.l2 import ARP, Ether
 
 from tests.native.world import BROADCAST, Outcome, World, datagram, mac_of, name_of, record
-from weftnet.base.floods import DIRECTED_MAC, Receives
+from weftnet.contract.floods import DIRECTED_MAC, Receives
 from weftnet.native.floods import FloodTable
 
 PEERS = 6

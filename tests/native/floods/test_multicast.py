@@ -19,7 +19,7 @@ from tests.native.floods.network import (
     to_group,
 )
 from tests.native.world import datagram, mac_of, record
-from weftnet.base.floods import Receives
+from weftnet.contract.floods import Receives
 from weftnet.native import lib
 from weftnet.native.floods import Membership
 from weftnet.router.floods.querier import igmp_query, mld_query

@@ -23,8 +23,8 @@ from tests.native.floods.network import (
     twin,
 )
 from tests.native.world import datagram, frame_infos, frame_of, mac_of, name_of, record
-from weftnet.base.floods import DIRECTED_MAC, Receives
 from weftnet.containers.mac_announcer import announcement
+from weftnet.contract.floods import DIRECTED_MAC, Receives
 from weftnet.native import lib
 from weftnet.native.datapath import Batch
 

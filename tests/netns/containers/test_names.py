@@ -18,9 +18,9 @@ import httpx
 import pytest
 
 from tests.containers.runtimes.test_names import docker_at
+from tests.migration.bolt_file import CONTAINER, VALUES, bolt_file
 from tests.netns.node.test_adopt import RANGE, start, weave_net_was_here
 from tests.netns.support import TOOLS, http_get, netns
-from tests.state.bolt_file import CONTAINER, VALUES, bolt_file
 from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host

@@ -23,7 +23,7 @@ import nacl.secret
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from weftnet.base.ipc import Delta, MessageReader, Snapshot, decode_for_router
+from weftnet.contract.ipc import Delta, MessageReader, Snapshot, decode_for_router
 from weftnet.lab.decode import NAME_LEN, Datagram
 
 _TAG = slice(NAME_LEN + 8, NAME_LEN + 24)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.netns.support import has_interface
 from tests.waiting import until
-from weftnet.base.warnings import WarningCode, from_report
+from weftnet.contract.warnings import WarningCode, from_report
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError

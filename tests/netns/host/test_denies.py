@@ -16,7 +16,7 @@ from tests.netns.host.hosted import SILENCE_S, Served, World
 from tests.netns.host.test_ipv6 import serve
 from tests.netns.host.test_traffic import expose
 from tests.waiting import until_sync
-from weftnet.base.warnings import WarningCode
+from weftnet.contract.warnings import WarningCode
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 

@@ -15,8 +15,8 @@ from tests.netns.kube import Cluster
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.cni.codes import Code
-from weftnet.control.kube.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
-from weftnet.control.kube.addressing.cache import FILE
+from weftnet.kube.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
+from weftnet.kube.addressing.cache import FILE
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 

@@ -16,7 +16,7 @@ from tests.netns.support import http_get, netns
 from tests.waiting import until
 from weftnet.base import timer_scale
 from weftnet.base.ip import Family
-from weftnet.control.kube.outside_peers import ANNOTATION
+from weftnet.kube.outside_peers import ANNOTATION
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 

@@ -12,7 +12,7 @@ from tests.netns.kubernetes.test_allowed_peers import connected, is_greeted
 from tests.netns.kubernetes.test_readiness import NodePod
 from tests.netns.support import netns
 from weftnet.cni.codes import Code
-from weftnet.control.kube.addressing.annotations import IPS
+from weftnet.kube.addressing.annotations import IPS
 from weftnet.lab.lab import Lab
 
 pytestmark = netns()

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from tests import weave_host
+from tests.migration.bolt_file import CONTAINER, VALUES, bolt_file
 from tests.netns.support import has_interface, netns
-from tests.state.bolt_file import CONTAINER, VALUES, bolt_file
 from tests.waiting import until
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab

@@ -6,7 +6,7 @@ from tests.cluster.server import CLUSTER_POLICIES, SLICES, SYSTEM_SERVICES
 from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.test_service import running, serving
 from tests.waiting import until
-from weftnet.base.warnings import WarningCode
+from weftnet.contract.warnings import WarningCode
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket
 from weftnet.policy.domains.interception import QUEUE
 

@@ -12,19 +12,19 @@ from pathlib import Path
 
 import anyio
 
+from tests.api.views import node as node_view
 from tests.cluster.server import ApiServer as KubeApi
 from tests.cluster.server import listen
-from tests.control.api.views import node as node_view
 from tests.mesh.loopback import HOST, Recorder, free_port
 from tests.policy.watch.samples import Shop
 from tests.waiting import until
+from weftnet.api.app import Services, build_app, build_metrics_app, build_status_app
+from weftnet.api.denials import DenialAccess
+from weftnet.api.http_addr import listen_all
+from weftnet.api.node_view import NodeView
+from weftnet.api.server import ApiServer
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.control.api.app import Tenants, build_app, build_metrics_app, build_status_app
-from weftnet.control.api.denials import DenialAccess
-from weftnet.control.api.server import ApiServer
-from weftnet.control.http_addr import listen_all
-from weftnet.control.node import NodeView
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.policy.denials import Denials
@@ -86,7 +86,7 @@ async def three_nodes() -> AsyncIterator[Nodes]:
             )
         )
         unix, addresses = str(directory / "api.sock"), []
-        whole = build_app(_observe, Tenants(denials=accesses[0]))
+        whole = build_app(_observe, Services(denials=accesses[0]))
         for app in (whole, build_status_app(_observe), build_metrics_app(_observe)):
             sockets = [held.enter_context(socket.create_server(("127.0.0.1", 0)))]
             addresses.append(f"127.0.0.1:{sockets[0].getsockname()[1]}")

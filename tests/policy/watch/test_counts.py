@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from tests.control.api.served import Served
+from tests.api.served import Served
 from tests.policy.watch.samples import Shop
+from weftnet.api.app import Services
+from weftnet.api.policy import metrics
 from weftnet.cli.commands.policy_activity import commands
-from weftnet.control.api.app import Tenants
-from weftnet.control.api.policy import metrics
 from weftnet.policy.status import PolicyCount, PolicyView
 
 
@@ -44,7 +44,7 @@ def test_list_has_a_column_once_something_was_audited(
 ) -> None:
     served = Served(tmp_path)
     service: Any = Counted(audited)
-    served._tenants = Tenants(policy=service)
+    served._tenants = Services(policy=service)
     with served.running():
         done = CliRunner().invoke(commands, ["list", "--http-addr", str(served.unix)])
     assert done.output.splitlines() == expected

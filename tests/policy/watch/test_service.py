@@ -14,15 +14,15 @@ import pytest
 from anyio.abc import Process
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from tests.control.api.test_users import ask
+from tests.api.test_users import ask
 from tests.http_clients import async_unix_transport
 from tests.policy.watch.nodes import Nodes, three_nodes
 from tests.policy.watch.samples import CLOSED, DB, SCANNER, WEB, denial, packet
 from tests.ui.browser import browser, missing
 from tests.waiting import until
+from weftnet.api import denials as routes
 from weftnet.cluster.nodes import DENIALS_KEY
-from weftnet.control.api import denials as routes
-from weftnet.control.kube.uninstall import remove_annotation
+from weftnet.kube.uninstall import remove_annotation
 from weftnet.lab.host import weft_argv
 from weftnet.policy.watch import service
 from weftnet.policy.watch.collector import Collector

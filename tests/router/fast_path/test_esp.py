@@ -19,7 +19,7 @@ from tests.router.fast_path.test_fast_path import (
     RecordedMaps,
 )
 from weftnet.base.errors import NetlinkError
-from weftnet.base.ipc import Connection, OverlayFailed, OverlayMessage, Peer
+from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer
 from weftnet.crypto.esp import Offer
 from weftnet.crypto.renewal import FIRST_S, GRACE_S, Renewal
 from weftnet.linux.routes import Path

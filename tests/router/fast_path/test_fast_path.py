@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from tests.router.fakes import FakeSocket
-from weftnet.base.ipc import (
+from weftnet.contract.ipc import (
     Connection,
     Delta,
     OverlayFailed,
@@ -19,16 +19,16 @@ from weftnet.base.ipc import (
     ToControl,
     UnicastRoute,
 )
-from weftnet.base.overlays import HEARTBEAT_ACK
+from weftnet.contract.overlays import HEARTBEAT_ACK
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts, FastMaps
+from weftnet.router.connections.connections import SleeveConnections
+from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_state import ControlState
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
-from weftnet.router.paths.connections import SleeveConnections
-from weftnet.router.paths.static_links import StaticLinks
 from weftnet.router.peer_table import PeerTable
 
 US, P1, P2 = (b"\xce\0\0\0\0" + bytes([number]) for number in range(3))

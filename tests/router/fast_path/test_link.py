@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from weftnet.base.overlays import FAST_ACK, FAST_SILENCE
+from weftnet.contract.overlays import FAST_ACK, FAST_SILENCE
 from weftnet.router.fast_path.link import (
     ACK_AGAIN_S,
     FAST_HEARTBEAT_S,

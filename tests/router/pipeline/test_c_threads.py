@@ -16,9 +16,9 @@ import anyio
 import pytest
 
 from tests.waiting import until
-from weftnet.base.counters import COUNTER_NAMES
 from weftnet.base.errors import CaptureError
 from weftnet.base.ip import Family
+from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Tables

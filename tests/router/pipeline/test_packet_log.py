@@ -24,8 +24,8 @@ from tests.native.world import (
     vnet,
 )
 from tests.router.fakes import Arrival, FakeSocket
-from weftnet.base.ipc import Peer
 from weftnet.base.log import setup
+from weftnet.contract.ipc import Peer
 from weftnet.crypto.sealed import SealedBox
 from weftnet.router.pipeline.packet_log import LINES_PER_S, PacketLog
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress

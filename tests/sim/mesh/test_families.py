@@ -9,7 +9,7 @@ import pytest
 
 from tests.sim.mesh.net import Host, Net, ip_of
 from weftnet.base.ip import Family
-from weftnet.base.warnings import WarningCode
+from weftnet.contract.warnings import WarningCode
 from weftnet.control.membership.family_warnings import no_relay
 from weftnet.control.membership.mesh_service import parse_subnets
 from weftnet.control.membership.mesh_view import PeerViews

@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 import pytest
 
 from tests.sim.mesh.net import Net, SetChannel, ip_of, name_of
-from weftnet.base.overlays import MTU_ACK
+from weftnet.contract.overlays import MTU_ACK
 from weftnet.mesh import events
 from weftnet.mesh.connection.connection import HEARTBEAT_S
 from weftnet.mesh.connection.protocol import Tag

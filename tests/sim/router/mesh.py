@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from tests.capture.fake_port import FakePort
 from tests.native.world import split_datagram
 from tests.router.fakes import Arrival, FakeSocket, apply
-from weftnet.base.counters import COUNTER_NAMES
-from weftnet.base.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.base.names import PeerName
+from weftnet.contract.counters import COUNTER_NAMES
+from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.crypto.sealed import SealedBox
 from weftnet.mesh.topology.routes import (
     Graph,

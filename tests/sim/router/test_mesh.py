@@ -16,7 +16,7 @@ from tests.native.flows import Segment
 from tests.native.world import BROADCAST, frame_of, mac_of
 from tests.router.fakes import apply
 from tests.sim.router.mesh import MTU, Hop, Mesh, full, line, random_graph, ring
-from weftnet.base.ipc import Delta
+from weftnet.contract.ipc import Delta
 
 pytestmark = pytest.mark.sim
 

@@ -21,8 +21,8 @@ from weftnet.cli import client, completion
 from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.cli.hints import ADDRESS, command_line
 from weftnet.cli.terminal import is_terminal, table
-from weftnet.control.options import common as opt
 from weftnet.host.address_spec import FixedAddress, parse_specs
+from weftnet.options import common as opt
 
 EXIT_LEAKS: Final = 1
 EXPOSE_ID: Final = "weave:expose"

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.cli.commands.own_bridge import running_bridge
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 _POLL_S: Final = 0.5
 _STATUS_TIMEOUT_S: Final = 5

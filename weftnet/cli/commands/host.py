@@ -13,15 +13,15 @@ from typing import Annotated, Any, Final
 import typer
 from msgspec.structs import replace
 
+from weftnet.api.http_addr import parse_http_addrs
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
 from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.cli.hints import ADDRESS
 from weftnet.cli.terminal import highlight
 from weftnet.cli.waiting import reporting_waits
-from weftnet.control.http_addr import parse_http_addrs
-from weftnet.control.options import common as opt
 from weftnet.host.address_spec import parse_specs
+from weftnet.options import common as opt
 
 EXIT_FAILED: Final = 1
 

@@ -15,7 +15,7 @@ import typer
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client, completion
 from weftnet.cli.waiting import reporting_waits
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 app = typer.Typer()
 

@@ -2,7 +2,7 @@
 
 A pod is configured by its environment, with Weave Net's variable names, so that existing manifests
 keep working. This module turns the variables into options of ``weft launch``. Control reads some of
-them itself (:mod:`weftnet.control.kube.settings`).
+them itself (:mod:`weftnet.kube.settings`).
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ import typer
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.go.booleans import parse_bool
 from weftnet.cli.commands.cni import PluginDir, writable_plugin_dir
-from weftnet.cli.launch import spare
-from weftnet.control.kube.variables import OPTIONS, given_node_name
-from weftnet.control.options import common as opt
+from weftnet.kube import spare
+from weftnet.options import common as opt
+from weftnet.options.variables import OPTIONS, given_node_name
 
 app = typer.Typer()
 
@@ -106,7 +106,7 @@ def kube_node(context: typer.Context) -> None:
         raise typer.Exit(weft.main(words, prog_name="weft", standalone_mode=False) or 0)
     except WeftError:
         # imported late: the supervisor would keep the API client in its memory for nothing
-        from weftnet.control.kube.failures import reporting_failures
+        from weftnet.kube.failures import reporting_failures
 
         with reporting_failures():
             raise
@@ -114,9 +114,9 @@ def kube_node(context: typer.Context) -> None:
 
 def _launch_words(given: list[str]) -> list[str]:
     """Return the words of ``weft launch``, and put the Secret into the environment."""
-    from weftnet.control.adopt.conflicts import has_weave_net
-    from weftnet.control.kube.secret import password_variables
     from weftnet.host.files import PROC, HostFiles
+    from weftnet.kube.secret import password_variables
+    from weftnet.migration.conflicts import has_weave_net
 
     adopt = has_weave_net(HostFiles.of(os.environ.get("HOST_ROOT", ""), PROC))
     words = ["launch", *(["--adopt"] if adopt else []), *launch_arguments(os.environ), *given]
@@ -193,9 +193,9 @@ def kube_init(
     from weftnet.base.address_plan import parse_plan
     from weftnet.base.version import VERSION
     from weftnet.cni import install
-    from weftnet.control.kube.failures import reporting_failures
     from weftnet.host.files import PROC, HostFiles
-    from weftnet.host.prepare import prepare
+    from weftnet.kube.failures import reporting_failures
+    from weftnet.kube.prepare import prepare
 
     directory = writable_plugin_dir("kube-init", plugin_dir)
     into = install.Installed()

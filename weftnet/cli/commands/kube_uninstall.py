@@ -10,7 +10,7 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 app = typer.Typer()
 
@@ -42,12 +42,13 @@ def kube_uninstall(
 
     from weftnet.cli.removal import Removal
     from weftnet.cni.install import plugin_directory
-    from weftnet.control.kube import uninstall
-    from weftnet.control.kube.settings import node_name
+    from weftnet.control.reset import Keep
     from weftnet.control.run_lock import RunLock
     from weftnet.host.files import PROC, HostFiles
     from weftnet.host.firewall import firewalld
-    from weftnet.host.reset import DEFAULT_BRIDGE, Keep
+    from weftnet.kube import uninstall
+    from weftnet.kube.settings import node_name
+    from weftnet.linux.devices import DEFAULT_BRIDGE
     from weftnet.state.own_bridge import last_bridge
 
     api, name = uninstall.api_of(os.environ), node_name(os.environ)

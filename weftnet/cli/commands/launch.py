@@ -9,7 +9,6 @@ import contextlib
 import logging
 import os
 from dataclasses import replace
-from importlib import import_module
 
 import anyio
 import typer
@@ -23,8 +22,8 @@ from weftnet.cli.dataclass_options import takes
 from weftnet.cli.legacy import LegacyCommand, variable_warnings
 from weftnet.cli.processes import control_argv, replace_process, router_argv
 from weftnet.cli.tree import AS_SERVICE
-from weftnet.control.options import common as opt
-from weftnet.control.options.node import ControlOptions, LaunchOptions, RouterOptions
+from weftnet.options import common as opt
+from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
 
 logger = logging.getLogger(__name__)
 
@@ -87,8 +86,8 @@ Examples:
 def launch(options: LaunchOptions, context: typer.Context) -> None:
     """Start and supervise control and router."""
     from weftnet.cli.launch.supervisor import Supervisor
-    from weftnet.control.adopt.conflicts import check_devices
     from weftnet.control.node_lock import NodeLock
+    from weftnet.migration.conflicts import check_devices
 
     log.setup(options.log_level, options.log_format)
     if _print_only(options):
@@ -104,7 +103,7 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     if options.detach:
         from weftnet.cli.launch.detached import detach
         from weftnet.cli.launch.stored import Launch, Stored
-        from weftnet.control.adopt.dependents import find_dependents
+        from weftnet.doctor.weave_docker import find_dependents
 
         for line in variable_warnings(os.environ, in_pod=False):
             typer.echo(f"weft: {line}", err=True)
@@ -135,9 +134,13 @@ def control(options: ControlOptions) -> None:
         from weftnet.base.address_plan import parse_plan
         from weftnet.cli.commands.ranges import resolve_range
         from weftnet.control.daemon import run
+        from weftnet.control.mesh_control import MeshControl
 
+        kind = MeshControl
         if options.kubernetes:  # import early, while the process is on standby
-            import_module("weftnet.control.kube.control")
+            from weftnet.kube.control import KubeControl
+
+            kind = KubeControl
 
     log.setup(options.log_level, options.log_format)
     if _print_only(options):
@@ -147,11 +150,11 @@ def control(options: ControlOptions) -> None:
     _check_static(options)
     with contextlib.ExitStack() as held:
         if options.kubernetes:
-            from weftnet.control.kube.failures import reporting_failures
+            from weftnet.kube.failures import reporting_failures
 
             held.enter_context(reporting_failures())
         if options.kubernetes and is_standby():
-            from weftnet.control.kube.preflight import Preflight
+            from weftnet.kube.preflight import Preflight
 
             wait_for_activation(Preflight(options).wait_reason)
         else:
@@ -169,7 +172,7 @@ def control(options: ControlOptions) -> None:
                 plan=parse_plan(options.ipalloc_range6, options.ip_families),
             )
             options = replace(options, ipalloc_range=resolved)
-        anyio.run(run, options, backend_options={"use_uvloop": True})
+        anyio.run(run, options, kind, backend_options={"use_uvloop": True})
 
 
 @app.command(help=_ROUTER)
@@ -200,8 +203,8 @@ def _with_stored(options: LaunchOptions, context: typer.Context) -> LaunchOption
 
 def _check_standby(options: ControlOptions) -> None:
     """Refuse a forgotten password while the other node still runs; it may have left no record."""
-    from weftnet.control.kube.running_node import read_report
     from weftnet.control.password import check_password, find_password
+    from weftnet.kube.running_node import read_report
 
     password = find_password(options.password_file, os.environ)
     running = None if password.value else anyio.run(read_report, options.http_addr)

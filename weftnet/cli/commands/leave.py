@@ -18,7 +18,7 @@ from weftnet.cli import client, pod
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir
 from weftnet.cli.commands.ipam import ipam_error
 from weftnet.cli.commands.own_bridge import running_bridge
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 app = typer.Typer()
 
@@ -151,8 +151,8 @@ def reset(
     from weftnet.cli.commands.stop import require_stoppable
     from weftnet.cli.removal import Removal
     from weftnet.cni.install import plugin_directory
+    from weftnet.control.reset import Keep
     from weftnet.host.files import HostFiles
-    from weftnet.host.reset import Keep
     from weftnet.state.own_bridge import last_bridge
     from weftnet.state.store import StateInUseError
 
@@ -226,14 +226,14 @@ def hand_back(
     from weftnet.cli.commands.stop import require_stoppable
     from weftnet.cli.removal import WEAVE_NET_STATE, Removal
     from weftnet.cni.install import PLUGIN_DIRECTORIES
-    from weftnet.containers.hand_back import fit_containers, make_datapath
-    from weftnet.control.adopt.take_over import adopted_path
+    from weftnet.control.reset import Keep
     from weftnet.control.run_lock import RunLock
     from weftnet.host.files import PROC, HostFiles
-    from weftnet.host.prepare import remove_drop_ins
-    from weftnet.host.reset import Keep
+    from weftnet.kube.prepare import remove_drop_ins
     from weftnet.linux.devices import index_of
     from weftnet.linux.listeners import is_port_taken
+    from weftnet.migration.hand_back import fit_containers, make_datapath
+    from weftnet.migration.take_over import adopted_path
     from weftnet.state.own_bridge import last_bridge
     from weftnet.state.store import StateInUseError
 

@@ -7,8 +7,8 @@ import time
 from typing import Final
 
 from weftnet.base.errors import ConfigError, WeftError
-from weftnet.base.warnings import WarningCode, from_report
 from weftnet.cli import client
+from weftnet.contract.warnings import WarningCode, from_report
 from weftnet.host.lans.loop_guard import TEST_LONGEST_S, TEST_S
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket

@@ -17,7 +17,7 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
 from weftnet.cli.hints import ADDRESS, command_line
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 #: The owner of records whose address does not belong to a container.
 _EXTERN: Final = "weave:extern"

@@ -14,7 +14,7 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
 from weftnet.cli.terminal import highlight
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 EXIT_NOT_READY: Final = 1
 PARTS: Final = ("targets", "connections", "paths", "peers", "ipam", "dns")

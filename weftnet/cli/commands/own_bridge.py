@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from weftnet.base.errors import WeftError
 from weftnet.cli import client
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 
 def own_bridge(given: str | None, http_addr: str, db_prefix: str = opt.DEFAULT_PREFIX) -> str:

@@ -10,8 +10,6 @@ from pathlib import Path
 
 from weftnet.base.names import PeerName
 from weftnet.cli import client
-from weftnet.control.adopt.take_over import may_take_over
-from weftnet.control.adopt.weave_file import WeaveStateFile, find, is_weave_state
 from weftnet.control.identity import (
     assign_name,
     bridge_mac,
@@ -20,8 +18,10 @@ from weftnet.control.identity import (
     random_name,
     weave_name,
 )
-from weftnet.control.options.node import ControlOptions
 from weftnet.host.files import HostFiles
+from weftnet.migration.take_over import may_take_over
+from weftnet.migration.weave_file import WeaveStateFile, find, is_weave_state
+from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateInUseError, StateStore, state_path
 
 

@@ -11,7 +11,7 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands import policy_activity
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 EXIT_DENIED: Final = 1
 EXIT_UNEXPECTED: Final = 1
@@ -275,12 +275,12 @@ def matrix(
 
 
 def _print(lines: Iterable[str]) -> None:
-    from weftnet.control.api.views.printable import printable
+    from weftnet.api.views.printable import printable
 
     sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
 
 
 def _print_json(result: object) -> None:
-    from weftnet.control.api.views.printable import json_bytes
+    from weftnet.api.views.printable import json_bytes
 
     sys.stdout.buffer.write(json_bytes(result, indent=2) + b"\n")

@@ -9,7 +9,7 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 commands = typer.Typer()
 
@@ -89,8 +89,8 @@ def watch(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Show denied connections as they happen."""
+    from weftnet.api.views.printable import json_text, printable
     from weftnet.cli.denials import of_cluster, of_node
-    from weftnet.control.api.views.printable import json_text, printable
 
     within, _, name = pod.rpartition("/")
     if within and namespace and within != namespace:

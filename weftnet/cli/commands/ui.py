@@ -14,7 +14,7 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
-from weftnet.control.options import common as opt
+from weftnet.options import common as opt
 
 app = typer.Typer()
 
@@ -44,7 +44,7 @@ def ui(
     http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
 ) -> None:
     """Open the web UI."""
-    from weftnet.control.http_addr import TcpAddr, parse_http_addrs
+    from weftnet.api.http_addr import TcpAddr, parse_http_addrs
 
     address = next((one for one in parse_http_addrs(http_addr) if isinstance(one, TcpAddr)), None)
     if address is None:

@@ -18,14 +18,14 @@ from typing import Final
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.sdnotify import NotifyReceiver
-from weftnet.base.warnings import WarningCode
 from weftnet.cli.launch import service
 from weftnet.cli.launch.env_file import SECRETS, WITHOUT_OPTION
 from weftnet.cli.launch.stored import Launch, command_line, given, notify
-from weftnet.control.options.node import LaunchOptions, RouterOptions
+from weftnet.contract.warnings import WarningCode
 from weftnet.control.password import VARIABLE, find_password
 from weftnet.control.run_lock import RunLock
 from weftnet.linux.syscalls import pidfd_open
+from weftnet.options.node import LaunchOptions, RouterOptions
 from weftnet.state.password_record import PasswordRecord
 
 #: The log of a node without systemd.

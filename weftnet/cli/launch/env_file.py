@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 from weftnet.base.errors import StartRefusedError
 from weftnet.base.text import EncodingError, without_mark
-from weftnet.control.kube.variables import OPTIONS as POD_VARIABLES
 from weftnet.control.password import OLD_VARIABLE, VARIABLE
+from weftnet.options.variables import OPTIONS as POD_VARIABLES
 
 ARGS: Final = "WEFT_ARGS"
 SECRETS: Final = (VARIABLE, OLD_VARIABLE)

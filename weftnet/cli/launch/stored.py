@@ -21,8 +21,8 @@ from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.cli.dataclass_options import words_by_field
 from weftnet.cli.launch import service
 from weftnet.cli.launch.env_file import ARGS, SECRETS, EnvFile, split_words
-from weftnet.control.options.common import DEFAULT_PREFIX
-from weftnet.control.options.node import LaunchOptions
+from weftnet.options.common import DEFAULT_PREFIX
+from weftnet.options.node import LaunchOptions
 from weftnet.state.file import make_private, sync_directory
 
 ENV_FILE: Final = Path("/etc/weft/weft.env")

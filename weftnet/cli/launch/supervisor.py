@@ -44,10 +44,10 @@ from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
 from weftnet.base.standby import PREPARED, UNREADY
-from weftnet.cli.launch import spare
 from weftnet.cli.launch.child import Child
 from weftnet.cli.launch.ready_file import ReadyFile
-from weftnet.cli.launch.spare_link import keep_link
+from weftnet.kube import spare
+from weftnet.kube.spare_link import keep_link
 
 EXIT_USER_ERROR: Final = 1
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
-from weftnet.base.floods import Receives
 from weftnet.base.names import NAME_LEN, PeerName
+from weftnet.contract.floods import Receives
 from weftnet.control.floods.wire import CHANNEL, decode_groups
 from weftnet.ipam.store import Change, Entry
 from weftnet.mesh.gossip.peer_info import PeerInfo

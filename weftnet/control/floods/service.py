@@ -13,14 +13,14 @@ from typing import Final
 import anyio
 import msgspec
 
+from weftnet.api.node_view import FloodsView
 from weftnet.base.address_plan import PREFIX_BITS, AddressPlan
-from weftnet.base.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.derived_macs import DerivedMacs
+from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners
 from weftnet.control.floods.own_groups import OwnGroups
 from weftnet.control.floods.receivers import Receivers
-from weftnet.control.floods.status import FloodsView
 from weftnet.control.floods.wire import CHANNEL, encode_groups
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change

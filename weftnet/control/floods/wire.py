@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from weftnet.base.floods import GROUPS_MAX
+from weftnet.contract.floods import GROUPS_MAX
 from weftnet.ipam.address import Range
 
 #: The name of the channel, and of the feature: the peer's router takes directed frames.

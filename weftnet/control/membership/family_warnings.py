@@ -7,7 +7,7 @@ from typing import Final
 
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName, format_peer
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
 

@@ -24,7 +24,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.base.ipc import (
+from weftnet.base.names import PeerName
+from weftnet.contract.ipc import (
     BroadcastRoute,
     Connection,
     OverlayEstablished,
@@ -35,8 +36,7 @@ from weftnet.base.ipc import (
     Snapshot,
     UnicastRoute,
 )
-from weftnet.base.names import PeerName
-from weftnet.base.overlays import (
+from weftnet.contract.overlays import (
     FAST,
     FAST_ACK,
     FAST_OFFER,
@@ -124,7 +124,7 @@ class _Topology(NamedTuple):
 class MeshLinks:
     """The sleeve sides by connection number. ``offer`` is this node's value of the cipher feature.
 
-    ``not_fast``, ``clear`` and ``paths`` are those of a :class:`~weftnet.base.ipc.Snapshot`.
+    ``not_fast``, ``clear`` and ``paths`` are those of a :class:`~weftnet.contract.ipc.Snapshot`.
     """
 
     def __init__(

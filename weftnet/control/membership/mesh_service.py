@@ -27,8 +27,13 @@ import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus
 
+from weftnet.api.node_view import Membership
 from weftnet.base.errors import ConfigError
-from weftnet.base.ipc import (
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName, format_peer
+from weftnet.base.signals import Signal
+from weftnet.base.trigger import Trigger
+from weftnet.contract.ipc import (
     OpenPath,
     OverlayMessage,
     PathAddress,
@@ -36,12 +41,10 @@ from weftnet.base.ipc import (
     PathWanted,
     Snapshot,
 )
-from weftnet.base.log import kv
-from weftnet.base.names import PeerName, format_peer
-from weftnet.base.overlays import FAST
-from weftnet.base.signals import Signal
-from weftnet.base.trigger import Trigger
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.overlays import FAST
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control.direct_paths.service import PathService
+from weftnet.control.direct_paths.wire import CHANNEL as PATHS
 from weftnet.control.membership.family_warnings import no_relay, other_prefixes
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.control.membership.mesh_view import PeerViews, membership
@@ -53,10 +56,7 @@ from weftnet.control.membership.mesh_warnings import (
 )
 from weftnet.control.membership.own_addresses import OwnAddresses
 from weftnet.control.membership.recent_warnings import SAME_PASSWORD, RecentWarnings
-from weftnet.control.node import Membership
 from weftnet.control.password import Password
-from weftnet.control.paths.service import PathService
-from weftnet.control.paths.wire import CHANNEL as PATHS
 from weftnet.control.router_link.fast_path import FastPathCheck
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.crypto.ciphers import FEATURE
@@ -138,7 +138,7 @@ class MeshSignals:
 class MeshService:
     """The membership of one node in the mesh, from start to stop.
 
-    ``to_router`` is for direct paths; see :class:`~weftnet.control.paths.offers.PathOffers`.
+    ``to_router`` is for direct paths; see :class:`~weftnet.control.direct_paths.offers.PathOffers`.
     """
 
     def __init__(

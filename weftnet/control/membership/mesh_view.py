@@ -1,13 +1,13 @@
-"""The mesh as status and reports show it; see weftnet/control/node.py."""
+"""The mesh as status and reports show it; see weftnet/api/node_view.py."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from weftnet.api.node_view import ConnectionView, LinkView, Membership, PeerView
 from weftnet.base.names import PeerName
-from weftnet.base.overlays import FAST
-from weftnet.base.warnings import NodeWarning
-from weftnet.control.node import ConnectionView, LinkView, Membership, PeerView
+from weftnet.contract.overlays import FAST
+from weftnet.contract.warnings import NodeWarning
 from weftnet.crypto.ciphers import FEATURE
 from weftnet.mesh.endpoints import from_topology
 from weftnet.mesh.interface import Mesh

@@ -9,7 +9,7 @@ import msgspec
 
 from weftnet.base.ip import split_host_port
 from weftnet.base.names import PeerName, format_peer
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.mesh import events
 from weftnet.mesh.interface import Mesh
 

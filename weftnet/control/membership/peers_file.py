@@ -30,9 +30,9 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, join_host_port, split_host_port
-from weftnet.base.ipc import BroadcastRoute, Connection, Peer, Snapshot, UnicastRoute
 from weftnet.base.names import UNKNOWN_PEER, PeerName, parse_nickname
 from weftnet.base.text import EncodingError, decode_text
+from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot, UnicastRoute
 from weftnet.control.membership.toml_lines import LineIndex
 from weftnet.mesh.endpoints import PORT
 from weftnet.mesh.topology.routes import Graph, Link, broadcast_routes, unicast_routes

@@ -1,14 +1,14 @@
-"""A peers file as status and reports show it; see weftnet/control/node.py."""
+"""A peers file as status and reports show it; see weftnet/api/node_view.py."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from weftnet.api.node_view import ConnectionView, LinkView, Membership, PeerView
 from weftnet.base.ip import join_host_port
-from weftnet.base.ipc import RouterReport, Snapshot
+from weftnet.contract.ipc import RouterReport, Snapshot
 from weftnet.control.membership.peers_file import StaticPeer, StaticPeers
-from weftnet.control.node import ConnectionView, LinkView, Membership, PeerView
 
 #: Above this many peers a full mesh is not spelled out peer by peer in reports.
 FULL_MESH_LISTED_MAX: Final = 100

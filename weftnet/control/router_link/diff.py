@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weftnet.base.ipc import Delta, Snapshot
+from weftnet.contract.ipc import Delta, Snapshot
 
 
 def diff(old: Snapshot, new: Snapshot) -> Delta | None:

@@ -11,7 +11,7 @@ from typing import Final
 
 import anyio.to_thread
 
-from weftnet.base.overlays import VXLAN_PORT_STEP
+from weftnet.contract.overlays import VXLAN_PORT_STEP
 from weftnet.linux.devices import VXLAN
 
 #: A check that uses no CPU for so long hangs in the kernel. One that does is only slow, as on a

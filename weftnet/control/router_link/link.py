@@ -16,7 +16,10 @@ import anyio
 import msgspec
 from anyio.abc import ByteStream, SocketListener, TaskStatus
 
-from weftnet.base.ipc import (
+from weftnet.base.log import kv
+from weftnet.base.signals import Signal
+from weftnet.base.trigger import Trigger
+from weftnet.contract.ipc import (
     AddressesClaimed,
     BridgeRepaired,
     FloodUpdate,
@@ -28,9 +31,6 @@ from weftnet.base.ipc import (
     RouterReport,
     Snapshot,
 )
-from weftnet.base.log import kv
-from weftnet.base.signals import Signal
-from weftnet.base.trigger import Trigger
 from weftnet.control.router_link.link_core import (
     Action,
     BecameReady,

@@ -7,7 +7,7 @@ without a gap. While no router is connected, or it is slow (:meth:`LinkCore.hold
 merged into one. Requests for reports are matched to responses by id.
 
 Bytes and commands go in, actions come out in the order in which they must be run. Nothing
-here uses sockets, tasks or time. Source of truth: weftnet/base/ipc.py.
+here uses sockets, tasks or time. Source of truth: weftnet/contract/ipc.py.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.base.ipc import (
+from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     AddressesClaimed,
     BridgeRepaired,

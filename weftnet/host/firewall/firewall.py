@@ -21,12 +21,13 @@ from typing import Final
 import anyio
 import msgspec
 
-from weftnet.base.errors import NftError
+from weftnet.base.errors import NftError, PlatformError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.host.firewall import (
     bridge_table,
     direct_access,
+    firewalld,
     reverse_path,
     ruleset,
     third_party,
@@ -34,9 +35,10 @@ from weftnet.host.firewall import (
 )
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.ruleset import HostRules
+from weftnet.linux.devices import DEFAULT_BRIDGE
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.linux.packet_filter.nft_events import TableChange
+from weftnet.linux.packet_filter.nft_events import FAMILIES, TableChange
 from weftnet.linux.packet_filter.own_changes import OwnChanges
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import kernel_families
@@ -312,3 +314,41 @@ async def uninstall(bridge: str) -> None:
         await direct_access.close(bridge)
     except NftError as err:
         log.warning("packet filter not removed", extra=kv(err=str(err)))
+
+
+async def remove_rules(bridge: str, *, keep_zone: bool = False) -> list[str]:
+    """Remove the rules for a bridge from all packet filters; describe what was removed.
+
+    Each part is tried, even if another one fails.
+
+    Raises:
+        PlatformError: the first failure.
+    """
+    removed: list[str] = []
+    errors: list[PlatformError] = []
+    if nft.have_nft():
+        table = ruleset.table_name(bridge)
+        tables = [(family, table) for family in TABLE_FAMILIES]
+        if bridge == DEFAULT_BRIDGE:
+            tables += [(family, ruleset.POLICY_TABLE) for family in FAMILIES]
+        for family, name in tables:
+            try:
+                removed += await _remove_table(family, name)
+            except PlatformError as err:
+                errors.append(err)
+    zone = () if keep_zone else (firewalld.forget,)
+    for undo in (third_party.close_chains, direct_access.close, *zone):
+        try:
+            await undo(bridge)
+        except PlatformError as err:
+            errors.append(err)
+    if errors:
+        raise errors[0]
+    return removed
+
+
+async def _remove_table(family: str, name: str) -> list[str]:
+    if await nft.list_table(family, name) is None:
+        return []
+    await nft.transact(ruleset.delete_table(family, name))
+    return [f"table {family} {name}"]

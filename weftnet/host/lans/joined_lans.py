@@ -21,7 +21,7 @@ from anyio.abc import TaskStatus
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
-from weftnet.base.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.loop_guard import LanConnection, LoopGuard
 from weftnet.host.lans.loop_probe import IDENT_LEN, Phase

@@ -22,8 +22,8 @@ import msgspec
 from weftnet.base.log import kv
 from weftnet.base.readiness import Readiness
 from weftnet.base.trigger import Trigger
-from weftnet.base.warnings import NodeWarning, WarningCode
 from weftnet.cluster.api import Api
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall.ruleset import POLICY_TABLE
 from weftnet.linux.packet_filter.nft_counters import read_counters
 from weftnet.policy.domains.interception import (

@@ -22,7 +22,7 @@ from weftnet.linux.packet_filter.nft import Command
 
 #: An element of a set: text, or a tuple for sets whose keys have several parts.
 Element = str | tuple[str | int, ...]
-#: Tenants choose the content, so a collision has to be out of their reach.
+#: Services choose the content, so a collision has to be out of their reach.
 _DIGEST_LEN: Final = 28
 _DYNAMIC_MAX: Final = 8192
 _PROTOCOLS: Final = {"tcp": 6, "udp": 17, "sctp": 132}

@@ -1,0 +1,390 @@
+"""The datagram side of one mesh connection: heartbeats, acknowledgements, tests. Sans-IO.
+
+    waiting ──heartbeat shows its address──▶ pending ──ours is acknowledged──▶ established
+       │                                        │                                  │
+       └───────────────60 s without a valid heartbeat, or the key is refused───────┴──▶ failed
+
+The end that accepted the TCP connection learns the neighbour's UDP address from its first
+heartbeat.
+
+Heartbeats go every half second until the neighbour has acknowledged one over TCP, then every ten
+seconds. Each slow heartbeat comes with a probe of the MTU in use, whose acknowledgement over TCP
+gives the round-trip time. Only a heartbeat with the connection's UID may change an address, be
+acknowledged, or keep the connection alive. The first one is acknowledged. If fast heartbeats go on,
+the neighbour has missed the acknowledgement, and it is repeated.
+
+Callers pass in events with the time, run the actions (:meth:`Forwarder.take_actions`), and
+call :meth:`Forwarder.timeout` at the deadline.
+Source of truth: docs/protocol/sleeve.md#special-frames,
+docs/protocol/sleeve.md#life-of-a-connection, docs/protocol/sleeve.md#mtu-of-a-path.
+"""
+
+from __future__ import annotations
+
+import enum
+import statistics
+from collections import deque
+from typing import Final
+
+import msgspec
+
+from weftnet.base.backoff import Backoff
+from weftnet.base.timer_scale import scaled
+from weftnet.base.timers import last_tick
+from weftnet.contract.overlays import FRAGMENTS_ACK, HEARTBEAT_ACK, MTU_ACK
+from weftnet.native import lib
+from weftnet.router.connections.path_mtu import PathMtu, too_small
+
+FAST_HEARTBEAT_S: Final = 0.5
+SLOW_HEARTBEAT_S: Final = scaled(10.0)
+#: Slow heartbeats fall on ticks of this length, so that many connections share a wake-up.
+TICK_S: Final = SLOW_HEARTBEAT_S / 5
+TIMEOUT_S: Final = scaled(60.0)
+#: After this many fast heartbeats the acknowledgement is repeated, but only this long after the
+#: last one, which may still be in flight.
+FAST_HEARTBEATS_UNACKED: Final = 4
+ACK_AGAIN_S: Final = 3.0
+#: Time to the next fragmentation test after a successful one, and after a lost one; then it
+#: doubles.
+FRAG_TEST_S: Final = 300.0
+FRAG_AGAIN_S: Final = 1.0
+#: Limit of acknowledgements of one neighbour's tests, per second.
+ACKS_PER_S: Final = 50
+#: Silence that status reports, and the longest wait for a test's acknowledgement.
+SILENT_S: Final = 2.5 * SLOW_HEARTBEAT_S
+ACK_WAIT_S: Final = 5.0
+_RTT_SAMPLES: Final = 7
+
+
+class State(enum.Enum):
+    """State of a connection's datagram side, as in the diagram above."""
+
+    WAITING = "waiting"
+    PENDING = "pending"
+    ESTABLISHED = "established"
+    FAILED = "failed"
+
+
+class SendSpecial(msgspec.Struct, frozen=True):
+    """Request to send a special frame of ``length`` bytes by itself; a heartbeat has a ``uid``."""
+
+    length: int
+    df: bool
+    uid: int | None = None
+
+
+class SendControl(msgspec.Struct, frozen=True):
+    """Request to send a control message to the neighbour over TCP."""
+
+    kind: int
+    data: bytes = b""
+
+
+class SetAddress(msgspec.Struct, frozen=True):
+    """Request to send the neighbour's datagrams to this address."""
+
+    addr: str
+    port: int
+
+
+class SetMtu(msgspec.Struct, frozen=True):
+    """Request to use this overlay MTU. ``stack_frag``: the underlay passes IP fragments."""
+
+    mtu: int
+    stack_frag: bool
+
+
+class ReadKernelMtu(msgspec.Struct, frozen=True):
+    """Request to read the kernel's path MTU and pass it to :meth:`Forwarder.handle_kernel_mtu`."""
+
+
+class Established(msgspec.Struct, frozen=True):
+    """Event: the neighbour has acknowledged a heartbeat."""
+
+
+class Failed(msgspec.Struct, frozen=True):
+    """Event: datagrams do not get through on this connection."""
+
+    reason: str
+
+
+Action = SendSpecial | SendControl | SetAddress | SetMtu | ReadKernelMtu | Established | Failed
+
+
+class Forwarder:
+    """The datagram side of one connection. ``addr`` is "" while unknown.
+
+    ``established`` and ``acked`` give the state reached under an earlier router process.
+    ``own_port`` is the UDP port that the neighbour sends to. ``unreached_before``: datagrams of the
+    previous connection did not get through, so :meth:`degraded` gives a reason at once.
+    ``tick_origin`` is the time of any tick (:data:`TICK_S`).
+    """
+
+    def __init__(
+        self,
+        uid: int,
+        overhead: int,
+        now: float,
+        *,
+        addr: str = "",
+        port: int = 0,
+        established: bool = False,
+        acked: bool = False,
+        own_port: int = 6783,
+        unreached_before: bool = False,
+        tick_origin: float = 0.0,
+    ) -> None:
+        self.uid = uid
+        self.addr, self.port = addr, port
+        self.acked = acked
+        self._acked_at = now
+        self._fast_heartbeats = 0
+        self.stack_frag = False
+        self.path = PathMtu(overhead)
+        self.heard_at: float | None = None
+        self.state = State.PENDING if addr else State.WAITING
+        self._own_port = own_port
+        self._tick_origin = tick_origin
+        self._began_at = now - ACK_WAIT_S if unreached_before else now
+        self._expires_at = now + TIMEOUT_S
+        self._heartbeat_at: float | None = now if addr else None
+        self._first_heartbeat_at: float | None = None
+        self._frag_test_at: float | None = None
+        self._frag_backoff = Backoff(FRAG_AGAIN_S, FRAG_TEST_S)
+        self._frag_silent_since: float | None = None
+        self._probed: tuple[int, float | None] | None = None
+        self._rtts: deque[float] = deque(maxlen=_RTT_SAMPLES)
+        self._acks = (now, 0)
+        self._actions: list[Action] = [SetMtu(self.path.mtu, False)]
+        if addr and established:
+            self._send_heartbeat_frame()
+            self._establish(now)
+
+    # --- results ---------------------------------------------------------------------------------
+
+    def take_actions(self) -> list[Action]:
+        """Return the actions since the last call, in order."""
+        actions, self._actions = self._actions, []
+        return actions
+
+    @property
+    def deadline(self) -> float | None:
+        """Time at which :meth:`timeout` has something to do; None after a failure."""
+        if self.state is State.FAILED:
+            return None
+        others = (self._heartbeat_at, self._frag_test_at, self.path.deadline)
+        return min((at for at in others if at is not None), default=self._expires_at)
+
+    @property
+    def rtt_s(self) -> float:
+        """Median round-trip time of the last probes in seconds; 0 before the first one."""
+        return statistics.median(self._rtts) if self._rtts else 0.0
+
+    def degraded(self, now: float) -> str:
+        """Return the connection's present problem in words; "" if there is none."""
+        heard_ago_s = None if self.heard_at is None else now - self.heard_at
+        if self.state is State.FAILED:
+            return "datagrams do not get through"
+        if self.state is not State.ESTABLISHED:
+            if now - self._began_at < ACK_WAIT_S:
+                return ""
+            if heard_ago_s is None:
+                return f"no heartbeat received: is UDP port {self._own_port} blocked?"
+            return f"heartbeats are not acknowledged: is UDP port {self.port} blocked one way?"
+        if heard_ago_s is None and now - self._began_at > SILENT_S:
+            # the neighbour receives our heartbeats, but its own side stays pending
+            return f"no heartbeat received: is UDP port {self._own_port} blocked one way?"
+        if heard_ago_s is not None and heard_ago_s > SILENT_S:
+            return f"no heartbeat for {heard_ago_s:.0f} s"
+        if reason := too_small(self.path.kernel_bytes, self.path.overhead):
+            return reason
+        if self.path.searching:
+            return "searching for the path MTU"
+        if self.path.below_kernel_mtu:
+            return f"MTU black hole: the path silently drops packets above {self.path.mtu}"
+        since = self._frag_silent_since
+        if since is not None and now - since > ACK_WAIT_S:
+            return "IP fragments do not get through"
+        return ""
+
+    # --- from the neighbour's datagrams ----------------------------------------------------------
+
+    def heartbeat(self, uid: int, addr: str, port: int, now: float) -> bool:
+        """Handle a heartbeat from ``addr``; return False if it belongs to another connection."""
+        if uid != self.uid or self.state is State.FAILED:
+            return False
+        fast = self.heard_at is not None and now - self.heard_at < 2 * FAST_HEARTBEAT_S
+        self._fast_heartbeats = self._fast_heartbeats + 1 if fast else 0
+        self.heard_at = now
+        self._expires_at = now + TIMEOUT_S
+        if (addr, port) != (self.addr, self.port):
+            self.addr, self.port = addr, port
+            self._actions.append(SetAddress(addr, port))
+            if self.state is State.WAITING:
+                self.state = State.PENDING
+                self._send_heartbeat(now)
+        unacked = (
+            self._fast_heartbeats >= FAST_HEARTBEATS_UNACKED and now >= self._acked_at + ACK_AGAIN_S
+        )
+        if not self.acked or unacked:
+            self.acked = True
+            self._acked_at = now
+            self._actions.append(SendControl(HEARTBEAT_ACK))
+        return True
+
+    def frag_test(self, all_zero: bool, now: float) -> None:
+        """Acknowledge a fragmentation test that arrived in one piece."""
+        if all_zero and self._may_ack(now):
+            self._actions.append(SendControl(FRAGMENTS_ACK))
+
+    def mtu_test(self, frame_len: int, now: float) -> None:
+        """Acknowledge an MTU test or probe of ``frame_len`` bytes."""
+        size = frame_len - lib.WN_ETH_LEN
+        if 0 <= size <= 0xFFFF and self._may_ack(now):
+            self._actions.append(SendControl(MTU_ACK, size.to_bytes(2, "big")))
+
+    # --- from the neighbour over TCP -------------------------------------------------------------
+
+    def control(self, kind: int, data: bytes, now: float) -> None:
+        """Handle a control message; ignore an invalid or unexpected one."""
+        if self.state is State.FAILED:
+            return
+        if kind == HEARTBEAT_ACK:
+            if self.addr:  # without an address no heartbeat of ours was sent
+                self._establish(now)
+        elif kind == FRAGMENTS_ACK:
+            if not self.stack_frag and self._frag_silent_since is not None:
+                self.stack_frag = True
+                self._frag_silent_since = None
+                self._frag_test_at = now + FRAG_TEST_S
+                self._set_mtu()
+        elif kind == MTU_ACK and len(data) >= 2:
+            size = int.from_bytes(data[:2], "big")
+            self._measure(size, now)
+            self._sync_path(self.path.handle_ack(size, now), now)
+
+    # --- from the kernel -------------------------------------------------------------------------
+
+    def refused(self, kernel_bytes: int, now: float) -> None:
+        """Handle a datagram too long for a path that takes ``kernel_bytes``."""
+        self.handle_kernel_mtu(kernel_bytes, now)
+
+    def handle_kernel_mtu(self, kernel_bytes: int, now: float) -> None:
+        """Handle the kernel's path MTU, as requested by :class:`ReadKernelMtu`."""
+        if self.addr:
+            self._sync_path(self.path.handle_kernel_mtu(kernel_bytes, now), now)
+
+    def announce(self) -> None:
+        """Send a heartbeat out of turn, by which the neighbour learns our new address."""
+        if self.addr and self.state is not State.FAILED:
+            self._send_heartbeat_frame()
+
+    def reprobe(self, now: float, *, test: bool) -> None:
+        """Read the kernel's path MTU now. With ``test``, also probe the MTU in use."""
+        if self.state is not State.ESTABLISHED:
+            return
+        self._actions.append(ReadKernelMtu())
+        if test:
+            self.path.probe(now)
+            self._sync_path(False, now)
+
+    # --- time ------------------------------------------------------------------------------------
+
+    def fail(self, reason: str) -> None:
+        """End all work for this connection, and report the reason once."""
+        if self.state is not State.FAILED:
+            self.state = State.FAILED
+            self._actions.append(Failed(reason))
+
+    def timeout(self, now: float) -> None:
+        """Send due heartbeats and tests, or fail after a minute of silence."""
+        if self.state is State.FAILED:
+            return
+        if now >= self._expires_at:
+            self.fail(f"no heartbeat for {TIMEOUT_S:.0f} s")
+            return
+        if self._heartbeat_at is not None and now >= self._heartbeat_at:
+            self._send_heartbeat(now)
+        if self._frag_test_at is not None and now >= self._frag_test_at:
+            self._test_fragments(now)
+        self._sync_path(self.path.timeout(now), now)
+
+    # --- inside ----------------------------------------------------------------------------------
+
+    def _establish(self, now: float) -> None:
+        if self.state is not State.ESTABLISHED:
+            self.state = State.ESTABLISHED
+            self._actions.append(Established())
+        self._heartbeat_at = self._next_slow_heartbeat(now)
+        self._test_fragments(now)
+        # longer than most path MTUs, so that the kernel reports its path MTU
+        self._actions.append(SendSpecial(lib.WN_PMTU_PROBE_LEN, df=True))
+
+    def _send_heartbeat(self, now: float) -> None:
+        if self._first_heartbeat_at is None:
+            self._first_heartbeat_at = now
+        self._send_heartbeat_frame()
+        if self.state is State.ESTABLISHED:
+            self._heartbeat_at = self._next_slow_heartbeat(now)
+            self._actions.append(ReadKernelMtu())
+            self.path.probe(now)
+        else:
+            self._heartbeat_at = now + FAST_HEARTBEAT_S
+
+    def _next_slow_heartbeat(self, now: float) -> float:
+        return last_tick(now + SLOW_HEARTBEAT_S, TICK_S, self._tick_origin)
+
+    def _send_heartbeat_frame(self) -> None:
+        self._actions.append(SendSpecial(lib.WN_HEARTBEAT_LEN, df=True, uid=self.uid))
+
+    def _test_fragments(self, now: float) -> None:
+        # a test this long is easily lost: only repeated silence proves anything
+        if self._frag_silent_since is None:
+            self._frag_silent_since = now
+            self._frag_backoff.reset()
+        self._frag_test_at = now + self._frag_backoff.next_delay()
+        if self.stack_frag:
+            self.stack_frag = False
+            self._set_mtu()
+        self._actions.append(SendSpecial(lib.WN_FRAG_TEST_LEN, df=False))
+
+    def _sync_path(self, changed: bool, now: float) -> None:
+        if changed:
+            self._set_mtu()
+            if self.stack_frag and self.path.below_kernel_mtu:
+                # the kernel fragments by its own, larger path MTU: such fragments get lost as well
+                self._test_fragments(now)
+        for size in self.path.take_tests():
+            again = self._probed is not None and self._probed[0] == size
+            self._probed = (size, None if again else now)
+            length = _test_length(size)
+            if length is not None:
+                self._actions.append(SendSpecial(length, df=True))
+
+    def _measure(self, size: int, now: float) -> None:
+        """Record a test's round-trip time, unless the test was repeated (Karn's algorithm)."""
+        if self._probed is not None and self._probed[0] == size:
+            if self._probed[1] is not None:
+                self._rtts.append(now - self._probed[1])
+            self._probed = None
+
+    def _set_mtu(self) -> None:
+        self._actions.append(SetMtu(self.path.mtu, self.stack_frag))
+
+    def _may_ack(self, now: float) -> bool:
+        second, count = self._acks
+        if now - second >= 1:
+            second, count = now, 0
+        self._acks = (second, count + 1)
+        return self.state is not State.FAILED and count < ACKS_PER_S
+
+
+def _test_length(size: int) -> int | None:
+    """Return the length of the frame that tests an overlay MTU; None if no frame can test it.
+
+    A frame of a heartbeat's or fragmentation test's length would be taken for one.
+    """
+    length = size + lib.WN_ETH_LEN
+    if length > lib.WN_FRAME_MAX or length in (lib.WN_HEARTBEAT_LEN, lib.WN_FRAG_TEST_LEN):
+        return None
+    return length

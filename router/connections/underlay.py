@@ -1,0 +1,97 @@
+"""The bridge's MTU for ``--mtu auto``, chosen before any neighbour has answered.
+
+A host with both families chooses as one with IPv4 alone. Peers are dialled by IPv4 first, and a
+network must not lose 20 bytes because its hosts also have IPv6. A neighbour that is reached by IPv6
+then has a narrower path, which senders learn as they do any other.
+
+Ref: docs/protocol/node.md#mtu.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+from weftnet.base.ip import IPV6_MTU_MIN, Family
+from weftnet.crypto.ciphers import Cipher
+from weftnet.linux import iproute
+from weftnet.router.connections.path_mtu import PACKET_MAX, overhead
+
+#: MTU of plain Ethernet, used if no interface is found.
+DEFAULT_MTU: Final = 1500
+_MAIN_TABLE: Final = 254
+_RTN_UNICAST: Final = 1
+_LOOPBACK: Final = 1
+#: The kinds of ports that containers and virtual machines have.
+_GUEST_PORTS: Final = ("veth", "tun")
+
+
+class UnderlayPath(NamedTuple):
+    """The family of a path or an interface, and the longest outer IP packet that it takes."""
+
+    family: Family
+    mtu: int
+
+
+def overlay_mtu(paths: Iterable[UnderlayPath], cipher: Cipher) -> int:
+    """Return the largest inner IP packet that fits all paths, at least IPv6's minimum of 1280."""
+    fits = min(path.mtu - overhead(cipher, path.family) for path in paths)
+    return max(IPV6_MTU_MIN, min(PACKET_MAX, fits))
+
+
+def uplinks(host: str, bridge: str) -> list[UnderlayPath]:
+    """Return the interfaces that datagrams may leave by, all with the same family.
+
+    With ``host`` that is the interface with this address. Without it, these are all interfaces with
+    routes except the overlay's own ``bridge``: those of IPv6 if IPv4 leads only to this host's
+    guests, else those of IPv4.
+    """
+    with iproute.netlink("list", "uplinks") as netlink:
+        links = {
+            link["index"]: link
+            for link in netlink.get_links()
+            if link.get_attr("IFLA_IFNAME") != bridge
+        }
+        if host:
+            family = Family.of(host)
+            found = {each["index"] for each in netlink.get_addr(family=family.af, address=host)}
+        else:
+            family, found = _routed(netlink, links)
+    mtus = [int(links[index].get_attr("IFLA_MTU")) for index in found & links.keys()]
+    return [UnderlayPath(family, mtu) for mtu in mtus or [DEFAULT_MTU]]
+
+
+def _routed(netlink: Any, links: Mapping[int, Any]) -> tuple[Family, set[int]]:
+    """Return the family of the underlay, and the interfaces that have routes of it."""
+    routes = list(netlink.get_routes(family=Family.IPV4.af, table=_MAIN_TABLE))
+    if not _outward(routes, links):
+        routes6 = [
+            route
+            for route in netlink.get_routes(family=Family.IPV6.af, table=_MAIN_TABLE)
+            if route["family"] == Family.IPV6.af and route.get_attr("RTA_DST") != "fe80::"
+        ]
+        if found := _outward(routes6, links):
+            return Family.IPV6, found
+    return Family.IPV4, {route.get_attr("RTA_OIF") for route in routes}
+
+
+def _outward(routes: Iterable[Any], links: Mapping[int, Any]) -> set[int]:
+    """Return the interfaces by which routes lead to other hosts, unlike one to ``docker0``."""
+    wired = {
+        link.get_attr("IFLA_MASTER") for link in links.values() if _kind(link) not in _GUEST_PORTS
+    }
+    found = set()
+    for route in routes:
+        hops = route.get_attr("RTA_MULTIPATH") or ()
+        found |= {hop["oif"] for hop in hops}
+        index = route.get_attr("RTA_OIF")
+        if route["type"] != _RTN_UNICAST or index not in links or index == _LOOPBACK:
+            continue
+        if route.get_attr("RTA_GATEWAY") or _kind(links[index]) != "bridge" or index in wired:
+            found.add(index)
+    return found
+
+
+def _kind(link: Any) -> str | None:
+    kind: str | None = link.get_nested("IFLA_LINKINFO", "IFLA_INFO_KIND")
+    return kind

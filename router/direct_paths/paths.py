@@ -1,0 +1,388 @@
+"""The direct paths of a router: the shell around :mod:`weftnet.router.direct_paths.path`.
+
+The data path reports a peer whose frames are relayed, and control negotiates a path with it. From
+then on the path needs no control: it outlives a restart of either, and a handover passes it on.
+
+Source of truth: docs/protocol/paths.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import time
+from collections.abc import Callable, Container, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import anyio
+import msgspec
+
+from weftnet.base.errors import CryptoError, PlatformError, UnderlayError
+from weftnet.base.ip import Family, join_host_port
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
+from weftnet.base.timers import TimerTask
+from weftnet.base.trigger import Trigger
+from weftnet.contract.counters import COUNTER_NAMES, Counter
+from weftnet.contract.ipc import (
+    OpenPath,
+    PathAddress,
+    PathRefused,
+    PathWanted,
+    ToControl,
+    is_trusted,
+)
+from weftnet.crypto.ciphers import Cipher
+from weftnet.crypto.renewal import EXPIRED, Renewal, filler_key
+from weftnet.crypto.sealed import Progress, progress, put_records, resume, set_key
+from weftnet.linux.routes import route
+from weftnet.native import lib
+from weftnet.native.datapath import Batch, Datapath, Event
+from weftnet.native.paths import PathTable, forwarder_of
+from weftnet.router.connections.keys import ForwarderKeys, HandedKeys
+from weftnet.router.connections.path_mtu import overhead
+from weftnet.router.direct_paths.failures import Failures
+from weftnet.router.direct_paths.messages import FRAME_LEN, Message
+from weftnet.router.direct_paths.path import NOWHERE, Endpoint, Path, State, Status
+from weftnet.router.direct_paths.vxlan import PathVxlan
+from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.peer_table import PeerTable
+from weftnet.router.pipeline.stages import Box
+from weftnet.router.pipeline.udp import SleeveSocket, path_mtu
+
+#: The interval at which paths are checked for frames.
+POLL_S: Final = 0.5
+#: A path ends when its peer has been missing from the topology for so long: it may be evicted.
+ABSENT_S: Final = 60.0
+_STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
+_EXPIRED: Final = COUNTER_NAMES.index(Counter.KEYS_EXPIRED)
+
+log = logging.getLogger(__name__)
+
+
+class HandedPath(msgspec.Struct, frozen=True):
+    """A path for the next router; ``used`` are the sequence numbers of the key in ``terms``."""
+
+    terms: OpenPath
+    status: Status
+    used: Progress | None
+    keys: HandedKeys | None = None
+
+
+@dataclass(slots=True)
+class OpenedPath:
+    """A path with its peer's index, its own address, and what its forwarder was last given."""
+
+    terms: OpenPath
+    peer: int
+    path: Path
+    vxlan: PathVxlan
+    #: None in clear. ``terms`` has no real key.
+    keys: ForwarderKeys | None
+    source: str = ""
+    applied: Status = field(default_factory=Status)
+    absent_since: float = math.inf
+
+    @property
+    def forwarder(self) -> int:
+        """The index of the path's forwarder."""
+        return forwarder_of(self.peer)
+
+
+class Paths:
+    """The paths by peer name, all on one event loop.
+
+    ``host`` is the only address of this router, "" for any. ``fast`` is replaced once, when the
+    router has opened its port.
+    """
+
+    def __init__(
+        self,
+        datapath: Datapath,
+        table: PeerTable,
+        udp: SleeveSocket,
+        box: Box,
+        emit: Callable[[ToControl], None],
+        fast: FastPath | NoFastPath,
+        host: str = "",
+    ) -> None:
+        self.opened: dict[bytes, OpenedPath] = {}
+        self.failures = Failures()
+        self.fast = fast
+        #: Set when a peer that only its path has kept in the tables can go.
+        self.unpinned = Trigger()
+        self._datapath = datapath
+        self._table = table
+        self._udp = udp
+        self._box = box
+        self._emit = emit
+        self._host = host
+        self._native = PathTable(datapath)
+        self._batch = Batch()
+        self._timers = TimerTask(self._timeout)
+        self._has_paths = Trigger()
+
+    async def run(self) -> None:
+        """Request paths and keep them, until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._request_paths)
+            tasks.start_soon(self._poll)
+            await self._timers.run()
+
+    # --- from control ----------------------------------------------------------------------------
+
+    def open(self, terms: OpenPath, handed: HandedPath | None = None) -> None:
+        """Open a path in place of any earlier one, unless the peer is a neighbour by now."""
+        name, table, now = terms.peer, self._table, time.monotonic()
+        if name not in table.peers or name == table.name or table.neighbour(name) is not None:
+            return
+        self._remove(name)
+        if not self._is_allowed(terms):
+            return
+        candidates = [each for each in terms.candidates if self._source(terms, each.addr)]
+        peer, cipher = table.index_of(name), Cipher.of_label(terms.cipher)
+        forwarder = forwarder_of(peer)
+        self._datapath.set_forwarder(forwarder, peer, name, "", 0)
+        try:
+            set_key(self._datapath, forwarder, cipher, terms.key, outbound=terms.outbound)
+            if handed is not None and handed.used is not None:
+                resume(self._datapath, forwarder, handed.used)
+        except CryptoError:
+            self._datapath.clear_forwarder(forwarder)
+            return
+        keys = None
+        if terms.key:
+            # Requests go to older routers too, which ignore them: a path outlives an upgrade.
+            renewal = Renewal.begin(
+                terms.key, now, initiates=terms.outbound, agreed=terms.renews_keys
+            )
+            keys = ForwarderKeys(self._datapath, forwarder, terms.uid, renewal)
+            if handed is not None and handed.keys is not None:
+                keys.take_over(handed.keys)
+            terms = msgspec.structs.replace(terms, key=filler_key())
+        measure, resumed = partial(self._measure, terms), handed.status if handed else None
+        path = Path(candidates, measure, now, outbound=terms.outbound, resumed=resumed)
+        vxlan = PathVxlan(terms, peer, path)
+        entry = self.opened[name] = OpenedPath(terms, peer, path, vxlan, keys)
+        table.pinned[name] = table.peers[name]
+        self._has_paths.set()
+        self._apply(entry)
+        # after a handover the first message must wait until this router receives
+        self._timers.set_by(name, now + (POLL_S if handed else 0))
+
+    def refuse(self, refusal: PathRefused) -> None:
+        """Stop asking for a path for a while."""
+        self._fail(refusal.peer, refusal.reason)
+
+    def withdraw(self, neighbours: Container[bytes]) -> None:
+        """End the paths to the peers that are about to be ``neighbours``, and forbidden ones."""
+        now = time.monotonic()
+        for name, entry in list(self.opened.items()):
+            if name in neighbours or not self._is_allowed(entry.terms):
+                self._remove(name)
+            elif self._table.is_in_topology(name):
+                entry.absent_since = math.inf
+            elif entry.absent_since == math.inf:
+                entry.absent_since = now
+
+    def repeat_addresses(self) -> None:
+        """Give a new control the addresses of all paths."""
+        for name, entry in self.opened.items():
+            self._emit(PathAddress(name, *entry.applied.remote))
+
+    def _is_allowed(self, terms: OpenPath) -> bool:
+        table = self._table
+        is_protected = terms.key or not table.sealed or () != terms.trusted == table.trusted
+        return table.paths and bool(is_protected)
+
+    # --- from the data path ----------------------------------------------------------------------
+
+    def handle(self, event: Event) -> None:
+        """Handle an event of a path's forwarder."""
+        name = self._table.name_of(event.forwarder - forwarder_of(0))
+        if name is None or (entry := self.opened.get(name)) is None:
+            return
+        now = time.monotonic()
+        if event.kind == lib.WN_EVENT_VXLAN_HEARTBEAT:
+            entry.vxlan.heartbeat(event.uid, event.frame_len, now)
+        elif event.kind != lib.WN_EVENT_SPECIAL:
+            entry.path.read_kernel_mtu(now)
+        elif event.renewal and entry.keys is not None:
+            self._send_renewal(entry, entry.keys.receive(event, now))
+        elif self._accepts(entry, event):
+            message = Message.of_body(event.body, event.frame_len)
+            entry.path.receive(message, (event.addr, event.port), now)
+        else:
+            self._datapath.count(_STRAY, 1)
+        self._flush(entry, now)
+
+    def _accepts(self, entry: OpenedPath, event: Event) -> bool:
+        if event.uid != entry.terms.uid or event.frame_len < FRAME_LEN:
+            return False
+        return event.addr == entry.path.remote[0] or bool(self._source(entry.terms, event.addr))
+
+    def reprobe(self) -> None:
+        """Read the kernel's path MTUs, since it refuses no frame that it forwards itself."""
+        now = time.monotonic()
+        for entry in [each for each in self.opened.values() if not each.vxlan.not_fast(now)]:
+            entry.path.read_kernel_mtu(now)
+            self._flush(entry, now)
+
+    async def _request_paths(self) -> None:
+        wanted = os.eventfd(0)
+        self._native.watch(wanted)
+        try:
+            while True:
+                await anyio.wait_readable(wanted)
+                os.eventfd_read(wanted)
+                for name in map(self._table.name_of, self._native.take_wanted()):
+                    if name and self._table.paths and name not in self.opened:
+                        self._emit(PathWanted(name, self.failures.count(name)))
+        finally:
+            self._native.watch(None)
+            os.close(wanted)
+
+    async def _poll(self) -> None:
+        while True:
+            if not self.opened:
+                await self._has_paths.wait()
+            await anyio.sleep(POLL_S)
+            now = time.monotonic()
+            for peer, use in self._native.poll().items():
+                if (entry := self.opened.get(self._table.name_of(peer) or b"")) is not None:
+                    entry.path.used(use, now)
+                    if not use.received:
+                        self._timers.set_by(entry.terms.peer, entry.path.deadline)
+
+    # --- handover --------------------------------------------------------------------------------
+
+    def hand_over(self) -> tuple[HandedPath, ...]:
+        """Return the paths that work. This router must not send any more."""
+        return tuple(self._handed(each) for each in self.opened.values() if each.applied.usable)
+
+    def _handed(self, entry: OpenedPath) -> HandedPath:
+        if (keys := entry.keys) is None:
+            return HandedPath(entry.terms, entry.applied, None)
+        terms = msgspec.structs.replace(entry.terms, key=bytes(keys.renewal.current.secret))
+        used = progress(self._datapath, entry.forwarder)
+        return HandedPath(terms, entry.applied, used, keys.hand_over())
+
+    def take_over(self, paths: Iterable[HandedPath]) -> None:
+        """Continue with the paths of the previous router, after its state was applied."""
+        for each in paths:
+            self.open(each.terms, each)
+
+    def relayed(self) -> Mapping[bytes, str]:
+        """Return the peers whose frames are relayed although a path was wanted, with the reason."""
+        probing = (name for name, each in self.opened.items() if not each.applied.usable)
+        reasons = self.failures.reasons(time.monotonic())
+        return dict.fromkeys(probing, "probing for a direct path") | reasons
+
+    # --- inside ----------------------------------------------------------------------------------
+
+    def _timeout(self, name: bytes, now: float) -> None:
+        if (entry := self.opened.get(name)) is None:
+            return
+        if now >= entry.absent_since + ABSENT_S:
+            entry.path.close()
+        elif entry.keys is not None and now >= entry.keys.expires_at:
+            log.warning("direct path closed", extra=kv(peer=PeerName(name), reason=EXPIRED))
+            self._datapath.count(_EXPIRED, 1)
+            entry.path.close()
+        else:
+            entry.path.timeout(now)
+            if entry.keys is not None:
+                self._send_renewal(entry, entry.keys.timeout(now))
+        self._flush(entry, now)
+
+    def _flush(self, entry: OpenedPath, now: float) -> None:
+        """Apply a path's state, and then send its messages, which promise that state."""
+        path, name = entry.path, entry.terms.peer
+        self._apply(entry)
+        entry.vxlan.update(self.fast, entry.source, now)
+        for each in path.take_messages():
+            if not self._send(entry, each.message.encode(entry.terms.uid), each.to, each.ttl):
+                path.read_kernel_mtu(now)
+                self._apply(entry)
+        if path.state is not State.CLOSED:
+            renews_at = math.inf if entry.keys is None else entry.keys.deadline
+            self._timers.set_by(name, min(path.deadline, entry.vxlan.deadline, renews_at))
+            return
+        self._remove(name)
+        if path.failure:
+            self._fail(name, path.failure)
+
+    def _apply(self, entry: OpenedPath) -> None:
+        status, before, terms = entry.path.status, entry.applied, entry.terms
+        if status == before or not status.remote[0]:
+            return
+        entry.applied, datapath, forwarder = status, self._datapath, entry.forwarder
+        if status.remote != before.remote:
+            entry.source = self._source(terms, status.remote[0])
+            with datapath.held():
+                datapath.set_forwarder(forwarder, entry.peer, terms.peer, *status.remote)
+                datapath.set_source(forwarder, entry.source, only=bool(terms.trusted))
+            self._emit(PathAddress(terms.peer, *status.remote))
+        datapath.set_mtu(forwarder, status.mtu, Cipher.of_label(terms.cipher).overhead)
+        self._native.set(entry.peer, up=status.usable, vni=0 if terms.key else terms.vni_in)
+        if status.usable != before.usable:
+            self.failures.forget(terms.peer)
+            extra = kv(peer=PeerName(terms.peer), addr=join_host_port(*status.remote))
+            log.debug("direct path up" if status.usable else "direct path down", extra=extra)
+
+    def _send_renewal(self, entry: OpenedPath, frame: bytes) -> None:
+        if frame and entry.path.state is State.UP:
+            self._send(entry, frame, entry.path.remote)
+
+    def _send(self, entry: OpenedPath, frame: bytes, to: Endpoint, ttl: int = 0) -> bool:
+        """Send a special frame; return False if it was too long for the path."""
+        batch = self._batch
+        header = self._table.name + entry.terms.peer + len(frame).to_bytes(2, "big")
+        batch.reset()
+        put_records(self._datapath, batch, entry.forwarder, header + frame, df=True)
+        batch.redirect(*to, ttl)
+        self._box.seal(batch)
+        self._udp.send(self._datapath, batch)
+        errors = {event.kind for event in batch.events()}
+        if lib.WN_EVENT_SEND_ERROR in errors and to == entry.applied.remote:
+            entry.applied = entry.applied._replace(remote=NOWHERE)  # choose our address again
+        return lib.WN_EVENT_PATH_MTU not in errors
+
+    def _remove(self, name: bytes) -> None:
+        if (entry := self.opened.pop(name, None)) is None:
+            return
+        entry.vxlan.close()
+        self._datapath.clear_forwarder(entry.forwarder)
+        self._native.postpone(entry.peer, 0)
+        del self._table.pinned[name]
+        if not self._table.is_in_topology(name):
+            self.unpinned.set()
+        if entry.applied.remote[0] and self._table.paths:
+            self._emit(PathAddress(name))
+
+    def _fail(self, name: bytes, reason: str) -> None:
+        if name in self._table.peers and name not in self.opened:
+            retry_at = self.failures.add(name, reason, time.monotonic())
+            self._native.postpone(self._table.index_of(name), retry_at)
+
+    def _source(self, terms: OpenPath, addr: str) -> str:
+        """Return our address for datagrams to ``addr``; "" if the path must not lead there."""
+        if Family.of(addr) not in self._udp.receivers:
+            return ""
+        try:
+            found = route(addr, self._host)
+        except PlatformError:
+            return ""
+        source = self._host or found.source
+        is_allowed = source and all(is_trusted(each, terms.trusted) for each in (addr, source))
+        return source if is_allowed and not found.local else ""
+
+    def _measure(self, terms: OpenPath, remote: Endpoint) -> tuple[int, int]:
+        around = overhead(Cipher.of_label(terms.cipher), Family.of(remote[0]))
+        try:
+            return path_mtu(*remote, self._host), around
+        except UnderlayError:
+            return 0, around

@@ -1,0 +1,123 @@
+"""The VXLAN side of a direct path: the fast path without short IDs, and without TCP.
+
+What a connection acknowledges over TCP, a path says in the flags of its messages.
+Source of truth: docs/protocol/paths.md#the-fast-path.
+"""
+
+from __future__ import annotations
+
+import math
+
+from weftnet.contract.ipc import OpenPath
+from weftnet.contract.overlays import FAST_ACK, VXLAN_PORT_STEP
+from weftnet.linux.xfrm import Direction
+from weftnet.native.fast import FastCounts, Vnis
+from weftnet.router.direct_paths.messages import Flag
+from weftnet.router.direct_paths.path import Path
+from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.fast_path.link import FastLink, FastState, SendMessage
+
+
+class PathVxlan:
+    """The kernel's part of the path that ``terms`` describe; ``peer`` is the peer's index."""
+
+    def __init__(self, terms: OpenPath, peer: int, path: Path) -> None:
+        self._terms = terms
+        self._peer = peer
+        self._path = path
+        self._fast: FastPath | None = None
+        self._link: FastLink | None = None
+        self._refusal = ""
+        self._is_heard = False
+        self._before = FastCounts()
+        #: The kernel's verdict on the route, and what the kernel was last given.
+        self._verdict: tuple[Direction, str] | None = None
+        self._programmed: tuple[Direction, int] | None = None
+
+    @property
+    def deadline(self) -> float:
+        """The time at which :meth:`update` has something to do."""
+        return math.inf if self._link is None else self._link.deadline
+
+    def not_fast(self, now: float) -> str:
+        """Return why the kernel does not forward the path's frames; "" if it does."""
+        if self._link is None:
+            return self._refusal
+        if self._link.state is FastState.UP:
+            return ""
+        return self._link.reason(now) or "waiting for the first VXLAN heartbeats"
+
+    def counts(self) -> FastCounts:
+        """Return the counts of the frames that the kernel has forwarded."""
+        if self._fast is None:
+            return FastCounts()
+        return self._fast.kernel.maps.counts(self._peer).since(self._before)
+
+    def heartbeat(self, uid: int, frame_len: int, now: float) -> None:
+        """Handle a heartbeat that arrived over VXLAN."""
+        if self._link is not None:
+            self._link.heartbeat(uid, frame_len, now)
+
+    def update(self, fast: FastPath | NoFastPath, source: str, now: float) -> None:
+        """Follow the path, whose datagrams leave from ``source``, and send what is due."""
+        path = self._path
+        direction = Direction(source, path.remote[0])
+        self._refusal = self._find_refusal(fast, direction)
+        offered = 0 if self._refusal else Flag.VXLAN
+        if offered and not path.peer_flags & Flag.VXLAN:
+            self._refusal = "the other end does not offer the fast path, or sees a NAT"
+        if self._refusal or not isinstance(fast, FastPath):
+            self.close()
+        else:
+            self._run(fast, direction, now)
+        path.set_flags(offered | (Flag.HEARD if self._is_heard else 0), now)
+
+    def close(self) -> None:
+        """Leave the frames to the router."""
+        if self._fast is not None and self._programmed is not None:
+            self._fast.kernel.maps.clear_peer(self._peer)
+            self._fast.set_clear_link(self._terms.peer, None)
+        self._link, self._programmed, self._is_heard = None, None, False
+
+    def _find_refusal(self, fast: FastPath | NoFastPath, direction: Direction) -> str:
+        terms, path = self._terms, self._path
+        if terms.key:
+            return "the router encrypts direct paths"
+        if not isinstance(fast, FastPath):
+            return fast.reason
+        if not path.status.usable or not fast.is_started:
+            return "the path is not established"
+        if path.is_translated:
+            return "the path leads through a NAT"
+        if path.remote[1] != (port := fast.kernel.esp_manager.vxlan_port - VXLAN_PORT_STEP):
+            return f"the peer uses UDP port {path.remote[1]}, not {port}"
+        if self._verdict is None or self._verdict[0] != direction:
+            refusal = fast.kernel.route_refusal(direction, trusted=bool(terms.trusted))
+            self._verdict = direction, refusal
+        return self._verdict[1]
+
+    def _run(self, fast: FastPath, direction: Direction, now: float) -> None:
+        terms, path, maps = self._terms, self._path, fast.kernel.maps
+        if self._fast is None:
+            self._fast, self._before = fast, maps.counts(self._peer)
+        if self._link is None:
+            self._link = FastLink(terms.uid, now)
+            maps.block_cleartext(direction.target, 0)
+        link = self._link
+        link.set_acknowledged(bool(path.peer_flags & Flag.HEARD), now)
+        link.timeout(now)
+        mtu = min(link.mtu, path.mtu.mtu) if link.state is FastState.UP else 0
+        if (direction, mtu) != self._programmed:
+            self._programmed = direction, mtu
+            vnis = Vnis(terms.vni_in, terms.vni_out)
+            maps.set_peer(self._peer, direction.target, vnis, mtu, source=direction.source)
+            fast.set_clear_link(terms.peer, (self._peer, direction) if mtu else None)
+        for action in link.take_actions():
+            if not isinstance(action, SendMessage):
+                fast.send_heartbeat(self._peer, terms.uid, path.mtu.mtu)
+                if link.state is FastState.TRYING:
+                    self._verdict = None  # the route may be the reason
+            elif self._is_heard and action.kind == FAST_ACK:
+                path.set_flags(0, now)  # the peer has missed the flag, so it is sent again
+            else:
+                self._is_heard = action.kind == FAST_ACK

@@ -1,0 +1,105 @@
+"""The flow cache in status, report, metrics and web UI, also with a router of an older release."""
+
+from __future__ import annotations
+
+import io
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from tests.api.views import forwarder, node
+from weftnet.api.node_view import NodeView
+from weftnet.api.views import report, status
+from weftnet.api.views.metrics import exposition
+from weftnet.api.views.overview import overview
+from weftnet.base.console import literal_console
+from weftnet.cli.render import print_report
+from weftnet.contract.ipc import FlowCacheReport, RouterReport
+from weftnet.doctor.examination import _flow_cache as examine
+
+REFUSED = {f"veth{number}": f"veth{number} has the qdisc tbf" for number in range(5)}
+
+
+def caching(not_cached: str = "", **fields: Any) -> NodeView:
+    view = node(forwarders=(forwarder(overlay="fastdp", not_cached=not_cached),))
+    return replace(view, report=replace(view.report, flow_cache=FlowCacheReport(**fields)))
+
+
+def tables(view: NodeView) -> str:
+    out = io.StringIO()
+    print_report(report.build(view), literal_console(out, pipe_width=200))
+    return out.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"flows": 2, "packets": 70}, "enabled, 2 flows, 70 packets"),
+        ({"reason": "--no-flow-cache is set"}, "disabled: --no-flow-cache is set"),
+        (
+            {"refused_ports": REFUSED},
+            (
+                "enabled, 0 flows, 0 packets; ports left out: veth0 has the qdisc tbf; "
+                "veth1 has the qdisc tbf; veth2 has the qdisc tbf; 2 more in weft report"
+            ),
+        ),
+    ],
+)
+def test_all_say_the_same(fields: dict[str, Any], text: str) -> None:
+    view = caching(**fields)
+    assert f"\n      FlowCache: {text}\n" in status.summary(view)
+    assert ("Flow cache", text) in overview(view, None, {}).hosts[0].path
+    assert [each.detail for each in examine(report.build(view))] == [text]
+    assert f"flow cache {text.partition(';')[0]}\n" in tables(view)
+
+
+def test_the_report_names_every_port() -> None:
+    view = caching(refused_ports=REFUSED)
+    assert tables(view).count("has the qdisc tbf") == len(REFUSED)
+    ports = report.summary(view)["Router"]["FlowCache"]["RefusedPorts"]
+    assert {each["Interface"]: each["Reason"] for each in ports} == REFUSED
+
+
+def test_names_of_other_programs_are_escaped() -> None:
+    view = caching('"a\x1b', reason="chain \x1b[2J")
+    assert "\x1b" not in status.summary(view) + tables(view)
+    assert status.connections(view).endswith(' not-cached="\'a\\x1b"\n')
+
+
+@pytest.mark.parametrize(
+    ("reason", "attribute", "shown"),
+    [("", "cached=true", "used"), ("no route", 'not-cached="no route"', "not used: no route")],
+)
+def test_each_neighbour(reason: str, attribute: str, shown: str) -> None:
+    view = caching(reason)
+    assert status.connections(view).endswith(f" mtu=1438 {attribute}\n")
+    assert ("Flow cache", shown) in overview(view, None, {}).hosts[1].path
+    whole = report.build(view)
+    for record in (*whole["Forwarders"], *report.connections(view)):
+        assert (record["Cached"], record["NotCached"]) == (not reason, reason or None)
+    assert examine(whole)[0].detail.endswith("peers left out: no route") == bool(reason)
+
+
+def test_metrics() -> None:
+    lines = exposition(caching(flows=2, packets=70, refused_ports=REFUSED)).decode().splitlines()
+    samples = (line.split() for line in lines if "flow_cache" in line and line[0] != "#")
+    assert {name.partition("{")[0]: float(value) for name, value in samples} == {
+        "weft_flow_cache_enabled": 1,
+        "weft_flow_cache_flows": 2,
+        "weft_flow_cache_packets_total": 70,
+        "weft_flow_cache_refused_ports": 5,
+        "weft_peer_flow_cache": 1,
+    }
+
+
+def test_an_older_router_says_nothing_of_it() -> None:
+    sent = msgspec.to_builtins(caching().report)
+    del sent["flow_cache"], sent["forwarders"][0]["not_cached"]
+    view = replace(node(), report=msgspec.convert(sent, RouterReport))
+    texts = status.summary(view), status.connections(view), exposition(view).decode(), tables(view)
+    assert "cache" not in "".join(texts).lower()
+    whole = report.build(view)
+    assert (whole["FlowCache"], whole["Forwarders"][0]["Cached"]) == (None, None)
+    assert examine(whole) == []

@@ -1,0 +1,257 @@
+"""Names over HTTP: what a real Weave Net answered, requests of ours, and the pages with names."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import anyio
+import dns.message
+import dns.query
+import httpx
+import msgspec
+
+from tests.api.views import US, node, sample, samples
+from tests.host.netns_host import in_netns
+from tests.waiting import until
+from weftnet.api import names as pages
+from weftnet.api.app import Services, build_app
+from weftnet.api.views import metrics, report, status
+from weftnet.api.views.printable import json_text
+from weftnet.mesh.node import MeshNode
+from weftnet.mesh.options import MeshOptions
+from weftnet.nameserver.domain import Domain
+from weftnet.nameserver.local import Attached
+from weftnet.nameserver.server import Address
+from weftnet.nameserver.service import NameService, NameSettings
+from weftnet.nameserver.store import NameStore
+from weftnet.state.store import StateStore
+
+#: The rows of the vectors that are about names, in the order in which they were made at host 1.
+_ROWS = [
+    each
+    for each in samples()
+    if each["path"].startswith(("/name", "/domain", "/dns-address", "/status/dns"))
+    and each["host"] == "host1"
+]
+
+
+class Containers:
+    """A host whose containers are what a test says."""
+
+    def __init__(self) -> None:
+        self.there: dict[str, Attached] = {}
+        self.running: set[str] = set()
+        self.named: dict[str, tuple[str, ...]] = {}
+
+    def attached(self) -> dict[str, Attached]:
+        return self.there
+
+    def names_of(self, ident: str) -> Iterable[str]:
+        return self.named.get(ident, ())
+
+    def runs(self, ident: str) -> bool | None:
+        return ident in self.running
+
+
+class Api:
+    """A names' service that runs, and a client of the API in front of it."""
+
+    def __init__(
+        self, names: NameService, containers: Containers, client: httpx.AsyncClient
+    ) -> None:
+        self.names = names
+        self.containers = containers
+        self.client = client
+
+    def rows(self) -> list[str]:
+        """Return the page with all names, without the peer."""
+        text = pages.status(node(names=self.names.view())) or ""
+        return [" ".join(line.split()[:-1]) for line in text.splitlines()]
+
+
+@asynccontextmanager
+async def served(
+    folder: Path | None = None, listen: tuple[Address, ...] = (("127.0.0.1", 53),)
+) -> AsyncIterator[Api]:
+    """Run the service; ``folder`` is that of a former run, whose state it continues."""
+    if folder is None:
+        with tempfile.TemporaryDirectory() as fresh:
+            async with served(Path(fresh), listen) as api:
+                yield api
+        return
+    mesh = MeshNode(MeshOptions(US, "host1", 1))
+    containers = Containers()
+    wanted = NameSettings(Domain(), listen)
+    resolvers = folder / "resolv.conf"
+    resolvers.write_text("nameserver 127.0.0.2\n")
+    with StateStore.open(f"{folder}/") as state:
+        names = NameService(wanted, mesh, NameStore(state), containers, lambda: str(resolvers))
+
+        async def observe(_: int) -> Any:
+            return node(names=names.view())
+
+        app = build_app(observe, Services(names=names))
+        transport = httpx.ASGITransport(app)
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(names.run)
+            async with httpx.AsyncClient(
+                transport=transport, base_url="http://127.0.0.1"
+            ) as client:
+                yield Api(names, containers, client)
+            tasks.cancel_scope.cancel()
+
+
+@in_netns
+async def test_ipv6_entries_are_listed_only_on_request() -> None:
+    async with served() as api:
+        for address, code in (("FD00::07", 204), ("10.32.0.7", 204), ("::1", 400)):
+            response = await api.client.put(f"/name/c/{address}", data={"fqdn": "web"})
+            assert response.status_code == code
+        for query, found in (("", ["10.32.0.7"]), ("?family=ipv6", ["fd00::7"])):
+            response = await api.client.get(f"/name{query}", headers={"Accept": "application/json"})
+            assert [each["Addr"] for each in response.json()] == found
+        assert api.rows() == ["web 10.32.0.7 c", "web fd00::7 c"]
+        await api.client.delete("/name/c/fd00:0::7")
+        assert api.rows() == ["web 10.32.0.7 c"]
+
+
+@in_netns
+async def test_responses_of_the_vectors() -> None:
+    form = {"Content-Type": "application/x-www-form-urlencoded"}
+    async with served() as api:
+        api.containers.running.add("c1")
+        for each in _ROWS:
+            headers = dict(header.split(": ", 1) for header in each["request_headers"])
+            answer = await api.client.request(
+                *(each["method"], each["path"]),
+                content=each["form_body"],
+                headers={"Accept": "*/*"} | form | headers,
+            )
+            assert (answer.status_code, answer.text) == (each["status"], each["body"]), each["path"]
+            assert answer.headers.get("content-type") == each["content_type"]
+    assert len(_ROWS) > 15
+
+
+@in_netns
+async def test_pages_of_the_vectors() -> None:
+    async with served() as api:
+        view = node(names=api.names.view())
+        theirs = sample("/status")["body"]
+        ours = status.summary(view)
+        assert theirs[theirs.index("        Service: dns") :] in ours
+        assert ours.endswith("        Address: 127.0.0.1:53\n")
+        wanted = json.loads(sample("/report", accept="application/json")["body"])["DNS"]
+        assert json.loads(json_text(report.build(view)))["DNS"] == wanted
+        await api.names.local.add("weave:extern", "web", 0x0A200001)
+        view = node(names=api.names.view())
+        (found,) = report.build(view)["DNS"]["Entries"]
+        assert found["Origin"] == str(US)
+        assert b"weave_dns_entries 1\n" in metrics.exposition(view)
+        assert report.summary(view)["DNS"]["Entries"] == 1
+
+
+@in_netns
+async def test_the_names_of_a_container() -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        await _name_containers(Path(folder))
+
+
+async def _name_containers(folder: Path) -> None:
+    async with served(folder) as api:
+        api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"lo"}))
+        api.containers.named["c"] = ("web",)
+        api.names.reconcile_soon()
+        await until(lambda: api.rows() == ["web 0.0.0.1 c", "web 0.0.0.2 c"], "names")
+        body = "fqdn=shop&fqdn=web"
+        assert (await api.client.put("/name/c", content=body)).status_code == 204
+        assert len(api.rows()) == 4
+        api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"gone"}))
+        api.names.reconcile_soon()
+        await until(lambda: api.rows() == [], "names")
+        api.containers.there["c"] = Attached(frozenset({1}), frozenset({"lo"}))  # it is back
+        api.names.reconcile_soon()
+        await until(lambda: api.rows() == ["shop 0.0.0.1 c", "web 0.0.0.1 c"], "names")
+        api.containers.there["quiet"] = Attached(frozenset({3}), frozenset({"lo"}))
+        assert (await api.client.put("/name/quiet")).status_code == 204
+        api.containers.named["quiet"] = ("quiet",)
+        api.names.reconcile_soon()
+        await anyio.sleep(0.3)
+        assert len(api.rows()) == 2
+    async with served(folder) as again:  # the container has ended meanwhile
+        assert again.rows() == []
+
+
+@in_netns
+async def test_names_of_containers_that_others_attach() -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        async with served(Path(folder)) as api:
+            api.containers.running.add("docker")
+            for ident in ("docker", "dead"):
+                path = f"/name/{ident}/10.32.0.9?fqdn={ident}&check-alive=true"
+                assert (await api.client.put(path)).status_code == 204
+            assert api.rows() == ["docker 10.32.0.9 docker"]
+        async with served(Path(folder)) as again:
+            assert again.rows() == ["docker 10.32.0.9 docker"]
+
+
+@in_netns
+async def test_a_node_without_an_address_says_what_to_do() -> None:
+    async with served(listen=()) as api:
+        for path in ("/dns-address", "/dns-address-port", "/dns-args"):
+            answer = await api.client.get(path)
+            assert (answer.status_code, answer.text) == (503, "none; run 'weft expose'\n")
+        assert "Address: none; run 'weft expose'\n" in status.summary(node(names=api.names.view()))
+
+
+@in_netns
+async def test_a_port_in_use_is_a_warning_until_it_is_free() -> None:
+    async with served() as first:
+        answer = await first.client.get("/dns-args")
+        assert answer.text == "--dns=127.0.0.1 --dns-search=weave.local."
+        assert first.names.cni_settings() == {
+            "nameservers": ["127.0.0.1"],
+            "search": ["weave.local."],
+        }
+        async with served() as second:
+            (warning,) = map(str, second.names.view().warnings)
+            assert warning.startswith("cannot listen for DNS on 127.0.0.1:53: address already in")
+            assert "; stop the other DNS server there" in warning
+            assert second.names.resolvers() == []
+            for path in ("/dns-address", "/dns-address-port", "/dns-args"):
+                answer = await second.client.get(path)
+                assert (answer.status_code, answer.text) == (503, f"none; {warning}\n")
+            assert f"Address: none; {warning}\n" in status.summary(node(names=second.names.view()))
+
+
+def test_a_node_without_names_has_no_pages() -> None:
+    assert pages.status(node()) is None
+    assert pages.records(node()) is None
+    assert "DNS" not in report.build(node())
+    assert pages.routes(None) == []
+    assert msgspec.structs.replace(node(), names=None) == node()
+
+
+@in_netns
+async def test_the_reverse_name_is_the_own_name_of_a_container() -> None:
+    async def reverse() -> str:
+        query = dns.message.make_query("1.0.0.0.in-addr.arpa", "PTR")
+        response = await anyio.to_thread.run_sync(dns.query.udp, query, "127.0.0.1", 20)
+        return str(response.answer[0][0])
+
+    with tempfile.TemporaryDirectory() as folder:
+        async with served(Path(folder)) as api:
+            api.containers.there["c"] = Attached(frozenset({1}), frozenset({"lo"}))
+            await api.client.put("/name/c", content="fqdn=db1&fqdn=alias")
+            await api.client.put("/name/c/0.0.0.1?fqdn=aaa")
+            await api.client.put("/name/weave:extern/0.0.0.1?fqdn=a")
+            assert len(api.rows()) == 4
+            assert await reverse() == "db1.weave.local."
+            await api.client.put("/name/c", content="fqdn=renamed")
+            assert await reverse() == "renamed.weave.local."
+        with StateStore.open(f"{folder}/") as state:
+            assert NameStore(state).load()["c"].primary == "renamed.weave.local."

@@ -1,0 +1,57 @@
+"""The end of the HTTP server, and of connections without a request."""
+
+from __future__ import annotations
+
+import socket
+
+import anyio
+import httpx
+import pytest
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from weftnet.api import connections
+from weftnet.api.server import ApiServer
+
+
+@pytest.mark.anyio
+async def test_a_request_that_the_shutdown_cancels_gets_503() -> None:
+    async def endless(_scope: Scope, _receive: Receive, _send: Send) -> None:
+        server.stop()
+        await anyio.sleep_forever()
+
+    server = ApiServer(endless)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/attach/web"
+        async with anyio.create_task_group() as tasks, httpx.AsyncClient(trust_env=False) as client:
+            tasks.start_soon(server.serve, [listener])
+            answer = await client.delete(url, timeout=30)
+    assert (answer.status_code, answer.text) == (
+        503,
+        "the node is shutting down; try again when it runs\n",
+    )
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("sent", [b"", b"GET / HT", b"GET / HTTP/1.1\r\n\r\n"])
+async def test_a_connection_without_a_request_ends(
+    monkeypatch: pytest.MonkeyPatch, sent: bytes
+) -> None:
+    async def slow(scope: Scope, receive: Receive, send: Send) -> None:
+        await anyio.sleep(2 * connections.HEAD_TIMEOUT_S)
+        await Response()(scope, receive, send)
+
+    monkeypatch.setattr(connections, "HEAD_TIMEOUT_S", 0.2)
+    server = ApiServer(slow)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname(), 30) as client,
+    ):
+        client.sendall(sent)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(server.serve, [listener])
+            if sent.endswith(b"\n"):
+                assert b" 200 " in await anyio.to_thread.run_sync(client.recv, 4096)
+                client.sendall(b"\r\n")  # stops uvicorn's own timer
+            assert await anyio.to_thread.run_sync(client.recv, 4096) == b""
+            server.stop()

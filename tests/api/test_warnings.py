@@ -1,0 +1,90 @@
+"""One list of warnings for status, report, metrics and doctor."""
+
+import json
+import re
+from collections import defaultdict
+
+from msgspec.structs import replace
+
+from tests.api.test_ipam_pages import READY, seen
+from tests.api.views import member, node
+from weftnet.api.views import metrics, report, status
+from weftnet.api.views.printable import json_text
+from weftnet.api.views.warnings import warnings
+from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
+from weftnet.control.password import NO_PASSWORD
+from weftnet.host.status import HostView
+from weftnet.ipam.status import Waiting, WaitReason
+from weftnet.kube.remedies import PodRemedies
+
+LOOP = NodeWarning(WarningCode.LAN_LOOP, "a loop", "run 'ip link delete a'", "a")
+VIEW = node(member(warnings=(NO_PASSWORD,)), host=HostView((), defaultdict(int), (LOOP,)))
+
+
+def test_status_shows_the_most_severe_warning_first_with_its_code():
+    first, second = re.findall(r"Warning: (.*)", status.summary(VIEW))
+    assert first == "a loop; run 'ip link delete a' [lan-loop]"
+    assert second.endswith("give --password-file [no-password]")
+
+
+def test_the_report_keeps_its_sentences_and_adds_records():
+    found = json.loads(json_text(report.build(VIEW)))
+    assert found["Warnings"] == [str(LOOP), str(NO_PASSWORD)]
+    assert found["WarningDetails"][0] == {
+        "Code": "lan-loop",
+        "Severity": "error",
+        "Text": "a loop",
+        "Remedy": "run 'ip link delete a'",
+        "Subject": "a",
+    }
+    assert from_report(found) == [LOOP, NO_PASSWORD]
+
+
+def test_reports_of_other_releases_are_read():
+    assert from_report({"Warnings": ["a sentence"]}) == []
+    newer = {**LOOP.record(), "Code": "not-invented-yet"}
+    assert from_report({"WarningDetails": [newer, LOOP.record()]}) == [LOOP]
+
+
+def test_the_metric_has_a_series_for_every_code():
+    text = metrics.exposition(VIEW).decode()
+    found = dict(re.findall(r'weft_warnings\{code="(.*?)",severity="\w+"\} (\d+)', text))
+    assert found == dict.fromkeys(WarningCode, "0") | {"lan-loop": "1", "no-password": "1"}
+
+
+def test_in_a_pod_the_remedy_names_the_secret():
+    assert "Secret weave-passwd" in warnings(replace(VIEW, remedies=PodRemedies()))[1].remedy
+
+
+def test_in_a_pod_no_remedy_needs_a_command_line():
+    given = tuple(NodeWarning(code, "", "give --no-dns") for code in WarningCode)
+    for each in warnings(replace(node(member(warnings=given)), remedies=PodRemedies())):
+        assert "--" not in each.remedy or "EXTRA_ARGS" in each.remedy, each
+
+
+def test_in_a_pod_a_blocked_allocation_names_no_command_of_a_host():
+    waiting = tuple(Waiting("pod", "weft rmpeer, --name", reason) for reason in WaitReason)
+    found = warnings(replace(seen(replace(READY, waiting=waiting)), remedies=PodRemedies()))
+    assert len(found) == sum(each.stuck for each in waiting)
+    assert not [each for each in found if "rmpeer" in each.line or "--" in each.line]
+
+
+def test_addresses_of_unreachable_peers_do_not_count_as_free():
+    ours, theirs = READY.entries
+    nearly_full = replace(READY, entries=(replace(ours, free=101), theirs))
+    assert warnings(seen(nearly_full)) == []
+    shares = (READY.shares[0], replace(READY.shares[1], reachable=False))
+    owner, low = warnings(seen(replace(nearly_full, shares=shares)))
+    assert (owner.code, low.code) == ("owner-unreachable", "addresses-low")
+    assert low.text.startswith("100 of 65536 addresses")
+
+
+def test_a_rejected_ring_and_an_address_conflict_have_different_codes():
+    known = replace(READY, refusals=("another range",), conflicts=("in use twice",))
+    assert [each.code for each in warnings(seen(known))] == ["ring-rejected", "address-conflict"]
+
+
+def test_a_ring_of_50000_tokens_is_large():
+    for tokens, codes in ((49_999, []), (50_000, ["ring-large"])):
+        known = replace(READY, entries=READY.entries[:1] * tokens)
+        assert [each.code for each in warnings(seen(known))] == codes

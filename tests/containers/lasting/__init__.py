@@ -1,1 +1,0 @@
-"""Tests of weftnet.containers.lasting; tests/runtimes has those with real runtimes."""

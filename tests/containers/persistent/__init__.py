@@ -1,0 +1,1 @@
+"""Tests of weftnet.containers.persistent; tests/runtimes has those with real runtimes."""

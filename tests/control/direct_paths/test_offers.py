@@ -1,0 +1,133 @@
+"""Offers and answers between the ends of a line of three simulated nodes."""
+
+from __future__ import annotations
+
+from ipaddress import ip_network
+
+import pytest
+
+from tests.sim.mesh.net import PORT, Net, ip_of, name_of
+from weftnet.base.ip import Family
+from weftnet.contract.ipc import Candidate, OpenPath, PathRefused, PathWanted
+from weftnet.control.direct_paths import offers, wire
+from weftnet.control.direct_paths.offers import PathOffers
+
+BOTH = "aes-256-gcm secretbox"
+
+
+class Line:
+    """The hosts 1 and 3, which only have a connection to 2; 2 knows nothing of paths."""
+
+    def __init__(self, first=None, last=None, *, ciphers=BOTH, middle=None):
+        self.net = Net()
+        self.offers, self.told = {}, {1: [], 3: []}
+        self.has_router = True
+        self.net.add(2, discovery=False, **(middle or first or {}))
+        for number, options in ((1, first), (3, first if last is None else last)):
+            host = self.net.add(number, families=[Family.IPV4], discovery=False, **(options or {}))
+            host.mesh.describe(features=(wire.CHANNEL,))
+            self.offers[number] = PathOffers(host.mesh, ciphers, self._router_of(number))
+            host.connect(2)
+        self.net.run(25.0)
+
+    def _router_of(self, number):
+        return lambda message: self.has_router and not self.told[number].append(message)
+
+    def want(self, number, other, failures=0):
+        self.offers[number].wanted(PathWanted(name_of(other).octets, failures))
+
+    def agree(self, failures=0) -> tuple[OpenPath, OpenPath]:
+        self.want(1, 3, failures)
+        self.net.run(1.0)
+        (ours,), (theirs,) = self.told[1], self.told[3]
+        self.told = {1: [], 3: []}
+        assert (ours.uid, ours.key, ours.cipher) == (theirs.uid, theirs.key, theirs.cipher)
+        assert (ours.vni_in, ours.vni_out) == (theirs.vni_out, theirs.vni_in)
+        assert (ours.outbound, theirs.outbound) == (True, False)
+        return ours, theirs
+
+
+def test_without_a_password_the_path_is_in_clear():
+    ours, _ = Line().agree()
+    assert (ours.cipher, ours.key) == ("none", b"")
+    assert ours.candidates == (Candidate(ip_of(3), PORT, own=True),)
+
+
+@pytest.mark.parametrize("ciphers", [BOTH, "secretbox"])
+def test_each_path_has_its_own_key(ciphers):
+    line = Line({"password": b"secret"}, ciphers=ciphers)
+    first, second = line.agree()[0], line.agree()[0]
+    assert (first.cipher, len(first.key)) == (ciphers.split()[0], 32)
+    assert first.key != second.key
+    assert first.key.hex() not in repr(first)
+    assert "key=" not in repr(first)
+    assert first.renews_keys
+
+
+def test_a_password_change_leaves_one_in_common():
+    old = {"password": b"old"}
+    assert Line({"password": b"new", "old_password": b"old"}, old, middle=old).agree()[0].key
+
+
+def test_ends_without_a_common_password_get_no_path():
+    line = Line(
+        {"password": b"a"}, {"password": b"b"}, middle={"password": b"a", "old_password": b"b"}
+    )
+    line.want(1, 3)
+    line.net.run(1.0)
+    assert line.told == {1: [PathRefused(name_of(3).octets, offers.OTHER_PASSWORD)], 3: []}
+
+
+def test_only_trust_on_both_sides_leaves_it_in_clear():
+    sealed = {"password": b"secret"}
+    trusting = sealed | {"trusted_subnets": (ip_network("10.0.0.0/24"),)}
+    line = Line(trusting)
+    assert [(each.key, each.trusted) for each in line.agree()] == [(b"", ("10.0.0.0/24",))] * 2
+    assert line.agree(failures=1)[0].key
+    assert Line(trusting, sealed).agree()[0].key
+    assert Line(sealed, trusting).agree()[0].key
+
+
+def test_of_two_offers_at_once_that_of_the_lower_name_counts():
+    line = Line()
+    line.want(3, 1)
+    line.agree()
+
+
+def test_peers_that_cannot_have_a_path_are_named():
+    line = Line()
+    line.net.hosts[3].mesh.describe(features=())
+    line.net.add(4, discovery=False).connect(2)
+    line.net.run(25.0)
+    line.want(1, 2)
+    line.want(1, 4)
+    line.want(1, 3)
+    assert [each.reason for each in line.told[1]] == [offers.OLD_ROUTER, offers.TURNED_OFF]
+
+
+def test_a_node_without_a_router_does_not_answer():
+    line = Line()
+    for _ in range(2 * offers.OFFERS_MAX + 1):
+        line.has_router = True
+        line.want(1, 3)
+        line.has_router = False
+        line.net.run(1.01)
+    assert line.told == {1: [PathRefused(name_of(3).octets, offers.NO_ANSWER)], 3: []}
+
+
+def test_only_a_neighbour_says_how_it_sees_us():
+    line = Line()
+    for source, ip in ((2, "11.0.0.3"), (1, "11.0.0.9"), (2, "127.0.0.1")):
+        seen = wire.encode(wire.Seen(wire.pack_endpoint(ip, 40000)))
+        line.offers[3].on_unicast(name_of(source), seen, line.net.now)
+    assert set(line.agree()[0].candidates) == {
+        Candidate(ip_of(3), PORT, own=True),
+        Candidate("11.0.0.3", 40000, own=False),
+    }
+
+
+def test_one_peer_cannot_keep_control_busy():
+    line, offer = Line(), wire.encode(wire.Offer(bytes(8), 1))
+    for _ in range(100):
+        line.offers[3].on_unicast(name_of(1), offer, line.net.now)
+    assert len(line.told[3]) == 5

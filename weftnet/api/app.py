@@ -1,0 +1,287 @@
+"""The HTTP API as a Starlette application.
+
+Source of truth: docs/protocol/node.md#http-api, vectors.
+Errors are one line of plain text; nothing that a client sends makes a traceback. The rights of
+callers are in :mod:`weftnet.api.guard`.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from html import escape
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+import anyio.to_thread
+import msgspec
+from starlette.applications import Starlette
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+
+from weftnet.api import absent, denials, policy_queries, ui
+from weftnet.api import attach as attach_routes
+from weftnet.api import host as host_routes
+from weftnet.api import ipam as ipam_routes
+from weftnet.api import names as names_routes
+from weftnet.api import policy as policy_routes
+from weftnet.api.commands import Commands
+from weftnet.api.denials import DenialAccess
+from weftnet.api.forms import PeersForm, parse_peers
+from weftnet.api.guard import Guard, read_body
+from weftnet.api.node_view import NodeView, Observe
+from weftnet.api.pacing import PacedPage
+from weftnet.api.routing import ERROR_HANDLERS, Endpoint, route
+from weftnet.api.views import metrics, paths, report, status
+from weftnet.api.views.printable import json_bytes, printable
+from weftnet.api.views.template import RenderError, Template
+from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.host.service import HostService
+from weftnet.ipam.service import IpamService
+from weftnet.nameserver.service import NameService
+
+if TYPE_CHECKING:
+    from weftnet.policy.queries.live import LiveQueries
+    from weftnet.policy.service import PolicyService
+
+MACS_MAX: Final = 100_000
+_JSON: Final = "application/json"
+_FIXED: Final = "peers are fixed by the peers file (--static); change it and send SIGHUP"
+#: Paths of Docker's API. Weave Net's proxy served them on the socket that is now this API's.
+_DOCKER_PATH: Final = re.compile(r"/(_ping|version|info|v1\.[0-9]+/.*)")
+_NOT_DOCKER: Final = (
+    "this is not Docker; unset DOCKER_HOST. Weftnet has no Docker proxy: run containers with "
+    "--net=weave"
+)
+
+Text = Callable[[NodeView], str | None]
+Records = Callable[[NodeView], Any]
+
+
+class Services(msgspec.Struct, frozen=True):
+    """The parts of a node that the API serves next to status; each may be absent.
+
+    ``commands`` None: peers can't be changed, and requests get an error. ``ipam`` None: addresses
+    are not allocated, and their paths are unknown. ``tracker``: see
+    :func:`weftnet.api.ipam.routes`. ``containers`` None: no containers are attached. ``host`` None:
+    no address of this host can be exposed. ``names`` None: names are switched off. ``policy`` and
+    ``denials`` None: the node enforces no network policy. ``remove_networks`` None: it is no driver
+    for Docker.
+    """
+
+    commands: Commands | None = None
+    ipam: IpamService | None = None
+    tracker: str = ""
+    containers: attach_routes.ContainerHost | None = None
+    host: HostService | None = None
+    names: NameService | None = None
+    policy: PolicyService | None = None
+    denials: DenialAccess | None = None
+    policy_queries: LiveQueries | None = None
+    remove_networks: Callable[[], Awaitable[None]] | None = None
+    plan: AddressPlan = IPV4_ONLY
+
+
+def build_app(observe: Observe, services: Services, group: int | None = None) -> Starlette:
+    """Build the application for ``--http-addr``.
+
+    ``observe`` gathers the state of the node for each request. Members of ``group`` may change the
+    node over TCP as root may.
+    """
+    commands = services.commands
+    return _application(
+        [
+            *ipam_routes.routes(services.ipam, services.tracker, services.plan),
+            *attach_routes.routes(services.containers),
+            *host_routes.routes(services.host),
+            *names_routes.routes(services.names),
+            *policy_routes.routes(services.policy),
+            *denials.routes(services.denials),
+            *policy_queries.routes(services.policy_queries),
+            *(absent.routes() if commands is None and services.containers is None else ()),
+            *_status_routes(observe),
+            *ui.routes(observe, services.containers, services.denials),
+            route("/metrics", _metrics_handler(observe)),
+            route("/connect", _connect(commands), "POST"),
+            route("/forget", _forget(commands), "POST"),
+            route("/docker/networks", _remove_networks(services), "DELETE"),
+        ],
+        [Middleware(Guard, group=group)],
+    )
+
+
+def build_status_app(observe: Observe) -> Starlette:
+    """Build the application for ``--status-addr``, where nothing can be changed."""
+    routes = [*_status_routes(observe), route("/metrics", _metrics_handler(observe))]
+    return _application(routes, [Middleware(Guard)])
+
+
+def build_metrics_app(observe: Observe) -> Starlette:
+    """Build the application for ``--metrics-addr``, which every pod of a cluster can reach."""
+
+    async def make() -> bytes:
+        return metrics.exposition(await observe(0))
+
+    page = PacedPage(make)
+
+    async def handle(_: Request) -> Response:
+        return Response(await page.get(), headers={"Content-Type": metrics.CONTENT_TYPE})
+
+    return _application([route("/metrics", handle)])
+
+
+def _remove_networks(services: Services) -> Endpoint:
+    async def handle(_: Request) -> Response:
+        if services.remove_networks is not None:
+            await services.remove_networks()
+        return Response(status_code=204)
+
+    return handle
+
+
+def _status_routes(observe: Observe) -> list[Route]:
+    endpoints: list[tuple[str, Text, Records]] = [
+        ("/status", status.summary, report.summary),
+        ("/status/connections", status.connections, report.connections),
+        ("/status/paths", status.paths, paths.records),
+        ("/status/peers", status.peers, report.peers),
+        ("/status/targets", status.targets, report.targets),
+        ("/status/ipam", status.ipam, report.ipam_shares),
+        ("/status/dns", names_routes.status, names_routes.records),
+    ]
+    return [
+        *(
+            route(path, _status_handler(observe, text, records))
+            for path, text, records in endpoints
+        ),
+        route("/report", _report_handler(observe)),
+    ]
+
+
+def _application(routes: list[Route], middleware: Sequence[Middleware] = ()) -> Starlette:
+    app = Starlette(
+        routes=routes,
+        middleware=middleware,
+        exception_handlers={
+            404: _not_found,
+            405: _not_allowed,
+            **ERROR_HANDLERS,
+        },
+    )
+    app.router.redirect_slashes = False  # "/status/" is not an endpoint, as in Weave Net
+    return app
+
+
+# Queries ----------------------------------------------------------------------------------------
+
+
+def _status_handler(observe: Observe, text: Text, records: Records) -> Endpoint:
+    """Make a handler for text or JSON; without content (None) it responds with 404."""
+
+    async def handle(request: Request) -> Response:
+        view = await observe(0)
+        code = 200 if view.is_ready else 503
+        if _wants_json(request) and (found := records(view)) is not None:
+            return Response(json_bytes(found, indent=4), code, media_type=_JSON)
+        body = text(view)
+        return await _not_found(request, None) if body is None else _text(body, code)
+
+    return handle
+
+
+def _report_handler(observe: Observe) -> Endpoint:
+    async def handle(request: Request) -> Response:
+        if _wants_json(request):
+            body = json_bytes(report.build(await observe(MACS_MAX)), indent=4)
+            return Response(body, media_type=_JSON)
+        formats = request.query_params.getlist("format")
+        if len(formats) != 1:
+            return _text("error: must supply one format parameter\n", 400)
+        template = Template(formats[0])
+        data = report.for_template(await observe(MACS_MAX))
+        try:
+            return _text(await anyio.to_thread.run_sync(template.render, data))
+        except RenderError as err:  # Weave Net gives the client no more detail
+            raise RenderError("error during template execution") from err
+
+    return handle
+
+
+def _metrics_handler(observe: Observe) -> Endpoint:
+    async def handle(_: Request) -> Response:
+        body = metrics.exposition(await observe(0))
+        return Response(body, headers={"Content-Type": metrics.CONTENT_TYPE})
+
+    return handle
+
+
+# Changes ----------------------------------------------------------------------------------------
+
+
+def _connect(commands: Commands | None) -> Endpoint:
+    async def change(request: Request) -> Response:
+        form = await _form(request)
+        errors = [_FIXED]
+        if commands is not None:
+            errors = await commands.connect(form.peers, replace=form.replace)
+        return _text("".join(f"{printable(error)}\n" for error in errors), 400 if errors else 200)
+
+    return change
+
+
+def _forget(commands: Commands | None) -> Endpoint:
+    async def change(request: Request) -> Response:
+        form = await _form(request)
+        if commands is None:
+            return _text(f"{_FIXED}\n", 400)
+        await commands.forget(form.peers)
+        return Response()
+
+    return change
+
+
+async def _form(request: Request) -> PeersForm:
+    return parse_peers(await read_body(request), request.url.query)
+
+
+# Responses --------------------------------------------------------------------------------------
+
+
+def _wants_json(request: Request) -> bool:
+    return any(_JSON in each for each in request.headers.getlist("accept"))
+
+
+def _text(text: str, code: int = 200) -> Response:
+    """Return a response in plain text; an empty one has no content type, as in Weave Net."""
+    return PlainTextResponse(text, code) if text else Response(status_code=code)
+
+
+async def _not_found(request: Request, _: Exception | None) -> Response:
+    path = request.scope["path"]
+    if _DOCKER_PATH.fullmatch(path):  # clients would take a 404 for a missing image or container
+        return Response(json_bytes({"message": _NOT_DOCKER}), 400, media_type=_JSON)
+    # as in Weave Net, whether there is such an endpoint or not
+    if path.startswith("/") and (clean := _cleaned(path)) != path:
+        query = request.url.query
+        where = quote(clean) + (f"?{query}" if query else "")
+        body = f'<a href="{escape(where)}">Moved Permanently</a>.\n\n'
+        return Response(
+            body if request.method == "GET" else None,
+            301,
+            headers={"Location": where},
+            media_type="text/html" if request.method in ("GET", "HEAD") else None,
+        )
+    return _text("404 page not found\n", 404)
+
+
+def _cleaned(path: str) -> str:
+    """Return ``path`` without doubled slashes and steps such as ``..``; a last slash stays."""
+    clean = posixpath.normpath(f"/{path.lstrip('/')}")
+    return f"{clean}/" if path.endswith("/") and clean != "/" else clean
+
+
+async def _not_allowed(_: Request, __: Exception) -> Response:
+    return Response(status_code=405)  # one route knows only its own method, so no Allow

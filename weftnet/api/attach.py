@@ -1,0 +1,233 @@
+"""Containers over HTTP: ``/attach`` and ``/audit``, on the Unix socket only.
+
+A caller makes the node enter namespaces. The TCP port, open to every user of this host, must not
+allow that.
+
+    POST   /attach/{id}     JSON, see :class:`AttachBody`; returns the attachment and, as Requested,
+                            which of its addresses this request named
+    DELETE /attach/{id}     ?ifname= &addr=SPEC… &all=true &netns=PATH; returns the addresses
+    GET    /attach          {"Attachments": […], "Stopped": […], "Expose": {"Mac", "Addresses"}}
+    GET    /audit           what is left over: {"Leaks", "Problems", "Unattached", "Notes"}
+
+SPEC: see :mod:`weftnet.host.address_spec`. A POST that waits for addresses is cancelled when its
+client disconnects. 400: the request is invalid, 409: the interface is taken, 500: the kernel
+refused, 503: no address, or the disk write failed: try again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from weftnet.api.caller import caller_of
+from weftnet.api.guard import RefusedError, read_body
+from weftnet.api.routing import Endpoint, route
+from weftnet.api.views.printable import json_bytes
+from weftnet.base.errors import ConfigError
+from weftnet.containers.attaching import AttachRequest
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.audit import Owned, audit
+from weftnet.containers.inventory import read_addresses
+from weftnet.containers.persistent.hosts_file import HostsOptions
+from weftnet.containers.persistent.operations import LastingAttachments, Wanted
+from weftnet.containers.records import Attachment, has_link
+from weftnet.containers.runtimes.origin import Origin
+from weftnet.host.address_spec import parse_specs
+from weftnet.linux import link_requests as req
+from weftnet.linux.interface_names import DEFAULT_IFNAME
+from weftnet.linux.links import find_link
+from weftnet.linux.netns import Netns
+from weftnet.linux.rtnetlink import RouteSocket
+
+_JSON: Final = "application/json"
+_CLIENT_GONE: Final = 499
+
+
+class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a request to attach a container.
+
+    The network namespace is given by ``netns``, a path on the host, or by ``pid``. ``addresses``
+    are SPECs; without any the container gets an address of the default subnet. ``bridge`` "" is the
+    node's. With ``runtime`` the attachment lasts; for it, ``hosts`` and ``aliases`` see
+    :class:`weftnet.containers.persistent.entries.Entry`.
+    """
+
+    netns: str = ""
+    pid: int = 0
+    ifname: str = DEFAULT_IFNAME
+    bridge: str = ""
+    addresses: list[str] = []
+    multicast_route: bool = True
+    mtu: int | None = None
+    hairpin: bool = True
+    label: str = ""
+    timeout_s: float | None = None
+    runtime: Origin | None = None
+    hosts: HostsOptions | None = None
+    aliases: tuple[str, ...] | None = None
+
+
+class ContainerHost(msgspec.Struct, frozen=True):
+    """The parts of the node that the routes need.
+
+    ``owned`` lists the addresses that the allocator holds; it is None where nothing is allocated.
+    Without ``lasting`` no attachment outlasts its namespace.
+    """
+
+    attachments: Attachments
+    bridge: str = "weave"
+    owned: Callable[[], Owned] | None = None
+    lasting: LastingAttachments | None = None
+
+    def running(self) -> list[Attachment]:
+        """Return the records of all attachments, without those of stopped containers."""
+        stopped = set() if self.lasting is None else {one.key for one in self.lasting.stopped()}
+        return [one for one in self.attachments.registry.records if one.key not in stopped]
+
+
+def routes(host: ContainerHost | None) -> list[Route]:
+    """Return the routes; without a ``host`` there are none, so that the paths are unknown."""
+    if host is None:
+        return []
+    endpoints = _Endpoints(host)
+    return [
+        _route("/attach/{id}", endpoints.attach, "POST"),
+        _route("/attach/{id}", endpoints.detach, "DELETE"),
+        _route("/attach", endpoints.listed, "GET"),
+        _route("/audit", endpoints.audit, "GET"),
+    ]
+
+
+def record(attachment: Attachment) -> dict[str, Any]:
+    """Return an attachment as a record for JSON."""
+    return {
+        "Container": attachment.container,
+        "Interface": attachment.ifname,
+        "Mac": attachment.mac,
+        "MTU": attachment.mtu,
+        "Addresses": list(map(str, attachment.addresses)),
+        "Bridge": attachment.bridge,
+        "HostInterface": attachment.host_ifname,
+        "Network": attachment.network,
+        "Netns": attachment.netns,
+        "Label": attachment.label,
+    }
+
+
+class _Endpoints:
+    """The handlers of the routes, one method each."""
+
+    def __init__(self, host: ContainerHost) -> None:
+        self._host = host
+        self._attachments = host.attachments
+        self._lasting = {} if host.lasting is None else host.lasting.entries
+
+    async def attach(self, request: Request) -> Response:
+        """Attach a container."""
+        body = _decoded(await read_body(request))
+        specs = tuple(parse_specs(body.addresses))
+        made: Attachment | None = None
+        problem = ""
+        with self._netns(body.netns, body.pid) as netns, caller_of(request).while_present():
+            asked = AttachRequest(
+                container=request.path_params["id"],
+                netns=netns,
+                ifname=body.ifname,
+                bridge=body.bridge or self._host.bridge,
+                addresses=specs,
+                mtu=body.mtu,
+                hairpin=body.hairpin,
+                multicast_route=body.multicast_route,
+                label=body.label,
+                timeout_s=body.timeout_s,
+            )
+            if (lasting := self._host.lasting) is None:
+                made = await self._attachments.attach(asked)
+            else:
+                wanted = Wanted(body.runtime, body.hosts, body.aliases)
+                made, problem = await lasting.attach(asked, wanted)
+        if made is None:
+            return Response(status_code=_CLIENT_GONE)
+        requested = self._attachments.allocations.requested(made, specs)
+        found = self._record(made) | {"Requested": list(map(str, requested))}
+        return _json(found | {"NotLasting": problem} if problem else found)
+
+    async def detach(self, request: Request) -> Response:
+        """Detach a container, or remove some of its addresses."""
+        query = request.query_params
+        addresses = query.getlist("addr")
+        specs = parse_specs(addresses) if addresses else []
+        ident, ifname = request.path_params["id"], query.get("ifname", DEFAULT_IFNAME)
+        everything = query.get("all") == "true"
+        path = query.get("netns", "")
+        netns = self._netns(path, 0) if path else None
+        try:
+            gone = await (self._host.lasting or self._attachments).detach(
+                ident, ifname, specs, everything=everything, netns=netns
+            )
+        finally:
+            if netns is not None:
+                netns.close()
+        return _json(list(map(str, gone)))
+
+    async def listed(self, _: Request) -> Response:
+        """Return all attachments, and the bridge's own addresses."""
+        host = self._attachments.host
+        expose = await host.run(_expose, host.netlink, self._host.bridge)
+        found: dict[str, list[dict[str, Any]]] = {"Attachments": [], "Stopped": []}
+        for each in self._attachments.registry.records:
+            # a runtime's own attachment ends when the runtime says so
+            is_attached = each.network or has_link(each)
+            found["Attachments" if is_attached else "Stopped"].append(self._record(each))
+        return _json({**found, "Expose": expose})
+
+    async def audit(self, _: Request) -> Response:
+        """Return the result of an audit."""
+        host = self._host
+        found = await audit(self._attachments, host.bridge, host.owned, set(self._lasting))
+        return _json(found.to_json())
+
+    def _record(self, attachment: Attachment) -> dict[str, Any]:
+        return record(attachment) | {"Lasting": attachment.key in self._lasting}
+
+    def _netns(self, path: str, pid: int) -> Netns:
+        if bool(path) == bool(pid):
+            raise ConfigError("netns: give the path of a network namespace or a pid, one of them")
+        if path and not path.startswith("/"):
+            raise ConfigError(f'netns: "{path}" is not an absolute path')
+        if pid < 0:
+            raise ConfigError(f"pid: {pid} is not the id of a process")
+        return self._attachments.host.files.netns(path or f"/proc/{pid}/ns/net")
+
+
+def _expose(netlink: RouteSocket, bridge: str) -> dict[str, Any]:
+    link = find_link(netlink, bridge)
+    if link is None:
+        return {"Mac": "", "Addresses": []}
+    found = netlink.one(req.list_addresses(link.index)).found
+    return {"Mac": link.mac, "Addresses": list(map(str, read_addresses(found, link.index)))}
+
+
+def _decoded(body: bytes) -> AttachBody:
+    try:
+        return msgspec.json.decode(body, type=AttachBody)
+    except (msgspec.DecodeError, UnicodeError) as err:
+        raise ConfigError(f"the request's body: {err}") from err
+
+
+def _route(path: str, endpoint: Endpoint, method: str) -> Route:
+    async def guarded(request: Request) -> Response:
+        if not caller_of(request).is_unix:
+            raise RefusedError(403, f"{path.split('/')[1]} is served on the Unix socket only")
+        return await endpoint(request)
+
+    return route(path, guarded, method)
+
+
+def _json(value: Any) -> Response:
+    return Response(json_bytes(value), media_type=_JSON)

@@ -1,0 +1,172 @@
+"""The client at the other end of an API connection, and whether it is still there.
+
+:class:`CallerProtocol` is uvicorn's own protocol with two additions: it asks the kernel whose
+connection this is, and it cancels a waiting request when the client has disconnected.
+
+The credentials are those of the moment of connect(2): a socket that is handed on keeps its owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import struct
+from contextlib import suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final
+
+import anyio
+import msgspec
+from starlette.requests import Request
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from weftnet.api.loopback import find_owner
+
+_STATE: Final = "weft_caller"
+_UCRED: Final = struct.Struct("3i")
+#: SO_PEERGROUPS of <asm-generic/socket.h>, which the socket module does not name.
+_SO_PEERGROUPS: Final = 59
+#: Python's getsockopt has room for so many; of a process in more only the first group counts.
+_GROUPS_MAX: Final = 256
+_GROUP: Final = struct.Struct("i")
+
+
+class Credentials(msgspec.Struct, frozen=True):
+    """A process that called over a Unix socket, and all groups that it is in."""
+
+    pid: int
+    uid: int
+    groups: frozenset[int]
+
+    @classmethod
+    def of(cls, sock: socket.socket) -> Credentials:
+        """Return the credentials of a connected Unix socket's other end. Raises OSError."""
+        raw = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
+        pid, uid, gid = _UCRED.unpack(raw)
+        more = b""
+        with suppress(OSError):
+            more = sock.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_MAX * _GROUP.size)
+        return cls(pid, uid, frozenset({gid, *(group for (group,) in _GROUP.iter_unpack(more))}))
+
+
+class Caller:
+    """The client of one connection.
+
+    Over a Unix socket it has ``credentials``, None if the kernel did not report them, and the
+    ``group`` of the socket's file, whose members may call. Over TCP it has the ``user``, None if
+    the client is on another host or has closed the connection.
+    """
+
+    __slots__ = ("credentials", "gone", "group", "is_unix", "scopes", "user")
+
+    def __init__(
+        self,
+        credentials: Credentials | None = None,
+        group: int | None = None,
+        *,
+        is_unix: bool,
+        user: int | None = None,
+    ) -> None:
+        self.credentials = credentials
+        self.group = group
+        self.is_unix = is_unix
+        self.user = user
+        self.gone = False
+        #: The cancel scopes of waiting requests, for :class:`Presence`.
+        self.scopes: set[anyio.CancelScope] = set()
+
+    @property
+    def trusted(self) -> bool:
+        """True if the client is root, runs as our own user, or is in the Unix socket's group."""
+        known = self.credentials
+        if known is None:
+            return self.user in (0, os.geteuid())
+        return known.uid in (0, os.geteuid()) or self.group in known.groups
+
+    @property
+    def uid(self) -> int | None:
+        """The client's user on either kind of socket, None if it is not known."""
+        return self.user if self.credentials is None else self.credentials.uid
+
+    def left(self) -> None:
+        """Cancel the waiting requests of a client that has disconnected."""
+        self.gone = True
+        for scope in self.scopes:
+            scope.cancel()
+
+    def while_present(self) -> Presence:
+        """Return a context whose content is cancelled when the client disconnects."""
+        return Presence(self)
+
+
+class Presence:
+    """The context of :meth:`Caller.while_present`.
+
+    After a cancelled block execution continues behind the block.
+    """
+
+    __slots__ = ("_caller", "_scope")
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+        self._scope = anyio.CancelScope()
+
+    def __enter__(self) -> None:
+        self._scope.__enter__()
+        self._caller.scopes.add(self._scope)
+        if self._caller.gone:
+            self._scope.cancel()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        self._caller.scopes.discard(self._scope)
+        return bool(self._scope.__exit__(kind, error, traceback))
+
+
+def caller_of(request: Request) -> Caller:
+    """Return the caller of a request that came through :class:`CallerProtocol`."""
+    found = getattr(request.state, _STATE)
+    if not isinstance(found, Caller):
+        raise TypeError("requests come through CallerProtocol")
+    return found
+
+
+def caller_in(scope: Any) -> Caller | None:
+    """Return the caller in an ASGI scope; None if another server received the request."""
+    found = scope.get("state", {}).get(_STATE)
+    return found if isinstance(found, Caller) else None
+
+
+class CallerProtocol(HttpToolsProtocol):
+    """One HTTP connection; its :class:`Caller` is in the scope's state."""
+
+    _caller: Caller
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        """Ask the kernel for the client's identity."""
+        super().connection_made(transport)
+        self._caller = _identify(transport.get_extra_info("socket"))
+        self.app_state = {**self.app_state, _STATE: self._caller}
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel the client's waiting requests."""
+        self._caller.left()
+        super().connection_lost(exc)
+
+
+def _identify(sock: Any) -> Caller:
+    if sock is None or sock.family != socket.AF_UNIX:
+        return Caller(is_unix=False, user=None if sock is None else find_owner(sock))
+    # asyncio shows a view of the socket, which is enough for getsockopt
+    try:
+        path = sock.getsockname()
+        group = Path(path).stat().st_gid if path else None
+        return Caller(Credentials.of(sock), group, is_unix=True)
+    except OSError:
+        return Caller(is_unix=True)

@@ -1,0 +1,175 @@
+"""Addresses of the host over HTTP: ``/expose``.
+
+    POST   /expose/{ip}/{len}[?skipNAT=true]   expose this address; 204, as in Weave Net
+    DELETE /expose/{ip}/{len}                  hide it; 204, also if it was not exposed
+    POST   /expose   addr=SPEC… skipNAT=true fqdn=NAME   allocate and expose; ``a.b.c.d/len …``
+    DELETE /expose   addr=SPEC…                hide and release; returns what was hidden
+    GET    /expose                             JSON list of what is exposed
+
+An address is of either family, and one of the range stands for its twin, too.
+SPEC: see :mod:`host.address_spec`; none: the default subnet. A POST that waits for allocation is
+withdrawn when its client disconnects. 400: the request is wrong; 503: the host or the allocator
+cannot do it now.
+
+Source of truth: docs/protocol/node.md#exposed-addresses, #http-api; vectors
+``http_api_samples.json``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Final
+from urllib.parse import parse_qsl
+
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+
+from weftnet.api.caller import caller_of
+from weftnet.api.forms import FIELDS_MAX, FormError
+from weftnet.api.guard import read_body
+from weftnet.api.routing import route
+from weftnet.api.views.printable import json_bytes
+from weftnet.base.errors import ConfigError
+from weftnet.base.go.booleans import parse_bool
+from weftnet.base.ip import Family, Interface
+from weftnet.host.address_spec import parse_cidr, parse_specs
+from weftnet.host.service import HostService
+from weftnet.host.status import HostView
+from weftnet.ipam.address import AddressError, Cidr
+
+_JSON: Final = "application/json"
+_FIELDS: Final = ("addr", "skipNAT", "fqdn")
+_CLIENT_GONE: Final = 499
+
+
+def routes(host: HostService | None) -> list[Route]:
+    """Return the routes; without a ``host`` there are none, so that the paths are unknown."""
+    if host is None:
+        return []
+    handlers = _Handlers(host)
+    return [
+        route("/expose/{ip}/{length}", handlers.expose_address, "POST"),
+        route("/expose/{ip}/{length}", handlers.hide_address, "DELETE"),
+        route("/expose", handlers.expose, "POST"),
+        route("/expose", handlers.hide, "DELETE"),
+        route("/expose", handlers.exposed, "GET"),
+    ]
+
+
+def metrics(view: HostView) -> Iterator[Metric]:
+    """Yield the metrics of the host's side."""
+    for name, documentation in (
+        ("reconciles", "Checks of the packet filter."),
+        ("restored", "Times the packet filter was put back."),
+        ("failures", "Transactions and listings that failed."),
+        ("bridge_changes", "Settings of the bridge that were set."),
+        ("loops", "Times a joined bridge was kept from making a loop."),
+    ):
+        yield CounterMetricFamily(f"weft_host_{name}", documentation, value=view.counters[name])
+    yield GaugeMetricFamily(
+        "weft_exposed_addresses", "Addresses of the bridge.", value=len(view.exposed)
+    )
+
+
+class _Handlers:
+    """The handlers of the routes, one method each."""
+
+    def __init__(self, host: HostService) -> None:
+        self._host = host
+
+    async def expose_address(self, request: Request) -> Response:
+        """Expose one fixed address, of which no record is made."""
+        cidr = _cidr_of(request)
+        form = await _form(request)
+        await self._host.expose_address(cidr, masquerade=not form.skip_nat)
+        return Response(status_code=204)
+
+    async def hide_address(self, request: Request) -> Response:
+        """Hide one fixed address."""
+        await self._host.hide_address(_cidr_of(request))
+        return Response(status_code=204)
+
+    async def expose(self, request: Request) -> Response:
+        """Allocate addresses by their SPECs and expose them."""
+        form = await _form(request)
+        specs = parse_specs(form.addresses)
+        done: list[Interface] | None = None
+        with caller_of(request).while_present():
+            done = await self._host.expose(specs, masquerade=not form.skip_nat)
+        return Response(status_code=_CLIENT_GONE) if done is None else _addresses(request, done)
+
+    async def hide(self, request: Request) -> Response:
+        """Hide addresses by their SPECs and give them back."""
+        form = await _form(request)
+        return _addresses(request, await self._host.hide(parse_specs(form.addresses)))
+
+    async def exposed(self, _: Request) -> Response:
+        """Return the exposed addresses."""
+        found = [
+            {"Address": str(each.address), "Masquerade": each.masquerade}
+            for each in self._host.exposed
+        ]
+        return Response(json_bytes(found, indent=4), media_type=_JSON)
+
+
+class _Form:
+    """The fields of a request's body and query."""
+
+    def __init__(self, fields: Iterable[tuple[str, str]]) -> None:
+        self.addresses: list[str] = []
+        self.skip_nat = False
+        for name, value in fields:
+            if name not in _FIELDS:
+                raise FormError(f"unknown field {name!r}; known here: {', '.join(_FIELDS)}")
+            if name == "addr":
+                self.addresses.append(value.strip())
+            elif name == "skipNAT":
+                self.skip_nat = self.skip_nat or _flag(name, value)
+
+
+def _flag(name: str, value: str) -> bool:
+    """Parse a truth value; an empty text is false, as if the field were missing.
+
+    The error for any other text has Weave Net's words.
+    """
+    said = parse_bool(value) if value else False
+    if said is not None:
+        return said
+    quoted = json.dumps(value)
+    raise FormError(
+        f"unable to parse {name} option: strconv.ParseBool: parsing {quoted}: invalid syntax"
+    )
+
+
+async def _form(request: Request) -> _Form:
+    body = (await read_body(request)).decode("utf-8", "replace")
+    fields: list[tuple[str, str]] = []
+    for text in (body, request.url.query):
+        try:
+            fields += parse_qsl(text, keep_blank_values=True, max_num_fields=FIELDS_MAX)
+        except ValueError as err:
+            raise FormError(f"more than {FIELDS_MAX} fields") from err
+    return _Form(fields)
+
+
+def _cidr_of(request: Request) -> Interface:
+    text = f"{request.path_params['ip']}/{request.path_params['length']}"
+    if Family.of(text) is Family.IPV6:
+        with suppress(ConfigError):  # the errors below have Weave Net's words
+            return parse_cidr(text)
+    try:
+        Cidr.parse(text)
+    except AddressError as err:
+        raise ConfigError(f"unable to parse ip addr: {err}") from err
+    return parse_cidr(text)
+
+
+def _addresses(request: Request, found: list[Interface]) -> Response:
+    texts = [str(each) for each in found]
+    if _JSON in request.headers.get("accept", ""):
+        return Response(json.dumps(texts), media_type=_JSON)
+    return PlainTextResponse(" ".join(texts))

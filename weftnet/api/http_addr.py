@@ -1,0 +1,164 @@
+"""Addresses of the HTTP API: the value of ``--http-addr``, for the daemon and the command line.
+
+``/run/weave/weave.sock,127.0.0.1:6784``: absolute paths of Unix sockets and IP addresses with port,
+separated by commas; "" for no API. Host names other than localhost are refused: the address to
+listen on would be a guess, and the API responds with 403 to a request over TCP that names such a
+host (see :mod:`weftnet.api.guard`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import grp
+import ipaddress
+import socket
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from weftnet.base.errors import OptionError
+from weftnet.linux.unix_sockets import listen_unix
+
+OPTION: Final = "--http-addr"
+_BACKLOG: Final = 64
+
+
+class AddressInUseError(OptionError):
+    """A TCP address on which another socket listens."""
+
+
+class UnixAddr(msgspec.Struct, frozen=True):
+    """A Unix stream socket."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return str(self.path)
+
+
+class TcpAddr(msgspec.Struct, frozen=True):
+    """An IP address of this or another host, and a port from 1 to 65535."""
+
+    ip: ipaddress.IPv4Address | ipaddress.IPv6Address
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.ip}]:{self.port}" if self.ip.version == 6 else f"{self.ip}:{self.port}"
+
+
+HttpAddr = UnixAddr | TcpAddr
+
+
+def parse_http_addrs(text: str, option: str = OPTION) -> tuple[HttpAddr, ...]:
+    """Return the addresses in the text of ``option``, in its order; none for "".
+
+    Raises:
+        ConfigError: a part of the text is not an address.
+    """
+    parts = text.split(",") if text.strip() else ()
+    return tuple(_parse(part.strip(), option) for part in parts)
+
+
+def _parse(text: str, option: str) -> HttpAddr:
+    if text.startswith("/"):
+        return UnixAddr(Path(text))
+    host, colon, port = text.rpartition(":")
+    try:
+        if not (colon and port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
+            raise ValueError
+        if host.startswith("[") and host.endswith("]"):
+            return TcpAddr(ipaddress.IPv6Address(host[1:-1]), int(port))
+        return TcpAddr(
+            ipaddress.IPv4Address("127.0.0.1" if host == "localhost" else host), int(port)
+        )
+    except ValueError:
+        raise OptionError(
+            option,
+            f'"{text}" is not an address; give absolute paths of Unix sockets or '
+            "IP:PORT, separated by commas",
+        ) from None
+
+
+def parse_group(text: str) -> int | None:
+    """Return the group ID of ``--http-group``, a name or a number; None for "".
+
+    Raises:
+        ConfigError: there is no such group.
+    """
+    if not text:
+        return None
+    try:
+        return int(text) if text.isascii() and text.isdigit() else grp.getgrnam(text).gr_gid
+    except KeyError:
+        raise OptionError(
+            "--http-group", f'there is no group "{text}"; create it with: groupadd --system {text}'
+        ) from None
+
+
+def listen_all(
+    text: str,
+    held: contextlib.ExitStack,
+    option: str = OPTION,
+    *,
+    anywhere: bool = False,
+    group: int | None = None,
+) -> list[socket.socket]:
+    """Listen on every address in the text of ``option``.
+
+    The sockets are closed, and the files of Unix sockets removed, when ``held`` is left. With
+    ``anywhere`` an address may mean all interfaces, which only servers that change nothing may use.
+    ``group`` is the group of the Unix sockets' files, whose members may call the API.
+
+    Raises:
+        ConfigError: an address is malformed, in use, or not an address of this host.
+    """
+    addresses = parse_http_addrs(text, option)
+    found = []
+    for address in addresses:
+        if isinstance(address, TcpAddr):
+            found.append(_listen(address, held, option, anywhere=anywhere))
+            continue
+        listener = listen_unix(address.path, 0o660, option, "control", group)
+        held.callback(listener.socket.close)
+        held.callback(listener.remove)
+        found.append(listener.socket)
+    return found
+
+
+def _listen(
+    address: TcpAddr, held: contextlib.ExitStack, option: str, *, anywhere: bool
+) -> socket.socket:
+    if address.ip.is_unspecified and not anywhere:
+        raise OptionError(
+            option,
+            f"{address} would open the API, which has no password, on every interface; "
+            "name one address",
+        )
+    family = socket.AF_INET if address.ip.version == 4 else socket.AF_INET6
+    sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+    held.callback(sock.close)
+    sock.setblocking(False)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        sock.bind((str(address.ip), address.port))
+        sock.listen(_BACKLOG)
+    except OSError as err:
+        kind = AddressInUseError if err.errno == errno.EADDRINUSE else OptionError
+        raise kind(
+            option,
+            f"cannot listen on {address} ({err.strerror}); free it, or name other "
+            f"addresses, such as {option} /run/weave/weave.sock",
+        ) from err
+    return sock
+
+
+def loopback_ports(http_addr: str) -> tuple[int, ...]:
+    """Return the ports that the HTTP API listens on at loopback addresses.
+
+    Raises:
+        ConfigError: ``http_addr`` contains something that is not an address.
+    """
+    found = parse_http_addrs(http_addr)
+    return tuple(each.port for each in found if isinstance(each, TcpAddr) and each.ip.is_loopback)

@@ -1,0 +1,316 @@
+"""Address allocation over HTTP: ``/ip``, ``/ipinfo``, ``/ring`` and ``/peer``, as in Weave Net.
+
+A request that waits is withdrawn when its client disconnects. A request that is cancelled for
+another reason (the container died, IPAM was shut down) gets status 200 with ``cancelled``, as
+clients of Weave Net expect.
+
+    400  the request is wrong, or a claim or a release cannot be granted
+    503  nothing came within ``timeout`` seconds, or the disk did not take it: try again
+
+Weave Net does not have ``timeout=SECONDS``, for requests that wait, ``force=true``, to take over a
+peer that is reachable, and ``lasting=true``, for a node that leaves until ``POST /peer``.
+
+On a network with an IPv6 prefix, a twin in the path stands for its number, and the response has
+twins; so has that to a request with ``family=ipv6``.
+
+Source of truth: docs/protocol/addresses.md#requests, vectors ``http_api_samples.json``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import suppress
+from ipaddress import IPv4Interface, IPv6Interface
+from typing import Final
+
+import anyio.lowlevel
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
+from starlette.routing import Route
+
+from weftnet.api.caller import caller_of
+from weftnet.api.forms import FormError, fields_of
+from weftnet.api.guard import may_change, read_body
+from weftnet.api.routing import Endpoint, route
+from weftnet.api.views.printable import json_bytes, printable
+from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.base.errors import (
+    AllocationError,
+    ClaimConflictError,
+    NoAddressError,
+    NotHeldError,
+    NotStoredError,
+    RequestCancelledError,
+)
+from weftnet.ipam.address import AddressError, Cidr, parse_address
+from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.service import IpamService
+from weftnet.ipam.twins import Twins
+
+TIMEOUT_S_MAX: Final = 24 * 3600.0
+_CANCELLED: Final = "cancelled"
+_CHUNK: Final = 1000
+_RING_POLL_S: Final = 0.2
+_JSON: Final = "application/json"
+
+
+def routes(
+    ipam: IpamService | None, tracker: str = "", plan: AddressPlan = IPV4_ONLY
+) -> list[Route]:
+    """Return the routes; without ``ipam`` only those that a node needs to leave.
+
+    All other paths are unknown then. ``tracker`` is the name of what tracks the ranges that this
+    node owns, for ``/ipinfo/tracker``.
+    """
+    if ipam is None:
+        return [
+            route("/peer", _nothing(204), "DELETE"),
+            route("/peer", _nothing(204), "POST"),
+            route("/peer/{id}", _nothing(200), "DELETE"),
+        ]
+    handlers = _Handlers(ipam, tracker, Twins.of(IpamAddresses(ipam, plan)))
+    return [
+        _route("/ip/{id}", handlers.allocate, "POST"),
+        _route("/ip/{id}", handlers.lookup, "GET"),
+        _route("/ip/{id}", handlers.delete, "DELETE"),
+        _route("/ip/{id}/{ip}/{length}", handlers.allocate, "POST"),
+        _route("/ip/{id}/{ip}/{length}", handlers.claim, "PUT"),
+        _route("/ip/{id}/{ip}/{length}", handlers.lookup, "GET"),
+        _route("/ip/{id}/{ip}", handlers.free, "DELETE"),
+        _route("/ip", handlers.owned, "GET"),
+        _route("/ipinfo/defaultsubnet", handlers.default_subnet, "GET"),
+        _route("/ipinfo/tracker", handlers.tracker, "GET"),
+        _route("/ipinfo/waiting", handlers.waiting, "GET"),
+        _route("/ring", handlers.prime, "GET"),
+        _route("/peer", handlers.leave, "DELETE"),
+        _route("/peer", handlers.resume, "POST"),
+        _route("/peer/{id}", handlers.take_over, "DELETE"),
+    ]
+
+
+class _Handlers:
+    """The handlers of the routes, one method each."""
+
+    def __init__(self, ipam: IpamService, tracker: str, twins: Twins) -> None:
+        self._twins = twins
+        self._ipam = ipam
+        self._tracker = tracker
+
+    async def allocate(self, request: Request) -> Response:
+        form = await _form(request)
+        show = self._notation(request, form)
+        with caller_of(request).while_present():
+            found = await self._ipam.allocate(
+                request.path_params["id"],
+                self._subnet(request),
+                is_container=form.get("check-alive") == "true",
+                timeout_s=_timeout_s(form),
+            )
+            return _text(show(found))
+        return _text(_CANCELLED)
+
+    async def claim(self, request: Request) -> Response:
+        form = await _form(request)
+        cidr = self._number(_cidr_text(request))
+        try:
+            with caller_of(request).while_present():
+                await self._ipam.claim(
+                    request.path_params["id"],
+                    cidr,
+                    is_container=form.get("check-alive") == "true",
+                    no_error_on_unknown=form.get("noErrorOnUnknown") == "true",
+                    timeout_s=_timeout_s(form),
+                )
+                return Response(status_code=204)
+        except (RequestCancelledError, NotStoredError):
+            raise
+        except AllocationError as err:
+            raise ClaimConflictError(f"Unable to claim: {err}") from err
+        return _text(_CANCELLED)
+
+    async def lookup(self, request: Request) -> Response:
+        show = self._notation(request, request.query_params)
+        found = await self._ipam.lookup(request.path_params["id"], self._subnet(request))
+        return _text(" ".join(map(show, found)))
+
+    async def free(self, request: Request) -> Response:
+        text = request.path_params["ip"]
+        addr = self._number(f"{text}/128").addr if self._is_ipv6(text) else parse_address(text)
+        try:
+            await self._ipam.free(request.path_params["id"], addr)
+        except NotStoredError:
+            raise
+        except AllocationError as err:
+            raise NotHeldError(f"Unable to free: {err}") from err
+        return Response(status_code=204)
+
+    async def delete(self, request: Request) -> Response:
+        await self._ipam.delete(request.path_params["id"])
+        return Response(status_code=204)
+
+    async def owned(self, _: Request) -> Response:
+        # a copy: the allocator changes its own list while this is sent
+        owned = list(self._ipam.owned())
+        return StreamingResponse(_owned_json(owned, self._twins), media_type=_JSON)
+
+    async def default_subnet(self, request: Request) -> Response:
+        return _text(self._notation(request, request.query_params)(self._ipam.default_subnet))
+
+    async def tracker(self, _: Request) -> Response:
+        return _text(f"{self._tracker}\n")
+
+    async def waiting(self, _: Request) -> Response:
+        found = [{"For": one.ident, "Cause": one.cause} for one in self._ipam.waiting()]
+        return Response(json_bytes(found), media_type=_JSON)
+
+    async def prime(self, request: Request) -> Response:
+        with caller_of(request).while_present(), suppress(RequestCancelledError):
+            timeout_s = _timeout_s(dict(request.query_params))
+            if await may_change(request):
+                await self._ipam.prime(timeout_s)
+            else:
+                await self._wait_for_ring(timeout_s)
+        return Response()  # also when this node leaves, as in Weave Net
+
+    async def _wait_for_ring(self, timeout_s: float | None) -> None:
+        """Wait for a ring without starting the election, for clients that may only read."""
+        with anyio.move_on_after(timeout_s):
+            while not self._ipam.allocator.has_ring:  # noqa: ASYNC110
+                await anyio.sleep(_RING_POLL_S)
+            return
+        raise NoAddressError("gave up waiting for the ring; only root can initialise it")
+
+    async def leave(self, request: Request) -> Response:
+        await self._ipam.shutdown(lasting=request.query_params.get("lasting") == "true")
+        return Response(status_code=204)
+
+    async def resume(self, _: Request) -> Response:
+        await self._ipam.resume()
+        return Response(status_code=204)
+
+    async def take_over(self, request: Request) -> Response:
+        peer = request.path_params["id"]
+        force = request.query_params.get("force") == "true"
+        gained = await self._ipam.take_over(peer, force=force)
+        return _text(f"{gained} IPs taken over from {printable(peer)}\n")
+
+    def _is_ipv6(self, text: str) -> bool:
+        """Return whether a text is read as IPv6; without a prefix it gets Weave Net's errors."""
+        return ":" in text and self._twins.plan.prefix is not None
+
+    def _number(self, text: str) -> Cidr:
+        if not self._is_ipv6(text):
+            return Cidr.parse(text)
+        if (number := self._twins.number(_parse_ipv6(text))) is None:
+            twins = self._twins.plan.twin(self._twins.universe)
+            raise AddressError(f"{text} is outside the allocation range {twins}")
+        return Cidr(int(number.ip), number.network.prefixlen)
+
+    def _subnet(self, request: Request) -> Cidr | None:
+        if "ip" not in request.path_params:
+            return None
+        if self._is_ipv6(text := _cidr_text(request)):
+            given = _parse_ipv6(text)
+            if given.ip != given.network.network_address:
+                raise AddressError(
+                    f"invalid subnet - bits after network prefix are not all zero: {text}"
+                )
+            text = str(self._twins.subnet(given.network))
+        return Cidr.parse_subnet(text)
+
+    def _notation(self, request: Request, form: Mapping[str, str]) -> Callable[[Cidr], str]:
+        """Return the function that writes numbers in the family of the request."""
+        usual = "ipv6" if self._is_ipv6(request.path_params.get("ip", "")) else "ipv4"
+        if (family := form.get("family", usual)) == "ipv4":
+            return str
+        if family != "ipv6":
+            raise FormError(f"family {family[:64]!r} is neither ipv4 nor ipv6")
+        if self._twins.plan.prefix is None:
+            raise FormError("family ipv6: this node has no IPv6 range; see --ipalloc-range6")
+        return lambda cidr: str(self._twins.plan.twin(IPv4Interface(tuple(cidr))))
+
+
+def _route(path: str, handle: Endpoint, method: str) -> Route:
+    async def guarded(request: Request) -> Response:
+        try:
+            return await handle(request)
+        except RequestCancelledError:
+            return _text(_CANCELLED)
+
+    return route(path, guarded, method)
+
+
+def _nothing(code: int) -> Endpoint:
+    async def handle(_: Request) -> Response:
+        return Response(status_code=code)
+
+    return handle
+
+
+def _cidr_text(request: Request) -> str:
+    return f"{request.path_params['ip']}/{request.path_params['length']}"
+
+
+def _parse_ipv6(text: str) -> IPv6Interface:
+    with suppress(ValueError):
+        if "%" not in text:
+            return IPv6Interface(text)
+    raise AddressError(f"invalid CIDR address: {text}")
+
+
+async def _form(request: Request) -> Mapping[str, str]:
+    """Return the parameters of body and query; those of the body count first."""
+    body = b""
+    if "content-length" in request.headers or "transfer-encoding" in request.headers:
+        body = await read_body(request)
+    query = request.scope["query_string"].decode("latin-1")  # request.url takes longer
+    if not body and not query:
+        return {}
+    found: dict[str, str] = {}
+    for name, value in fields_of(body, query):
+        found.setdefault(name, value)
+    return found
+
+
+def _timeout_s(form: Mapping[str, str]) -> float | None:
+    text = form.get("timeout")
+    if text is None:
+        return None
+    try:
+        value = float(text)
+    except ValueError:
+        value = -1
+    if not 0 <= value <= TIMEOUT_S_MAX:  # NaN fails, too
+        raise FormError(f"timeout {text!r} is not a valid number of seconds")
+    return value
+
+
+async def _owned_json(
+    owned: list[tuple[str, tuple[Cidr, ...]]], twins: Twins
+) -> AsyncIterator[str]:
+    """Yield the list in pieces, between which other requests are served.
+
+    A full range has a million addresses.
+    """
+    for start in range(0, len(owned), _CHUNK):
+        records = ",".join(
+            json.dumps(_owned_record(ident, cidrs, twins), separators=(",", ":"))
+            for ident, cidrs in owned[start : start + _CHUNK]
+        )
+        yield f",{records}" if start else f'{{"owned":[{records}'
+        await anyio.lowlevel.checkpoint()
+    yield "]}\n" if owned else '{"owned":null}\n'
+
+
+def _owned_record(ident: str, cidrs: tuple[Cidr, ...], twins: Twins) -> dict[str, object]:
+    record: dict[str, object] = {"containerid": ident, "addrs": [str(cidr) for cidr in cidrs]}
+    if twins.plan.prefix is not None:
+        numbers = (IPv4Interface(tuple(cidr)) for cidr in cidrs)
+        record["addrs6"] = [str(twins.plan.twin(one)) for one in numbers if one in twins.universe]
+    return record
+
+
+def _text(text: str, code: int = 200) -> Response:
+    """Return a response in plain text; an empty one has no content type, as in Weave Net."""
+    return PlainTextResponse(text, code) if text else Response(status_code=code)

@@ -1,0 +1,233 @@
+"""Names of containers over HTTP: ``/name``, ``/domain`` and ``/dns-address``, as in Weave Net.
+
+    PUT    /name/{container}/{ip}    fqdn=NAME check-alive=true   one name at one address; 204
+    PUT    /name/{container}         fqdn=NAME…                   the names of an attached container
+    DELETE /name[/{container}[/{ip}]]   fqdn=NAME                 all names that match; 204
+    GET    /name    family=ipv6|both              JSON list of entries, also deleted ones
+    GET    /domain, /dns-address, /dns-address-port
+    GET    /dns-args                 options for podman and Docker
+
+A name outside of the domain is ignored, and the status is 204 all the same. Weave Net does not have
+the second and the last request. 503: no address is served now, or the disk did not take the change.
+
+Source of truth: docs/protocol/dns.md#requests, vectors ``http_api_samples.json``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final
+
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+
+from weftnet.api.forms import fields_of
+from weftnet.api.guard import read_body
+from weftnet.api.node_view import NodeView
+from weftnet.api.routing import route
+from weftnet.api.views.printable import NIL, json_text, printable
+from weftnet.base.address_plan import FAMILIES
+from weftnet.base.ip import Family
+from weftnet.base.names import PeerName
+from weftnet.mesh.gossip.dns_wire import NUMBERS, Name, State, parse_address
+from weftnet.nameserver.service import NameService
+from weftnet.nameserver.status import NamesView
+from weftnet.state.store import StateWriteError
+
+_JSON: Final = "application/json"
+_REMARKS: Final = ("remarks", "true")
+_ID_SHOWN_LEN: Final = 12
+
+
+def routes(names: NameService | None) -> list[Route]:
+    """Return the routes; without ``names`` there are none, so that the paths are unknown."""
+    if names is None:
+        return []
+    handlers = _Handlers(names)
+    return [
+        route("/name/{container}/{ip}", handlers.add, "PUT"),
+        route("/name/{container}", handlers.name_container, "PUT"),
+        route("/name/{container}/{ip}", handlers.remove, "DELETE"),
+        route("/name/{container}", handlers.remove, "DELETE"),
+        route("/name", handlers.remove, "DELETE"),
+        route("/name", handlers.entries),
+        route("/domain", handlers.domain),
+        route("/dns-address", handlers.address),
+        route("/dns-address-port", handlers.address_port),
+        route("/dns-args", handlers.arguments),
+    ]
+
+
+class _Handlers:
+    """The handlers of the routes, one method each."""
+
+    def __init__(self, names: NameService) -> None:
+        self._names = names
+
+    async def add(self, request: Request) -> Response:
+        """Add one name at one address."""
+        if (address := _address(request)) is None:
+            return _bad_address(request)
+        container = request.path_params["container"]
+        fields = fields_of(await read_body(request), request.url.query)
+        given = dict(reversed(fields))
+        name = given.get("fqdn", "")
+        try:
+            added = bool(name) and await self._names.local.add(container, name, address)
+            check = added and given.get("check-alive") == "true"
+            if check and await self._names.local.runs(container) is False:
+                await self._names.local.remove(container, name, address)
+        except StateWriteError as err:
+            return _text(str(err), 503)
+        return Response(status_code=204)
+
+    async def name_container(self, request: Request) -> Response:
+        """Give an attached container its names; without any it has none."""
+        fields = fields_of(await read_body(request), request.url.query)
+        names = [value for key, value in fields if key == "fqdn" and value]
+        container = request.path_params["container"]
+        await self._names.local.name_container(container, names)
+        remarks = self._names.local.remarks(container, names) if _REMARKS in fields else ()
+        text = "".join(f"{printable(line)}\n" for line in remarks)
+        return PlainTextResponse(text) if text else Response(status_code=204)
+
+    async def remove(self, request: Request) -> Response:
+        """Remove the names that match path and query."""
+        address = None
+        if "ip" in request.path_params and (address := _address(request)) is None:
+            return _bad_address(request)
+        fields: Mapping[str, str] = dict(fields_of(b"", request.url.query))
+        container = request.path_params.get("container")
+        try:
+            await self._names.local.remove(container, fields.get("fqdn") or None, address)
+        except StateWriteError as err:
+            return _text(str(err), 503)
+        return Response(status_code=204)
+
+    async def entries(self, request: Request) -> Response:
+        """Return the entries, by default those of IPv4; the request has to ask for JSON."""
+        if request.headers.get("accept") != _JSON:
+            return Response(status_code=405)
+        if (families := FAMILIES.get(request.query_params.get("family", "ipv4"))) is None:
+            return _text(f"family: give one of {', '.join(FAMILIES)}", 400)
+        found = [
+            {
+                "ContainerID": name.container,
+                "Origin": name.origin,
+                "Addr": name.address,
+                "Hostname": name.hostname,
+                "Version": state.version,
+                "Tombstone": state.tombstone,
+            }
+            for name, state in _only(families, self._names.view().entries())
+        ]
+        return PlainTextResponse(json_text(found or NIL) + "\n")
+
+    async def domain(self, _: Request) -> Response:
+        """Return the domain."""
+        return PlainTextResponse(self._names.domain.text)
+
+    async def address(self, _: Request) -> Response:
+        """Return the address that containers can query."""
+        found = self._names.resolvers(any_port=True)
+        return PlainTextResponse(found[0]) if found else _text(self._names.no_address(), 503)
+
+    async def address_port(self, _: Request) -> Response:
+        """Return the address that containers can query, with its port."""
+        found = self._names.view().addresses
+        return PlainTextResponse(found[0]) if found else _text(self._names.no_address(), 503)
+
+    async def arguments(self, _: Request) -> Response:
+        """Return the options that make this node a container's resolver."""
+        if not (servers := [f"--dns={address}" for address in self._names.resolvers()]):
+            return _text(self._names.no_address(), 503)
+        search = [f"--dns-search={domain}" for domain in self._names.search()]
+        return PlainTextResponse(" ".join((*servers, *search)))
+
+
+def _address(request: Request) -> int | None:
+    return parse_address(request.path_params["ip"])
+
+
+def _only(
+    families: Collection[Family], entries: list[tuple[Name, State]]
+) -> list[tuple[Name, State]]:
+    ranges = [NUMBERS[family] for family in families]
+    return [entry for entry in entries if any(entry[0].addr in each for each in ranges)]
+
+
+def _bad_address(request: Request) -> Response:
+    return _text(f"invalid IP Address: {printable(request.path_params['ip'])}", 400)
+
+
+def _text(text: str, code: int) -> Response:
+    return PlainTextResponse(f"{printable(text)}\n", code)
+
+
+# Status, report and metrics ----------------------------------------------------------------------
+
+
+def status(view: NodeView) -> str | None:
+    """Return ``GET /status/dns``: a line for each name; None if names are switched off."""
+    if view.names is None:
+        return None
+    domain = f".{view.names.domain}"
+    living = [(name, name.address) for name, state in view.names.entries() if not state.tombstone]
+    width = max((15, *(len(address) for _, address in living)))
+    return "".join(
+        f"{name.hostname.removesuffix(domain):<12} {address:<{width}} "
+        f"{name.container[:_ID_SHOWN_LEN]:>12} {PeerName.from_int(name.origin)}\n"
+        for name, address in living
+    )
+
+
+def records(view: NodeView) -> list[dict[str, Any]] | None:
+    """Return the records of ``GET /status/dns``; None if names are switched off."""
+    if view.names is None:
+        return None
+    return [_record(name, state) for name, state in view.names.entries() if not state.tombstone]
+
+
+def summary(view: NamesView) -> dict[str, Any]:
+    """Return the part of ``GET /status`` about names as a record."""
+    return {
+        "Domain": view.domain,
+        "Upstream": list(view.upstream),
+        "Address": ",".join(view.addresses),
+        "TTL": view.ttl,
+        "Entries": view.living,
+    }
+
+
+def report(view: NamesView) -> dict[str, Any]:
+    """Return the part of the report about names, with Weave Net's keys, and ours for IPv6."""
+    entries = view.entries()
+    ipv4, ipv6 = ([_record(*each) for each in _only([family], entries)] for family in Family)
+    found = summary(view) | {"Upstream": list(view.upstream) or NIL, "Entries": ipv4 or NIL}
+    return found | {"Entries6": ipv6} if ipv6 else found
+
+
+def _record(name: Name, state: State) -> dict[str, Any]:
+    return {
+        "Hostname": name.hostname,
+        "Origin": str(PeerName.from_int(name.origin)),
+        "ContainerID": name.container,
+        "Address": name.address,
+        "Version": state.version,
+        "Tombstone": state.tombstone,
+    }
+
+
+def metrics(view: NamesView) -> Iterator[Metric]:
+    """Yield the metrics of names: Weave Net's one, then ours."""
+    yield GaugeMetricFamily("weave_dns_entries", "Number of DNS entries.", value=view.own)
+    yield GaugeMetricFamily("weft_dns_names", "Names known in the network.", value=view.living)
+    for name, documentation in (
+        ("queries", "DNS queries."),
+        ("forwarded", "DNS queries forwarded to the host's resolvers."),
+        ("unanswered", "DNS queries to which no resolver responded."),
+        ("damaged", "Messages of other routers about names that could not be read."),
+    ):
+        yield CounterMetricFamily(f"weft_dns_{name}", documentation, value=view.counters[name])

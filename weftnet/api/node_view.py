@@ -1,0 +1,201 @@
+"""The state of a node at one moment, gathered by the daemon for the API to render.
+
+:class:`Membership` has the same form for a node in the mesh and for one with a peers file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+import msgspec
+
+from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.base.names import PeerName
+from weftnet.containers.attachments import AttachmentsView
+from weftnet.contract.ipc import (
+    ForwarderReport,
+    PathMtuChanged,
+    RouterReady,
+    RouterReport,
+    Snapshot,
+)
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.status import HostView
+from weftnet.ipam.status import IpamStatus, IpamView, State
+from weftnet.nameserver.status import NamesView
+from weftnet.policy.status import PolicyView
+
+
+class FloodsView(msgspec.Struct, frozen=True):
+    """What this node floods; each reason is "" where it does not apply.
+
+    ``flooded`` says why every frame for a group is flooded, ``multicast_flooded`` why multicast is.
+    ``groups`` is the number of groups that peers send here, or None for all, for the reason
+    ``listens_to_all``.
+    """
+
+    flooded: str = ""
+    multicast_flooded: str = ""
+    groups: int | None = None
+    listens_to_all: str = ""
+
+    @property
+    def summary(self) -> str:
+        """The line for status; "" while everything is flooded, as in any small network."""
+        if self.flooded:
+            return ""
+        but = f", except multicast ({self.multicast_flooded})" if self.multicast_flooded else ""
+        groups = f"all ({self.listens_to_all})" if self.groups is None else self.groups
+        return f"limited{but}; groups with listeners here: {groups}"
+
+
+class LinkView(msgspec.Struct, frozen=True):
+    """A connection as the peer at one of its ends reports it; ``name`` is the other end."""
+
+    name: PeerName
+    nick: str
+    address: str
+    outbound: bool
+    established: bool
+
+
+class PeerView(msgspec.Struct, frozen=True):
+    """A router and its connections. Numbers are None for a peer of a peers file."""
+
+    name: PeerName
+    nick: str
+    uid: int | None = None
+    short_id: int | None = None
+    version: int | None = None
+    connections: tuple[LinkView, ...] = ()
+
+
+class ConnectionView(msgspec.Struct, frozen=True):
+    """A connection of this node, or (``peer`` None) an address that it is not connected to.
+
+    ``state`` is "established" or "pending"; for addresses "connecting" (first attempt), "retrying"
+    (attempt in progress after a failure), "failed" (waits after a failure) or "waiting" (for its
+    first attempt). ``sealed`` says whether datagrams are encrypted, None without a password.
+    ``retry_in_s`` None with state "failed" means that there is no further attempt. ``fast`` says
+    that the other end is a Weave Net router with its fast datapath. Overlay MTU, cipher, RTT and
+    what is degraded are in the router's report: see NodeView.forwarder.
+    """
+
+    address: str
+    outbound: bool
+    state: str
+    peer: PeerName | None = None
+    nick: str = ""
+    overlay: str = "sleeve"
+    sealed: bool | None = None
+    error: str | None = None
+    retry_in_s: float | None = None
+    fast: bool = False
+    #: The age of the key in use, None without one, and whether both ends renew keys.
+    key_age_s: float | None = None
+    renews_keys: bool = False
+
+
+class Membership(msgspec.Struct, frozen=True):
+    """The peers of the network and the connections of this node.
+
+    ``protocol`` holds the lowest and highest version spoken, None with a peers file. ``targets``
+    are the user's peers as given. ``terminations`` counts connections that ended. ``remembered``
+    are the addresses at which peers were reached, also those that are unreachable now.
+    ``refused`` counts the connections from addresses that may not join. ``is_thin``: the node
+    connects only to a few peers.
+    """
+
+    protocol: tuple[int, int] | None
+    encryption: bool
+    discovery: bool
+    targets: tuple[str, ...]
+    peers: tuple[PeerView, ...]
+    connections: tuple[ConnectionView, ...]
+    trusted_subnets: tuple[str, ...] = ()
+    terminations: int = 0
+    warnings: tuple[NodeWarning, ...] = ()
+    remembered: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
+    refused: int = 0
+    is_thin: bool = False
+
+
+class Remedies(msgspec.Struct, frozen=True):
+    """The advice in warnings, for a node that is configured by its command line."""
+
+    def adapt(self, warning: NodeWarning) -> NodeWarning:
+        """Return a warning with a remedy that this node's operator can follow."""
+        return warning
+
+    def blocked_allocations(self, status: IpamStatus) -> Iterator[NodeWarning]:
+        """Yield a warning for each reason why containers get no address."""
+        return (NodeWarning(WarningCode.ALLOCATION_BLOCKED, text) for text in status.stuck)
+
+    def set_mtu(self, mtu: int) -> str:
+        """Return how to set the MTU."""
+        return f"add the option --mtu {mtu}"
+
+
+class NodeView(msgspec.Struct, frozen=True):
+    """The state of a node at one moment.
+
+    ``ready`` and ``router_pid`` are None without a (ready) router; ``report`` is None when the
+    router did not respond. ``now_s`` is wall-clock time, seconds since 1970. ``ipam`` is None when
+    addresses are not allocated, ``host`` is None with a peers file, ``containers`` is None where no
+    container can be attached, ``names`` if DNS is disabled, and ``policy`` if the node
+    enforces no network policy.
+    """
+
+    version: str
+    port: int
+    control_pid: int
+    router_pid: int | None
+    membership: Membership
+    snapshot: Snapshot
+    ready: RouterReady | None
+    path_mtus: dict[bytes, PathMtuChanged]
+    report: RouterReport | None
+    now_s: float
+    ipam: IpamView | None = None
+    host: HostView | None = None
+    containers: AttachmentsView | None = None
+    names: NamesView | None = None
+    policy: PolicyView | None = None
+    floods: FloodsView | None = None
+    plan: AddressPlan = IPV4_ONLY
+    remedies: Remedies = Remedies()
+    http_warnings: tuple[NodeWarning, ...] = ()
+
+    @property
+    def is_ready(self) -> bool:
+        """True when the router forwards and no request waits for the ring to be initialised.
+
+        A request that waits while the peers still vote may wait forever. A request that waits for
+        space later depends on other peers, which is no fault of this node.
+        """
+        if self.ready is None:
+            return False
+        if self.ipam is None or self.ipam.status.state is not State.ELECTING:
+            return True
+        return not (self.ipam.status.pending_allocates or self.ipam.status.pending_claims)
+
+    def forwarder(self, peer: bytes) -> ForwarderReport | None:
+        """Return the router's report on the datagrams to ``peer``, None if there is none."""
+        for forwarder in self.report.forwarders if self.report else ():
+            if forwarder.peer == peer:
+                return forwarder
+        return None
+
+    def nick(self, peer: bytes) -> str:
+        """Return the nickname of a peer, or its name as text if the peer is not known."""
+        if peer == self.snapshot.name:
+            return self.snapshot.nick
+        for known in self.snapshot.peers:
+            if known.name == peer:
+                return known.nick
+        return peer.hex(":")
+
+
+#: Returns the present state, with at most so many MAC addresses. Never fails: the view may lack a
+#: router.
+Observe = Callable[[int], Awaitable[NodeView]]

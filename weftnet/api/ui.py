@@ -1,0 +1,136 @@
+"""``GET /ui``, the web UI, and ``GET /ui/picture.svg``, its picture as a file.
+
+The browser polls while its tab is visible, and patches what differs. A node keeps the last reading
+of its counters between two requests, and does nothing without one. Names of other routers and of
+containers are only text: the content security policy forbids every script but the UI's own.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections import deque
+from typing import Final
+
+import anyio
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route
+
+from weftnet.api.attach import ContainerHost
+from weftnet.api.denials import DenialAccess
+from weftnet.api.node_view import Observe
+from weftnet.api.routing import route
+from weftnet.api.views.denials import denial_list
+from weftnet.api.views.overview import counts, overview
+from weftnet.linux.traffic import read_bytes
+from weftnet.ui.findings import changes
+from weftnet.ui.meter import LEAST_S, Meter
+from weftnet.ui.overview import DenialList, Overview
+from weftnet.ui.page import Query, page
+from weftnet.ui.picture import asset, picture
+
+_ASSETS: Final = {
+    "page.js": "text/javascript",
+    "page.css": "text/css",
+    "picture.css": "text/css",
+    "icon.svg": "image/svg+xml",
+}
+_HEADERS: Final = {
+    "Cache-Control": "no-cache",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+_PAGE_POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "form-action 'self'; base-uri 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'; trusted-types 'none'"
+)
+#: The file has its style in itself, and no script.
+_PICTURE_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'"
+_CHANGES_MAX: Final = 20
+
+
+def routes(
+    observe: Observe, containers: ContainerHost | None, denials: DenialAccess | None
+) -> list[Route]:
+    """Return the routes of the web UI, which change nothing."""
+    handlers = _Handlers(observe, containers, denials)
+    return [
+        route("/", _redirect),
+        route("/ui/", _redirect),
+        route("/ui", handlers.page),
+        route("/ui/picture.svg", handlers.picture),
+        route("/ui/{name}", handlers.asset),
+    ]
+
+
+async def _redirect(_: Request) -> Response:
+    return RedirectResponse("/ui", 302)
+
+
+class _Handlers:
+    def __init__(
+        self, observe: Observe, containers: ContainerHost | None, denials: DenialAccess | None
+    ) -> None:
+        self._denials = denials
+        self._observe = observe
+        self._containers = containers
+        self._meter = Meter()
+        self._last: Overview | None = None
+        self._changes: deque[tuple[str, str]] = deque(maxlen=_CHANGES_MAX)
+
+    async def page(self, request: Request) -> Response:
+        """Return the HTML, or 304 if the client has it already."""
+        query = Query(request.query_params.get("host", ""), request.query_params.get("find", ""))
+        view = await self._sample(query.chosen, query.find)
+        denials = self._denial_list(request, query)
+        body = page(view, query, tuple(self._changes), denials).encode()
+        tag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
+        headers = _HEADERS | {"Content-Security-Policy": _PAGE_POLICY, "ETag": tag}
+        if denials is not None and not denials.locked:
+            headers["Cache-Control"] = "no-store"
+        if request.headers.get("if-none-match") == tag:
+            return Response(status_code=304, headers=headers)
+        return Response(body, headers=headers, media_type="text/html")
+
+    async def picture(self, _: Request) -> Response:
+        """Return the picture; without a recent request, traffic takes a second to measure."""
+        if not self._meter.is_fresh(time.monotonic()):
+            await self._sample()
+            await anyio.sleep(LEAST_S)
+        body = picture(await self._sample(), time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()))
+        headers = _HEADERS | {"Content-Security-Policy": _PICTURE_POLICY}
+        return Response(body, headers=headers, media_type="image/svg+xml")
+
+    async def asset(self, request: Request) -> Response:
+        """Return a static file."""
+        name = request.path_params["name"]
+        if name not in _ASSETS:
+            raise HTTPException(404)
+        return Response(asset(name), headers=_HEADERS, media_type=_ASSETS[name])
+
+    def _denial_list(self, request: Request, query: Query) -> DenialList | None:
+        if self._denials is None:
+            return None
+        if not self._denials.admits(request):
+            return DenialList(locked=True)
+        return denial_list(self._denials.cluster.recent(), query)
+
+    async def _sample(self, chosen: str = "", find: str = "") -> Overview:
+        """Return the current state, and note what has changed since the last request."""
+        view = await self._observe(0)
+        attached = None if self._containers is None else self._containers.running()
+        now = time.monotonic()
+        watched = self._meter.is_fresh(now)
+        traffic = self._meter.read(counts(view, attached, read_bytes()), now)
+        found = overview(view, attached, traffic, chosen, find)
+        if self._last is not None and watched:
+            clock = time.strftime("%H:%M:%S", time.gmtime(view.now_s))
+            self._changes.extendleft((clock, text) for text in changes(self._last, found))
+        elif not watched:
+            self._changes.clear()
+        self._last = found
+        return found

@@ -1,0 +1,321 @@
+"""Prometheus metrics, made on scrape: Weave Net's under their old names, then ours (``weft_…``).
+
+The counters of the data path live in the router's C code, not here. Unknown values are left out:
+without a router there are no figures of the data path. Source of truth:
+docs/protocol/node.md#metrics, vectors.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections import Counter as Tally
+from collections.abc import Iterator
+from typing import Final
+
+from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client.exposition import generate_latest
+from prometheus_client.metrics_core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
+
+from weftnet.api import host, names, policy
+from weftnet.api.node_view import NodeView
+from weftnet.api.views.connections import of_path, own_connections
+from weftnet.api.views.paths import Route, count_routes, peer_paths
+from weftnet.api.views.printable import printable
+from weftnet.api.views.warnings import warnings
+from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
+from weftnet.contract.counters import DROP_REASONS, Counter
+from weftnet.contract.ipc import RouterReport
+from weftnet.contract.warnings import WarningCode
+from weftnet.ipam.status import IpamView
+
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+#: A line with a whole number, up to the ``.0`` that the number does not need.
+_WHOLE: Final = re.compile(rb"^([^#\n][^\n]* -?[0-9]+)\.0$", re.MULTILINE)
+_PEER_LABELS: Final = ("peer", "nickname")
+#: Counters of the native code that say how the port on the bridge fails.
+_PORT_ERRORS: Final = (Counter.DROP_PORT_DOWN, Counter.DROP_PORT_BUSY)
+
+
+def exposition(view: NodeView) -> bytes:
+    """Return all metrics of the node in Prometheus' text format 0.0.4."""
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(_Node(view))
+    ProcessCollector(registry=registry)
+    # whole numbers as Weave Net prints them, which its users' scripts compare as text
+    return _WHOLE.sub(rb"\1", generate_latest(registry))
+
+
+class _Node(Collector):
+    def __init__(self, view: NodeView) -> None:
+        self._view = view
+
+    def collect(self) -> Iterator[Metric]:
+        yield from _original(self._view)
+        if self._view.ipam is not None:
+            yield from _ipam(self._view.ipam)
+        if self._view.names is not None:
+            yield from names.metrics(self._view.names)
+        if self._view.containers is not None:
+            yield from _containers(self._view.containers)
+        yield from _node(self._view)
+        if self._view.host is not None:
+            yield from host.metrics(self._view.host)
+        if self._view.policy is not None:
+            yield from policy.metrics(self._view.policy)
+        if self._view.report is not None:
+            yield from _connections(self._view)
+            yield from _routes(self._view)
+            yield from _peers(self._view.report)
+            yield from _data_path(self._view.report)
+            yield from _flow_cache(self._view.report)
+
+
+def _containers(view: AttachmentsView) -> Iterator[Metric]:
+    attached = GaugeMetricFamily("weft_attachments", "Interfaces of containers.", labels=("state",))
+    attached.add_metric(("attached",), view.attached)
+    attached.add_metric(("pending",), view.pending)
+    yield attached
+    times = HistogramMetricFamily(
+        "weft_attach_seconds", "How long attaching and detaching took.", labels=("operation",)
+    )
+    failures = CounterMetricFamily(
+        "weft_attach_failures", "Containers not attached or detached.", labels=("operation",)
+    )
+    for operation, durations in (("attach", view.attach), ("detach", view.detach)):
+        bounds = (*map(str, BUCKETS_S), "+Inf")
+        buckets = list(zip(bounds, itertools.accumulate(durations.counts), strict=True))
+        times.add_metric((operation,), buckets, durations.sum_s)
+        failures.add_metric((operation,), durations.failures)
+    yield times
+    yield failures
+    yield _counter(
+        "weft_port_repairs",
+        "Repairs of containers' ports on a bridge that another program changed.",
+        view.repairs,
+    )
+
+
+def _original(view: NodeView) -> Iterator[Metric]:
+    """Yield Weave Net's metrics of connections.
+
+    Each state and type that occurs has a value for both kinds of encryption, as in Weave Net.
+    """
+    counts = Tally(
+        (each.state, each.overlay if each.peer else "unknown", "yes" if each.sealed else "")
+        for each in (own.view for own in own_connections(view))
+    )
+    family = GaugeMetricFamily(
+        "weave_connections",
+        "Number of peer-to-peer connections.",
+        labels=("state", "type", "encryption"),
+    )
+    for state, kind in sorted({key[:2] for key in counts}):
+        for encryption in ("", "yes"):
+            family.add_metric((state, kind, encryption), counts[state, kind, encryption])
+    yield family
+    yield _counter(
+        "weave_connection_terminations",
+        "Number of peer-to-peer connections terminated.",
+        view.membership.terminations,
+    )
+
+
+def _ipam(view: IpamView) -> Iterator[Metric]:
+    """Yield the allocator's metrics: Weave Net's six, then ours."""
+    known = view.status
+    ips = GaugeMetricFamily("weave_ips", "Number of IP addresses.", labels=("state",))
+    ips.add_metric(("local-used",), known.active_ips)
+    yield ips
+    yield _gauge(
+        "weave_max_ips", "Size of IP address space used by allocator.", known.range_num_ips
+    )
+    yield _gauge(
+        "weave_ipam_unreachable_count",
+        "Number of unreachable peers.",
+        known.unreachable_count,
+    )
+    yield _gauge(
+        "weave_ipam_unreachable_percentage",
+        "Percentage of IP addresses owned  by unreachable peers.",
+        known.unreachable_percentage,
+    )
+    yield _gauge(
+        "weave_ipam_pending_allocates",
+        "Number of pending allocates.",
+        len(known.pending_allocates),
+    )
+    yield _gauge(
+        "weave_ipam_pending_claims", "Number of pending claims.", len(known.pending_claims)
+    )
+    yield _gauge(
+        "weft_ipam_has_ring", "1 once the IPAM ring is initialised.", int(bool(known.entries))
+    )
+    yield _gauge(
+        "weft_ipam_owned_ips",
+        "Addresses that this peer owns, allocated or free.",
+        sum(share.ip_count for share in known.shares if share.is_ourself),
+    )
+    yield _counter("weft_ipam_commits", "Changes made durable.", view.commits)
+    yield _counter("weft_ipam_commit_failures", "Changes that the disk refused.", view.failures)
+    refused = CounterMetricFamily(
+        "weft_ipam_refused", "Messages of other peers not acted on, by reason.", labels=("reason",)
+    )
+    for reason, count in sorted(view.counters.items()):
+        refused.add_metric((reason,), count)
+    yield refused
+
+
+def _node(view: NodeView) -> Iterator[Metric]:
+    info = GaugeMetricFamily(
+        "weft_info", "Always 1; what runs here.", labels=("version", "name", "nickname")
+    )
+    info.add_metric((view.version, view.snapshot.name.hex(":"), printable(view.snapshot.nick)), 1)
+    yield info
+    yield _gauge("weft_ready", "1 when the node is ready.", int(view.is_ready))
+    yield _gauge("weft_peers", "Routers known, this one included.", len(view.membership.peers))
+    yield _gauge(
+        "weft_targets", "Peers given at launch or by weft connect.", len(view.membership.targets)
+    )
+    yield _counter(
+        "weft_refused_connections",
+        "Connections from hosts that are neither Nodes nor in ALLOWED_PEERS.",
+        view.membership.refused,
+    )
+    family = GaugeMetricFamily(
+        "weft_warnings", "Current warnings, by code.", labels=("code", "severity")
+    )
+    counts = Tally(each.code for each in warnings(view))
+    for code in WarningCode:  # zeros too, so that an alert's series does not vanish
+        family.add_metric((code, code.severity), counts[code])
+    yield family
+
+
+def _connections(view: NodeView) -> Iterator[Metric]:
+    mtu = _of_peer("weft_peer_mtu_bytes", "Overlay MTU: largest packet in a frame to this peer.")
+    pmtu = _of_peer("weft_peer_path_mtu_bytes", "Path MTU of the underlay to this peer.")
+    rtt = _of_peer("weft_peer_rtt_seconds", "Round trip of a probe to this peer.")
+    degraded = _of_peer("weft_peer_degraded", "1 when the connection is worse than it could be.")
+    key_age = _of_peer("weft_peer_key_age_seconds", "Age of the oldest key in use with this peer.")
+    cipher = GaugeMetricFamily(
+        "weft_peer_cipher",
+        "Always 1; cipher of the datagrams to this peer.",
+        labels=(*_PEER_LABELS, "cipher"),
+    )
+    for each in (*own_connections(view), *map(of_path, view.report.paths if view.report else ())):
+        if each.is_target:
+            continue
+        labels = (str(each.view.peer), printable(each.view.nick))
+        degraded.add_metric(labels, int(bool(each.degraded)))
+        cipher.add_metric((*labels, each.cipher), 1)
+        if each.mtu:
+            mtu.add_metric(labels, each.mtu)
+        if each.pmtu_bytes:
+            pmtu.add_metric(labels, each.pmtu_bytes)
+        if each.rtt_us:
+            rtt.add_metric(labels, each.rtt_us / 1e6)
+        if each.view.key_age_s is not None:
+            key_age.add_metric(labels, int(each.view.key_age_s))
+    yield from (mtu, pmtu, rtt, degraded, cipher, key_age)
+
+
+def _routes(view: NodeView) -> Iterator[Metric]:
+    """Yield the ways to the peers. In a thin mesh idle ones are only counted: that would be N²."""
+    counts = GaugeMetricFamily("weft_routes", "Peers by the way to them.", labels=("route",))
+    for route, count in count_routes(view).items():
+        counts.add_metric((route,), count)
+    ways = GaugeMetricFamily(
+        "weft_peer_route",
+        "Always 1; the way of frames to this peer, the next hop of a relay, and the reason for it.",
+        labels=(*_PEER_LABELS, "route", "via", "reason"),
+    )
+    for each in peer_paths(view):
+        if each.route is not Route.IDLE or not view.membership.is_thin:
+            texts = (each.peer, each.nick, each.route, each.via or "", each.reason)
+            ways.add_metric([printable(str(text)) for text in texts], 1)
+    yield from (counts, ways)
+
+
+def _peers(report: RouterReport) -> Iterator[Metric]:
+    """Yield the traffic per neighbour, in both directions, from the start of each connection."""
+    for unit, what in (
+        ("bytes", "UDP payload bytes"),
+        ("datagrams", "Datagrams"),
+        ("frames", "Frames"),
+    ):
+        for side, direction in (("tx", "sent to"), ("rx", "received from")):
+            family = CounterMetricFamily(
+                f"weft_peer_{side}_{unit}",
+                f"{what} {direction} this peer since the connection's start.",
+                labels=_PEER_LABELS,
+            )
+            for each in (*report.forwarders, *report.paths):
+                value = getattr(each, f"{side}_{unit}")
+                family.add_metric((each.peer.hex(":"), printable(each.nick)), value)
+            yield family
+
+
+def _data_path(report: RouterReport) -> Iterator[Metric]:
+    counters = report.counters
+    drops = CounterMetricFamily(
+        "weft_drops", "Frames and datagrams dropped, by reason.", labels=("reason",)
+    )
+    for reason in Counter:
+        if reason in DROP_REASONS and reason.value in counters:
+            drops.add_metric((reason.value.removeprefix("drop_"),), counters[reason.value])
+    yield drops
+    port = CounterMetricFamily(
+        "weft_tap_errors", "Frames that the port on the bridge did not take.", labels=("error",)
+    )
+    for reason in _PORT_ERRORS:
+        if reason.value in counters:
+            port.add_metric((reason.value.removeprefix("drop_port_"),), counters[reason.value])
+    yield port
+    for counter in Counter:
+        if counter not in DROP_REASONS and counter.value in counters:
+            help_text = f"{counter.meaning[0].upper()}{counter.meaning[1:]}."
+            yield _counter(f"weft_{counter.value}", help_text, counters[counter.value])
+    yield _counter(
+        "weft_bridge_repairs",
+        "Times the bridge or its port was set up again.",
+        report.bridge_repairs,
+    )
+    yield _gauge("weft_macs", "MAC addresses known.", report.macs_total)
+    yield _gauge("weft_bridge_mtu_bytes", "MTU of the bridge.", report.mtu)
+    yield _gauge("weft_router_uptime_seconds", "Age of the router process.", report.uptime_s)
+
+
+def _flow_cache(report: RouterReport) -> Iterator[Metric]:
+    if (cache := report.flow_cache) is None:
+        return
+    yield _gauge("weft_flow_cache_enabled", "1 while the flow cache is on.", int(not cache.reason))
+    yield _gauge("weft_flow_cache_flows", "Flows in the cache.", cache.flows)
+    yield _counter("weft_flow_cache_packets", "Packets that the cache forwarded.", cache.packets)
+    yield _gauge(
+        "weft_flow_cache_refused_ports",
+        "Containers' ports whose flows cannot be cached.",
+        len(cache.refused_ports),
+    )
+    peers = _of_peer("weft_peer_flow_cache", "1 when flows to and from this peer can be cached.")
+    for each in (*report.forwarders, *report.paths):
+        peers.add_metric((each.peer.hex(":"), printable(each.nick)), int(each.not_cached == ""))
+    yield peers
+
+
+def _of_peer(name: str, documentation: str) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, documentation, labels=_PEER_LABELS)
+
+
+def _gauge(name: str, documentation: str, value: float) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, documentation, value=value)
+
+
+def _counter(name: str, documentation: str, value: float) -> CounterMetricFamily:
+    return CounterMetricFamily(name, documentation, value=value)

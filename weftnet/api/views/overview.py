@@ -1,0 +1,274 @@
+"""The node's state as the records of the web UI; text of other routers is escaped."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from weftnet.api.node_view import NodeView, PeerView
+from weftnet.api.views.connections import OwnConnection, of_path, own_connections
+from weftnet.api.views.paths import PeerPath, Route, peer_paths
+from weftnet.api.views.printable import printable
+from weftnet.api.views.ranges import in_use
+from weftnet.api.views.warnings import warnings
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.ip import split_host_port
+from weftnet.base.names import PeerName
+from weftnet.containers.records import Attachment
+from weftnet.contract import flow_cache
+from weftnet.ipam.status import IpamStatus
+from weftnet.ui.formatting import short_id
+from weftnet.ui.layout import DETAILED_MAX
+from weftnet.ui.overview import (
+    Addresses,
+    Container,
+    Host,
+    Overview,
+    Piece,
+    Record,
+    State,
+    Traffic,
+    slow_from,
+)
+
+_OVERLAYS: Final = {"fastdp": "the kernel (fastdp)", "sleeve": "the router (sleeve)"}
+_STATES: Final = {Route.RELAYED: State.RELAYED, Route.IDLE: State.IDLE}
+#: Most peers among which missing connections are sought, and most DNS names that a search lists.
+_GAPS_PEERS_MAX: Final = 64
+_RECORDS_MAX: Final = 50
+
+_Pairs = frozenset[tuple[str, str]]
+
+
+def overview(
+    view: NodeView,
+    attached: Iterable[Attachment] | None,
+    traffic: Mapping[str, Traffic],
+    chosen: str = "",
+    find: str = "",
+) -> Overview:
+    """Return the records for one response.
+
+    ``traffic`` is that of neighbours, by name, and of the host ends of containers' interfaces, by
+    interface; see :func:`counts`. ``chosen`` is the key of the host whose connections are wanted in
+    a large network, and ``find`` the text to search for in DNS names.
+    """
+    hosts = _with_addresses(_hosts(view, traffic), view)
+    links, gaps = _links(view, chosen)
+    return Overview(
+        version=view.version,
+        ready=view.is_ready,
+        hosts=tuple(hosts),
+        links=links,
+        gaps=gaps,
+        records=_records(view, find),
+        warnings=tuple(
+            replace(each, text=printable(each.text), remedy=printable(each.remedy))
+            for each in warnings(view)
+        ),
+        addresses=None if view.ipam is None else _addresses(view.ipam.status, view.plan),
+        containers=None
+        if attached is None
+        else tuple(_container(each, traffic) for each in attached),
+    )
+
+
+def counts(
+    view: NodeView,
+    attached: Iterable[Attachment] | None,
+    interfaces: Mapping[str, tuple[int, int]],
+) -> dict[str, tuple[int, int]]:
+    """Return the bytes that each neighbour and container has sent and received.
+
+    ``interfaces`` are the same counters of this host's interfaces. What a container sends, its
+    host end receives. What the flow cache delivers to a container does not pass that end.
+    """
+    found = {
+        each.peer.hex(":"): (each.rx_bytes, each.tx_bytes)
+        for each in ((*view.report.forwarders, *view.report.paths) if view.report else ())
+    }
+    cache = view.report.flow_cache if view.report else None
+    delivered = cache.delivered_bytes if cache else {}
+    for each in attached or ():
+        if each.host_ifname in interfaces:
+            sent, received = interfaces[each.host_ifname]
+            found[each.host_ifname] = received, sent + delivered.get(each.host_ifname, 0)
+    return found
+
+
+# Hosts ------------------------------------------------------------------------------------------
+
+
+def _hosts(view: NodeView, traffic: Mapping[str, Traffic]) -> list[Host]:
+    """Return all hosts that this node knows or dials, itself first."""
+    own = own_connections(view)
+    connections = {each.view.peer: each for each in own if each.view.peer is not None}
+    slow_ms = slow_from(each.rtt_us / 1000 for each in own if each.rtt_us)
+    here = PeerName(view.snapshot.name)
+    exposed = ", ".join(view.host.exposed) if view.host else ""
+    path = [("Exposed as", exposed)] if exposed else []
+    if cache := flow_cache.record(view.report):
+        path.append(("Flow cache", printable(flow_cache.summary(cache))))
+    nick = printable(view.snapshot.nick)
+    found = {here: Host(str(here), nick, State.HERE, _own_address(view), path=tuple(path))}
+    ways = {each.peer: each for each in peer_paths(view)}
+    for peer in view.membership.peers:
+        if peer.name == here:
+            continue
+        way = ways[peer.name]
+        if (connection := connections.get(peer.name)) is not None:
+            host = _neighbour(connection, peer, slow_ms)
+        elif way.path is not None:
+            host = replace(_neighbour(of_path(way.path), peer, slow_ms), state=State.DIRECT)
+        else:
+            state = _STATES.get(way.route, State.PENDING)
+            host = Host(str(peer.name), _nick(peer.name, peer.nick), state)
+        facts = (*_describe(way), *host.path)
+        found[peer.name] = replace(host, path=facts, traffic=traffic.get(host.key))
+    for name, nick in _lost(view):
+        address = view.membership.remembered.get(name, "")
+        found.setdefault(name, Host(str(name), _nick(name, nick), State.UNREACHABLE, address))
+    hosts = [*found.values(), *_unreached(own, {host.address for host in found.values()})]
+    # the port of an inbound connection is an ephemeral one
+    return [replace(host, address=split_host_port(host.address)[0]) for host in hosts]
+
+
+def _describe(way: PeerPath) -> Iterator[tuple[str, str]]:
+    """Yield how frames reach a peer, unless its connection says it all."""
+    if way.path is not None:
+        yield "Direct path", "through a NAT" if way.path.nat else "to the host's own address"
+    if way.via is not None:
+        yield "Relayed by", _nick(way.via, way.via_nick)
+        yield "Why", printable(way.reason)
+
+
+def _own_address(view: NodeView) -> str:
+    """Return the underlay address and port at which the first neighbour sees this host."""
+    here = PeerName(view.snapshot.name)
+    links = (link for peer in view.membership.peers for link in peer.connections)
+    return next((printable(link.address) for link in links if link.name == here), "")
+
+
+def _neighbour(connection: OwnConnection, peer: PeerView, slow_ms: float) -> Host:
+    view, rtt_ms = connection.view, connection.rtt_us / 1000
+    path = [("Frames forwarded by", _OVERLAYS.get(view.overlay, view.overlay))]
+    path += [("Reason", connection.not_fast)] if connection.not_fast else []
+    if (reason := connection.not_cached) is not None:
+        path += [("Flow cache", f"not used: {reason}" if reason else "used")]
+    path += [("Encryption", connection.cipher)]
+    path += [("Largest packet", f"{connection.mtu:,} bytes")] if connection.mtu else []
+    return Host(
+        key=str(peer.name),
+        name=_nick(peer.name, peer.nick),
+        state=State.CONNECTED if view.state == "established" else State.PENDING,
+        address=printable(view.address),
+        degraded=printable(connection.degraded),
+        rtt_ms=rtt_ms or None,
+        slow=rtt_ms >= slow_ms,
+        path=tuple((name, printable(value)) for name, value in path),
+    )
+
+
+def _lost(view: NodeView) -> Iterator[tuple[PeerName, str]]:
+    """Yield name and nickname of the owners of addresses that are not in the mesh."""
+    for share in view.ipam.status.shares if view.ipam else ():
+        if not share.reachable:
+            yield share.peer, share.nick
+
+
+def _unreached(own: Iterable[OwnConnection], known: set[str]) -> Iterator[Host]:
+    """Yield the targets without a connection, without those that are known as hosts."""
+    for each in own:
+        address = printable(each.view.address)
+        if each.is_target and address not in known:
+            state = State.UNREACHABLE if each.view.error else State.PENDING
+            yield Host(address, address, state, address, degraded=printable(each.view.error or ""))
+
+
+def _nick(name: PeerName, nick: str) -> str:
+    return printable(nick) or str(name)
+
+
+def _links(view: NodeView, chosen: str) -> tuple[_Pairs, _Pairs]:
+    """Return the connections between other hosts that are worth drawing, and the missing ones."""
+    here = PeerName(view.snapshot.name)
+    others = [peer for peer in view.membership.peers if peer.name != here]
+    of_chosen = _pairs((peer for peer in others if str(peer.name) == chosen), here)
+    if len(others) > _GAPS_PEERS_MAX or view.membership.is_thin:
+        return of_chosen, frozenset()
+    present = _pairs(others, here)
+    possible = itertools.combinations(sorted(str(peer.name) for peer in others), 2)
+    missing = frozenset(possible) - present
+    if len(missing) < len(present):
+        return of_chosen, missing if len(missing) <= len(others) else frozenset()
+    return present if len(others) <= DETAILED_MAX else of_chosen, frozenset()
+
+
+def _pairs(peers: Iterable[PeerView], here: PeerName) -> _Pairs:
+    ends = (
+        (str(peer.name), str(link.name))
+        for peer in peers
+        for link in peer.connections
+        if link.established and link.name != here
+    )
+    return frozenset((min(pair), max(pair)) for pair in ends)
+
+
+def _records(view: NodeView, find: str) -> tuple[Record, ...]:
+    """Return the first DNS names of the whole network whose name or address contains ``find``."""
+    if not find or view.names is None:
+        return ()
+    records = (
+        Record(
+            printable(name.hostname.removesuffix(".")),
+            name.address,
+            str(PeerName.from_int(name.origin)),
+        )
+        for name, state in view.names.entries()
+        if not state.tombstone
+    )
+    text = find.casefold()
+    found = (each for each in records if text in each.name.casefold() or text in each.address)
+    return tuple(itertools.islice(found, _RECORDS_MAX))
+
+
+# Addresses and containers -----------------------------------------------------------------------
+
+
+def _with_addresses(hosts: Iterable[Host], view: NodeView) -> Iterator[Host]:
+    owned: dict[str, int] = {}
+    used: dict[str, int] = {}
+    for entry in view.ipam.status.entries if view.ipam else ():
+        key = str(entry.peer)
+        owned[key] = owned.get(key, 0) + entry.size
+        used[key] = used.get(key, 0) + entry.size - entry.free
+    for host in hosts:
+        yield replace(host, owned=owned.get(host.key, 0), used=used.get(host.key, 0))
+
+
+def _addresses(known: IpamStatus, plan: AddressPlan) -> Addresses:
+    pieces = [
+        Piece(entry.token, entry.size, str(entry.peer), entry.size - entry.free)
+        for entry in sorted(known.entries, key=lambda entry: entry.token)
+    ]
+    return Addresses(
+        in_use(known, plan),
+        known.range_num_ips,
+        known.text,
+        tuple(pieces),
+        waiting=len(known.pending_allocates),
+        plan=plan,
+    )
+
+
+def _container(each: Attachment, traffic: Mapping[str, Traffic]) -> Container:
+    return Container(
+        ident=each.container,
+        name=printable(each.label) or short_id(each.container),
+        interface=each.ifname,
+        addresses=tuple(map(str, each.addresses)),
+        traffic=traffic.get(each.host_ifname),
+    )

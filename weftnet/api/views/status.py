@@ -1,0 +1,237 @@
+"""Status texts in the form that operators know.
+
+Source of truth: docs/protocol/node.md#status-texts, vectors.
+Weave Net's lines come first, word for word; ours (Router, Warning, attributes behind ``mtu=``)
+only add to them. Text that other routers chose is escaped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from weftnet.api.node_view import NodeView, PeerView
+from weftnet.api.views.connections import (
+    OwnConnection,
+    count_states,
+    of_path,
+    own_connections,
+    peer_states,
+)
+from weftnet.api.views.paths import PeerPath, Route, count_routes, peer_paths
+from weftnet.api.views.printable import printable
+from weftnet.api.views.ranges import ipv6_fields
+from weftnet.api.views.warnings import warnings
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.names import PeerName, format_peer
+from weftnet.contract import flow_cache, offloads
+from weftnet.ipam.status import IpamStatus, PeerShare
+from weftnet.nameserver.status import NamesView
+
+
+def _line(key: str, value: object) -> str:
+    return f"{key:>15}: {value}\n"
+
+
+def summary(view: NodeView) -> str:
+    """Return the text of ``GET /status``, which ends in a newline.
+
+    The command adds the blank lines around the text.
+    """
+    member = view.membership
+    protocol = "none (static peers)"
+    if member.protocol is not None:
+        lowest, highest = member.protocol
+        protocol = f"weave {highest}" if lowest == highest else f"weave {lowest}..{highest}"
+    states = count_states(each.state for each in member.connections)
+    name = f"{view.snapshot.name.hex(':')}({printable(view.snapshot.nick)})"
+    cache = flow_cache.record(view.report)
+    return (
+        _line("Version", f"{view.version} (version check update disabled)")
+        + "\n"
+        + _line("Service", "router")
+        + _line("Protocol", protocol)
+        + _line("Name", name)
+        + _line("Encryption", _enabled(member.encryption))
+        + _line("PeerDiscovery", _enabled(member.discovery))
+        + _line("Targets", len(member.targets))
+        + _line("Connections", f"{len(member.connections)}" + (f" ({states})" if states else ""))
+        + _line("Peers", f"{len(member.peers)}{_peer_connections(view)}")
+        + _line("TrustedSubnets", ", ".join(member.trusted_subnets) or "none")
+        + _line("Router", _router(view))
+        + _paths_summary(view)
+        + (_line("Floods", floods) if view.floods and (floods := view.floods.summary) else "")
+        + (_line("Offloads", offloads.summary(view.report)) if view.report else "")
+        + (_line("FlowCache", printable(flow_cache.summary(cache))) if cache else "")
+        + "".join(_line("Warning", printable(warning.line)) for warning in warnings(view))
+        + (_ipam_summary(view.ipam.status, view.plan) if view.ipam is not None else "")
+        + (_names_summary(view.names) if view.names is not None else "")
+    )
+
+
+def _paths_summary(view: NodeView) -> str:
+    """Return a line on the ways to the peers, if it leads to some without a connection."""
+    counts = count_routes(view)
+    others = counts[Route.DIRECT] + counts[Route.RELAYED] + counts[Route.IDLE]
+    if view.membership.protocol is None or not others:
+        return ""
+    text = ", ".join(f"{count} {route}" for route, count in counts.items() if count)
+    return _line("Paths", f"{text} (thin mesh)" if view.membership.is_thin else text)
+
+
+def _ipam_summary(known: IpamStatus, plan: AddressPlan) -> str:
+    return (
+        "\n"
+        + _line("Service", "ipam")
+        + _line("Status", known.text)
+        + (_line("Votes", printable(known.paxos.text)) if known.paxos and known.paxos.text else "")
+        + _line("Range", known.range)
+        + _line("DefaultSubnet", known.default_subnet)
+        + "".join(_line(*each) for each in ipv6_fields(known, plan).items())
+    )
+
+
+def _names_summary(known: NamesView) -> str:
+    return (
+        "\n"
+        + _line("Service", "dns")
+        + _line("Domain", known.domain)
+        + _line("Upstream", ", ".join(known.upstream) or "none")
+        + _line("TTL", known.ttl)
+        + _line("Entries", known.living)
+        + _line("Address", ", ".join(known.addresses) or known.no_address)
+    )
+
+
+def _enabled(yes: bool) -> str:
+    return "enabled" if yes else "disabled"
+
+
+def _peer_connections(view: NodeView) -> str:
+    states = peer_states(view)
+    if view.membership.protocol is None and states:
+        return f" (with {len(states)} static connections)"
+    return f" (with {count_states(states)} connections)" if states else ""
+
+
+def _router(view: NodeView) -> str:
+    if view.ready is not None:
+        return f"ready (pid {view.router_pid}, {view.ready.bridge} by {view.ready.interface})"
+    return "not running" if view.router_pid is None else f"starting (pid {view.router_pid})"
+
+
+def connections(view: NodeView) -> str:
+    """Return ``GET /status/connections``.
+
+    There is a line for each connection, for each target without one, and then for each other peer.
+    """
+    ways = peer_paths(view) if view.membership.protocol is not None else []
+    relays: dict[PeerName | None, str] = {
+        each.peer: each.relay for each in ways if each.is_neighbour
+    }
+    own = own_connections(view)
+    lines = (_connection(each, relays.get(each.view.peer, "")) for each in own)
+    return "".join((*lines, *(_path(each) for each in ways if not each.is_neighbour)))
+
+
+def paths(view: NodeView) -> str:
+    """Return ``GET /status/paths``: the way to each peer."""
+    return "".join(map(_path, peer_paths(view)))
+
+
+def _path(each: PeerPath) -> str:
+    peer = printable(format_peer(each.peer, each.nick))
+    if (path := each.path) is None:
+        arrow = "<>" if each.route is Route.CONNECTION else ".."
+        via = f" via={printable(each.relay)}" if each.relay else ""
+        reason = f" reason={_quoted(each.reason)}" if each.reason else ""
+        return f"{arrow} {'-':<21} {each.route:<11} {peer}{via}{reason}\n"
+    attributes = [*(["nat=true"] if path.nat else []), *_attributes(of_path(path))]
+    head = f"<> {path.addr:<21} {each.route:<11} {path.overlay:<6} {peer}"
+    return f"{head} {' '.join(attributes)}\n"
+
+
+def _connection(each: OwnConnection, relay: str) -> str:
+    head = f"{_arrow(each.view.outbound)} {printable(each.view.address):<21} {each.view.state:<11}"
+    # Weave Net's lines without attributes end in a space, too
+    attributes = [*_attributes(each), *([f"via={printable(relay)}"] if relay else [])]
+    return f"{head} {printable(each.info)} {' '.join(attributes)}\n"
+
+
+def _attributes(each: OwnConnection) -> Iterator[str]:
+    if each.is_target:
+        return
+    if each.view.sealed:
+        yield "encrypted=true"
+    if each.mtu:
+        yield f"mtu={each.mtu}"
+    if each.cipher != "none":
+        yield f"cipher={each.cipher}"
+    if each.view.key_age_s is not None and not each.view.renews_keys:
+        yield f"key-renewal=false key-age={each.view.key_age_s:.0f}s"
+    if each.rtt_us:
+        rtt_ms = each.rtt_us / 1000
+        yield f"rtt={rtt_ms:.1f}ms" if rtt_ms >= 0.1 else f"rtt={rtt_ms:.2f}ms"
+    if each.not_cached is not None:
+        yield f"not-cached={_quoted(each.not_cached)}" if each.not_cached else "cached=true"
+    if each.degraded:
+        yield f"degraded={_quoted(each.degraded)}"
+    if each.not_fast:
+        yield f"not-fastdp={_quoted(each.not_fast)}"
+
+
+def _quoted(text: str) -> str:
+    said = printable(text).replace('"', "'")
+    return f'"{said}"'
+
+
+def peers(view: NodeView) -> str:
+    """Return ``GET /status/peers``: every peer and the connections that it reports."""
+    return "".join(_peer(peer) for peer in view.membership.peers)
+
+
+def _peer(peer: PeerView) -> str:
+    lines = [f"{format_peer(peer.name, printable(peer.nick))}\n"]
+    lines += [
+        f"   {_arrow(link.outbound)} {printable(link.address):<21} "
+        f"{format_peer(link.name, printable(link.nick)):<37} "
+        f"{'established' if link.established else 'pending'}\n"
+        for link in peer.connections
+    ]
+    return "".join(lines)
+
+
+def targets(view: NodeView) -> str:
+    """Return ``GET /status/targets``: the peers that the user wants, as given."""
+    return "".join(f"{printable(target)}\n" for target in view.membership.targets)
+
+
+def ipam(view: NodeView) -> str | None:
+    """Return ``GET /status/ipam``: each peer's share; None when addresses are not allocated."""
+    if view.ipam is None:
+        return None
+    known = view.ipam.status
+    if not known.shares:
+        return f"{known.range} is not initialised yet: {known.text}\n"
+    owners = {share.peer for share in known.shares}
+    others = [
+        PeerShare(each.name, each.nick, 0, reachable=True, is_ourself=False)
+        for each in view.membership.peers
+        if each.name not in owners
+    ]
+    return "".join(_share(share, known) for share in (*known.shares, *others))
+
+
+def _share(share: PeerShare, known: IpamStatus) -> str:
+    percent = 100 * share.ip_count / known.range_num_ips
+    note = ""
+    if share.is_ourself:
+        note = f"({known.active_ips} active)"
+    elif not share.reachable:
+        note = "- unreachable!"
+    who = format_peer(share.peer, printable(share.nick))
+    # Weave Net's lines without a note end in a space, too
+    return f"{who:<37} {share.ip_count:>8} IPs ({percent:04.1f}% of total) {note}\n"
+
+
+def _arrow(outbound: bool) -> str:
+    return "->" if outbound else "<-"

@@ -1,0 +1,121 @@
+"""The one list of a node's warnings: those of its parts, and those that need several parts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from weftnet.api.node_view import NodeView, Remedies
+from weftnet.api.views.connections import forwarders_by_peer
+from weftnet.base.names import format_peer
+from weftnet.contract.overlays import FAST
+from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
+from weftnet.ipam.address import format_address
+from weftnet.ipam.status import IpamStatus, IpamView
+from weftnet.ipam.wire import ENTRIES_MAX
+
+#: The MTU of a bridge with Weave Net's fast datapath (docs/protocol/node.md#mtu).
+FAST_MTU: Final = 1376
+#: Most unreachable owners with a warning each.
+_OWNERS_MAX: Final = 3
+#: Addresses run low when less than this part of the range is free.
+_LOW: Final = 0.1
+#: Number of tokens from which the ring is close to the most that nodes accept.
+RING_LARGE: Final = 50_000
+
+
+def warnings(view: NodeView) -> list[NodeWarning]:
+    """Return all warnings of the node, the most severe first."""
+    found = [*view.membership.warnings, *view.http_warnings, *_narrow_peers(view)]
+    if view.ipam is not None:
+        found += _ipam(view.ipam, view.remedies)
+    for part in (view.host, view.containers, view.names, view.policy):
+        if part is not None:
+            found += (_with_nicks(each, view) for each in part.warnings)
+    order = list(Severity)
+    return sorted(map(view.remedies.adapt, found), key=lambda each: order.index(each.code.severity))
+
+
+def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
+    """Add nicknames to the peers that a text calls by their names alone."""
+    text = warning.text
+    for peer in view.membership.peers:
+        text = text.replace(str(peer.name), format_peer(peer.name, peer.nick))
+    return replace(warning, text=text)
+
+
+def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
+    """Warn of peers whose bridge, unless configured otherwise, takes less than this node sends."""
+    forwarders = forwarders_by_peer(view.report)
+    probed = {peer for peer, each in forwarders.items() if each.overlay == FAST}  # by heartbeats
+    fast = [
+        format_peer(each.peer, each.nick)
+        for each in view.membership.connections
+        if each.fast and each.peer is not None and each.peer.octets not in probed
+    ]
+    if fast and view.ready is not None and view.ready.mtu > FAST_MTU:
+        yield NodeWarning(
+            WarningCode.PEER_MTU,
+            f"{', '.join(fast)}: with Weave's fast datapath a bridge takes packets of {FAST_MTU} "
+            f"bytes unless configured otherwise, and drops longer ones; this node sends up to "
+            f"{view.ready.mtu}",
+            view.remedies.set_mtu(FAST_MTU),
+        )
+
+
+def _ipam(view: IpamView, remedies: Remedies) -> Iterator[NodeWarning]:
+    if view.store_error is not None:
+        text = f"addresses cannot be recorded: {view.store_error}"
+        yield NodeWarning(WarningCode.STATE_NOT_WRITABLE, text)
+    yield from (NodeWarning(WarningCode.RING_REJECTED, text) for text in view.status.refusals)
+    yield from (NodeWarning(WarningCode.ADDRESS_CONFLICT, text) for text in view.status.conflicts)
+    yield from remedies.blocked_allocations(view.status)
+    yield from _unreachable_owners(view.status)
+    yield from _low(view.status)
+    if (tokens := len(view.status.entries)) >= RING_LARGE:
+        text = f"the IPAM ring has {tokens} tokens, and nodes refuse one of more than {ENTRIES_MAX}"
+        yield NodeWarning(WarningCode.RING_LARGE, text, "plan a move to a new network")
+    for one in view.gateways:
+        address = format_address(one.addr)
+        yield NodeWarning(
+            WarningCode.GATEWAY_MISSING,
+            f"containers have {address} as their gateway, but this host no longer has that address",
+            "run 'weft expose'",
+            address,
+        )
+
+
+def _unreachable_owners(known: IpamStatus) -> Iterator[NodeWarning]:
+    lost = [share for share in known.shares if not share.reachable]
+    for share in lost[:_OWNERS_MAX]:
+        yield NodeWarning(
+            WarningCode.OWNER_UNREACHABLE,
+            f"{format_peer(share.peer, share.nick)} is unreachable; its {share.ip_count} addresses "
+            "cannot be allocated",
+            f"if it never comes back, run 'weft rmpeer {share.peer}'",
+            str(share.peer),
+        )
+    if len(lost) > _OWNERS_MAX:
+        yield NodeWarning(
+            WarningCode.OWNER_UNREACHABLE,
+            f"{len(lost) - _OWNERS_MAX} more owners of addresses are unreachable",
+            "see 'weft status ipam'",
+        )
+
+
+def _low(known: IpamStatus) -> Iterator[NodeWarning]:
+    if not known.entries:
+        return
+    reachable = {share.peer for share in known.shares if share.reachable}
+    entries = sorted(known.entries, key=lambda entry: entry.token)
+    # the first and the last address of the range are never allocated
+    reserved = sum(entry.peer in reachable for entry in (entries[0], entries[-1]))
+    free = max(0, sum(entry.free for entry in entries if entry.peer in reachable) - reserved)
+    if free < _LOW * known.range_num_ips:
+        yield NodeWarning(
+            WarningCode.ADDRESSES_LOW,
+            f"{free} of {known.range_num_ips} addresses of {known.range} can still be allocated",
+            "detach unused containers ('weft ps' lists them), or use a larger --ipalloc-range",
+        )

@@ -1,0 +1,88 @@
+"""What the node keeps of a lasting attachment, besides its record.
+
+Each is the setting ``lasting:CONTAINER:IFNAME`` of the state file, as JSON. An earlier release
+ignores these, and releases the addresses of stopped containers.
+"""
+
+from __future__ import annotations
+
+import logging
+from ipaddress import ip_interface
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.log import kv
+from weftnet.containers.persistent.hosts_file import HostsOptions
+from weftnet.containers.records import Attachment, Key
+from weftnet.containers.runtimes.origin import Origin
+from weftnet.state.store import SET_SETTING, StateStore
+
+log = logging.getLogger(__name__)
+
+_PREFIX: Final = "lasting:"
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """A lasting attachment.
+
+    ``mtu`` is the one that the user chose. ``aliases`` are the container's DNS names other than its
+    name; None if it is not to be in DNS. ``mac`` and ``addresses`` repeat the record, which lacks
+    them while a new interface is being made.
+    """
+
+    origin: Origin
+    mac: str
+    addresses: tuple[str, ...]
+    mtu: int | None = None
+    hosts: HostsOptions | None = None
+    aliases: tuple[str, ...] | None = None
+
+    def following(self, record: Attachment) -> Entry:
+        """Return this entry with the MAC and IP addresses of a finished record."""
+        return replace(self, mac=record.mac, addresses=tuple(map(str, record.addresses)))
+
+    def revived(self, record: Attachment) -> Attachment:
+        """Return a record that was found without its interface, as that of a stopped container."""
+        # after a reboot, the old path and inode may be those of another namespace
+        record = replace(record, netns="", netns_id=None)
+        if record.addresses:
+            return record
+        return replace(record, mac=self.mac, addresses=tuple(map(ip_interface, self.addresses)))
+
+
+class EntryStore:
+    """The entries in the state file. Methods block, and raise ConfigError if the disk fails."""
+
+    def __init__(self, state: StateStore) -> None:
+        self._state = state
+
+    def load(self) -> dict[Key, Entry]:
+        """Read all entries; one that is not valid is left out."""
+        found = {}
+        query = f"SELECT key, value FROM setting WHERE key GLOB '{_PREFIX}*'"
+        for setting, value in self._state.rows(query):
+            container, _, ifname = str(setting).removeprefix(_PREFIX).partition(":")
+            try:
+                entry = msgspec.json.decode(str(value), type=Entry)
+                for address in entry.addresses:
+                    ip_interface(address)
+            except (msgspec.DecodeError, ValueError) as err:
+                log.warning("damaged setting ignored", extra=kv(key=setting, err=err))
+            else:
+                found[container, ifname] = entry
+        return found
+
+    def put(self, key: Key, entry: Entry) -> None:
+        """Write an entry."""
+        with self._state.change() as connection:
+            connection.execute(SET_SETTING, (_setting(key), msgspec.json.encode(entry).decode()))
+
+    def delete(self, key: Key) -> None:
+        """Delete an entry."""
+        self._state.forget_setting(_setting(key))
+
+
+def _setting(key: Key) -> str:
+    return f"{_PREFIX}{':'.join(key)}"

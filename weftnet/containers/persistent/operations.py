@@ -1,0 +1,347 @@
+"""The operations on lasting attachments: attach, detach, and the comparison with a runtime.
+
+While its container is stopped, a lasting attachment keeps its record, and with that its addresses
+and names. It ends by a detach or with the container's removal.
+
+Source of truth: docs/protocol/node.md#lasting-attachments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+from collections.abc import Sequence
+from typing import Final
+
+import anyio
+import anyio.to_thread
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.ip import Interface
+from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.log import kv
+from weftnet.base.signals import Signal
+from weftnet.containers.attaching import AttachRequest
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.interfaces import logged
+from weftnet.containers.inventory import addresses_on, is_other_end_in
+from weftnet.containers.persistent.default_route import set_default_routes
+from weftnet.containers.persistent.entries import Entry, EntryStore
+from weftnet.containers.persistent.hosts_file import HostsOptions, open_hosts, rewrite
+from weftnet.containers.records import Attachment, Key, has_link
+from weftnet.containers.recovery import Recovered
+from weftnet.containers.runtimes.hostnames import Rename
+from weftnet.containers.runtimes.origin import ContainerState, Origin
+from weftnet.host.address_spec import AddressSpec, FixedAddress
+from weftnet.ipam.twins import numbers_of
+from weftnet.linux.errors import NetnsGoneError
+from weftnet.linux.links import find_link
+from weftnet.linux.netns import Netns
+
+log = logging.getLogger(__name__)
+
+#: Longest wait for an address that the node no longer holds for a container.
+_CLAIM_TIMEOUT_S: Final = 5.0
+_INSPECTIONS_MAX: Final = 8
+_OF_PROCESS: Final = re.compile("/proc/([0-9]+)/ns/net")
+
+
+class Wanted(msgspec.Struct, frozen=True):
+    """What a request asks for besides the interface; the fields are those of an Entry."""
+
+    origin: Origin | None = None
+    hosts: HostsOptions | None = None
+    aliases: tuple[str, ...] | None = None
+
+
+def revive(found: Recovered, entries: dict[Key, Entry]) -> None:
+    """Keep the records of stopped containers, which recovery would release."""
+    found.alive += [entries[one.key].revived(one) for one in found.gone if one.key in entries]
+    found.gone = [one for one in found.gone if one.key not in entries]
+
+
+class LastingAttachments:
+    """The lasting attachments, beginning with the stored ``entries``.
+
+    ``changed`` is emitted with a container whose entries have changed, ``gateway_left`` after a
+    default route was removed. Call all methods in the event loop's thread.
+    """
+
+    def __init__(
+        self,
+        attachments: Attachments,
+        store: EntryStore,
+        entries: dict[Key, Entry],
+        rename: Rename | None = None,
+    ) -> None:
+        self.attachments = attachments
+        self.entries = entries
+        self.changed = Signal[[str]]()
+        self.gateway_left = Signal[[]]()
+        self._registry, self._host = attachments.registry, attachments.host
+        self._store = store
+        self._rename = rename
+        #: Held around the registry's locks, and never while a user's request waits for an address.
+        self._locks = KeyedLocks()
+        #: Not the threads of other attaches, which a slow runtime would take away.
+        self._inspections = anyio.CapacityLimiter(_INSPECTIONS_MAX)
+
+    def stopped(self) -> list[Attachment]:
+        """Return the records of lasting attachments that have no interface now."""
+        records = (self._registry.get(*key) for key in self.entries)
+        return [record for record in records if record is not None and not has_link(record)]
+
+    # --- requests --------------------------------------------------------------------------------
+
+    async def attach(self, request: AttachRequest, wanted: Wanted) -> tuple[Attachment, str]:
+        """Attach a container; return the record, and the reason if it cannot last as wanted.
+
+        Raises:
+            WeftError: as :meth:`Attachments.attach`, or the hosts file cannot be written.
+        """
+        key = (request.container, request.ifname)
+        netns = request.netns
+        if netns is None or (key not in self.entries and wanted == Wanted()):
+            return await self.attachments.attach(request), ""
+        request.check()
+        problem = await self._check(request.container, netns, wanted)
+        async with self._locks.hold(request.container):
+            before = self._registry.get(*key)
+            if before is not None and (entry := self.entries.get(key)) is not None:
+                # the request adds to what the container had; if that fails, it replaces it
+                with contextlib.suppress(WeftError):
+                    await self._restore(before, entry, netns, before.label)
+        record = await self.attachments.attach(request)
+        with anyio.CancelScope(shield=True):
+            async with self._locks.hold(request.container):
+                if self._registry.get(*key) is not None:
+                    await self._keep(record, netns, request.mtu, wanted, lasts=not problem)
+                    await self._follow_name(record, "" if before is None else before.label)
+        return record, "" if key in self.entries else problem
+
+    async def _check(self, container: str, netns: Netns, wanted: Wanted) -> str:
+        """Refuse what cannot be done; return why the node cannot follow the container, or ""."""
+        files = self._host.files
+        if (hosts := wanted.hosts) is not None:
+            hosts.check()
+            pid = _pid_of(netns.path)
+
+            def probe() -> None:
+                with open_hosts(files, pid, hosts.path):
+                    pass
+
+            await self._host.run(probe)
+        if wanted.origin is None:
+            return ""
+        wanted.origin.check()
+        try:
+            state = await self._state_of(container, wanted.origin)
+        except WeftError as err:
+            return f"the node cannot follow its runtime: {err}"
+        return "" if state is not None and state.pid else "the node does not see its process"
+
+    async def _keep(
+        self, record: Attachment, netns: Netns, mtu: int | None, wanted: Wanted, *, lasts: bool
+    ) -> None:
+        """Store the entry of an attachment that was just made, and apply it."""
+        entry = self.entries.get(record.key)
+        if entry is None and lasts and wanted.origin is not None and not record.network:
+            entry = Entry(wanted.origin, "", ())
+        if entry is None:
+            await self._host.run(self._write_hosts, record, wanted.hosts, netns)
+            return
+        aliases = entry.aliases
+        if wanted.aliases is not None:
+            aliases = tuple(dict.fromkeys((*(aliases or ()), *wanted.aliases)))
+        chosen = (each for each in (mtu, entry.mtu) if each == record.mtu)
+        entry = replace(
+            entry.following(record),
+            origin=wanted.origin or entry.origin,
+            mtu=next(chosen, None),
+            hosts=entry.hosts if wanted.hosts is None else wanted.hosts.after(entry.hosts),
+            aliases=aliases,
+        )
+        await self._put(record.key, entry)
+        await self._host.run(self._write_hosts, record, entry.hosts, netns)
+        await self._route(record, netns)
+
+    async def detach(
+        self,
+        container: str,
+        ifname: str,
+        specs: Sequence[AddressSpec],
+        *,
+        everything: bool,
+        netns: Netns | None,
+    ) -> list[Interface]:
+        """Detach as :meth:`Attachments.detach`; what is removed does not come back."""
+        key = (container, ifname)
+        async with self._locks.hold(container):
+            before = self._registry.get(*key)
+            is_running = before is not None and has_link(before)
+            gone = await self.attachments.detach(*key, specs, everything=everything, netns=netns)
+            if (entry := self.entries.get(key)) is None:
+                return gone
+            with anyio.CancelScope(shield=True):
+                record = self._registry.get(*key)
+                await self._put(key, None if record is None else entry.following(record))
+                if entry.hosts is not None and before is not None and is_running:
+                    hosts = HostsOptions(path=entry.hosts.path) if record is None else entry.hosts
+                    with logged("cannot change the container's hosts file"):
+                        await self._host.run(self._write_hosts_of, record or before, hosts)
+        return gone
+
+    # --- the runtime -----------------------------------------------------------------------------
+
+    async def reconcile(self, key: Key) -> bool:
+        """Make an attachment match its container's state; return False if it is busy.
+
+        Raises:
+            WeftError: the runtime does not respond, or the container cannot be attached.
+        """
+        container, files = key[0], self._host.files
+        async with self._locks.hold(container):
+            if (entry := self.entries.get(key)) is None:
+                return True
+            if self._registry.is_locked(container):
+                return False
+            state = await self._state_of(container, entry.origin)
+            if self._registry.is_locked(container):
+                return False
+            record = self._registry.get(*key)
+            if state is None or record is None:
+                await self._end(key, record)
+                return True
+            label = state.name or record.label
+            if label != record.label:
+                await self._relabel(record, label)
+            with contextlib.suppress(NetnsGoneError):  # it has just stopped
+                if state.pid:
+                    with files.netns(f"/proc/{state.pid}/ns/net") as netns:
+                        await self._start(record, entry, netns, label)
+            return True
+
+    async def _start(self, record: Attachment, entry: Entry, netns: Netns, label: str) -> None:
+        """Give a running container all that it had. A failing hosts file does not cost the rest."""
+        try:  # first, since programs take the interface as the sign that all is ready
+            await self._host.run(self._write_hosts, record, entry.hosts, netns)
+        finally:
+            await self._restore(record, entry, netns, label)
+            await self._route(record, netns)
+
+    async def _restore(self, record: Attachment, entry: Entry, netns: Netns, label: str) -> None:
+        """Make the interface of a record in ``netns``, unless it is there under this label."""
+        is_there = await self._host.run(self._is_in, record, netns)
+        if is_there and label == record.label and record.netns == netns.path:
+            return
+        claims: tuple[AddressSpec, ...] = ()
+        if not is_there and not await self._is_reserved(record):
+            claims = tuple(map(FixedAddress, record.addresses))
+        await self.attachments.attach(
+            AttachRequest(
+                container=record.container,
+                netns=netns,
+                ifname=record.ifname,
+                bridge=record.bridge,
+                addresses=claims,
+                fixed=() if claims else record.addresses,
+                routes=record.routes,
+                mtu=entry.mtu,
+                mac=record.mac or None,  # so the neighbours' ARP entries stay right
+                hairpin=record.hairpin,
+                multicast_route=record.multicast_route,
+                label=label,
+                timeout_s=_CLAIM_TIMEOUT_S,
+                restores=True,
+            )
+        )
+        if not is_there:
+            log.info("container attached again", extra=_fields(record))
+
+    async def _is_reserved(self, record: Attachment) -> bool:
+        """Return whether the allocator still holds all addresses of a record for it."""
+        allocations = self.attachments.allocations
+        if allocations.allocator is None:
+            return True
+        held = numbers_of(await allocations.held(record.ident))
+        held -= {each.ip for each in allocations.allocator.refused(record.ident)}
+        return not allocations.twins.not_among(record.addresses, held)
+
+    async def _end(self, key: Key, record: Attachment | None) -> None:
+        with anyio.CancelScope(shield=True):
+            if record is not None:
+                await self.attachments.detach(*key, everything=True)
+                log.info("container was removed, its addresses are free", extra=_fields(record))
+            await self._put(key, None)
+
+    async def _relabel(self, before: Attachment, label: str) -> None:
+        async with self._registry.lock(before.container) as locked:
+            if (record := locked.get(before.ifname)) is None:
+                return
+            if record.label != label:
+                await locked.put(record := replace(record, label=label))
+        await self._follow_name(record, before.label)
+
+    async def _follow_name(self, record: Attachment, old: str) -> None:
+        """Replace the DNS name of a renamed container."""
+        entry = self.entries.get(record.key)
+        if self._rename is None or entry is None or entry.aliases is None:
+            return
+        if old and old != record.label:
+            await self._rename(record.container, [record.label], {old} - {*entry.aliases})
+
+    # --- inside ----------------------------------------------------------------------------------
+
+    async def _state_of(self, container: str, origin: Origin) -> ContainerState | None:
+        return await anyio.to_thread.run_sync(
+            origin.state,
+            self._host.files,
+            container,
+            abandon_on_cancel=True,
+            limiter=self._inspections,
+        )
+
+    async def _put(self, key: Key, entry: Entry | None) -> None:
+        if entry is None:
+            await self._host.run(self._store.delete, key)
+            del self.entries[key]
+        elif entry != self.entries.get(key):
+            await self._host.run(self._store.put, key, entry)
+            self.entries[key] = entry
+        self.changed.emit(key[0])
+
+    async def _route(self, record: Attachment, netns: Netns) -> None:
+        def apply() -> bool:
+            on_bridge = addresses_on(self._host.netlink, record.bridge)
+            return set_default_routes(netns, record, on_bridge)
+
+        if await self._host.run(apply):
+            self.gateway_left.emit()
+
+    def _is_in(self, record: Attachment, netns: Netns) -> bool:
+        link = find_link(self._host.netlink, record.host_ifname)
+        return link is not None and is_other_end_in(self._host.netlink, link, netns)
+
+    def _write_hosts(self, record: Attachment, hosts: HostsOptions | None, netns: Netns) -> None:
+        if hosts is not None:
+            with open_hosts(self._host.files, _pid_of(netns.path), hosts.path) as file:
+                rewrite(file, record.ifname, hosts, (str(each.ip) for each in record.addresses))
+
+    def _write_hosts_of(self, record: Attachment, hosts: HostsOptions) -> None:
+        with contextlib.suppress(NetnsGoneError), self._host.files.netns(record.netns) as netns:
+            if netns.ident == record.netns_id:
+                self._write_hosts(record, hosts, netns)
+
+
+def _pid_of(netns_path: str) -> int:
+    if (found := _OF_PROCESS.fullmatch(netns_path)) is None:
+        raise ConfigError("hosts: the file is found through a process; give pid instead of netns")
+    return int(found[1])
+
+
+def _fields(record: Attachment) -> dict[str, object]:
+    addresses = " ".join(map(str, record.addresses))
+    return kv(container=record.label or record.container, ifname=record.ifname, addrs=addresses)

@@ -1,0 +1,1 @@
+"""What control and router agree on: the control link, counters, warnings and shared constants."""

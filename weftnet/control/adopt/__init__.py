@@ -1,1 +1,0 @@
-"""The state of a Weave Net router, for the node that takes its place."""

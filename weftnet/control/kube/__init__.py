@@ -1,1 +1,0 @@
-"""Tasks that control has only in a pod of Kubernetes."""

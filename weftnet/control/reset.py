@@ -1,0 +1,165 @@
+"""Removal of everything that a node has created on its host: links, filters, rules and IPsec state.
+
+This works without a running node. ``weft reset``, ``hand-back`` and ``kube-uninstall`` share the
+steps of :func:`remove`, and differ in what they :class:`Keep`.
+
+Kernel settings stay, since other programs may rely on them by now. Links of another bridge stay,
+and so do third-party tables and chains.
+
+Source of truth: docs/protocol/node.md#start-and-stop.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, Final
+
+import anyio
+import anyio.to_thread
+
+from weftnet.base.errors import NetlinkError, PlatformError
+from weftnet.host.firewall.firewall import remove_rules
+from weftnet.host.joined_bridges import OUR_END, THEIR_END
+from weftnet.linux import openvswitch
+from weftnet.linux.devices import DEFAULT_BRIDGE, FAST_DATAPATH, VXLAN
+from weftnet.linux.flow_filters import remove_filters
+from weftnet.linux.guards import Guards
+from weftnet.linux.interface_names import HOST_PREFIX
+from weftnet.linux.iproute import find_link, kind_of, netlink, remove_link
+from weftnet.linux.xfrm import Ipsec
+from weftnet.migration import weave_ipsec, weave_rules
+
+#: Prefix of the names of all links that a node creates, at both ends of a pair.
+PREFIX: Final = "vethwe"
+
+
+class Keep(enum.Flag):
+    """What stays on a host, mostly for Weave Net."""
+
+    NOTHING = 0
+    #: Weave Net's own rules, ipsets and IPsec state.
+    WEAVE_NET = enum.auto()
+    #: The bridge, with its containers and the bridges that are joined to it.
+    CONTAINERS = enum.auto()
+    #: All links, since a Weave Net router already uses them.
+    LINKS = enum.auto()
+    #: The bridge's zone in firewalld, which a container cannot reach.
+    ZONE = enum.auto()
+
+
+def clean(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
+    """Remove everything that a node has created for a bridge; describe what was removed.
+
+    Each part is tried, even if another one fails. Stop the router first: a running router would
+    recreate everything. The call blocks; use :func:`remove` on an event loop.
+
+    Raises:
+        PlatformError: the first failure.
+    """
+    return anyio.run(remove, bridge, keep)
+
+
+async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
+    """Do the same as :func:`clean`, on an event loop."""
+    # links before rules: without those, a datapath of Weave Net would forward frames unencrypted
+    steps: list[Callable[[], Awaitable[list[str]]]] = [
+        partial(anyio.to_thread.run_sync, _remove_flow_filters, bridge),
+        partial(anyio.to_thread.run_sync, _remove_links, bridge, keep),
+        partial(remove_rules, bridge, keep_zone=Keep.ZONE in keep),
+    ]
+    if bridge == DEFAULT_BRIDGE and Keep.WEAVE_NET not in keep:  # its rules do not name a bridge
+        steps += [partial(weave_ipsec.remove, bridge), partial(weave_rules.remove, bridge)]
+    removed: list[str] = []
+    errors: list[PlatformError] = []
+    for step in steps:
+        try:
+            removed += await step()
+        except PlatformError as err:
+            errors.append(err)
+    if errors:
+        raise errors[0]
+    return removed
+
+
+def _remove_flow_filters(bridge: str) -> list[str]:
+    """Remove a killed router's filters from uplinks, and from the bridge's ports, which may stay.
+
+    A running router of another bridge attaches those of its uplinks again.
+    """
+    with netlink("remove filters of", bridge) as ip:
+        found = find_link(ip, bridge)
+        masters = (0, found["index"] if found else 0)
+        places = {link["index"] for link in ip.get_links() if _master(link) in masters}
+    remove_filters(lambda index, _: index in places)
+    return []
+
+
+def _remove_links(bridge: str, keep: Keep) -> list[str]:
+    if Keep.LINKS in keep:
+        return []
+    removed: list[str] = []
+    with netlink("remove links of", bridge) as ip:
+        names = list(_ours(list(ip.get_links()), bridge))
+        if Keep.CONTAINERS in keep:
+            stays = (HOST_PREFIX, OUR_END, THEIR_END)
+            names = [name for name in names if name != bridge and not name.startswith(stays)]
+        datapath = find_link(ip, FAST_DATAPATH) if bridge == DEFAULT_BRIDGE else None
+        if datapath is not None and kind_of(datapath) == openvswitch.KIND:
+            names.insert(0, FAST_DATAPATH)
+        for name in names:
+            # a link may be gone already: with one end of a pair the kernel removes the other
+            if (link := find_link(ip, name)) is not None:
+                remove_link(ip, link)
+                removed.append(name)
+    for port in _vxlan_ports(removed):
+        _remove_ipsec(port)
+    return [f"link {name}" for name in removed]
+
+
+def _vxlan_ports(links: Iterable[str]) -> list[int]:
+    """Find the UDP ports of killed routers: only these leave their VXLAN devices."""
+    ends = (each.removeprefix(VXLAN.format("")) for each in links)
+    return [int(each) for each in ends if each.isdecimal()]
+
+
+def _remove_ipsec(port: int) -> None:
+    Guards(port).remove()
+    try:
+        Ipsec(port).close()
+    except NetlinkError as err:
+        if err.errno != errno.EPROTONOSUPPORT:  # a kernel without IPsec has none to remove
+            raise
+
+
+def _ours(links: list[Any], bridge: str) -> Iterator[str]:
+    """Yield the names of the links to delete, the bridge last."""
+    by_index = {link["index"]: link for link in links}
+    names = {index: str(link.get_attr("IFLA_IFNAME")) for index, link in by_index.items()}
+    found = next((index for index, name in names.items() if name == bridge), 0)
+    if found and kind_of(by_index[found]) not in ("bridge", openvswitch.KIND):
+        raise NetlinkError("remove", bridge, "it is not a bridge; it is left alone")
+    for index, link in by_index.items():
+        if not names[index].startswith(PREFIX):
+            continue
+        # the far end of a veth pair between joined bridges is a port of the other bridge
+        ends = [each for each in (index, _peer(link)) if each in by_index]
+        near = [each for each in ends if not names[each].startswith(THEIR_END)]
+        masters = {_master(by_index[each]) for each in near} - {0}
+        if not masters or found in masters:
+            yield names[index]
+    if found:
+        yield bridge
+
+
+def _master(link: Any) -> int:
+    return int(link.get_attr("IFLA_MASTER") or 0)
+
+
+def _peer(link: Any) -> int:
+    """Return the index of a veth's other end; 0 if that is in another namespace."""
+    if link.get_attr("IFLA_LINK_NETNSID") is not None:
+        return 0
+    return int(link.get_attr("IFLA_LINK") or 0)

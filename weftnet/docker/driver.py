@@ -1,0 +1,155 @@
+"""The Docker driver of a node: its parts, connected, and its sockets.
+
+The driver starts once the host shows a sign of Docker; other hosts get no sockets of it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import anyio
+from anyio.abc import TaskGroup, TaskStatus
+
+from weftnet.api.server import ApiServer
+from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.log import kv
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.runtimes.events import RuntimeEvents
+from weftnet.containers.runtimes.names import DOCKER_SOCKET
+from weftnet.containers.runtimes.path_watch import PathWatch
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.docker.app import build_app
+from weftnet.docker.endpoints import Endpoints
+from weftnet.docker.engine import Engine
+from weftnet.docker.messages import DRIVERS
+from weftnet.docker.networks import Networks
+from weftnet.docker.pools import Pools
+from weftnet.docker.sandboxes import Sandboxes
+from weftnet.docker.sync import EngineSync
+from weftnet.linux.unix_sockets import listen_unix
+from weftnet.nameserver.service import NameService
+from weftnet.state.store import StateStore
+
+log = logging.getLogger(__name__)
+
+#: Where Docker searches for the sockets of drivers.
+PLUGINS: Final = "/run/docker/plugins"
+_STOP_S: Final = 3
+
+
+class DockerDriver:
+    """The driver for the containers on ``bridge``, which exists once ``router_ready`` is set."""
+
+    def __init__(
+        self,
+        attachments: Attachments,
+        pools: Pools,
+        names: NameService | None,
+        state: StateStore,
+        events: RuntimeEvents,
+        bridge: str,
+        router_ready: anyio.Event,
+    ) -> None:
+        self._attachments = attachments
+        self._pools = pools
+        self._names = names
+        self._networks = Networks(state, pools)
+        self._events = events
+        self._bridge = bridge
+        self._router_ready = router_ready
+        files = attachments.host.files
+        self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
+        self._plugins = Path(files.path(PLUGINS))
+        self._server: ApiServer | None = None
+        self._stopped = anyio.Event()
+        self._sync: EngineSync | None = None
+        self._sandboxes: Sandboxes | None = None
+        self._listen_failure: NodeWarning | None = None
+
+    async def run(self, *, task_status: TaskStatus[None]) -> None:
+        """Serve until cancelled. On a host with Docker the task counts as started when it does."""
+        if not self._has_docker():
+            task_status.started()
+            task_status = anyio.TASK_STATUS_IGNORED
+            await self._wait_for_docker()
+        with contextlib.ExitStack() as held:
+            try:
+                sockets = [self._listen(name, held) for name in DRIVERS]
+            except ConfigError as err:
+                log.warning("cannot start the Docker driver", extra=kv(err=err))
+                self._listen_failure = NodeWarning(
+                    WarningCode.DOCKER_DRIVER,
+                    f"the Docker driver does not run: {err}",
+                    "restart the node after correcting that, or give it --no-docker-plugin",
+                )
+                task_status.started()
+                return
+            async with anyio.create_task_group() as tasks:
+                self._server = await self._start(tasks)
+                task_status.started()
+                await self._server.serve(sockets)
+                held.close()  # Docker then waits for the sockets of the next run
+                self._stopped.set()
+
+    async def stop(self) -> None:
+        """Accept no more calls, and wait briefly for those in progress."""
+        if self._server is not None:
+            self._server.stop()
+            with anyio.move_on_after(_STOP_S):
+                await self._stopped.wait()
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield why the driver does not run, or what is wrong with its networks and containers."""
+        if self._listen_failure is not None:
+            yield self._listen_failure
+        if self._sync is not None:
+            yield from self._sync.warnings
+        if self._sandboxes is not None:
+            yield from self._sandboxes.warnings()
+
+    async def remove_networks(self) -> None:
+        """Remove the driver's networks from Docker. Raises ConfigError if Docker refuses."""
+        if self._sync is not None:
+            try:
+                await self._sync.remove_networks()
+            except WeftError as err:
+                raise ConfigError(f"Docker's networks were not removed: {err}") from err
+
+    def _has_docker(self) -> bool:
+        return self._plugins.parent.exists() or self._engine.socket.exists()
+
+    async def _wait_for_docker(self) -> None:
+        with contextlib.closing(PathWatch()) as watch:
+            while True:
+                watch.watch([self._plugins.parent, self._engine.socket])
+                if self._has_docker():
+                    return
+                await watch.wait()
+
+    def _listen(self, name: str, held: contextlib.ExitStack) -> socket.socket:
+        listener = listen_unix(self._plugins / f"{name}.sock", 0o600, name, "another driver")
+        held.callback(listener.socket.close)
+        held.callback(listener.remove)
+        return listener.socket
+
+    async def _start(self, tasks: TaskGroup) -> ApiServer:
+        attachments, names, pools = self._attachments, self._names, self._pools
+        registry = attachments.registry
+        sandboxes = Sandboxes(attachments.host, None if names is None else names.embedded, tasks)
+        endpoints = Endpoints(
+            attachments, pools, self._networks, sandboxes, self._bridge, self._router_ready, tasks
+        )
+        rename = None if names is None else names.rename_container
+        sync = EngineSync(self._engine, registry, pools, endpoints, rename, tasks)
+        self._sync, self._sandboxes = sync, sandboxes
+        pools.restore_leases(registry.has_ident)
+        await endpoints.restore()
+        registry.watch(sandboxes.keep_only)
+        self._events.subscribe(self._engine.socket, sync.notify)
+        tasks.start_soon(sync.run)
+        return ApiServer(build_app(pools, self._networks, endpoints))

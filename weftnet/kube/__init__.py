@@ -1,0 +1,1 @@
+"""A node in a pod of Kubernetes. It imports :mod:`weftnet.control`, never the reverse."""

@@ -1,0 +1,173 @@
+"""Network policy as a part of the node: its inputs, and the steps that wait for it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import anyio
+import anyio.to_thread
+from anyio.abc import TaskStatus
+from msgspec.structs import replace
+
+from weftnet.api.denials import DenialAccess
+from weftnet.base.address_plan import parse_plan
+from weftnet.base.errors import CniError, NftError
+from weftnet.base.names import format_peer
+from weftnet.base.shared_run import SharedRun
+from weftnet.cni.codes import Code
+from weftnet.cni.memo import Memo
+from weftnet.cni.request import Request
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.records import Attachment
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.doctor.kubernetes import policy_controller
+from weftnet.host.service import HostService
+from weftnet.kube.service import KubeService
+from weftnet.linux.netns import Netns
+from weftnet.linux.packet_filter.conntrack import delete_address_flows
+from weftnet.options.node import DEFAULT_RANGE, ControlOptions
+from weftnet.policy.faults import of_old_routers
+from weftnet.policy.knowledge.channel import PodChannel
+from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.queries.live import LiveQueries
+from weftnet.policy.revocation import Revoker
+from weftnet.policy.rules.addresses import canonical_addresses, families_of, preferred
+from weftnet.policy.rules.modes import Modes
+from weftnet.policy.service import NotEnforcedError, PolicyService, PolicySettings
+from weftnet.policy.status import PolicyView, audit_warnings
+from weftnet.policy.watch.service import ClusterWatch
+
+_RETRY_S: Final = 60.0
+#: The part of CNI_ARGS that only runtimes of Kubernetes send.
+_MARK: Final = "K8S_POD_UID="
+
+
+class PolicyPart:
+    """The enforcement of network policy, connected to the other parts of the node."""
+
+    def __init__(
+        self,
+        options: ControlOptions,
+        kube: KubeService,
+        mesh: MeshService,
+        attachments: Attachments,
+        host: HostService,
+    ) -> None:
+        self._attachments = attachments
+        self._host = host
+        self._kube = kube
+        self._mesh = mesh.node
+        self._plan = parse_plan(options.ipalloc_range6, options.ip_families)
+        self._ends_connections = options.policy_end_connections
+        self._preparing = SharedRun(self._prepare_host)
+        modes = Modes(audit=options.policy_audit, own_node=options.policy_own_node)
+        state, resolvers = Path(options.db_prefix).parent, options.policy_resolvers.split(",")
+        self.service = PolicyService(
+            PolicySettings(kube.api, options.bridge, state, modes, canonical_addresses(resolvers)),
+            lambda on_news: PodChannel(mesh.node, on_news),
+            self,
+        )
+        own = self.service.denials
+        self.denials = DenialAccess(
+            own, ClusterWatch(mesh.node, kube.api, kube.node_cache, own.recent)
+        )
+        pod_range = options.ipalloc_range or DEFAULT_RANGE
+        self.queries = LiveQueries(kube.api, self.service.known, kube.nodes, pod_range, self._plan)
+
+    async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
+        """Enforce the policies until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(self.service.run)
+            self._attachments.registry.watch(lambda _: self._update_pods())
+            tasks.start_soon(self.denials.cluster.run)
+            if self._ends_connections:
+                tasks.start_soon(self._end_connections)
+            task_status.started()
+
+    async def view(self) -> PolicyView:
+        """Return the state of enforcement, with the extent of audit mode and risky peers."""
+        view, rules = await self.service.view(), self.service.denials.enforced.rules
+        audit = audit_warnings(rules.modes, rules.namespaces)
+        old = self._mesh.old_routers() if view.policies and self._plan.prefix else []
+        names = [
+            format_peer(peer.name, peer.nick) for peer in map(self._mesh.peers.get, old) if peer
+        ]
+        return replace(view, warnings=(*view.warnings, *audit, *of_old_routers(names)))
+
+    async def admit(self, request: Request) -> None:
+        """Let a new pod start once its rules are enforced; wait briefly for other nodes.
+
+        Raises:
+            CniError: the rules are not enforced on this node; the runtime retries.
+        """
+        if _MARK not in request.variables.get("CNI_ARGS", ""):
+            return
+        container = request.variables.get("CNI_CONTAINERID", "")
+        new = [
+            _attached(each)
+            for each in self._attachments.registry.records
+            if each.container == container
+        ]
+        try:
+            await self.service.wait_enforced(new)
+            await self.service.wait_confirmed(new)
+            await self._preparing.join(new)
+        except (NftError, NotEnforcedError) as err:
+            raise CniError(Code.TRY_AGAIN, str(err)) from err
+
+    async def _prepare_host(self, pods: list[list[Attached]]) -> None:
+        """Delete the conntrack entries of new pods' addresses, and apply their ports' rules."""
+        addresses = [address for pod in pods for each in pod for address in each.addresses]
+        await anyio.to_thread.run_sync(delete_address_flows, addresses)
+        # last, because the host has begun with it by itself at the attachment
+        await self._host.apply_ports(self._attachments.registry.ports())
+
+    async def _end_connections(self) -> None:
+        # the saved snapshot may lack pods and policies that allow a connection
+        await self.service.established.wait()
+        revoker = Revoker(self.service.rounds, self._open_netns)
+        self.service.applied.connect(revoker.notify)
+        await revoker.run()
+
+    def _open_netns(self, address: str) -> Netns | None:
+        """Open the network namespace of the container with an address. Blocks."""
+        for record in self._attachments.registry.records:
+            if record.netns and any(str(each.ip) == address for each in record.addresses):
+                netns = self._attachments.host.files.netns(record.netns)
+                if netns.ident == record.netns_id:
+                    return netns
+                netns.close()
+        return None
+
+    def _update_pods(self) -> None:
+        self.service.set_attached(map(_attached, self._attachments.registry.records))
+
+    def own_addresses(self) -> tuple[tuple[str, ...], list[str]]:
+        """Return its Node's address in each family, and the host's in the pod network."""
+        first = self._kube.node_address
+        own = (each for each in self._kube.nodes() if first and each.address == first)
+        listed = canonical_addresses([first, *(one for each in own for one in each.addresses)])
+        node = tuple(preferred(listed, each) for each in families_of(listed))
+        return node, [str(each.address.ip) for each in self._host.exposed]
+
+    def node_addresses(self) -> set[str]:
+        """Return the addresses of all Nodes; none while they are not known."""
+        return {one for each in self._kube.nodes() for one in (each.address, *each.addresses)}
+
+    async def has_taken_over(self) -> None:
+        """Wait until our policies are enforced, and no controller of Weave Net runs any more."""
+        await self.service.established.wait()
+        while policy_controller() is not None:  # noqa: ASYNC110  it would put its rules back
+            await anyio.sleep(_RETRY_S)
+
+
+def _attached(record: Attachment) -> Attached:
+    pod = Memo.of(record).pod
+    name = pod.get("K8S_POD_NAME", "")
+    return Attached(
+        record.host_ifname,
+        tuple(str(each.ip) for each in record.addresses),
+        f"{pod.get('K8S_POD_NAMESPACE', 'default')}/{name}" if name else "",
+        pod.get("K8S_POD_UID", ""),
+    )

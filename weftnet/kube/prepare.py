@@ -1,0 +1,98 @@
+"""Preparation of a host for a node that runs in a container, by ``weft kube-init``.
+
+It loads a kernel module, switches forwarding on, and installs files that keep other programs
+from changing the node's links. For a node outside of containers the operator does the same by hand
+(docs/reference/host.md). Blocking.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Final, Protocol
+
+from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.base.errors import ConfigError
+from weftnet.host.files import HostFiles
+from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
+from weftnet.linux.settings import forwarding
+
+DROP_INS: Final = Path(__file__).resolve().parents[1] / "host" / "dropins"
+#: Drop-in → directory and name on the host, and the command that makes a running program read it.
+_DESTINATIONS: Final = {
+    "70-weft.link": ("/etc/systemd/network", "70-weft.link", ""),
+    "70-weft.network": ("/etc/systemd/network", "70-weft.network", "networkctl reload"),
+    "70-weft-networkmanager.conf": (
+        *("/etc/NetworkManager/conf.d", "70-weft.conf"),
+        "nmcli general reload",
+    ),
+}
+#: An installation by ``make install``, which owns the same file for NetworkManager.
+_INSTALLED: Final = "/usr/local/lib/weftnet"
+
+
+class Report(Protocol):
+    """The lists for descriptions of changes, and for warnings to the operator."""
+
+    done: list[str]
+    warnings: list[str]
+
+
+def prepare(
+    files: HostFiles, into: Report, plan: AddressPlan = IPV4_ONLY, bridge: str = "weave"
+) -> None:
+    """Prepare the host for the plan's families; add a warning for each step that fails.
+
+    A failure does not stop the start, since the running node warns of the same problems.
+    """
+    netfilter = BridgeNetfilter()
+    netfilter.repair()
+    if netfilter.problem:
+        into.warnings.append(netfilter.problem)
+    for family in plan.families:
+        try:
+            into.done += forwarding.enable_forwarding(family, bridge)
+        except OSError as err:
+            command = forwarding.sysctl_command(forwarding.forwarding_changes(family, bridge))
+            setting = forwarding.FORWARDING[family]
+            into.warnings.append(
+                f"{setting} cannot be set ({err.strerror}); on the host: {command}"
+            )
+    if files.root:
+        _install_drop_ins(files, into)
+
+
+def _install_drop_ins(files: HostFiles, into: Report) -> None:
+    """Install drop-ins for those programs whose configuration directory exists on the host."""
+    for name, (directory, target, reload) in _DESTINATIONS.items():
+        place = Path(files.path(directory))
+        source, path = DROP_INS / name, place / target
+        if not place.is_dir() or (path.is_file() and path.read_bytes() == source.read_bytes()):
+            continue
+        shown = f"{directory}/{target}"
+        try:
+            fresh = place / f".{target}.weft"
+            shutil.copyfile(source, fresh)
+            fresh.replace(path)
+        except OSError as err:
+            into.warnings.append(f"{shown} cannot be written: {err.strerror}")
+            continue
+        then = f"; now or at the next boot: {reload}" if reload else ""
+        into.done.append(f"{shown} written{then}")
+
+
+def remove_drop_ins(files: HostFiles) -> None:
+    """Remove the drop-ins that :func:`prepare` wrote, unless they have been changed.
+
+    Raises:
+        ConfigError: a file cannot be removed.
+    """
+    for name, (directory, target, _) in _DESTINATIONS.items():
+        path = Path(files.path(directory), target)
+        if target.endswith(".conf") and Path(files.path(_INSTALLED)).exists():
+            continue
+        try:
+            if path.is_file() and path.read_bytes() == (DROP_INS / name).read_bytes():
+                path.unlink()
+        except OSError as err:
+            raise ConfigError(f"{directory}/{target} cannot be removed: {err.strerror}") from err

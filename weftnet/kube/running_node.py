@@ -1,0 +1,90 @@
+"""The comparison of a new pod's settings with the router that it is to replace.
+
+Some settings have to be the same on all nodes, and cannot change node by node. Weave Net's router
+has the same report as ours, so this also covers a migration.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import anyio
+import httpcore
+import msgspec
+
+from weftnet.api.http_addr import UnixAddr, parse_http_addrs
+from weftnet.base.address_plan import FAMILIES, IPV4_ONLY, AddressPlan
+
+_TIMEOUT_S: Final = 3.0
+_AT_ONCE: Final = "'kubectl -n kube-system delete pods -l name=weave-net'"
+
+
+class _Connection(msgspec.Struct, rename="pascal"):
+    state: str = ""
+
+
+class _Router(msgspec.Struct, rename="pascal"):
+    encryption: bool
+    port: int
+    connections: list[_Connection] | None = None
+
+
+class _Ipam(msgspec.Struct):
+    range: str = msgspec.field(name="Range")
+    active_ips: int = msgspec.field(name="ActiveIPs", default=0)
+    prefix: str = msgspec.field(name="Prefix6", default="")
+    families: str = msgspec.field(name="IPFamilies", default="ipv4")
+
+    def change(self, range_: str, plan: AddressPlan) -> str:
+        """Return which setting would take the running pods' addresses from them; "" for none.
+
+        A prefix may be added, and one from which no pod gets an address may go. A family may go
+        while the other stays, since running pods keep their addresses.
+        """
+        if range_ != self.range:
+            return f"IPALLOC_RANGE is {range_ or 'empty'}, but pods have addresses of {self.range}"
+        if self.families != "ipv4" and (prefix := str(plan.prefix or "empty")) != self.prefix:
+            return f"IPALLOC_RANGE6 is {prefix}, but pods have addresses of {self.prefix}"
+        if set(plan.families).isdisjoint(FAMILIES.get(self.families, plan.families)):
+            return f"IP_FAMILIES leaves out {self.families}, the only family that pods have"
+        return ""
+
+
+class Report(msgspec.Struct, rename={"router": "Router", "ipam": "IPAM"}):
+    """The part of a router's ``GET /report`` that is compared."""
+
+    router: _Router
+    ipam: _Ipam | None = None
+
+    def conflict(
+        self, encrypts: bool, port: int, range_: str, plan: AddressPlan = IPV4_ONLY
+    ) -> str:
+        """Return why a node with these settings must not replace the router; "" if it may."""
+        if self.router.encryption and not encrypts:
+            return (
+                "the running router encrypts, so this pod would connect to no other node; turn "
+                f"encryption off on all nodes at once with {_AT_ONCE}"
+            )
+        has_peers = any(each.state == "established" for each in self.router.connections or ())
+        remedy = f"correct it, or change all nodes at once with {_AT_ONCE}"
+        if has_peers and port != self.router.port:
+            return f"WEAVE_PORT is {port}, but the other nodes use {self.router.port}; {remedy}"
+        # the bridge has one of the addresses, as soon as the node serves pods
+        in_use = self.ipam is not None and self.ipam.active_ips >= (1 if has_peers else 2)
+        if in_use and self.ipam is not None and (change := self.ipam.change(range_, plan)):
+            return f"{change}; {remedy}, and then restart all other pods"
+        return ""
+
+
+async def read_report(http_addr: str) -> Report | None:
+    """Return the report of the router at one of these addresses; None if none responds."""
+    for addr in parse_http_addrs(http_addr):
+        path, host = (str(addr), "localhost") if isinstance(addr, UnixAddr) else (None, str(addr))
+        failures = (httpcore.NetworkError, httpcore.ProtocolError, msgspec.DecodeError)
+        async with httpcore.AsyncConnectionPool(uds=path) as pool:
+            with anyio.move_on_after(_TIMEOUT_S), suppress(*failures):
+                headers = [("Accept", "application/json")]
+                response = await pool.request("GET", f"http://{host}/report", headers=headers)
+                return msgspec.json.decode(response.content, type=Report)
+    return None

@@ -1,0 +1,171 @@
+"""The guard that keeps a node from using the state of another cluster or Node.
+
+Before the state is used, the API server is asked about its owner (:mod:`weftnet.cluster.owner`). A
+foreign state is set aside. Without a response the node starts from its state, and keeps asking. If
+there is a reason for suspicion, it meanwhile connects to no peer and starts no pod. If the state
+then proves to be foreign, the guard stores that and stops the node, which the kubelet starts again.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from weftnet.base.backoff import Backoff
+from weftnet.base.errors import ConfigError
+from weftnet.base.log import kv
+from weftnet.cluster.api import Api
+from weftnet.cluster.errors import BACKOFF_S, ApiError
+from weftnet.cluster.events import NodeEvents
+from weftnet.cluster.owner import Owner, Verdict, check_owner, read_authorities
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control.run_lock import RunLock
+from weftnet.kube.set_aside import set_aside
+from weftnet.kube.settings import KubeSettings
+from weftnet.options.node import ControlOptions
+from weftnet.state.store import SET_SETTING, StateStore, state_path
+
+log = logging.getLogger(__name__)
+
+_SETTING: Final = "kube_owner"
+#: Longest delay of the start by a silent API server, without and with a suspicion.
+_START_S: Final = 2.0
+_SUSPICIOUS_START_S: Final = 10.0
+#: Polling interval for changes of ca.crt, which has both CAs during a rotation.
+_POLL_S: Final = 60.0
+
+
+class _Record(msgspec.Struct, frozen=True):
+    """The stored owner. ``foreign`` is the reason once the state has proved to be foreign."""
+
+    owner: Owner
+    foreign: str = ""
+
+
+class StateGuard:
+    """The guard of one state. The constructor blocks, and has to run before the state is opened.
+
+    Raises:
+        ConfigError, PlatformError: a foreign state cannot be set aside.
+    """
+
+    def __init__(self, options: ControlOptions, settings: KubeSettings) -> None:
+        self._options = options
+        self._settings = settings
+        self._api = Api(settings.server)
+        self._record = _load(options.db_prefix)
+        #: Why the state may be foreign; "" if it may be used.
+        self._suspicion = ""
+        self._problem = ""
+        #: The message of an Event that is still to be sent.
+        self._event = ""
+        self._confirmed = anyio.Event()
+        if self._record is not None:
+            with ThreadPoolExecutor(1) as pool:  # this thread's event loop is busy with us
+                pool.submit(self._check_at_start, self._record).result()
+
+    @property
+    def is_suspicious(self) -> bool:
+        """Whether peers and new pods have to wait for :meth:`wait_confirmed`."""
+        return bool(self._suspicion)
+
+    async def wait_confirmed(self) -> None:
+        """Wait until the API server has confirmed that the state is this node's."""
+        await self._confirmed.wait()
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield a warning while the state is under suspicion."""
+        if self._suspicion:
+            yield NodeWarning(
+                WarningCode.STATE_UNCONFIRMED,
+                f"the state may not be this node's, since {self._suspicion}; peers and new pods "
+                f"wait for the API server: {self._problem}",
+            )
+
+    async def run(self, store: StateStore) -> None:
+        """Confirm and store the state's owner, and again when the CAs change, until cancelled."""
+        while True:
+            verdict = await self._store_verdict(store)
+            if verdict.foreign:
+                log.error("foreign state; stopping to set it aside", extra=kv(why=verdict.foreign))
+                self._stop_node()
+                return
+            self._suspicion = ""
+            self._confirmed.set()
+            if message := self._event:
+                self._event = ""
+                events = NodeEvents(self._api, self._settings.node)
+                await events.record("StateSetAside", message, verdict.node_uid, warning=True)
+            known = verdict.owner.authorities
+            while read_authorities(self._api.server) == known:  # noqa: ASYNC110  it is a file
+                await anyio.sleep(_POLL_S)
+
+    def _check_at_start(self, record: _Record) -> None:
+        suspicion = record.owner.suspicion(self._settings.node, read_authorities(self._api.server))
+        timeout_s = _SUSPICIOUS_START_S if suspicion else _START_S
+        verdict = None if record.foreign else anyio.run(self._ask, record.owner, timeout_s)
+        if foreign := record.foreign if verdict is None else verdict.foreign:
+            place = set_aside(self._options, self._settings.networks)
+            self._record = None
+            self._event = f"the node starts afresh; its state was moved to {place}: {foreign}"
+            log.warning("state set aside", extra=kv(to=place, reason=foreign))
+        elif verdict is None:
+            self._suspicion = suspicion
+            for each in self.warnings():
+                log.warning(each.line)
+
+    async def _ask(self, stored: Owner, timeout_s: float) -> Verdict | None:
+        self._problem = f"no response in {timeout_s:g} s"
+        with anyio.move_on_after(timeout_s):
+            try:
+                return await check_owner(self._api, self._settings.node, stored)
+            except ApiError as err:
+                self._problem = str(err)
+        return None
+
+    async def _store_verdict(self, store: StateStore) -> Verdict:
+        """Return the API server's verdict once it is on disk, however long that takes."""
+        backoff = Backoff(*BACKOFF_S, random.SystemRandom())
+        stored = None if self._record is None else self._record.owner
+        while True:
+            try:
+                verdict = await check_owner(self._api, self._settings.node, stored)
+                owner = stored if verdict.foreign and stored else verdict.owner
+                if (record := _Record(owner, verdict.foreign)) != self._record:
+                    await anyio.to_thread.run_sync(_save, store, record)
+                    self._record = record
+            except (ApiError, ConfigError) as err:
+                self._problem = str(err)
+                await anyio.sleep(max(backoff.next_delay(), getattr(err, "retry_after_s", 0.0)))
+            else:
+                return verdict
+
+    def _stop_node(self) -> None:
+        """Stop the router too, which would restore the old bridge under a restarted control."""
+        is_supervised = RunLock(self._options.control_socket).holder() == os.getppid() > 0
+        os.kill(os.getppid() if is_supervised else os.getpid(), signal.SIGTERM)
+
+
+def _load(db_prefix: str) -> _Record | None:
+    if not state_path(db_prefix).exists():
+        return None
+    try:
+        with StateStore.open(db_prefix) as store:
+            text = store.setting(_SETTING)
+        return None if text is None else msgspec.json.decode(text, type=_Record)
+    except (ConfigError, msgspec.DecodeError):
+        return None  # no evidence; the start reports a file that cannot be used
+
+
+def _save(store: StateStore, record: _Record) -> None:
+    with store.change() as connection:
+        connection.execute(SET_SETTING, (_SETTING, msgspec.json.encode(record).decode()))

@@ -1,0 +1,81 @@
+"""The check for devices of another router, Weave Net's or a second node's, that conflict with ours.
+
+The router process refuses them as well. But ``weft launch`` starts that process only after control
+has taken over a name, a range and the containers: nothing would be left to adopt for the next
+start.
+
+Source of truth: docs/protocol/node.md#bridge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from weftnet.base.errors import ConfigError
+from weftnet.host.files import HostFiles
+from weftnet.linux.devices import FAST_DATAPATH, PORT, USUAL_NAME
+from weftnet.linux.listeners import is_port_taken
+from weftnet.migration.weave_file import DEFAULT_PATHS, is_weave_state
+
+
+def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
+    """Return whether a Weave Net router left its devices or its state on this host."""
+    try:
+        check_devices(None, net=net)
+    except ConfigError:
+        return True
+    return any(is_weave_state(Path(files.path(place))) for place in DEFAULT_PATHS)
+
+
+def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:
+    """Refuse to take over while a router listens where this node will; call it before any change.
+
+    Raises:
+        ConfigError: one does.
+    """
+    for address in (mesh, *(("127.0.0.1", port) for port in http_ports)):
+        if is_port_taken(address):
+            raise ConfigError(
+                f"--adopt: a router is running, TCP port {address[1]} is in use; stop Weave Net "
+                "first: weave stop"
+            )
+
+
+def check_devices(
+    capture: str | None, bridge: str | None = None, net: Path = Path("/sys/class/net")
+) -> None:
+    """Refuse to start if another router's devices exist.
+
+    ``capture`` is the user's ``--capture``: with a packet socket this node uses a veth pair of the
+    same name itself. ``bridge`` is the bridge that the port is to be on, None for any.
+
+    Raises:
+        ConfigError: there is such a device; the message says what to do.
+    """
+    if (net / FAST_DATAPATH).exists():
+        raise ConfigError(
+            f"--adopt: {FAST_DATAPATH} is here, a Weave Net fast datapath; stop Weave Net, then "
+            "start with --adopt, which keeps its containers, or run `weave reset`, which does not"
+        )
+    port = net / PORT
+    place = (port / "master").resolve().name if (port / "master").exists() else bridge
+    if bridge and place and place != bridge and not _had_name(net / place, bridge):
+        raise ConfigError(
+            f"--weave-bridge: this host has a node already, on the bridge {place}, and can have "
+            f"only one; stop that one first, or remove what is left of it: ip link delete {PORT}"
+        )
+    if capture != "packet" and port.exists() and not (port / "tun_flags").exists():
+        raise ConfigError(
+            f"--adopt: {PORT} is here and is not a TAP device, perhaps a router's veth; if it "
+            "belongs to Weave Net, stop that and start with --adopt, or remove it with "
+            f"`ip link delete {PORT}`"
+        )
+
+
+def _had_name(device: Path, name: str) -> bool:
+    """Return whether a device was a node's own before a renaming; the router restores the name."""
+    try:
+        return (device / "ifalias").read_text("utf-8", "replace").strip() == USUAL_NAME + name
+    except OSError:
+        return False

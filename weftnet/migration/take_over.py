@@ -1,0 +1,256 @@
+"""The take-over of the state of the Weave Net router that ran on this host.
+
+The router's file is searched for where Weave Net's script and DaemonSet put it, and at
+``--db-prefix``: with an unchanged command line it is in the place of our file. The router's ring,
+the addresses that it allocated, its name and its peers become this node's. A node that has an
+allocation of its own does not even search for the file. Afterwards the file is renamed: a Weave Net
+router started with it later would claim addresses that have been reallocated since.
+
+On a node of Kubernetes the first start takes over any file that there is. If a file is there at a
+later start, Weave Net has served the node in between, and its state is newer than our own.
+
+    elsewhere        one transaction: all of it, and the file's path ─▶ rename ─▶ forget the path
+    in our place     rename ─▶ our file is made ─▶ one transaction; undone if that fails
+
+A take-over that is interrupted continues at the next start. The file is locked, as Weave Net locks
+it, from before it is read until it is renamed.
+
+Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/protocol/node.md#names
+(names of files).
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sqlite3
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from weftnet.base.errors import ConfigError, OptionError
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
+from weftnet.host.files import HostFiles
+from weftnet.ipam.address import Range
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.store import Change, Identity
+from weftnet.migration.pods import record_pods
+from weftnet.migration.weave_file import (
+    OPTION,
+    WeaveStateFile,
+    at_default_paths,
+    find,
+    is_weave_state,
+)
+from weftnet.state.store import SET_SETTING, StateStore, put_name, put_peers, state_path
+
+log = logging.getLogger(__name__)
+
+_ADOPTED: Final = ".adopted"
+#: Settings with the path of the file that was taken over; the second until it is renamed.
+_TAKEN: Final = "adopted"
+_TO_RENAME: Final = "adopting"
+
+
+def adopted_path(path: Path) -> Path:
+    """Return the path that a state file is given once it is taken over."""
+    return path.with_name(path.name + _ADOPTED)
+
+
+class Adoption(msgspec.Struct, frozen=True):
+    """The user's options for the take-over, and what the state has to fit.
+
+    ``given`` is the file from ``--adopt-db``, None to search for it, "" to take over nothing.
+    ``name_for`` returns this node's name if the given one is stored. ``universe`` is the range,
+    None if there is none. ``has_pods`` says that the containers are those of Kubernetes.
+    """
+
+    files: HostFiles
+    given: str | None
+    name_for: Callable[[PeerName | None], PeerName]
+    universe: Range | None
+    has_pods: bool = False
+
+    def check(self, left: WeaveStateFile) -> None:
+        """Check that the state belongs to this node; otherwise nothing of it would be used.
+
+        Raises:
+            ConfigError: its name or its range is not this node's.
+        """
+        state = left.state
+        skip = f"or skip the file with {OPTION} ''"
+        name = state.name
+        if name is not None and (ours := self.name_for(name)) != name:
+            raise OptionError(
+                "--name",
+                f"{left.path} belongs to Weave Net's peer {name}, this node would be "
+                f"{ours}; give --name {name}, {skip}",
+            )
+        if state.ring is not None and self.universe not in (None, state.ring.universe):
+            theirs = state.ring.universe.as_cidr_text()
+            raise OptionError(
+                "--ipalloc-range",
+                f"{left.path} of Weave Net has the range {theirs}; give that, {skip}",
+            )
+
+
+def open_state(prefix: str, adoption: Adoption | None) -> StateStore:
+    """Open this node's state file, and take over what a router left if ``adoption`` asks for it.
+
+    Raises:
+        ConfigError: as :meth:`StateStore.open`; or the router's file cannot be read, is in use, is
+            not of this node, or cannot be renamed. Then nothing is taken over, and the file stays
+            where it was.
+    """
+    path = state_path(prefix)
+    if adoption is not None and adoption.given is None and is_weave_state(path):
+        return _open_in_place(prefix, adoption)
+    with ExitStack() as undo:
+        store = undo.enter_context(StateStore.open(prefix))
+        _finish_rename(store)
+        if adoption is None:
+            pass
+        elif may_take_over(store):
+            _take_over(store, adoption)
+        elif adoption.has_pods and adoption.given is None:
+            for found in at_default_paths(adoption.files)[:1]:
+                _take_file_over(store, adoption, found)
+        undo.pop_all()
+        return store
+
+
+def may_take_over(store: StateStore) -> bool:
+    """Return whether this node has no allocation and has not taken over any state yet.
+
+    Raises:
+        ConfigError: the state cannot be read.
+    """
+    return IpamStore(store).identity() is None and not has_taken_over(store)
+
+
+def has_taken_over(store: StateStore) -> bool:
+    """Return whether the state was taken over from Weave Net.
+
+    Raises:
+        ConfigError: the state cannot be read.
+    """
+    return store.setting(_TAKEN) is not None
+
+
+def _take_over(store: StateStore, adoption: Adoption) -> None:
+    aside = adopted_path(store.path)
+    if adoption.given is None and is_weave_state(aside):
+        # an earlier take-over ended after the renaming
+        with WeaveStateFile.open(aside) as left:
+            adoption.check(left)
+            _import(store, left, adoption, renamed=aside)
+    elif (found := find(adoption.files, adoption.given)) is not None:
+        _take_file_over(store, adoption, found)
+
+
+def _take_file_over(store: StateStore, adoption: Adoption, path: Path) -> None:
+    with WeaveStateFile.open(path) as left:
+        adoption.check(left)
+        _check_renaming(path)
+        _import(store, left, adoption)
+        _finish_rename(store)
+
+
+def _open_in_place(prefix: str, adoption: Adoption) -> StateStore:
+    path = state_path(prefix)
+    aside = adopted_path(path)
+    with WeaveStateFile.open(path) as left, ExitStack() as undo:
+        adoption.check(left)
+        rename(path, aside)
+        undo.callback(rename, aside, path)  # replaces our file, which is closed by then
+        store = undo.enter_context(StateStore.open(prefix))
+        _import(store, left, adoption, renamed=aside)
+        undo.pop_all()
+        return store
+
+
+def _import(
+    store: StateStore, left: WeaveStateFile, adoption: Adoption, renamed: Path | None = None
+) -> None:
+    """Store the router's state as this node's, all or nothing.
+
+    ``renamed`` is the new path of the router's file. With None the file is still to be renamed, and
+    the state gets a note of that.
+    """
+    state = left.state
+
+    def also_write(connection: sqlite3.Connection) -> None:
+        if state.name is not None:
+            put_name(connection, state.name)
+        if peers:
+            put_peers(connection, peers)
+        for key in (_TAKEN,) if renamed is not None else (_TAKEN, _TO_RENAME):
+            connection.execute(SET_SETTING, (key, str(left.path)))
+
+    peers = () if store.peers() else state.peers
+    change = Change(reset=True)
+    if state.ring is not None and state.name is not None:
+        change = Change(
+            reset=True,
+            identity=Identity(state.name, state.ring.universe),
+            seeds=tuple(map(PeerName.from_int, state.ring.seeds)),
+            entries=state.ring.entries,
+            allocations=state.allocations,
+        )
+        if adoption.has_pods:
+            # before the transaction: after a crash here, the next start does this again
+            record_pods(store.path.parent, state.allocations)
+    IpamStore(store).commit(change, also_write)
+    log.warning(
+        "state of Weave Net taken over",
+        extra=kv(
+            peer=state.name,
+            entries=len(change.entries),
+            addrs=len(change.allocations),
+            renamed=renamed or adopted_path(left.path),
+        ),
+    )
+
+
+def _finish_rename(store: StateStore) -> None:
+    """Rename the file of a take-over that is noted as unfinished."""
+    if (noted := store.setting(_TO_RENAME)) is None:
+        return
+    path = Path(noted)
+    if is_weave_state(path):
+        rename(path, adopted_path(path))
+    store.forget_setting(_TO_RENAME)
+
+
+def _check_renaming(path: Path) -> None:
+    if not os.access(path.parent, os.W_OK):
+        raise _not_renamed(path, "its directory is not writable")
+
+
+def rename(path: Path, to: Path) -> None:
+    """Rename a file durably; a file that had the new name is lost, since its state was older.
+
+    Raises:
+        ConfigError: the file cannot be renamed.
+    """
+    try:
+        path.replace(to)
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+    except OSError as err:
+        raise _not_renamed(path, err.strerror or str(err)) from err
+
+
+def _not_renamed(path: Path, reason: str) -> ConfigError:
+    return OptionError(
+        OPTION,
+        f"cannot rename {path} ({reason}), and Weave Net must not start with it again; "
+        "remove the cause, or move the file away",
+    )

@@ -1,0 +1,165 @@
+"""The state file that a Weave Net router left on this host: its location and its content.
+
+Containers can write to some of the directories where the file may be. So only regular files are
+opened, and a link in the last part of a path is not followed. A file in one of Docker's volumes is
+used only if the user names it.
+
+Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/protocol/node.md#names
+(names of files).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import stat
+from pathlib import Path
+from typing import BinaryIO, Final, Self
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.go.gob import GobError
+from weftnet.host.files import HostFiles
+from weftnet.ipam.address import AddressError, Cidr
+from weftnet.ipam.ring.ring import RingError, check_entries
+from weftnet.migration.bolt import BoltError
+from weftnet.migration.weave_state import WeaveState
+from weftnet.state.file import BOLT_START_LEN, is_bolt
+
+OPTION: Final = "--adopt-db"
+#: After a start by hand; by the DaemonSet, seen from inside and outside of its container.
+DEFAULT_PATHS: Final = (
+    "/weavedb/weavedata.db",
+    "/weavedb/weave-netdata.db",
+    "/var/lib/weave/weavedata.db",
+    "/var/lib/weave/weave-netdata.db",
+)
+#: The script ``weave`` keeps the file in a volume without a name.
+_VOLUMES: Final = "/var/lib/docker/volumes"
+_IN_VOLUME: Final = "*/_data/weavedata.db"
+_ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
+_SIZE_MAX: Final = 256 << 20
+
+
+class WeaveStateFile:
+    """An open state file of Weave Net, as a context manager that closes the file and unlocks it."""
+
+    def __init__(self, path: Path, file: BinaryIO, state: WeaveState) -> None:
+        self.path = path
+        self.state = state
+        self._file = file
+
+    @classmethod
+    def open(cls, path: Path, *, stopped: bool = True) -> Self:
+        """Open and decode the file; with ``stopped`` also lock it.
+
+        Raises:
+            ConfigError: the file cannot be read or is damaged; or, with ``stopped``, a router has
+                it open.
+        """
+        try:
+            file = _open(path)
+        except OSError as err:
+            raise _unreadable(path, err) from err
+        try:
+            if stopped:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return cls(path, file, _decode(file.read(_SIZE_MAX + 1)))
+        except BlockingIOError:
+            file.close()
+            raise ConfigError(
+                f"{OPTION}: Weave Net is running, it has {path} open; stop it first"
+            ) from None
+        except OSError as err:
+            file.close()
+            raise _unreadable(path, err) from err
+        except (BoltError, GobError, RingError, AddressError) as err:
+            file.close()
+            raise ConfigError(
+                f"{OPTION}: {path} is damaged ({err}); move it away, or skip it with {OPTION} ''"
+            ) from err
+
+    def close(self) -> None:
+        """Close the file, which also releases its lock."""
+        self._file.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def find(files: HostFiles, given: str | None) -> Path | None:
+    """Return the path of the state file, None if there is none.
+
+    ``given`` is the user's ``--adopt-db``.
+
+    Raises:
+        ConfigError: the named file is not such a file; there are several, or one in a volume that
+            may belong to something else.
+    """
+    if given == "":
+        return None
+    if given is not None:
+        path = Path(files.path(given))
+        if not is_weave_state(path):
+            raise ConfigError(
+                f"{OPTION}: {given} is not a state file of Weave Net; name another, or '' for none"
+            )
+        return path
+    found = at_default_paths(files)
+    unconfirmed = [] if found else _in_volumes(files)
+    if len(found) > 1 or unconfirmed:
+        paths = ", ".join(map(str, found or unconfirmed))
+        raise ConfigError(
+            f"{OPTION}: this may be the state of Weave Net: {paths}; name the right one, or '' for "
+            "none"
+        )
+    return found[0] if found else None
+
+
+def at_default_paths(files: HostFiles) -> list[Path]:
+    """Return the state files at the paths where Weave Net's script and DaemonSet put them."""
+    found: list[Path] = []
+    for path in (Path(files.path(place)) for place in DEFAULT_PATHS):
+        # one file may be seen at several paths
+        if is_weave_state(path) and not any(path.samefile(other) for other in found):
+            found.append(path)
+    return found
+
+
+def is_weave_state(path: Path) -> bool:
+    """Return whether there is a file of this path in the format of Weave Net's state."""
+    try:
+        with _open(path) as file:
+            return is_bolt(file.read(BOLT_START_LEN))
+    except OSError:
+        return False
+
+
+def _in_volumes(files: HostFiles) -> list[Path]:
+    paths = sorted(Path(files.path(_VOLUMES)).glob(_IN_VOLUME))
+    return [path for path in paths if _ANONYMOUS.fullmatch(path.parts[-3]) and is_weave_state(path)]
+
+
+def _open(path: Path) -> BinaryIO:
+    fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    if not stat.S_ISREG(os.fstat(fd).st_mode):
+        os.close(fd)
+        raise OSError(0, "not a regular file")
+    return os.fdopen(fd, "rb")
+
+
+def _decode(data: bytes) -> WeaveState:
+    if len(data) > _SIZE_MAX:
+        raise BoltError(f"more than {_SIZE_MAX >> 20} MB")
+    state = WeaveState.decode(data)
+    if state.ring is not None:
+        check_entries(state.ring.universe, state.ring.entries)
+        Cidr.parse_subnet(state.ring.universe.as_cidr_text())
+    return state
+
+
+def _unreadable(path: Path, err: OSError) -> ConfigError:
+    return ConfigError(f"{OPTION}: cannot read {path}: {err.strerror}")
