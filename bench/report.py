@@ -89,7 +89,7 @@ def _common_rows(result: SystemResult | CipherResult) -> list[_Row]:
 
 
 def paths_table(result: SystemResult) -> Table:
-    """Return a table of the absolute medians of each path in clear."""
+    """Return a table of the absolute medians of each unencrypted path."""
     variants = list(result.tcp1_gbps)
     rows = [
         *_common_rows(result),
@@ -182,7 +182,7 @@ def print_report(
     console.print(goals_table(figures, facts))
 
 
-def plot(folder: Path, system: SystemResult | None, benchmarks: list[Benchmark]) -> list[Path]:
+def plot(directory: Path, system: SystemResult | None, benchmarks: list[Benchmark]) -> list[Path]:
     """Plot the throughput by frame size as SVG and PNG; return the files."""
     import matplotlib as mpl
 
@@ -224,7 +224,7 @@ def plot(folder: Path, system: SystemResult | None, benchmarks: list[Benchmark])
         axis.set_xticks(sizes, [f"{size:g}" for size in sizes])
         if axis.lines:
             axis.legend(fontsize="small")
-    files = [folder / "throughput_by_frame_size.svg", folder / "throughput_by_frame_size.png"]
+    files = [directory / "throughput_by_frame_size.svg", directory / "throughput_by_frame_size.png"]
     for file in files:
         figure.savefig(file, dpi=120)
     plt.close(figure)

@@ -24,7 +24,7 @@ from weftnet.cni.environment import (
 from weftnet.cni.fields import Address, Interface, Network
 from weftnet.cni.result import Result, Route, decode, parse_routes, version_of
 from weftnet.host.address_spec import is_host_address
-from weftnet.ipam.twins import Twins
+from weftnet.ipam.mapping import AddressMapping
 
 CONFIG_LEN_MAX: Final = 1 << 20
 DEFAULT_BRIDGE: Final = "weave"
@@ -302,51 +302,51 @@ def valid_attachments(base: BaseConfig) -> frozenset[tuple[str, str]]:
     return frozenset(pairs)
 
 
-def subnet_of(config: WeaveIpamConfig, twins: Twins) -> IPv4Network:
+def subnet_of(config: WeaveIpamConfig, mapping: AddressMapping) -> IPv4Network:
     """Return the subnet of the ring that a configuration allocates from.
 
     Raises:
         CniError: code 7, it names an IPv6 subnet from which this node gives no addresses.
     """
     if config.subnet is None:
-        return twins.default_subnet
+        return mapping.default_subnet
     try:
-        twins.check_family(config.subnet)
-        return twins.subnet(config.subnet)
+        mapping.check_family(config.subnet)
+        return mapping.subnet(config.subnet)
     except ConfigError as err:
         raise invalid("ipam.subnet cannot be used", str(err)) from err
 
 
-def parse_static(config: WeaveIpamConfig, twins: Twins) -> list[Interface]:
+def parse_static(config: WeaveIpamConfig, mapping: AddressMapping) -> list[Interface]:
     """Return the requested addresses; those without a prefix length get that of the subnet.
 
     Raises:
         CniError: code 7, an address without a prefix length is not in the subnet, or this node
             cannot give an address.
     """
-    subnet = subnet_of(config, twins)
+    subnet = subnet_of(config, mapping)
     found: list[Interface] = []
     try:
         for one in config.static:
             if isinstance(one, IPv4Interface | IPv6Interface):
                 address = one
             else:
-                twins.check_family(one)
-                network = subnet if one.version == 4 else twins.plan.twin(subnet)
+                mapping.check_family(one)
+                network = subnet if one.version == 4 else mapping.plan.mapped(subnet)
                 if one not in network:
                     raise invalid(f"requested address {one} is not in {network}")
                 address = ip_interface((one, network.prefixlen))
             if address.version == 6 and not is_host_address(address):
                 raise invalid(f"requested address {one} is not an address of a host")
-            twins.addresses(address)
+            mapping.addresses(address)
             found.append(address)
     except ConfigError as err:
         raise invalid("a requested address cannot be given", str(err)) from err
     return found
 
 
-def gateways_of(config: WeaveIpamConfig, twins: Twins) -> dict[int, Address | None]:
-    """Return the configured gateway by IP version; one in the range serves with its twin, too.
+def gateways_of(config: WeaveIpamConfig, mapping: AddressMapping) -> dict[int, Address | None]:
+    """Return the configured gateway by IP version; one in the range serves both families.
 
     Traffic must not bypass a chosen gateway, so one outside the range leaves the other family
     without any.
@@ -354,15 +354,15 @@ def gateways_of(config: WeaveIpamConfig, twins: Twins) -> dict[int, Address | No
     if (gateway := config.gateway) is None:
         return {}
     found: dict[int, Address | None] = {4: None, 6: None}
-    number = twins.plan.number(gateway)
-    if number is not None and number in twins.universe and twins.plan.prefix is not None:
-        found = {4: number, 6: twins.plan.twin(number)}
+    number = mapping.plan.number(gateway)
+    if number is not None and number in mapping.universe and mapping.plan.prefix is not None:
+        found = {4: number, 6: mapping.plan.mapped(number)}
     return found | {gateway.version: gateway}
 
 
-def routes_of(config: WeaveIpamConfig, twins: Twins) -> tuple[Route, ...] | None:
+def routes_of(config: WeaveIpamConfig, mapping: AddressMapping) -> tuple[Route, ...] | None:
     """Return the configured routes, but those of IPv4 where containers get none."""
-    has_ipv4 = any(one.version == 4 for one in (*twins.plan.families, *config.static))
+    has_ipv4 = any(one.version == 4 for one in (*mapping.plan.families, *config.static))
     if config.routes is None or has_ipv4:
         return config.routes
     return tuple(one for one in config.routes if one.destination.version == 6)

@@ -43,7 +43,7 @@ from weftnet.cni.records import ExposeRecord, Records
 from weftnet.cni.result import Ip, Result, Route
 from weftnet.containers.inventory import read_addresses
 from weftnet.ipam.addresses import Addresses, expose_ident
-from weftnet.ipam.twins import Twins
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
@@ -88,7 +88,7 @@ class Gateways:
         self._dns = dns
         self._bridges = bridges
         self._addresses = addresses
-        self._twins = Twins.of(addresses)
+        self._mapping = AddressMapping.of(addresses)
         self._ipams = ipams
         self._records = records
         self._exposure = exposure
@@ -197,7 +197,7 @@ class Gateways:
         async with self._creating.hold(bridge):
             there = {one.ip for one in (await self._bridges.get(bridge)).addresses}
             if not (
-                missing := [one for one in self._twins.addresses(number) if one.ip not in there]
+                missing := [one for one in self._mapping.addresses(number) if one.ip not in there]
             ):
                 return True
             try:
@@ -221,7 +221,7 @@ class Gateways:
         """Apply the rules for those addresses of the bridge that routes lead to."""
         wanted = {one.gateway for one in routes}
         for one in (await self._bridges.get(bridge)).addresses if wanted else ():
-            if one.ip in wanted and self._twins.number(one) is not None:
+            if one.ip in wanted and self._mapping.number(one) is not None:
                 await self._exposure.open(bridge, one)
 
     async def of_bridge(self, call: Call, bridge: str, network: Network) -> Address | None:
@@ -258,7 +258,7 @@ class Gateways:
         addresses = self._addresses
         if addresses is None:
             raise no_allocation()
-        if (subnet := self._twins.plan.number(network)) is None:
+        if (subnet := self._mapping.plan.number(network)) is None:
             return None  # the ring has no addresses there
         if addresses.default_subnet.subnet_of(subnet) and not own:
             return None  # that route appears as soon as a container is on the node's own bridge
@@ -271,7 +271,7 @@ class Gateways:
         found = await addresses.allocate(
             ident, subnet, timeout_s=allocation_timeout(ipam.timeout_s)
         )
-        return found if network.version == 4 else self._twins.plan.twin(found)
+        return found if network.version == 4 else self._mapping.plan.mapped(found)
 
     async def _delegated_gateway(self, call: Call) -> IPv4Interface:
         """Get an address for the bridge from another IPAM, and record it."""

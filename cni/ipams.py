@@ -21,7 +21,7 @@ from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.result import Result
 from weftnet.host.files import HostFiles
 from weftnet.ipam.addresses import Addresses
-from weftnet.ipam.twins import Twins
+from weftnet.ipam.mapping import AddressMapping
 
 log = logging.getLogger(__name__)
 
@@ -107,9 +107,9 @@ class AddressClaims:
     def _in_range(self, given: Result) -> list[IPv4Interface]:
         if self._addresses is None:
             return []
-        twins = Twins.of(self._addresses)
-        found = (twins.number(ip.address) for ip in given.ips)
-        return [one for one in found if one is not None and one.ip in twins.universe]
+        mapping = AddressMapping.of(self._addresses)
+        found = (mapping.number(ip.address) for ip in given.ips)
+        return [one for one in found if one is not None and one.ip in mapping.universe]
 
     async def _claim(self, address: IPv4Interface) -> None:
         if self._addresses is None:

@@ -20,11 +20,11 @@ from typing import Final
 
 from weftnet.base.errors import NotHeldError, WeftError
 from weftnet.base.log import kv
+from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.config import BUILT_IN_IPAM
 from weftnet.cni.hostlocal.config import DEFAULT_DIRECTORY
 from weftnet.cni.hostlocal.store import HostLocalStore
 from weftnet.cni.ipams import HOST_LOCAL_TYPES
-from weftnet.cni.memo import Memo
 from weftnet.cni.records import AddressRecords
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.files import HostFiles
@@ -51,15 +51,17 @@ class Leftovers:
 
     def serve(self, record: Attachment) -> bool:
         """Return whether an attachment has its addresses from another IPAM."""
-        return Memo.of(record).ipam_type not in BUILT_IN_IPAM
+        return CniRecord.of(record).ipam_type not in BUILT_IN_IPAM
 
     def release(self, gone: Iterable[Attachment]) -> set[Key]:
         """Release host-local addresses; return the keys of those that have to be tried again."""
         directories: dict[Path, set[Key]] = {}
         for record in gone:
-            memo = Memo.of(record)
-            if memo.ipam_type in HOST_LOCAL_TYPES:  # memos of older releases name no directory
-                directory = Path(memo.directory or Path(DEFAULT_DIRECTORY, record.network))
+            cni_record = CniRecord.of(record)
+            if (
+                cni_record.ipam_type in HOST_LOCAL_TYPES
+            ):  # CNI records of older releases name no directory
+                directory = Path(cni_record.directory or Path(DEFAULT_DIRECTORY, record.network))
                 directories.setdefault(directory, set()).add(record.key)
         return self._release_all(directories)
 
@@ -82,7 +84,7 @@ class Leftovers:
             try:
                 self._release(directory, keys)
             except (OSError, WeftError) as err:
-                log.warning("cannot release addresses", extra=kv(folder=str(directory), err=err))
+                log.warning("cannot release addresses", extra=kv(directory=str(directory), err=err))
                 failed |= keys
         return failed
 
@@ -93,7 +95,9 @@ class Leftovers:
         with store:
             names = [name for name, *owner in store.records() if (*owner,) in keys]
             store.remove(names)
-        log.info("host-local addresses released", extra=kv(folder=str(directory), addrs=len(names)))
+        log.info(
+            "host-local addresses released", extra=kv(directory=str(directory), addrs=len(names))
+        )
 
     def rebooted(self) -> bool:
         """Return whether the host has rebooted since the node's last run; False on the first run.

@@ -32,7 +32,7 @@ from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.records import IpamRecord, IpamRecords, record_key
 from weftnet.cni.result import Ip, Result
 from weftnet.ipam.addresses import Addresses
-from weftnet.ipam.twins import Twins, numbers_of
+from weftnet.ipam.mapping import AddressMapping, numbers_of
 
 #: The time limit for releasing the addresses of an ADD that failed.
 _RELEASE_TIMEOUT_S: Final = 10
@@ -54,7 +54,7 @@ class WeaveIpam:
         is_attached: Callable[[str], bool],
     ) -> None:
         self._addresses = addresses
-        self._twins = Twins.of(addresses)
+        self._mapping = AddressMapping.of(addresses)
         self._records = records
         self._is_attached = is_attached
 
@@ -66,7 +66,7 @@ class WeaveIpam:
         try:
             given = await self._obtain(ident, config)
             if known is not None and not any(":" in each for each in known.addresses):
-                # the runtime would not learn of a twin that comes later
+                # the runtime would not learn of a mapped address that comes later
                 given = [one for one in given if one.version == 4] or given
             self._record(call, ident, given)
         except BaseException:
@@ -74,10 +74,10 @@ class WeaveIpam:
                 with anyio.move_on_after(_RELEASE_TIMEOUT_S, shield=True):
                     await self._delete_ident(ident)
             raise
-        gateways = gateways_of(config, self._twins)
+        gateways = gateways_of(config, self._mapping)
         return Result(
             ips=tuple(Ip(address, gateways.get(address.version)) for address in given),
-            routes=routes_of(config, self._twins) or (),
+            routes=routes_of(config, self._mapping) or (),
         )
 
     async def add_delegated(self, call: Call, ipam: Plugin) -> Result:
@@ -114,17 +114,17 @@ class WeaveIpam:
         return self._is_attached(container) or container in self._records.idents
 
     async def _obtain(self, ident: str, config: WeaveIpamConfig) -> list[Interface]:
-        twins = self._twins
-        wanted = parse_static(config, twins)
+        mapping = self._mapping
+        wanted = parse_static(config, mapping)
         for address in wanted:
-            if (number := twins.number(address)) is not None:
+            if (number := mapping.number(address)) is not None:
                 await self._addresses.claim(ident, number)
             else:
                 self._check_unused(ident, address)
         if not wanted:
-            subnet, limit_s = subnet_of(config, twins), allocation_timeout(config.timeout_s)
+            subnet, limit_s = subnet_of(config, mapping), allocation_timeout(config.timeout_s)
             wanted = [await self._addresses.allocate(ident, subnet, timeout_s=limit_s)]
-        return twins.of_all(wanted)
+        return mapping.of_all(wanted)
 
     def _check_unused(self, ident: str, address: Interface) -> None:
         """Refuse an address that the allocator does not know, if another interface has it."""
@@ -191,7 +191,7 @@ class WeaveIpam:
                 Code.GENERAL, f"no address of container {call.container_id} for {call.ifname}"
             )
         held = numbers_of(await self._addresses.lookup(known.ident, _EVERYWHERE))
-        missing = self._twins.not_among(map(ip_interface, known.addresses), held)
+        missing = self._mapping.not_among(map(ip_interface, known.addresses), held)
         if missing:
             raise CniError(
                 Code.GENERAL, f"address {missing[0]} is no longer allocated to {known.ident}"
@@ -215,6 +215,6 @@ class WeaveIpam:
     async def status(self, call: Call) -> None:
         """Check that the configured subnet lies in the node's address range."""
         config = parse_weave_ipam(call.base, call.environment.args)
-        subnet = subnet_of(config, self._twins)
+        subnet = subnet_of(config, self._mapping)
         if config.subnet is not None and not subnet.subnet_of(self._addresses.universe):
             raise invalid(f"ipam.subnet {subnet} is outside of {self._addresses.universe}")

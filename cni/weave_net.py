@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from weftnet.base.errors import CniError, NetlinkError, WeftError
 from weftnet.base.ip import Interface, Network
 from weftnet.base.log import kv
+from weftnet.cni.cni_record import CniRecord, compose, expected_state
 from weftnet.cni.codes import Code, invalid, unsupported
 from weftnet.cni.config import (
     BUILT_IN_IPAM,
@@ -41,7 +42,6 @@ from weftnet.cni.fields import requested_names
 from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
 from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
-from weftnet.cni.memo import Memo, compose, expected_state
 from weftnet.cni.network_lists import may_add_qdisc
 from weftnet.cni.plugin import Call
 from weftnet.cni.pod_addressing import PodAddressing
@@ -169,7 +169,7 @@ class WeaveNet:
 
     async def _register_names(self, container: str) -> None:
         """Register the names from all of a container's networks, before its programs start."""
-        names = [name for one in self._records_of(container) for name in Memo.of(one).names]
+        names = [name for one in self._records_of(container) for name in CniRecord.of(one).names]
         if names and self._naming is not None:
             await self._naming(container, dict.fromkeys(names))
 
@@ -188,19 +188,23 @@ class WeaveNet:
         """Attach the container with addresses from Weave's own IPAM."""
         if self._allocations.allocator is None:
             raise no_allocation()
-        ipam, twins = parse_weave_ipam(call.base, call.environment.args), self._allocations.twins
-        subnet, static = subnet_of(ipam, twins), parse_static(ipam, twins)
+        ipam, mapping = (
+            parse_weave_ipam(call.base, call.environment.args),
+            self._allocations.mapping,
+        )
+        subnet, static = subnet_of(ipam, mapping), parse_static(ipam, mapping)
         specs: list[AddressSpec] = [FixedAddress(one) for one in static]
         if static:
-            # a gateway needs an address of the ring, whatever length the twin was asked with
-            asked = twins.of_all([twins.number(one) or one for one in static])
+            # a gateway needs an address of the ring, whatever length the mapped address was asked
+            # with
+            asked = mapping.of_all([mapping.number(one) or one for one in static])
             networks = [one.network for one in asked]
         else:
-            networks = list(twins.plan.networks(subnet))
-        gateways = gateways_of(ipam, twins)
+            networks = list(mapping.plan.networks(subnet))
+        gateways = gateways_of(ipam, mapping)
         served = [(one, gateways.get(one.version)) for one in self._served(call, netns, networks)]
         plan = await self._gateways.plan(
-            call, config.bridge, routes_of(ipam, twins), served, gateways
+            call, config.bridge, routes_of(ipam, mapping), served, gateways
         )
         chosen = await self._attach_pod(call, config, netns, plan, None if static else subnet)
         return chosen or await self._attach(
@@ -275,12 +279,12 @@ class WeaveNet:
         fixed: tuple[Interface, ...] = (),
         gateways: dict[str, str] | None = None,
         dns: Any = None,
-        memo: Memo | None = None,
+        cni_record: CniRecord | None = None,
         owner_is_dead: bool = False,
     ) -> Attachment:
         args = call.environment.args
-        memo = replace(
-            memo or Memo(),
+        cni_record = replace(
+            cni_record or CniRecord(),
             ipam_type=call.base.ipam_type,
             sandbox=call.environment.netns,
             gateway=str(plan.gateways.get(4) or ""),
@@ -311,7 +315,7 @@ class WeaveNet:
                 multicast_route=config.multicast_route,
                 network=call.base.name,
                 label=_label(call),
-                memo=msgspec.json.encode(memo).decode(),
+                memo=msgspec.json.encode(cni_record).decode(),
                 timeout_s=allocation_timeout(config.timeout_s),
                 owner_is_dead=owner_is_dead,
                 arrived_at=call.arrived_at,
@@ -358,7 +362,7 @@ class WeaveNet:
                 netns.close()
         if known is not None:
             await self._hand_over_routes(call, known)
-        types = {call.base.ipam_type, Memo.of(known).ipam_type} - set(BUILT_IN_IPAM)
+        types = {call.base.ipam_type, CniRecord.of(known).ipam_type} - set(BUILT_IN_IPAM)
         for ipam_type in sorted(types):
             await self._ipams.of_type(ipam_type).delete(call)
 

@@ -121,7 +121,7 @@ def datagram_key(cipher: Cipher, session_key: bytes, transcript_digest: bytes) -
     if cipher is Cipher.SECRETBOX:
         return session_key
     if cipher is Cipher.NONE:
-        raise ValueError("datagrams in clear have no key")
+        raise ValueError("unencrypted datagrams have no key")
     extracted = hmac.digest(transcript_digest, session_key, hashlib.sha256)
     info = _KEY_INFO + cipher.label.encode("ascii")
     return hmac.digest(extracted, info + b"\x01", hashlib.sha256)

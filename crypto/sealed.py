@@ -1,7 +1,7 @@
 """Encryption and decryption of whole batches, each neighbour's datagrams under its own key.
 
 One :class:`SealedBox` serves all neighbours, whatever their ciphers, because the datapath's
-forwarders hold the keys (:func:`set_key`). Datagrams of a neighbour without a key stay in clear:
+forwarders hold the keys (:func:`set_key`). Datagrams of a neighbour without a key stay unencrypted:
 there is no password, or both sides trust each other's subnet. Any number of threads may use the
 box, each on its own batches.
 """
@@ -27,7 +27,7 @@ class SealedBox:
         """Seal the batch's messages for neighbours that have a key.
 
         A message that cannot be sealed is removed from the batch and counted by its reason. None
-        of these is sent in clear.
+        of these is sent unencrypted.
         """
         lib.wn_seal(self._datapath.c, batch.c)
 
@@ -45,7 +45,7 @@ def set_key(
     """Protect a neighbour's datagrams with this key from now on.
 
     ``outbound`` is true if this node dialled the neighbour. Setting the same key again changes
-    nothing. ``Cipher.NONE`` with an empty key leaves the datagrams in clear from now on.
+    nothing. ``Cipher.NONE`` with an empty key leaves the datagrams unencrypted from now on.
 
     Raises:
         CryptoError: the forwarder is not set, or some forwarder has used the key before. Nonces
@@ -64,7 +64,7 @@ def set_spare_key(datapath: Datapath, forwarder: int, key: Key | None) -> None:
     """Accept a neighbour's datagrams under a second key; None wipes that key.
 
     Raises:
-        CryptoError: the neighbour's datagrams are in clear.
+        CryptoError: the neighbour's datagrams are unencrypted.
     """
     code = lib.wn_forwarder_set_spare_key(datapath.c, forwarder, key.c if key else ffi.NULL)
     if code == lib.WN_ERR_NOMEM:
@@ -93,7 +93,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 def progress(datapath: Datapath, forwarder: int) -> Progress | None:
-    """Return the sequence numbers of a neighbour's key; None if its datagrams are in clear."""
+    """Return the sequence numbers of a neighbour's key; None if its datagrams are unencrypted."""
     info = ffi.new("wn_session_info *")
     if lib.wn_forwarder_get_session(datapath.c, forwarder, info) != lib.WN_OK or not info.cipher:
         return None

@@ -172,12 +172,12 @@ def make_builder(sanitize: str, root: Path = Path()) -> FFI:
     return builder
 
 
-def link_twin() -> None:
+def link_mirror() -> None:
     """Fill ``build/sanitize/weftnet`` with links to the packages, without the compiled module."""
     package = SANITIZE_DIR / "weftnet"
-    twin = package / "native"
-    twin.mkdir(parents=True, exist_ok=True)
-    for link in [*package.iterdir(), *twin.iterdir()]:
+    mirror = package / "native"
+    mirror.mkdir(parents=True, exist_ok=True)
+    for link in [*package.iterdir(), *mirror.iterdir()]:
         if link.is_symlink():
             link.unlink()
     for entry in (ROOT / "weftnet").iterdir():
@@ -185,7 +185,7 @@ def link_twin() -> None:
             (package / entry.name).symlink_to(entry)
     for path in NATIVE.iterdir():
         if path.suffix in (".py", ".pyi"):
-            (twin / path.name).symlink_to(path)
+            (mirror / path.name).symlink_to(path)
 
 
 def main() -> None:
@@ -196,7 +196,7 @@ def main() -> None:
     sanitize = os.environ.get("WEFT_SANITIZE", "")
     target = NATIVE
     if sanitize:
-        link_twin()
+        link_mirror()
         target = SANITIZE_DIR / "weftnet" / "native"
     work = ROOT / "build" / ("native-sanitized" if sanitize else "native")
     work.mkdir(parents=True, exist_ok=True)

@@ -69,7 +69,7 @@ class ControlState:
         *,
         snapshot: bool = False,
     ) -> None:
-        """Withdraw, swap, offer. Only in this order does no frame leave in clear.
+        """Withdraw, swap, offer. Only in this order does no frame leave unencrypted.
 
         1. Withdraw from the kernel each neighbour whose connection ends or gets a key, and end the
            direct paths that the new state does not allow.

@@ -84,7 +84,8 @@ class PeerTable:
         self.sealed = False
         #: True if future neighbours may be unencrypted.
         self.may_be_clear = True
-        #: Whether control negotiates direct paths, and the subnets in which they may be in clear.
+        #: Whether control negotiates direct paths, and the subnets in which they may be
+        #: unencrypted.
         self.paths = False
         self.trusted: tuple[str, ...] = ()
         #: Peers that keep their index while control does not name them, since they have a path.
@@ -251,7 +252,7 @@ class PeerTable:
             usable = stats.addr and Family.of(stats.addr) is connection.family
             if usable and connection.trusts(stats.addr):
                 addr, port = stats.addr, stats.port
-        # no address while the key changes: nothing must leave in clear or under the old one
+        # no address while the key changes: nothing must leave unencrypted or under the old one
         self._datapath.set_forwarder(index, peer, name, "", 0)
         self._datapath.set_source(index, connection.source, only=bool(connection.trusted))
         self._datapath.set_vxlan(index, "")

@@ -7,10 +7,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-FOLDER = Path(__file__).parent / "vectors"
+DIRECTORY = Path(__file__).parent / "vectors"
 
 
 @functools.cache
 def load(name: str) -> Any:
     """Content of ``tests/vectors/<name>.json``."""
-    return json.loads((FOLDER / f"{name}.json").read_text(encoding="utf-8"))
+    return json.loads((DIRECTORY / f"{name}.json").read_text(encoding="utf-8"))

@@ -15,23 +15,23 @@ from weftnet.cni.config import parse_base, parse_weave_ipam, parse_weave_net
 from weftnet.cni.hostlocal.config import parse_host_local
 from weftnet.control.membership.peers_file import read_file
 
-FOLDER = ROOT / "examples"
+DIRECTORY = ROOT / "examples"
 MANIFEST = (ROOT / "deploy" / "kubernetes" / "weave-net.yaml").read_text(encoding="utf-8")
 
 
 def test_peers_file() -> None:
-    table = read_file(FOLDER / "peers.toml")
+    table = read_file(DIRECTORY / "peers.toml")
     assert [peer.nick for peer in table.peers] == ["host1", "host2", "host3"]
     assert len(table.links or ()) == 2
 
 
 def test_arguments_of_the_unit() -> None:
-    (text,) = re.findall(r'^WEFT_ARGS="(.*)"$', (FOLDER / "weft.env").read_text(), re.MULTILINE)
+    (text,) = re.findall(r'^WEFT_ARGS="(.*)"$', (DIRECTORY / "weft.env").read_text(), re.MULTILINE)
     done = weft("launch", *shlex.split(text), "--version")
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("path", sorted(FOLDER.glob("*.conflist")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", sorted(DIRECTORY.glob("*.conflist")), ids=lambda path: path.stem)
 def test_networks(path: Path) -> None:
     found = json.loads(path.read_text(encoding="utf-8"))
     (plugin,) = found["plugins"]
@@ -46,9 +46,9 @@ def test_networks(path: Path) -> None:
 
 def test_kustomization() -> None:
     """tests/kubernetes applies such a one; here are the names that it relies on."""
-    text = (FOLDER / "kubernetes" / "kustomization.yaml").read_text(encoding="utf-8")
+    text = (DIRECTORY / "kubernetes" / "kustomization.yaml").read_text(encoding="utf-8")
     (base,) = re.findall(r"^resources:\n- (\S+)$", text, re.MULTILINE)
-    assert (FOLDER / "kubernetes" / base / "kustomization.yaml").is_file()
+    assert (DIRECTORY / "kubernetes" / base / "kustomization.yaml").is_file()
     names = re.findall(r"^- name: (\S+)$", text, re.MULTILINE)
     assert len(names) == 3
     assert all(name in MANIFEST for name in names)

@@ -7,7 +7,7 @@ program runs in the host's network namespace and makes of its state what Weave N
 by the specifications: the state file with the ring and the pods' addresses, the pair to a packet
 socket, the links of pods by the beginning of their ids, the rules of :mod:`tests.weave_host`.
 STATE_PREFIX is that router's, ROOT the host's root. IDENT holds ADDRESS as well: a pod that ended
-while nobody could be told.
+while nobody could be notified.
 
 Source of truth: docs/protocol/node.md#names, docs/protocol/node.md#bridge,
 docs/protocol/node.md#rules-of-weave-net; docs/protocol/addresses.md#state-file-of-weave-net.

@@ -58,10 +58,10 @@ def run(build: Path, rounds: int = 5, count: int = 30) -> AttachResult:
     """
     build.mkdir(parents=True, exist_ok=True)
     with (
-        tempfile.TemporaryDirectory(dir=build) as folder,
+        tempfile.TemporaryDirectory(dir=build) as directory,
         ThreadPoolExecutor(1, initializer=_new_namespace) as host,
     ):
-        return host.submit(_measure, Path(folder), rounds, count).result()
+        return host.submit(_measure, Path(directory), rounds, count).result()
 
 
 def _new_namespace() -> None:
@@ -69,30 +69,30 @@ def _new_namespace() -> None:
         raise WeftError("a network namespace cannot be made; run as root")
 
 
-def _measure(folder: Path, rounds: int, count: int) -> AttachResult:
+def _measure(directory: Path, rounds: int, count: int) -> AttachResult:
     _ip(
         "link set lo up",
         f"link add {_BRIDGE} type bridge mcast_snooping 0",
         f"link set {_BRIDGE} mtu {_MTU} up",
         f"addr add 10.32.0.1/12 dev {_BRIDGE}",
     )
-    with _control(folder) as client:
-        ways: list[_Way] = [_Weft(client), _ByHand()]
+    with _control(directory) as client:
+        ways: list[_Method] = [_Weft(client), _ByHand()]
         if all((PLUGINS / name).exists() for name in ("bridge", "host-local")):
-            ways.append(_Plugin(folder))
-        result = AttachResult({way.name: [] for way in ways}, [])
-        for way in ways:
-            _round(way, 3)  # warm
+            ways.append(_Plugin(directory))
+        result = AttachResult({method.name: [] for method in ways}, [])
+        for method in ways:
+            _round(method, 3)  # warm
         for _ in range(rounds):
-            for way in ways:
-                attach, detach = _round(way, count)
-                result.ways[way.name].append(attach)
-                if way.name == "weft":
+            for method in ways:
+                attach, detach = _round(method, count)
+                result.ways[method.name].append(attach)
+                if method.name == "weft":
                     result.detach.append(detach)
     return result
 
 
-class _Way(ABC):
+class _Method(ABC):
     """A method to attach container ``number``, whose namespace is at ``path``."""
 
     name: str
@@ -106,18 +106,18 @@ class _Way(ABC):
         """Detach the container again."""
 
 
-def _round(way: _Way, count: int) -> tuple[list[float], list[float]]:
+def _round(method: _Method, count: int) -> tuple[list[float], list[float]]:
     attach: list[float] = []
     detach: list[float] = []
     for number in range(count):
         fd = _namespace()
         path = f"/proc/{os.getpid()}/fd/{fd}"
         try:
-            attach.append(_timed(way.attach, number, path))
-            detach.append(_timed(way.detach, number, path))
+            attach.append(_timed(method.attach, number, path))
+            detach.append(_timed(method.detach, number, path))
         finally:
             os.close(fd)
-    print(f"  {way.name}: {sorted(attach)[count // 2]:.1f} ms", flush=True)
+    print(f"  {method.name}: {sorted(attach)[count // 2]:.1f} ms", flush=True)
     return attach, detach
 
 
@@ -141,7 +141,7 @@ def _namespace() -> int:
     return made[0]
 
 
-class _Weft(_Way):
+class _Weft(_Method):
     name = "weft"
 
     def __init__(self, client: httpx.Client) -> None:
@@ -156,7 +156,7 @@ class _Weft(_Way):
         self._client.delete(f"/attach/bench{number}", params={"all": "true"}).raise_for_status()
 
 
-class _ByHand(_Way):
+class _ByHand(_Method):
     """The method ``ip``, with as few processes as possible."""
 
     name = "ip"
@@ -179,16 +179,16 @@ class _ByHand(_Way):
         _ip(f"link del hand{number}")
 
 
-class _Plugin(_Way):
+class _Plugin(_Method):
     """The method ``bridge``: the reference plugins, called as a runtime does."""
 
     name = "bridge"
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         ipam = {
             "type": "host-local",
             "subnet": "10.90.0.0/16",
-            "dataDir": str(folder / "host-local"),
+            "dataDir": str(directory / "host-local"),
         }
         self._config = json.dumps(
             {
@@ -240,12 +240,12 @@ def _tool(argv: list[str], text: str, environ: dict[str, str] | None = None) -> 
 
 
 @contextmanager
-def _control(folder: Path) -> Iterator[httpx.Client]:
+def _control(directory: Path) -> Iterator[httpx.Client]:
     """Yield a client of a control process that is alone in its mesh and has its ring."""
-    api = folder / "api.sock"
+    api = directory / "api.sock"
     command = [sys.executable, "-P", "-m", "weftnet.cli", "control", "--nickname", "bench"]
-    command += ["--db-prefix", f"{folder}/weft-", "--ipalloc-init", "consensus=1"]
-    command += ["--http-addr", str(api), "--control-socket", str(folder / "router.sock")]
+    command += ["--db-prefix", f"{directory}/weft-", "--ipalloc-init", "consensus=1"]
+    command += ["--http-addr", str(api), "--control-socket", str(directory / "router.sock")]
     process = subprocess.Popen(
         [*command, "--log-level", "error"],
         env=os.environ | {"PYTHONPATH": str(environment.ROOT)},

@@ -21,7 +21,7 @@ from weftnet.base.errors import WeftError
 
 ROUNDS: Final = 5
 _CALLS: Final = 7
-_FOLDERS: Final = ("/run/weave", "/run/netns", "/var/lib/weave")
+_DIRECTORIES: Final = ("/run/weave", "/run/netns", "/var/lib/weave")
 _COMMANDS: Final = (("version",), ("status",), ("ps",), ("attach", "c1"))
 
 
@@ -52,9 +52,9 @@ def run() -> CommandResult:
 
 
 def _measure() -> CommandResult:
-    for folder in _FOLDERS:
-        Path(folder).mkdir(parents=True, exist_ok=True)
-        subprocess.run(["mount", "-t", "tmpfs", "tmpfs", folder], check=True)
+    for directory in _DIRECTORIES:
+        Path(directory).mkdir(parents=True, exist_ok=True)
+        subprocess.run(["mount", "-t", "tmpfs", "tmpfs", directory], check=True)
     subprocess.run(["ip", "netns", "add", "c1"], check=True)
     weft = str(Path(sys.executable).with_name("weft"))
     subprocess.run([weft, "launch", "--detach", "--ipalloc-init", "consensus=1"], check=True)

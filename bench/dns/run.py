@@ -125,10 +125,10 @@ async def _load(
 
 
 def _merged() -> Merged:
-    with tempfile.TemporaryDirectory() as folder:
-        write_messages(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        write_messages(Path(directory))
         done = subprocess.run(
-            [sys.executable, "-P", "-m", "bench.dns.table", folder],
+            [sys.executable, "-P", "-m", "bench.dns.table", directory],
             cwd=environment.ROOT,
             env={"PYTHONPATH": str(environment.ROOT)},
             capture_output=True,

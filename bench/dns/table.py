@@ -1,8 +1,8 @@
-"""The merge of the names of 100 hosts: ``python -m bench.dns.table FOLDER``.
+"""The merge of the names of 100 hosts: ``python -m bench.dns.table DIRECTORY``.
 
-FOLDER has one message of each host, as a new neighbour gets them. The program reads the messages,
-merges them like control does, and prints one JSON object. It runs as a separate process, so that
-its peak memory belongs to this work alone.
+DIRECTORY has one message of each host, as a new neighbour gets them. The program reads the
+messages, merges them like control does, and prints one JSON object. It runs as a separate process,
+so that its peak memory belongs to this work alone.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Merged(msgspec.Struct, frozen=True):
     rss_mb: float
 
 
-def write_messages(folder: Path) -> None:
+def write_messages(directory: Path) -> None:
     """Write the message of each host."""
     now = int(time.time())
     for host in range(1, HOSTS + 1):
@@ -48,10 +48,10 @@ def write_messages(folder: Path) -> None:
             )
             for at in range(NAMES_EACH)
         )
-        (folder / str(host)).write_bytes(encode(now, entries))
+        (directory / str(host)).write_bytes(encode(now, entries))
 
 
-def merge(folder: Path) -> Merged:
+def merge(directory: Path) -> Merged:
     """Merge the messages of all hosts into an empty table."""
     peers = Peers(Peer(PeerName.from_int(HOSTS + 1)), random.Random(1))
     for host in range(1, HOSTS + 1):
@@ -59,7 +59,7 @@ def merge(folder: Path) -> Merged:
     channel = NameChannel(peers, time.time, lambda: None)
     start, cpu = time.perf_counter(), time.process_time()
     for host in range(1, HOSTS + 1):
-        channel.on_gossip((folder / str(host)).read_bytes(), 0.0)
+        channel.on_gossip((directory / str(host)).read_bytes(), 0.0)
     seconds, cpu = time.perf_counter() - start, time.process_time() - cpu
     return Merged(channel.table.living(), seconds, cpu, usage.rss_peak_mb(os.getpid()))
 

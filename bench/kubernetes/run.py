@@ -97,7 +97,7 @@ async def _pod_starts(cluster: Cluster, node: KubeNode) -> dict[str, list[float]
             await node.host.run("tee", _FIRST_LIST, stdin=json.dumps(_REFERENCE).encode())
         else:
             await node.host.run("rm", _FIRST_LIST)
-        await anyio.sleep(0.5)  # containerd reads the folder again
+        await anyio.sleep(0.5)  # containerd reads the directory again
         for number in range(PODS):
             before_s = await _sandboxes_s(cluster, node)
             await cluster.kubectl("run", f"start{number}", *options)

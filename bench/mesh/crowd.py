@@ -76,7 +76,7 @@ class Neighbour:
         self._password = password
         self._done: IntroDone | None = None
         self._uid = 0
-        self._told = False
+        self._reported = False
         self._session: SleeveSession | None = None
         self._out: SocketStream | None = None
         self._sending = anyio.Lock()
@@ -166,8 +166,8 @@ class Neighbour:
             if any(opened[_RECORD_HEAD : _RECORD_HEAD + _ETH_LEN]):
                 continue  # a container's frame
             if length == _HEARTBEAT_LEN:
-                if not self._told:
-                    self._told = True
+                if not self._reported:
+                    self._reported = True
                     await self._control(_HEARTBEAT_ACK)
             elif length == _FRAG_TEST_LEN:
                 await self._control(_FRAGMENTS_ACK)

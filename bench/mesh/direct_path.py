@@ -46,5 +46,7 @@ async def _until_route(one: Host, other: Host, route: str) -> None:
     for here, there in ((one, other), (other, one)):
         while (found := await here.path_to(there)).get("Route") != route:
             if time.monotonic() > limit:
-                raise WeftError(f"the way from {here.name} to {there.name} is not {route}: {found}")
+                raise WeftError(
+                    f"the route from {here.name} to {there.name} is not {route}: {found}"
+                )
             await anyio.sleep(_POLL_S)

@@ -2,7 +2,8 @@
 
 Two hosts are nodes of the cluster, whose API server is a thread of this process. One pod sends to
 another on the other host. The receiving host has fifty pods under policies, each under ten of them;
-the other pods exist only in the API. A twin cluster without policies is measured in turns with it.
+the other pods exist only in the API. A second cluster without policies is measured in turns with
+it.
 """
 
 from __future__ import annotations
@@ -71,8 +72,8 @@ async def run() -> PolicyResult:
         WeftError: the benchmark cannot run on this machine, or a node failed.
     """
     tool = load.build_tool("tcp_connect", BUILD)
-    async with _bench(tool) as twin, _bench(tool) as bench:
-        return await bench.measure([await twin.build(NONE), await bench.build(ALL)])
+    async with _bench(tool) as baseline, _bench(tool) as bench:
+        return await bench.measure([await baseline.build(NONE), await bench.build(ALL)])
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""Encrypted paths in one lab: Weftnet with each cipher and in clear, wireguard-go, and Nebula.
+"""Encrypted paths in one lab: Weftnet with each cipher and unencrypted, wireguard-go, and Nebula.
 
 Each variant has its own two hosts, and only one of them has traffic at a time. All have the same
 container MTU. Every round measures each variant once, in an order that rotates.

@@ -1,7 +1,7 @@
 """TCP between containers next to TCP between their hosts, and UDP in bursts, on the present kernel.
 
-``python -m bench.underlays.measure FOLDER`` is the program for Debian's own kernel, which also has
-IPsec. The nodes have no options, and start when the underlay is there.
+``python -m bench.underlays.measure DIRECTORY`` is the program for Debian's own kernel, which also
+has IPsec. The nodes have no options, and start when the underlay is there.
 """
 
 from __future__ import annotations

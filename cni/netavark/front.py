@@ -23,7 +23,7 @@ from weftnet.cni.netavark.messages import DRIVER, create, parse_setup, status_bl
 from weftnet.cni.request import Request, Response
 from weftnet.cni.result import decode
 from weftnet.ipam.addresses import Addresses
-from weftnet.ipam.twins import Twins
+from weftnet.ipam.mapping import AddressMapping
 
 #: The key under which the configuration of an ADD has the input of ``setup``.
 SETUP_KEY: Final = "netavark"
@@ -43,7 +43,7 @@ class NetavarkFront:
     ) -> None:
         self._dispatcher = dispatcher
         self._addresses = addresses
-        self._twins = Twins.of(addresses)
+        self._mapping = AddressMapping.of(addresses)
         self._bridge = bridge
         self._pending = pending
 
@@ -58,8 +58,8 @@ class NetavarkFront:
                 )
             if request.variables.get("CNI_COMMAND") == _CREATE:
                 given = decode_object(request.config)
-                return _response(0, create(given, self._twins, self._bridge, str(self._pending)))
-            add = _as_add(request, self._twins)
+                return _response(0, create(given, self._mapping, self._bridge, str(self._pending)))
+            add = _as_add(request, self._mapping)
             return _translated(await self._dispatcher.handle(add, netns_fd))
         except CniError as err:
             return _response(EXIT_FAILED, {"error": str(err)})
@@ -69,16 +69,16 @@ class NetavarkFront:
         if request.personality != DRIVER:
             return await self._dispatcher.overdue(request)
         try:
-            request = _as_add(request, self._twins)
+            request = _as_add(request, self._mapping)
         except CniError:
             pass  # not a valid setup, so handle() responds at once
         return _translated(await self._dispatcher.overdue(request))
 
 
-def _as_add(request: Request, twins: Twins) -> Request:
+def _as_add(request: Request, mapping: AddressMapping) -> Request:
     """Return the ADD for a ``setup``. Raises CniError if its input is invalid."""
     given = decode_object(request.config)
-    setup = parse_setup(given, twins)
+    setup = parse_setup(given, mapping)
     variables = {
         "CNI_COMMAND": "ADD",
         "CNI_CONTAINERID": setup.container,

@@ -18,12 +18,12 @@ from weftnet.base.address_plan import PREFIX_BITS
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.cni import fields
+from weftnet.cni.cni_record import PortMapping
 from weftnet.cni.codes import invalid
 from weftnet.cni.config import timeout_of
-from weftnet.cni.memo import PortMapping
 from weftnet.cni.result import Result, Route
 from weftnet.host.address_spec import PREFIX_LEN_MAX
-from weftnet.ipam.twins import Twins
+from weftnet.ipam.mapping import AddressMapping
 
 _T = TypeVar("_T")
 
@@ -122,7 +122,9 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
 
 
-def create(given: Mapping[str, Any], twins: Twins, bridge: str, pending: str) -> dict[str, Any]:
+def create(
+    given: Mapping[str, Any], mapping: AddressMapping, bridge: str, pending: str
+) -> dict[str, Any]:
     """Validate a new network, and return the definition that podman has to store.
 
     ``pending`` is the node's directory of pending releases.
@@ -143,12 +145,12 @@ def create(given: Mapping[str, Any], twins: Twins, bridge: str, pending: str) ->
     # podman fills in a missing gateway after this call, so the user's choice is kept separately
     shape.ipam_options = {"driver": DRIVER}
     if chosen := {
-        _number_of(one.gateway, "--gateway", twins) for one in shape.subnets or () if one.gateway
+        _number_of(one.gateway, "--gateway", mapping) for one in shape.subnets or () if one.gateway
     }:
         if len(chosen) > 1:
-            raise invalid("--gateway: the two are not twins", "give only one of them")
+            raise invalid("--gateway: the two do not correspond", "give only one of them")
         shape.ipam_options["gateway"] = str(chosen.pop())
-    network, universe = _network(shape, twins), twins.universe
+    network, universe = _network(shape, mapping), mapping.universe
     for option, part in (("--subnet", network.subnet), ("--ip-range", network.pool)):
         if part is not None and not part.overlaps(universe):
             raise invalid(
@@ -166,11 +168,11 @@ def create(given: Mapping[str, Any], twins: Twins, bridge: str, pending: str) ->
     }
 
 
-def parse_setup(given: Mapping[str, Any], twins: Twins) -> Setup:
+def parse_setup(given: Mapping[str, Any], mapping: AddressMapping) -> Setup:
     """Parse and validate the input of ``setup``."""
     shape = _convert(given, _Setup)
-    network, options = _network(shape.network, twins), shape.network_options
-    ports: dict[Family, list[PortMapping]] = {family: [] for family in twins.plan.families}
+    network, options = _network(shape.network, mapping), shape.network_options
+    ports: dict[Family, list[PortMapping]] = {family: [] for family in mapping.plan.families}
     warnings = []
     for one in shape.port_mappings or ():
         if network.internal:
@@ -184,7 +186,7 @@ def parse_setup(given: Mapping[str, Any], twins: Twins) -> Setup:
                 reason = f"this node gives containers no {family}"
                 warnings.append(f"port {one.host_port} is not published on {one.host_ip}: {reason}")
     static = (
-        _number_of(one, "--ip6" if ":" in one else "--ip", twins)
+        _number_of(one, "--ip6" if ":" in one else "--ip", mapping)
         for one in options.static_ips or ()
     )
     return Setup(
@@ -223,19 +225,19 @@ def _convert(given: Mapping[str, Any], kind: type[_T]) -> _T:
         raise invalid("the input is not of netavark's plugin API 1.0.0", str(err)) from err
 
 
-def _network(shape: _Network, twins: Twins) -> Network:
+def _network(shape: _Network, mapping: AddressMapping) -> Network:
     subnets, options = shape.subnets or [], shape.options or {}
     wants_ipv6 = shape.ipv6_enabled or any(":" in one.subnet for one in subnets)
-    if wants_ipv6 and Family.IPV6 not in twins.plan.families:
+    if wants_ipv6 and Family.IPV6 not in mapping.plan.families:
         raise invalid(
             _NO_IPV6, "leave out --ipv6 and IPv6 subnets, or add --ipalloc-range6 to its options"
         )
     for key in sorted(options.keys() - _OPTIONS):
         raise invalid(f"--opt: unknown option {key[:64]!r}", f"use {', '.join(_OPTIONS)}")
-    subnet, pool = _subnet_and_pool(subnets, twins)
+    subnet, pool = _subnet_and_pool(subnets, mapping)
     gateway = None
     if subnet is not None and (chosen := (shape.ipam_options or {}).get("gateway")):
-        gateway = _number_of(chosen, "--gateway", twins)
+        gateway = _number_of(chosen, "--gateway", mapping)
         if not subnet.network_address < gateway < subnet.broadcast_address:
             raise invalid(f"--gateway: {gateway} is not a host address of {subnet}")
     no_default_route = _BOOLEANS.get(options.get("no_default_route", "false").lower())
@@ -244,11 +246,11 @@ def _network(shape: _Network, twins: Twins) -> Network:
     mtu = _number(options, "mtu")
     if mtu and mtu not in _MTUS:
         raise invalid(f"--opt mtu: {mtu} is not between 68 and the MTU of the node's bridge")
-    if mtu and mtu < IPV6_MTU_MIN and Family.IPV6 in twins.plan.families:
+    if mtu and mtu < IPV6_MTU_MIN and Family.IPV6 in mapping.plan.families:
         raise invalid(f"--opt mtu: {mtu} is too small for IPv6", f"give at least {IPV6_MTU_MIN}")
     routes = tuple(map(_route, shape.routes or ()))
     for route in routes:
-        if (family := Family.of(route.destination)) not in twins.plan.families:
+        if (family := Family.of(route.destination)) not in mapping.plan.families:
             raise invalid(
                 f"this node gives containers no {family}", f"leave out {route.destination}"
             )
@@ -274,7 +276,7 @@ def _number(options: Mapping[str, str], key: str) -> int:
 
 
 def _subnet_and_pool(
-    subnets: list[_Subnet], twins: Twins
+    subnets: list[_Subnet], mapping: AddressMapping
 ) -> tuple[IPv4Network | None, IPv4Network | None]:
     """Return the one subnet of the ring that podman's subnets name, and its pool."""
     given = [(fields.network(one.subnet, "", "--subnet", strict=False), one) for one in subnets]
@@ -285,33 +287,35 @@ def _subnet_and_pool(
     for network, shape in sorted(given, key=lambda pair: pair[0].version):
         if subnet is None:
             try:
-                subnet = twins.subnet(network)
+                subnet = mapping.subnet(network)
             except ConfigError as err:
                 raise invalid(f"--subnet: {err}", "choose a part of that range") from err
-        elif not _is_twin(network, subnet, twins):
-            twin = twins.plan.twin(subnet)
+        elif not _is_mapped(network, subnet, mapping):
+            mapped = mapping.plan.mapped(subnet)
             raise invalid(
-                f"--subnet: {network} is not the twin of {subnet}", f"give {twin}, or none"
+                f"--subnet: {network} does not correspond to {subnet}", f"give {mapped}, or none"
             )
         if subnet.prefixlen > PREFIX_LEN_MAX:
             raise invalid(f"--subnet: {network} has no usable addresses", "/30 is the smallest")
         if shape.lease_range is not None:
-            before, pool = pool, _pool(shape.lease_range, subnet, twins)
+            before, pool = pool, _pool(shape.lease_range, subnet, mapping)
             if before not in (None, pool):
-                raise invalid("--ip-range: the two are not twins", "give only one of them")
+                raise invalid("--ip-range: the two do not correspond", "give only one of them")
     return subnet, pool
 
 
-def _is_twin(network: fields.Network, subnet: IPv4Network, twins: Twins) -> bool:
-    """Return whether an IPv6 network is the twin of ``subnet``, or contains all twins."""
-    twin = twins.plan.twin(subnet)
-    return network == twin or (network.prefixlen <= PREFIX_BITS and twin.network_address in network)
+def _is_mapped(network: fields.Network, subnet: IPv4Network, mapping: AddressMapping) -> bool:
+    """Return whether an IPv6 network corresponds to ``subnet``, or contains the whole prefix."""
+    mapped = mapping.plan.mapped(subnet)
+    return network == mapped or (
+        network.prefixlen <= PREFIX_BITS and mapped.network_address in network
+    )
 
 
-def _pool(lease: _LeaseRange, subnet: IPv4Network, twins: Twins) -> IPv4Network:
+def _pool(lease: _LeaseRange, subnet: IPv4Network, mapping: AddressMapping) -> IPv4Network:
     """Return the subnet that a range stands for; podman leaves out its first address."""
-    first = _number_of(lease.start_ip or str(subnet.network_address), "--ip-range", twins)
-    last = _number_of(lease.end_ip or str(subnet.broadcast_address), "--ip-range", twins)
+    first = _number_of(lease.start_ip or str(subnet.network_address), "--ip-range", mapping)
+    last = _number_of(lease.end_ip or str(subnet.broadcast_address), "--ip-range", mapping)
     if first <= last and first in subnet and last in subnet:
         edges = IPv4Address(int(first) & ~1), IPv4Address(int(last) | 1)
         pool, *others = summarize_address_range(*edges)
@@ -347,12 +351,12 @@ def _ports(given: PortMapping) -> list[PortMapping]:
     return [replace(given, protocol=one, host_ip=text, range=count) for one in protocols]
 
 
-def _number_of(text: str, option: str, twins: Twins) -> IPv4Address:
+def _number_of(text: str, option: str, mapping: AddressMapping) -> IPv4Address:
     """Return the ring's number for an address of either family."""
     found = fields.address(text, "", option)
-    if found.version == 6 and Family.IPV6 not in twins.plan.families:
+    if found.version == 6 and Family.IPV6 not in mapping.plan.families:
         raise invalid(_NO_IPV6, f"leave out {found}")
-    if (number := twins.plan.number(found)) is None:
-        twin = twins.plan.twin(twins.universe)
-        raise invalid(f"{option}: {found} is outside the allocation range {twin}")
+    if (number := mapping.plan.number(found)) is None:
+        mapped = mapping.plan.mapped(mapping.universe)
+        raise invalid(f"{option}: {found} is outside the allocation range {mapped}")
     return number

@@ -15,12 +15,12 @@ import anyio
 
 from weftnet.base import ip
 from weftnet.cni import fields
+from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import invalid
 from weftnet.cni.config import WeaveNetConfig
 from weftnet.cni.fields import Address
 from weftnet.cni.gateway import RoutePlan
 from weftnet.cni.ipams import no_allocation
-from weftnet.cni.memo import Memo
 from weftnet.cni.netavark.front import SETUP_KEY
 from weftnet.cni.netavark.messages import Network, Setup, parse_setup
 from weftnet.cni.plugin import Call
@@ -52,14 +52,14 @@ class PodmanNet(WeaveNet):
             and chosen not in setup.addresses  # this container is the gateway
             and await self._gateways.take(IPv4Interface((chosen, subnet.prefixlen)))
         )
-        twins = self._allocations.twins
+        mapping = self._allocations.mapping
         gateways: dict[int, Address | None] = {}
         routes = list(network.routes)
-        for each in self._served(call, netns, twins.plan.networks(subnet)):
+        for each in self._served(call, netns, mapping.plan.networks(subnet)):
             # also with a gateway elsewhere: DNS and published ports need this host on the network
             gateway = local = await self._gateways.of_bridge(call, config.bridge, each)
             if chosen is not None and chosen not in setup.addresses:
-                gateway = chosen if each.version == 4 else twins.plan.twin(chosen)
+                gateway = chosen if each.version == 4 else mapping.plan.mapped(chosen)
             is_here |= gateway == local
             gateways[each.version] = gateway
             routes += _routes(network, each, gateway, local, self._usual_dns(config))
@@ -68,10 +68,12 @@ class PodmanNet(WeaveNet):
         # forwarding of IPv6 is left to the user, since it ends the use of router advertisements
         if not network.internal and 4 in gateways:
             sysctl.ensure(sysctl.NET / "ipv4" / "ip_forward", "1")
-        memo = Memo(
+        cni_record = CniRecord(
             ports=setup.ports, ports6=setup.ports6, routed_here=network.default_route and is_here
         )
-        record = await self._attach(call, config, netns, plan, addresses=specs, memo=memo)
+        record = await self._attach(
+            call, config, netns, plan, addresses=specs, cni_record=cni_record
+        )
         if setup.ports or setup.ports6:
             await self._publish(record)
         return record
@@ -89,12 +91,12 @@ class PodmanNet(WeaveNet):
         """Name the resolver for one network only: podman removes it with each that has named it."""
         setup = self._setup(config)
         others = [one for one in self._records_of(setup.container) if one.ifname != setup.ifname]
-        if not setup.network.dns or any(Memo.of(one).dns for one in others):
+        if not setup.network.dns or any(CniRecord.of(one).dns for one in others):
             return {}
         return super()._usual_dns(config)
 
     def _setup(self, config: WeaveNetConfig) -> Setup:
-        return parse_setup(fields.table(config.base.raw, SETUP_KEY), self._allocations.twins)
+        return parse_setup(fields.table(config.base.raw, SETUP_KEY), self._allocations.mapping)
 
 
 def _specs(setup: Setup, subnet: IPv4Network) -> tuple[AddressSpec, ...]:

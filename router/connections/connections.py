@@ -84,7 +84,7 @@ class SleeveConnection(msgspec.Struct):
     source: str = ""
     #: The source of the last heartbeat, if that was outside the trusted subnets.
     untrusted: str = ""
-    #: None for datagrams in clear, and if the key was refused.
+    #: None for unencrypted datagrams, and if the key was refused.
     keys: ForwarderKeys | None = None
 
 

@@ -40,7 +40,7 @@ PROBING_S: Final = 5.0
 #: The time for which a response from a better address is awaited.
 CHOICE_S: Final = 0.25
 #: The least time between requests while frames go unanswered, and the most while they do not.
-DOUBT_S: Final = 1.0
+REPROBE_S: Final = 1.0
 HEARTBEAT_S: Final = scaled(10.0)
 #: The time without a response after which frames are relayed again.
 SILENT_S: Final = 1.25
@@ -169,7 +169,7 @@ class Path:
         self._used_at = now
         self._large |= use.large
         if self.state is State.UP and not use.received and self._give_up_at == math.inf:
-            self._request_at = min(self._request_at, self._confirmed_at + DOUBT_S)
+            self._request_at = min(self._request_at, self._confirmed_at + REPROBE_S)
 
     def set_flags(self, flags: int, now: float) -> None:
         """Change what our messages say about VXLAN, and notify the peer."""

@@ -80,7 +80,7 @@ class OpenedPath:
     peer: int
     path: Path
     vxlan: PathVxlan
-    #: None in clear. ``terms`` has no real key.
+    #: None if unencrypted. ``terms`` has no real key.
     keys: ForwarderKeys | None
     source: str = ""
     applied: Status = field(default_factory=Status)

@@ -136,7 +136,7 @@ class FastPath:
         #: The kernel's verdict on the path of each connection, renewed with the slow heartbeats.
         self._paths: dict[tuple[int, Direction], str] = {}
         self._timers = TimerTask(self._timeout)
-        #: Peer index and addresses of each neighbour whose frames the kernel forwards in clear.
+        #: Peer index and addresses of each neighbour whose frames the kernel forwards unencrypted.
         self.clear_links: dict[bytes, tuple[int, Direction]] = {}
         self._listeners: list[Callable[[], None]] = []
         self.is_started = False
@@ -181,7 +181,11 @@ class FastPath:
         for name, entry in list(self._links.items()):
             after = connections.get(name)
             sealed = entry.esp is not None
-            if after is None or after.conn != entry.connection.conn or _in_clear(after) == sealed:
+            if (
+                after is None
+                or after.conn != entry.connection.conn
+                or _is_unencrypted(after) == sealed
+            ):
                 self._end(name)
 
     def _end(self, name: bytes) -> None:
@@ -249,7 +253,7 @@ class FastPath:
         kernel, connection, direction = self.kernel, neighbour.connection, _direction(sleeve)
         name = connection.peer
         esp: EspLink | None = None
-        if _in_clear(connection):
+        if _is_unencrypted(connection):
             kernel.maps.block_cleartext(direction.target, 0)
         else:
             kernel.maps.block_cleartext(direction.target, kernel.esp_manager.vxlan_port)
@@ -293,7 +297,7 @@ class FastPath:
         sleeve = self._connections.get(name)
         if neighbour is None or sleeve is None:
             return "peers of a peers file have no short IDs"
-        if not _in_clear(neighbour.connection) and (
+        if not _is_unencrypted(neighbour.connection) and (
             why := self.kernel.esp_manager.refusal(name, neighbour.connection)
         ):
             return why
@@ -471,5 +475,5 @@ def _direction(sleeve: SleeveConnection) -> Direction:
     return Direction(sleeve.source, sleeve.forwarder.addr)
 
 
-def _in_clear(connection: Connection) -> bool:
+def _is_unencrypted(connection: Connection) -> bool:
     return connection.cipher == "none" and not connection.key

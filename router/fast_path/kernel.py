@@ -137,7 +137,7 @@ class KernelPath:
     ) -> str:
         """Return why VXLAN must not take the route between two addresses; "" if it may.
 
-        ``trusted``: it is in clear only because of these addresses.
+        ``trusted``: it is unencrypted only because of these addresses.
         """
         source, addr = direction.source, direction.target
         if source and not is_local(source):  # the kernel would use it all the same, on any link

@@ -62,10 +62,11 @@ class Devices:
         self._uplinks: dict[int, _Device] = {}
         #: Peer index → its uplink, or why it has none.
         self._routes: dict[int, _Device | str] = {}
-        #: Why ports and the flows of peers are left out. Replaced, so that any thread may read.
+        #: Why ports and the flows of peers are left out. These mappings are replaced, never changed
+        #: in place, so that any thread may read them.
         self.refused_ports: Mapping[str, str] = {}
         self.refused_peers: Mapping[int, str] = {}
-        #: The index of each port that has the programs, by its name. Replaced, too.
+        #: The index of each port that has the programs, by its name. Any thread may read it.
         self.hooked_ports: Mapping[str, int] = {}
 
     @property

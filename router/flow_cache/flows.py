@@ -208,22 +208,22 @@ def _corrected(entry: Entry, flow: FlowState) -> Entry:
     """
     idle_s = int(time.monotonic() - flow.active_at)
 
-    def lasting(timeout: str, state: int = TcpState.ESTABLISHED) -> Entry:
+    def with_timeout(timeout: str, state: int = TcpState.ESTABLISHED) -> Entry:
         left_s = max(tcp_timeout_s(timeout) - idle_s, 1)
         return msgspec.structs.replace(entry, state=state, timeout_s=left_s)
 
     is_alive = flow.has_stray_reset and not flow.has_reset
     if is_alive and entry.state in (TcpState.ESTABLISHED, TcpState.CLOSE):
-        entry = lasting("established")  # without the window, conntrack believes any RST
+        entry = with_timeout("established")  # without the window, conntrack believes any RST
     if entry.state != TcpState.ESTABLISHED:
         return entry
     if flow.has_reset:
-        return lasting("close", TcpState.CLOSE)
+        return with_timeout("close", TcpState.CLOSE)
     if flow.is_unacknowledged or flow.is_probing:
-        stalled = lasting("unacknowledged" if flow.is_unacknowledged else "max_retrans")
+        stalled = with_timeout("unacknowledged" if flow.is_unacknowledged else "max_retrans")
         return stalled if stalled.timeout_s < entry.timeout_s else entry
     # any other timeout than these two is right, or is that of an operator's timeout policy
-    for stale in map(lasting, ("unacknowledged", "max_retrans")):
+    for stale in map(with_timeout, ("unacknowledged", "max_retrans")):
         if abs(stale.timeout_s - entry.timeout_s) <= _LAG_S:
-            return lasting("established")
+            return with_timeout("established")
     return entry

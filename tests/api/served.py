@@ -1,4 +1,4 @@
-"""The API on real sockets, beside the test: what it shows and what it was told."""
+"""The API on real sockets, beside the test: what it shows and the commands it received."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from weftnet.base.errors import ConfigError
 
 @dataclass
 class Orders:
-    """Commands that remember what they were told; peers that begin with "bad" are refused."""
+    """Commands that record their arguments; peers that begin with "bad" are refused."""
 
     connected: list[tuple[list[str], bool]] = field(default_factory=list)
     forgotten: list[list[str]] = field(default_factory=list)
@@ -43,7 +43,7 @@ class Served:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         fixed: bool = False,
         group: int | None = None,
@@ -51,9 +51,9 @@ class Served:
     ) -> None:
         self.view: NodeView = node()
         self.orders = Orders()
-        self.unix = folder / "api.sock"
+        self.unix = directory / "api.sock"
         self.tcp = f"127.0.0.1:{_free_port()}"
-        self._tenants = Services(None if fixed else self.orders, containers=containers)
+        self._services = Services(None if fixed else self.orders, containers=containers)
         self._group = group
 
     async def observe(self, macs_max: int) -> NodeView:
@@ -63,7 +63,7 @@ class Served:
     def running(self) -> Iterator[None]:
         with contextlib.ExitStack() as held:
             sockets = listen_all(f"{self.unix},{self.tcp}", held, group=self._group)
-            app = build_app(self.observe, self._tenants, self._group)
+            app = build_app(self.observe, self._services, self._group)
             server = ApiServer(app)
             with start_blocking_portal() as portal:
                 done = portal.start_task_soon(server.serve, sockets)

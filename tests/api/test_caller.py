@@ -31,12 +31,12 @@ with socket.socket(socket.AF_UNIX) as client:
 
 @pytest.fixture
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    folder = tmp_path_factory.mktemp("api")
-    for above in (folder, *folder.parents):
+    directory = tmp_path_factory.mktemp("api")
+    for above in (directory, *directory.parents):
         if above == Path("/tmp") or above.owner() != "root":
             break
         above.chmod(0o755)
-    api = Served(folder)
+    api = Served(directory)
     with api.running():
         yield api
 
@@ -91,7 +91,7 @@ class _Refusing(BaseHTTPRequestHandler):
 
 
 @pytest.mark.root
-def test_who_may_not_open_the_socket_is_told_that(served: Served) -> None:
+def test_who_may_not_open_the_socket_gets_the_reason(served: Served) -> None:
     with HTTPServer(("127.0.0.1", 0), _Refusing) as tcp, ThreadPoolExecutor(1) as pool:
         pool.submit(tcp.handle_request)
         where = f"{served.unix},127.0.0.1:{tcp.server_port}"

@@ -76,10 +76,10 @@ class Api:
 
 @asynccontextmanager
 async def served(
-    folder: Path | None = None, listen: tuple[Address, ...] = (("127.0.0.1", 53),)
+    directory: Path | None = None, listen: tuple[Address, ...] = (("127.0.0.1", 53),)
 ) -> AsyncIterator[Api]:
-    """Run the service; ``folder`` is that of a former run, whose state it continues."""
-    if folder is None:
+    """Run the service; ``directory`` is that of a former run, whose state it continues."""
+    if directory is None:
         with tempfile.TemporaryDirectory() as fresh:
             async with served(Path(fresh), listen) as api:
                 yield api
@@ -87,9 +87,9 @@ async def served(
     mesh = MeshNode(MeshOptions(US, "host1", 1))
     containers = Containers()
     wanted = NameSettings(Domain(), listen)
-    resolvers = folder / "resolv.conf"
+    resolvers = directory / "resolv.conf"
     resolvers.write_text("nameserver 127.0.0.2\n")
-    with StateStore.open(f"{folder}/") as state:
+    with StateStore.open(f"{directory}/") as state:
         names = NameService(wanted, mesh, NameStore(state), containers, lambda: str(resolvers))
 
         async def observe(_: int) -> Any:
@@ -157,12 +157,12 @@ async def test_pages_of_the_vectors() -> None:
 
 @in_netns
 async def test_the_names_of_a_container() -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        await _name_containers(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        await _name_containers(Path(directory))
 
 
-async def _name_containers(folder: Path) -> None:
-    async with served(folder) as api:
+async def _name_containers(directory: Path) -> None:
+    async with served(directory) as api:
         api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"lo"}))
         api.containers.named["c"] = ("web",)
         api.names.reconcile_soon()
@@ -182,20 +182,20 @@ async def _name_containers(folder: Path) -> None:
         api.names.reconcile_soon()
         await anyio.sleep(0.3)
         assert len(api.rows()) == 2
-    async with served(folder) as again:  # the container has ended meanwhile
+    async with served(directory) as again:  # the container has ended meanwhile
         assert again.rows() == []
 
 
 @in_netns
 async def test_names_of_containers_that_others_attach() -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        async with served(Path(folder)) as api:
+    with tempfile.TemporaryDirectory() as directory:
+        async with served(Path(directory)) as api:
             api.containers.running.add("docker")
             for ident in ("docker", "dead"):
                 path = f"/name/{ident}/10.32.0.9?fqdn={ident}&check-alive=true"
                 assert (await api.client.put(path)).status_code == 204
             assert api.rows() == ["docker 10.32.0.9 docker"]
-        async with served(Path(folder)) as again:
+        async with served(Path(directory)) as again:
             assert again.rows() == ["docker 10.32.0.9 docker"]
 
 
@@ -243,8 +243,8 @@ async def test_the_reverse_name_is_the_own_name_of_a_container() -> None:
         response = await anyio.to_thread.run_sync(dns.query.udp, query, "127.0.0.1", 20)
         return str(response.answer[0][0])
 
-    with tempfile.TemporaryDirectory() as folder:
-        async with served(Path(folder)) as api:
+    with tempfile.TemporaryDirectory() as directory:
+        async with served(Path(directory)) as api:
             api.containers.there["c"] = Attached(frozenset({1}), frozenset({"lo"}))
             await api.client.put("/name/c", content="fqdn=db1&fqdn=alias")
             await api.client.put("/name/c/0.0.0.1?fqdn=aaa")
@@ -253,5 +253,5 @@ async def test_the_reverse_name_is_the_own_name_of_a_container() -> None:
             assert await reverse() == "db1.weave.local."
             await api.client.put("/name/c", content="fqdn=renamed")
             assert await reverse() == "renamed.weave.local."
-        with StateStore.open(f"{folder}/") as state:
+        with StateStore.open(f"{directory}/") as state:
             assert NameStore(state).load()["c"].primary == "renamed.weave.local."

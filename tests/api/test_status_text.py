@@ -238,9 +238,9 @@ def test_peers_that_the_host_warns_of_have_their_nicknames() -> None:
 
 
 def test_ports_that_somebody_keeps_changing() -> None:
-    told = (NodeWarning(WarningCode.PORT_CHANGED, "port vethwepl1 keeps changing"),)
-    view = node(containers=AttachmentsView(1, 0, Durations(), Durations(), 9, told))
-    assert f"        Warning: {told[0]} [port-changed]\n" in status.summary(view)
+    warnings = (NodeWarning(WarningCode.PORT_CHANGED, "port vethwepl1 keeps changing"),)
+    view = node(containers=AttachmentsView(1, 0, Durations(), Durations(), 9, warnings))
+    assert f"        Warning: {warnings[0]} [port-changed]\n" in status.summary(view)
 
 
 def test_json_is_safe_on_a_terminal() -> None:

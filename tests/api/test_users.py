@@ -47,12 +47,12 @@ for request in requests:
 
 @pytest.fixture
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    folder = tmp_path_factory.mktemp("api")
-    for above in (folder, *folder.parents):
+    directory = tmp_path_factory.mktemp("api")
+    for above in (directory, *directory.parents):
         if above == Path("/tmp") or above.owner() != "root":
             break
         above.chmod(0o755)
-    api = Served(folder, group=MEMBER.pw_gid)
+    api = Served(directory, group=MEMBER.pw_gid)
     with api.running():
         yield api
 

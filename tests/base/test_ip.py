@@ -1,4 +1,4 @@
-"""The families of IP, and the twins of the ring's numbers."""
+"""The families of IP, and the mapped addresses of the ring's numbers."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ def test_host_and_port(host):
 
 
 @pytest.mark.parametrize(
-    ("kind", "number", "twin"),
+    ("kind", "number", "mapped"),
     [
         (ip_address, "10.32.0.5", "fd00:32::a20:5"),
         (ip_interface, "10.32.0.5/12", "fd00:32::a20:5/108"),
         (ip_network, "10.32.7.0/24", "fd00:32::a20:700/120"),
     ],
 )
-def test_a_twin_is_the_prefix_and_the_number(kind, number, twin):
-    assert PLAN.twin(kind(number)) == kind(twin)
-    assert PLAN.number(kind(twin)) == PLAN.number(kind(number)) == kind(number)
-    assert IPV4_ONLY.number(kind(twin)) is None
+def test_a_mapped_address_is_the_prefix_and_the_number(kind, number, mapped):
+    assert PLAN.mapped(kind(number)) == kind(mapped)
+    assert PLAN.number(kind(mapped)) == PLAN.number(kind(number)) == kind(number)
+    assert IPV4_ONLY.number(kind(mapped)) is None
 
 
 def test_the_rest_of_the_prefix_has_no_numbers():

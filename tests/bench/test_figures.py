@@ -222,17 +222,22 @@ def test_idle_reaches_its_aim_only_without_any_wake_up() -> None:
     assert (asleep.verdict(idle), restless.verdict(idle)) == ("aim", "reach")
 
 
-def scale(group: str, way: str, repetition: int, median_s: float, **size: int) -> Benchmark:
-    info: dict[str, Any] = {"make_path": "sockets", "way": way, "repetition": repetition, **size}
+def scale(group: str, direction: str, repetition: int, median_s: float, **size: int) -> Benchmark:
+    info: dict[str, Any] = {
+        "make_path": "sockets",
+        "way": direction,
+        "repetition": repetition,
+        **size,
+    }
     return Benchmark("", group, info, {"median": median_s})
 
 
 def test_scale_takes_both_ways_together_and_the_median_of_repetitions() -> None:
     found = []
     for repetition, slower in enumerate((1.0, 1.25, 5.0)):
-        for way, seconds in (("egress", 1.0), ("ingress", 3.0)):
-            found.append(scale("scale-macs", way, repetition, seconds, macs=10))
-            found.append(scale("scale-macs", way, repetition, seconds * slower, macs=100_000))
+        for direction, seconds in (("egress", 1.0), ("ingress", 3.0)):
+            found.append(scale("scale-macs", direction, repetition, seconds, macs=10))
+            found.append(scale("scale-macs", direction, repetition, seconds * slower, macs=100_000))
     figures = Figures()
     add_stages(figures, BenchmarkFile(found))
     assert figures.values == {"fdb_100k_pps_over_10": pytest.approx(0.8)}

@@ -84,7 +84,7 @@ def test_a_pair_of_the_fast_datapath_goes_with_it() -> None:
         assert adopt(layout) == [*REMOVED, "datapath removed"]
         assert not {TAP.port, "vethwe-datapath", "datapath"} & links()
         for name in ("vethweplc1", "weave"):
-            change_away(name)
+            delete_link(name)
 
 
 @in_new_netns
@@ -113,6 +113,6 @@ def test_the_port_of_another_bridge_is_left_alone() -> None:
         check_name_conflicts(other)
 
 
-def change_away(name: str) -> None:
+def delete_link(name: str) -> None:
     with IPRoute() as ip:
         ip.link("del", index=link(name)["index"])

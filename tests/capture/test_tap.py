@@ -93,7 +93,7 @@ def test_the_device_is_persistent_and_single_queue() -> None:
 
 
 @in_new_netns
-def test_a_second_opener_is_told_that_a_router_runs() -> None:
+def test_a_second_opener_learns_that_a_router_runs() -> None:
     with tap():
         begun = time.monotonic()
         with pytest.raises(CaptureError, match="another router is running on this bridge") as err:

@@ -59,7 +59,7 @@ class Daemon(Running):
         argv += ["--db-prefix", str(directory / "weft-")]
         super().__init__(directory, [*argv, *(more or ALLOCATE)])
         try:
-            self.until_told("READY=1")
+            self.until_notified("READY=1")
         except BaseException:
             self.close()
             raise

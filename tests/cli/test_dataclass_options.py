@@ -112,9 +112,9 @@ def test_every_option_is_given() -> None:
 
 @pytest.mark.parametrize("options", [GIVEN, PLAIN], ids=["given", "defaults"])
 def test_options_of_launch_reach_control_and_router(options: LaunchOptions) -> None:
-    told = _parsed(ControlOptions, control_argv(options)[5:])
+    passed = _parsed(ControlOptions, control_argv(options)[5:])
     for field in dataclasses.fields(ControlOptions):
-        assert getattr(told, field.name) == getattr(options, field.name), field.name
+        assert getattr(passed, field.name) == getattr(options, field.name), field.name
     router = _parsed(RouterOptions, router_argv(options)[4:])
     for field in dataclasses.fields(RouterOptions):
         assert getattr(router, field.name) == getattr(options, field.name), field.name

@@ -20,12 +20,12 @@ from weftnet.cni import install
 from weftnet.cni.netavark.messages import create, parse_setup
 from weftnet.cni.releases import file_name
 from weftnet.cni.request import decode_request
-from weftnet.ipam.twins import Twins
+from weftnet.ipam.mapping import AddressMapping
 
 RANGE = IPv4Network("10.32.0.0/12")
-SINGLE = Twins(IPV4_ONLY, RANGE, RANGE)
-DUAL = Twins(parse_plan("fd00:32::/56"), RANGE, RANGE)
-TWIN = {"subnet": "fd00:32::a28:0/112"}
+SINGLE = AddressMapping(IPV4_ONLY, RANGE, RANGE)
+DUAL = AddressMapping(parse_plan("fd00:32::/56"), RANGE, RANGE)
+MAPPED = {"subnet": "fd00:32::a28:0/112"}
 SUBNET = {"subnet": "10.40.0.0/16"}
 NETWORK: dict[str, Any] = {
     "name": "app",
@@ -59,8 +59,8 @@ SETUP: dict[str, Any] = {
 }
 
 
-def created(network: dict[str, Any], twins: Twins = SINGLE) -> dict[str, Any]:
-    return create(network, twins, "weave", "/pending")
+def created(network: dict[str, Any], mapping: AddressMapping = SINGLE) -> dict[str, Any]:
+    return create(network, mapping, "weave", "/pending")
 
 
 def test_a_gateway_that_podman_fills_in_does_not_count() -> None:
@@ -82,8 +82,8 @@ def test_setup() -> None:
 @pytest.mark.parametrize(
     "subnets",
     [
-        [SUBNET | {"gateway": "10.40.0.1"}, TWIN],
-        [TWIN | {"gateway": "fd00:32::a28:1"}],
+        [SUBNET | {"gateway": "10.40.0.1"}, MAPPED],
+        [MAPPED | {"gateway": "fd00:32::a28:1"}],
         [{"subnet": "fd00:32::/64", "gateway": "fd00:32::a28:1"}, SUBNET],
     ],
 )
@@ -109,7 +109,7 @@ def test_ports_are_published_in_the_family_of_the_hosts_address() -> None:
     [
         ({"subnets": [{"subnet": "fd00:99::/64"}]}, "outside the allocation range fd00:32::a20:0/"),
         ({"subnets": [SUBNET, {"subnet": "fd00:32::a29:0/112"}]}, "give fd00:32::a28:0/112"),
-        ({"subnets": [TWIN | {"gateway": "fd00:99::1"}]}, "--gateway"),
+        ({"subnets": [MAPPED | {"gateway": "fd00:99::1"}]}, "--gateway"),
         ({"options": {"mtu": "1279"}}, "too small for IPv6"),
         ({"routes": [{"destination": "::/0", "gateway": "10.40.0.9"}]}, "different families"),
     ],
@@ -158,11 +158,11 @@ def test_any_input_is_parsed_or_refused() -> None:
                 break
             place = place[key]
         place[key] = chance.choice(values)
-        twins = chance.choice((SINGLE, DUAL))
+        mapping = chance.choice((SINGLE, DUAL))
         with suppress(CniError):
-            parse_setup(setup, twins)
+            parse_setup(setup, mapping)
         with suppress(CniError):
-            created(setup["network"], twins)
+            created(setup["network"], mapping)
 
 
 # --- the stub -------------------------------------------------------------------------------------

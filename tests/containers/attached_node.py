@@ -134,7 +134,7 @@ async def running(
     *,
     init: str = "consensus=1",
     ipam: bool = True,
-    lasting: tuple[tuple[str, str], ...] = (),
+    persistent: tuple[tuple[str, str], ...] = (),
     plan: AddressPlan = IPV4_ONLY,
 ) -> AsyncIterator[Node]:
     """Start a node on the state file in ``directory``; at the end it stops as if it were killed."""
@@ -153,7 +153,7 @@ async def running(
             service = IpamService(
                 options,
                 IpamStore(state),
-                found.addresses_in_use(settings.twins(plan)),
+                found.addresses_in_use(settings.mapping(plan)),
                 is_gateway=is_used,
             )
             service.allocator.set_targets(0, 0.0)
@@ -166,7 +166,7 @@ async def running(
             state,
             "weave",
             checked=IpamStore(state).containers,
-            lasting=lasting,
+            persistent=persistent,
         )
         async with anyio.create_task_group() as tasks:
             if service is not None:

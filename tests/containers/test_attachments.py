@@ -306,24 +306,24 @@ async def test_some_addresses_of_a_namespace_that_has_no_path_any_more(tmp_path:
 async def test_detach_never_waits_for_consensus(tmp_path: Path) -> None:
     """Rows 510 and 320 of docs/protocol/node.md#checked-behaviour.
 
-    Callers that wait for an address are told.
+    Callers that wait for an address get an error.
     """
     async with running(tmp_path, init="observer") as node:
         with new_netns() as one, new_netns() as other:
             await node.attach("plain", other, "192.168.7.1/24")  # outside the range
-            told: list[BaseException] = []
+            reported: list[BaseException] = []
 
             async def wait() -> None:
                 with pytest.raises(RequestCancelledError, match="detached meanwhile") as caught:
                     await node.attach("c1", one, timeout_s=None)
-                told.append(caught.value)
+                reported.append(caught.value)
 
             with anyio.fail_after(60):
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(wait)
                     await until(lambda: any(one.container == "c1" for one in node.store.load()))
                     assert await node.detach("c1", everything=True) == []
-                assert told
+                assert reported
                 await node.detach("plain", "192.168.7.1/24")
             assert node.store.load() == []
             assert links_in(one) == {"lo"}
@@ -378,13 +378,13 @@ async def test_concurrent_attaches(tmp_path: Path) -> None:
 @on_a_host
 async def test_watchers_are_notified(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
-        told: list[dict[str, Port]] = []
-        node.attachments.registry.watch(lambda ports: told.append(dict(ports)))
+        reported: list[dict[str, Port]] = []
+        node.attachments.registry.watch(lambda ports: reported.append(dict(ports)))
         with new_netns() as one:
             made = await node.attach("c1", one)
             await node.detach("c1")
-        assert [list(ports) for ports in told] == [[], [made.host_ifname], []]
-        assert told[1][made.host_ifname].addresses == made.addresses
+        assert [list(ports) for ports in reported] == [[], [made.host_ifname], []]
+        assert reported[1][made.host_ifname].addresses == made.addresses
 
 
 @on_a_host

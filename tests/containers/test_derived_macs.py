@@ -10,8 +10,8 @@ from weftnet.base.names import PeerName
 from weftnet.containers.derived_macs import RANGES_MAX, DerivedMacs
 from weftnet.containers.records import Attachment
 from weftnet.ipam.address import Range
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.store import Allocation, Change
-from weftnet.ipam.twins import Twins
 
 UNIVERSE = IPv4Network("10.32.0.0/12")
 ADDRESS = IPv4Interface("10.32.0.5/12")
@@ -21,7 +21,7 @@ OTHER_MAC = "02:42:0a:20:00:05"
 
 
 def node(peer: int = 1, *, unused: bool = True) -> DerivedMacs:
-    macs = DerivedMacs(PeerName.from_int(peer), "weave", Twins(universe=UNIVERSE))
+    macs = DerivedMacs(PeerName.from_int(peer), "weave", AddressMapping(universe=UNIVERSE))
     macs.add_unused([SPACE] if unused else [])
     macs.set_owned([SPACE])
     return macs

@@ -116,10 +116,10 @@ async def ask_for_more(node: Node, container: str, *, check_alive: bool) -> None
 
 
 @on_a_host
-async def test_check_alive_ends_with_the_container_and_a_lasting_address_does_not(
+async def test_check_alive_ends_with_the_container_and_a_persistent_address_does_not(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path, lasting=(("c3", "ethwe"),)) as node:
+    async with running(tmp_path, persistent=(("c3", "ethwe"),)) as node:
         for container in ("c1", "c2", "c3"):
             with new_netns() as one:
                 await node.attach(container, one)

@@ -18,8 +18,8 @@ from weftnet.containers.recovery import prepare
 from weftnet.host.gateways import add_gateway
 from weftnet.ipam.addresses import EXPOSE_IDENT, expose_ident
 from weftnet.ipam.database import IpamStore
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.node_addresses import IpamAddresses
-from weftnet.ipam.twins import Twins
 from weftnet.state.store import StateStore
 
 GATEWAY = IPv4Interface("10.41.0.1/16")
@@ -106,5 +106,5 @@ async def test_the_nodes_own_bridge_of_another_name(tmp_path: Path, owner: str) 
         with closing(Attacher()) as attacher:
             store = AttachmentStore(state)
             found = prepare(store, attacher, "wb7", IpamStore(state).ident_at)
-        idents = [each.ident for each in found.addresses_in_use(Twins())]
+        idents = [each.ident for each in found.addresses_in_use(AddressMapping())]
     assert idents == ([EXPOSE_IDENT] if owner != "c1" else [])

@@ -20,7 +20,7 @@ from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.linux import boot as boots
 from weftnet.linux.links import find_link
 
-MEMO = '{"ipam_type":"host-local"}'
+CNI_RECORD = '{"ipam_type":"host-local"}'
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ async def test_host_local_addresses_of_containers_that_are_gone(
                         ifname="eth0",
                         fixed=(interface(f"10.99.5.{number}/24"),),
                         network="local",
-                        memo=MEMO,
+                        memo=CNI_RECORD,
                     )
                     await node.attachments.attach(request)
                 (left,) = (
@@ -87,7 +87,7 @@ async def test_an_unusable_directory_is_retried(
     async with running(tmp_path) as node:
         with new_netns() as one:
             address = (interface("10.99.5.2/24"),)
-            request = AttachRequest("c1", one, fixed=address, network="local", memo=MEMO)
+            request = AttachRequest("c1", one, fixed=address, network="local", memo=CNI_RECORD)
             made = await node.attachments.attach(request)
         await until(lambda: attachment_gone(node, made.host_ifname))
     give(directory, "c1", "10.99.5.2")

@@ -23,7 +23,7 @@ def test_rarp_frame() -> None:
 
 
 @in_netns
-async def test_only_the_router_is_told_while_it_answers_senders() -> None:
+async def test_only_the_router_is_notified_while_it_answers_senders() -> None:
     no_ip6()
     sh("ip link add br0 type bridge; ip link add near type veth peer name far")
     sh(f"ip link add {PORT} type veth peer name router")

@@ -119,11 +119,11 @@ async def test_notifications_name_the_port_and_its_state(tmp_path: Path) -> None
             second = await node.attach("c2", other)
             with PortEvents() as events:
                 ip("link", "set", first.host_ifname, "mtu", "1000")
-                news = await events.wait()
-            assert news is not None
-            assert news[first.host_ifname].mtu == 1000
-            assert second.host_ifname not in news
-            assert "weave" not in news
+                update = await events.wait()
+            assert update is not None
+            assert update[first.host_ifname].mtu == 1000
+            assert second.host_ifname not in update
+            assert "weave" not in update
             listed = {port.name: port for port in list_ports()}
             assert listed.keys() == {first.host_ifname, second.host_ifname}
             whole = find_link(node.attacher.host, second.host_ifname)

@@ -33,7 +33,7 @@ def test_peers_that_take_segments() -> None:
     assert summary(ALL, (), *peers).endswith(", UDP segments to 2 of 3 peers")
 
 
-def test_a_refusal_is_told_beside_what_else_is_degradation() -> None:
+def test_a_refusal_is_reported_beside_other_degradations() -> None:
     assert offloads.degradation(forwarder()) == ""
     assert offloads.degradation(forwarder(degraded="so slow")) == "so slow"
     said = offloads.degradation(forwarder("Input/output error", "so slow"))

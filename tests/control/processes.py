@@ -61,10 +61,10 @@ def weft(
 class Running:
     """A long-lived process with its standard error in a file and a service manager listening."""
 
-    def __init__(self, folder: Path, argv: Sequence[str], **environ: str) -> None:
-        self.stderr_path = folder / f"stderr-{time.monotonic_ns()}"
+    def __init__(self, directory: Path, argv: Sequence[str], **environ: str) -> None:
+        self.stderr_path = directory / f"stderr-{time.monotonic_ns()}"
         self.manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self.manager.bind(str(folder / f"notify-{time.monotonic_ns()}"))
+        self.manager.bind(str(directory / f"notify-{time.monotonic_ns()}"))
         self.manager.setblocking(False)
         self.notifications: list[str] = []
         with self.stderr_path.open("wb") as stderr:
@@ -90,17 +90,17 @@ class Running:
     def stderr(self) -> str:
         return self.stderr_path.read_text(encoding="utf-8")
 
-    def told(self, text: str) -> int:
-        """How often the service manager was told ``text``."""
+    def notified(self, text: str) -> int:
+        """Count how often the service manager has received ``text``."""
         while True:
             try:
                 self.notifications.append(self.manager.recv(4096).decode())
             except BlockingIOError:
                 return sum(text in each.splitlines() for each in self.notifications)
 
-    def until_told(self, text: str, times: int = 1) -> None:
+    def until_notified(self, text: str, times: int = 1) -> None:
         def done() -> bool:
-            if self.told(text) >= times:
+            if self.notified(text) >= times:
                 return True
             assert self.process.poll() is None, f"it ended early: {self.stderr}"
             return False
@@ -136,17 +136,17 @@ class Running:
 
 
 class Control(Running):
-    """``weft control`` as host1 in ``folder``."""
+    """``weft control`` as host1 in ``directory``."""
 
-    def __init__(self, folder: Path, *more: str) -> None:
-        self.peers = folder / "peers.toml"
-        self.link = folder / "run" / "router.sock"
-        self.api = folder / "run" / "weave.sock"
+    def __init__(self, directory: Path, *more: str) -> None:
+        self.peers = directory / "peers.toml"
+        self.link = directory / "run" / "router.sock"
+        self.api = directory / "run" / "weave.sock"
         if not self.peers.exists():
             self.peers.write_text(PEERS)
         argv = ["-m", "weftnet.cli", "control", "--static", str(self.peers)]
         argv += ["--nickname", "host1", "--control-socket", str(self.link)]
-        super().__init__(folder, [*argv, "--http-addr", str(self.api), *more])
+        super().__init__(directory, [*argv, "--http-addr", str(self.api), *more])
 
     def get(self, path: str, **headers: str) -> httpx.Response:
         transport = unix_transport(self.api)

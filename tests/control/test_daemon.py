@@ -31,7 +31,7 @@ HOST1, HOST2, HOST3 = (bytes.fromhex(f"ce0{n}0000000{n}") for n in (1, 2, 3))
 @pytest.fixture
 def control(tmp_path: Path) -> Iterator[Control]:
     with Control(tmp_path) as process:
-        process.until_told("READY=1")
+        process.until_notified("READY=1")
         yield process
 
 
@@ -63,8 +63,8 @@ def test_snapshot_then_delta_on_sighup(control: Control) -> None:
         assert again == Snapshot(
             3, *(getattr(first, key) for key in Snapshot.__struct_fields__[1:])
         )
-    control.until_told("READY=1", times=3)
-    assert control.told("RELOADING=1") == 2
+    control.until_notified("READY=1", times=3)
+    assert control.notified("RELOADING=1") == 2
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_a_bad_file_on_sighup_keeps_the_old_table(
         assert isinstance(router.receive(), Snapshot)
         control.peers.write_text(text)
         control.signal(signal.SIGHUP)
-        control.until_told("READY=1", times=2)
+        control.until_notified("READY=1", times=2)
         errors = [line for line in control.stderr.splitlines() if " ERROR " in line]
         assert len(errors) == 1
         assert complaint in errors[0]
@@ -96,7 +96,7 @@ def test_an_unchanged_file_sends_nothing(control: Control) -> None:
     with FakeRouter(control.link) as router:
         assert isinstance(router.receive(), Snapshot)
         control.signal(signal.SIGHUP)
-        control.until_told("READY=1", times=2)
+        control.until_notified("READY=1", times=2)
         router.send(NeedSnapshot(0, 9))
         answer = router.receive()
         assert isinstance(answer, Snapshot)
@@ -109,7 +109,7 @@ def test_status_follows_the_router(control: Control) -> None:
     with FakeRouter(control.link) as router:
         assert isinstance(router.receive(), Snapshot)
         router.send(READY)
-        control.until_told("X_WEFT_ROUTER=ready")
+        control.until_notified("X_WEFT_ROUTER=ready")
         answers = threading.Thread(target=_answer_one, args=(router,))
         answers.start()
         status = control.get("/status")
@@ -117,7 +117,7 @@ def test_status_follows_the_router(control: Control) -> None:
         assert status.status_code == 200
         assert "           Name: ce:01:00:00:00:01(host1)\n" in status.text
         assert "    Connections: 1 (1 established)\n" in status.text
-    control.until_told("X_WEFT_ROUTER=gone")
+    control.until_notified("X_WEFT_ROUTER=gone")
     assert control.get("/status").status_code == 503
     assert control.stderr.count("router ready") == 1
     assert control.stderr.count("router gone") == 1
@@ -133,7 +133,7 @@ def test_report(control: Control) -> None:
     with FakeRouter(control.link) as router:
         assert isinstance(router.receive(), Snapshot)
         router.send(READY)
-        control.until_told("X_WEFT_ROUTER=ready")
+        control.until_notified("X_WEFT_ROUTER=ready")
         answers = threading.Thread(target=_answer_one, args=(router,))
         answers.start()
         answer = control.get("/report", accept="application/json")
@@ -154,7 +154,7 @@ def test_an_unresponsive_router_delays_the_api_by_two_seconds(control: Control) 
         assert isinstance(router.receive(), Snapshot)
         router.send(READY)
         router.send(PathMtuChanged(HOST2, 1300, 1400))
-        control.until_told("X_WEFT_ROUTER=ready")
+        control.until_notified("X_WEFT_ROUTER=ready")
         body = control.get("/report", accept="application/json").json()
         assert body["Counters"] == {}
         assert body["Router"]["Connections"][0]["Attrs"]["mtu"] == 1300
@@ -191,7 +191,7 @@ def test_a_client_that_is_no_router_is_rejected(control: Control) -> None:
 
 def test_restart_after_sigkill(tmp_path: Path) -> None:
     with Control(tmp_path) as first:
-        first.until_told("READY=1")
+        first.until_notified("READY=1")
         router = FakeRouter(first.link)
         assert isinstance(router.receive(), Snapshot)
         first.signal(signal.SIGKILL)
@@ -200,7 +200,7 @@ def test_restart_after_sigkill(tmp_path: Path) -> None:
         router.close()
         assert first.link.is_socket(), "a killed process leaves its socket file"
     with Control(tmp_path) as second:
-        second.until_told("READY=1")
+        second.until_notified("READY=1")
         with FakeRouter(second.link) as router:
             snapshot = router.receive()
             assert isinstance(snapshot, Snapshot)
@@ -246,7 +246,7 @@ def test_command_line_against_a_node(control: Control) -> None:
     with FakeRouter(control.link) as router:
         assert isinstance(router.receive(), Snapshot)
         router.send(READY)
-        control.until_told("X_WEFT_ROUTER=ready")
+        control.until_notified("X_WEFT_ROUTER=ready")
         answers = threading.Thread(target=_answer_one, args=(router,))
         answers.start()
         raw = weft("report", "--json", "--http-addr", str(control.api))
@@ -267,7 +267,7 @@ def test_api_over_tcp_and_no_api(tmp_path: Path) -> None:
         assert refused.wait() == 1
         assert refused.stderr.startswith("weft: --http-addr: ")
     with Control(tmp_path, "--http-addr", "") as silent:
-        silent.until_told("READY=1")
+        silent.until_notified("READY=1")
         assert not silent.api.exists()
 
 
@@ -275,7 +275,7 @@ def test_no_wake_ups_while_nothing_happens(control: Control) -> None:
     with FakeRouter(control.link) as router:
         assert isinstance(router.receive(), Snapshot)
         router.send(READY)
-        control.until_told("X_WEFT_ROUTER=ready")
+        control.until_notified("X_WEFT_ROUTER=ready")
 
         def switches() -> int:
             text = Path(f"/proc/{control.pid}/status").read_text()
@@ -296,7 +296,7 @@ def test_a_router_that_stops_reading_is_disconnected(control: Control) -> None:
     )
     control.peers.write_text(PEERS + many)
     control.signal(signal.SIGHUP)
-    control.until_told("READY=1", times=2)
+    control.until_notified("READY=1", times=2)
     with FakeRouter(control.link) as router:
         for _ in range(600):
             try:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.containers.runtimes.test_names import docker_at
 from weftnet.base.errors import ConfigError
-from weftnet.cni.memo import Memo
+from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
 from weftnet.control.names import Containers, parse_names
 from weftnet.nameserver.domain import DEFAULT
@@ -73,7 +73,7 @@ def test_attached_containers() -> None:
 
 
 def test_names_that_containers_have_by_themselves(tmp_path: Path) -> None:
-    memo = msgspec.json.encode(Memo(names=("db", "db2"))).decode()
+    memo = msgspec.json.encode(CniRecord(names=("db", "db2"))).decode()
     unknown = IDENT.replace("0", "f")
     records = [
         record("web"),

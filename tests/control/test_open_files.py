@@ -61,7 +61,7 @@ def test_greedy_clients_harm_nobody_else(tmp_path: Path) -> None:
         *(f"--status-addr=127.0.0.1:{STATUS}", f"--metrics-addr=127.0.0.1:{METRICS}"),
     ]
     with Limited(tmp_path, argv) as control:
-        control.until_told("READY=1")
+        control.until_notified("READY=1")
         assert ("open-files-low", "") in warned(api)  # for the 200 of --conn-limit
         with ExitStack() as held:
             for number in range(150):  # a user cannot multiply its share by source addresses

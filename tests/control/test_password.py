@@ -23,8 +23,8 @@ from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
 
 
-def _file(folder: Path, content: bytes, mode: int = 0o600) -> Path:
-    path = folder / "password"
+def _file(directory: Path, content: bytes, mode: int = 0o600) -> Path:
+    path = directory / "password"
     path.write_bytes(content)
     path.chmod(mode)
     return path

@@ -17,8 +17,8 @@ from weftnet.docker.specs import default_spec, defect, with_our_ipam
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
-SUBNET, TWINS = "10.40.3.0/24", "fd00:32::a28:300/120"
-POOL, POOL6 = (f"weave-{each}-{each}" for each in (SUBNET, TWINS))
+SUBNET, SUBNET6 = "10.40.3.0/24", "fd00:32::a28:300/120"
+POOL, POOL6 = (f"weave-{each}-{each}" for each in (SUBNET, SUBNET6))
 RANGE, RANGE6 = "10.32.0.0/12", "fd00:32::a20:0/108"
 
 
@@ -39,7 +39,7 @@ async def address(driver, pool, given="", **more):
     return (await driver.call("IpamDriver.RequestAddress", body))["Address"]
 
 
-async def test_the_ipv6_pool_is_the_twin_of_the_networks_subnet(driver):
+async def test_the_ipv6_pool_is_the_mapped_form_of_the_networks_subnet(driver):
     await driver.call("IpamDriver.RequestPool", {"Pool": SUBNET})
     assert (await driver.call("IpamDriver.RequestPool", {"V6": True}))["PoolID"] == POOL6
     await driver.call("NetworkDriver.CreateNetwork", {"NetworkID": ID})
@@ -47,12 +47,12 @@ async def test_the_ipv6_pool_is_the_twin_of_the_networks_subnet(driver):
 
 
 @pytest.mark.parametrize("subnet", ["fd00:1::/64", "fd00:32::/56", "fd00:32::b00:0/120"])
-async def test_a_subnet_without_twins_is_refused(driver, subnet):
+async def test_a_subnet_without_mapped_addresses_is_refused(driver, subnet):
     response = await driver.call("IpamDriver.RequestPool", {"V6": True, "Pool": subnet})
     assert response["Err"].endswith(f"leave it out, or choose a subnet of {RANGE6}")
 
 
-async def test_endpoints_that_start_together_get_their_own_twins(driver):
+async def test_endpoints_that_start_together_get_their_own_mapped_addresses(driver):
     pairs = set()
 
     async def start(given):
@@ -64,7 +64,7 @@ async def test_endpoints_that_start_together_get_their_own_twins(driver):
         for given in ("", "", "10.40.3.77", ""):
             tasks.start_soon(start, given)
     assert len(pairs) == 4
-    assert all(str(driver.addresses.plan.twin(number)) == twin for number, twin in pairs)
+    assert all(str(driver.addresses.plan.mapped(number)) == mapped for number, mapped in pairs)
     assert len(driver.addresses.held) == 3
 
 
@@ -78,8 +78,8 @@ async def test_an_endpoint_that_docker_gives_up_delays_others_only_briefly(drive
 async def test_a_network_without_ipv4_has_leases_of_its_own(driver):
     gateway = {"RequestAddressType": "com.docker.network.gateway"}
     assert await address(driver, POOL, "10.40.3.254", Options=gateway) == "10.40.3.254/24"
-    twins = [await address(driver, POOL6) for _ in range(2)]
-    assert twins == ["fd00:32::a28:301/120", "fd00:32::a28:302/120"]
+    mapped = [await address(driver, POOL6) for _ in range(2)]
+    assert mapped == ["fd00:32::a28:301/120", "fd00:32::a28:302/120"]
 
 
 @pytest.mark.parametrize("driver", ["ipv6"], indirect=True)
@@ -89,15 +89,15 @@ async def test_without_ipv4_docker_gets_a_number_without_a_subnet(driver):
 
 
 @pytest.mark.parametrize(
-    ("twins", "mtu", "remedy"),
-    [("fd00:32::a28:400/120", "1300", f"give {TWINS}"), (TWINS, "1279", "at least 1280")],
+    ("mapped", "mtu", "remedy"),
+    [("fd00:32::a28:400/120", "1300", f"give {SUBNET6}"), (SUBNET6, "1279", "at least 1280")],
 )
-async def test_mistakes_in_a_network_are_named(driver, twins, mtu, remedy):
+async def test_mistakes_in_a_network_are_named(driver, mapped, mtu, remedy):
     request = {
         "NetworkID": ID,
         "Options": {"com.docker.network.generic": {MTU: mtu}},
         "IPv4Data": [{"AddressSpace": "weavelocal", "Pool": SUBNET}],
-        "IPv6Data": [{"AddressSpace": "weavelocal", "Pool": twins}],
+        "IPv6Data": [{"AddressSpace": "weavelocal", "Pool": mapped}],
     }
     assert remedy in (await driver.call("NetworkDriver.CreateNetwork", request))["Err"]
 
@@ -125,8 +125,8 @@ def network(*subnets):
 @pytest.mark.parametrize(
     ("given", "subnets"),
     [
-        ((SUBNET, "fd5e:1:2::/64"), {SUBNET, TWINS}),
-        (("172.18.0.0/16", TWINS), {SUBNET, TWINS}),
+        ((SUBNET, "fd5e:1:2::/64"), {SUBNET, SUBNET6}),
+        (("172.18.0.0/16", SUBNET6), {SUBNET, SUBNET6}),
         (("172.18.0.0/16", "fd5e:1:2::/64"), {RANGE, RANGE6}),
         (("fd5e:1:2::/64",), {RANGE6}),
     ],

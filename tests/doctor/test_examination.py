@@ -141,29 +141,33 @@ def test_network_manager_is_looked_for_on_the_host(tmp_path: Path) -> None:
     assert said() == []
     (tmp_path / "run" / "NetworkManager").mkdir(parents=True)
     assert said() == [f"{may_change} ports of containers"]
-    folder = tmp_path / "etc" / "NetworkManager" / "conf.d"
-    folder.mkdir(parents=True)
-    (folder.parent / "NetworkManager.conf").write_text(
+    directory = tmp_path / "etc" / "NetworkManager" / "conf.d"
+    directory.mkdir(parents=True)
+    (directory.parent / "NetworkManager.conf").write_text(
         "# vethwe*\n[keyfile]\nunmanaged-devices=*\n"
     )
     assert said() == ["it leaves our links alone"]
-    (folder.parent / "NetworkManager.conf").write_text("not a setting")
-    (folder / "70-weft.conf").write_bytes((DROP_INS / "70-weft-networkmanager.conf").read_bytes())
+    (directory.parent / "NetworkManager.conf").write_text("not a setting")
+    (directory / "70-weft.conf").write_bytes(
+        (DROP_INS / "70-weft-networkmanager.conf").read_bytes()
+    )
     assert said() == ["it leaves our links alone"]
     assert said("wb7") == [f"{may_change} bridge"]
-    (folder / "80.conf").write_text("[keyfile]\nunmanaged-devices=type:gsm;interface-name:=wb7\n")
+    (directory / "80.conf").write_text(
+        "[keyfile]\nunmanaged-devices=type:gsm;interface-name:=wb7\n"
+    )
     assert said("wb7") == ["it leaves our links alone"]
 
 
 def test_systemd_networkd(tmp_path: Path) -> None:
     """It takes the first file that fits a link."""
-    folder = tmp_path / "usr" / "lib" / "systemd" / "network"
+    directory = tmp_path / "usr" / "lib" / "systemd" / "network"
 
     def said() -> list[str]:
         checks = examine_managers(HostFiles.of(str(tmp_path), "/proc"), "weave")
         return [each.detail for each in checks if each.state != OK]
 
-    def write(name: str, text: str, where: Path = folder) -> None:
+    def write(name: str, text: str, where: Path = directory) -> None:
         where.mkdir(parents=True, exist_ok=True)
         (where / name).write_text(text)
 
@@ -176,7 +180,7 @@ def test_systemd_networkd(tmp_path: Path) -> None:
     write("11-cards.network", "# ours not\n[Match]\nName=!veth* weave\nType=ether\n")
     write("12-empty.network", "")
     write("13-bridge.network", "[Match]\nKind=bridge\nName=we*\n[Link]\nUnmanaged=no\n")
-    (folder / "14-gone.network").symlink_to("nowhere")
+    (directory / "14-gone.network").symlink_to("nowhere")
     assert "90-all.network it manages the ports" in said()[0]
     write("90-all.network", "", tmp_path / "etc" / "systemd" / "network")
     assert "13-bridge.network it manages the bridge" in said()[0]

@@ -33,16 +33,16 @@ RANGES = parse_plan("fd00:32::/56").ranges(IPv4Network("10.32.0.0/12"))
 
 def test_the_first_network_by_name_counts(tmp_path: Path) -> None:
     files = HostFiles(str(tmp_path))
-    folder = tmp_path / "etc" / "cni" / "net.d"
-    folder.mkdir(parents=True)
-    (folder / "05-other.conflist").touch()
+    directory = tmp_path / "etc" / "cni" / "net.d"
+    directory.mkdir(parents=True)
+    (directory / "05-other.conflist").touch()
     assert list(examine_cluster(files, RANGES, {})) == [], "no node of ours"
-    (folder / CONFLIST).touch()
+    (directory / CONFLIST).touch()
     (found,) = examine_cluster(files, RANGES, {})
     assert found.state == FAIL
     assert "05-other.conflist" in found.detail
-    (folder / "05-other.conflist").rename(folder / "05-other.conflist.disabled")
-    (folder / "20-other.conf").touch()
+    (directory / "05-other.conflist").rename(directory / "05-other.conflist.disabled")
+    (directory / "20-other.conf").touch()
     (found,) = examine_cluster(files, RANGES, {})
     assert found.state == OK
 

@@ -29,7 +29,7 @@ from weftnet.mesh.connection.protocol import (
     encode_envelope,
 )
 from weftnet.mesh.core import MeshCore
-from weftnet.mesh.dialer import DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.topology.topology import CHANNEL, decode_update
 
@@ -91,7 +91,7 @@ class Run:
                 self.act(event)
             for ident in list(self.core.ready()):
                 busy = True
-                self.hear(ident, self.core.bytes_to_send(ident, self.now))
+                self.take_output(ident, self.core.bytes_to_send(ident, self.now))
 
     def act(self, event: events.Event) -> None:
         """Note an event, less what differs in each run; nobody answers a dial of the core's own."""
@@ -106,7 +106,7 @@ class Run:
         elif isinstance(event, events.Dial):
             self.core.dial_failed(event.conn, "connection refused", self.now)
 
-    def hear(self, ident: int, data: bytes) -> None:
+    def take_output(self, ident: int, data: bytes) -> None:
         """Read what the core says as a peer has to, to the last byte."""
         self.sent += len(data)
         neighbour = self.neighbours.get(ident)
@@ -123,10 +123,10 @@ class Run:
         while (body := done.frames.next_body()) is not None:
             message = done.opener.open(body)
             if message[0] in GOSSIP_TAGS:
-                told = decode_envelope(message[0], message[1:])
+                envelope = decode_envelope(message[0], message[1:])
                 # a unicast for somebody else is relayed unread
-                if told.channel == CHANNEL and told.destination is None:
-                    for record in decode_update(told.data):
+                if envelope.channel == CHANNEL and envelope.destination is None:
+                    for record in decode_update(envelope.data):
                         record.connections()
         assert done.frames.pending == 0
 
@@ -171,7 +171,7 @@ def _operate(run: Run, op: Op, source: Source, password: bytes | None) -> None:
         _start(run, ident, intro)
     elif op is Op.DIAL and len(run.neighbours) < CONNECTIONS_MAX:
         addr = f"10.1.0.{source.byte() & 7}"
-        run.core.connect([DirectPeer(addr, addr)], run.now)
+        run.core.connect([ConfiguredPeer(addr, addr)], run.now)
         run.core.timeout(run.now)
         features = _features(source)
         for event in run.core.take_events():

@@ -29,7 +29,7 @@ from weftnet.policy.domains.transport import Packet, Reassembler, decode_packet
 NOW = 1_600_000_000
 #: The peers of the vectors, and this router.
 PEERS = [PeerName.parse(f"ce:0{number}::{number}") for number in (1, 2, 3)]
-TWIN = 0xFD00_0032 << 96 | 0x0A200000
+MAPPED = 0xFD00_0032 << 96 | 0x0A200000
 DOMAIN = dns.name.from_text("weave.local.")
 
 
@@ -66,9 +66,9 @@ def dns_gossip(data: bytes, wire: Wire = WIRE4) -> None:
         wire.decode(response)
     own = ours.table.own()
     assert {name.container for name in own} == {"c"}, "nobody else writes for this router"
-    told = ours.complete()
-    assert told is not None
-    for payload in told.encode():
+    gossip = ours.complete()
+    assert gossip is not None
+    for payload in gossip.encode():
         _, entries = wire.decode(payload)
         spellings = {(name.hostname.lower(), *name[1:]) for name, _ in entries}
         assert len(spellings) == len(entries)
@@ -80,7 +80,7 @@ def dns_gossip(data: bytes, wire: Wire = WIRE4) -> None:
 def dns_query(data: bytes) -> None:
     """Take the bytes as a query, and as the reply of another server."""
     tables = [NameTable(int(PEERS[0]), family) for family in Family]
-    for table, first in zip(tables, (0x0A200000, TWIN), strict=True):
+    for table, first in zip(tables, (0x0A200000, MAPPED), strict=True):
         names = [Name("web.weave.local.", int(PEERS[1]), "c", first + at) for at in range(60)]
         table.merge([(name, NEW) for name in names], NOW)
     responder = Responder(tables, DOMAIN, 1, random.Random(1))
@@ -134,9 +134,9 @@ def one_message(wire: Wire = WIRE4, address: int = 1) -> bytes:
 
 def ipv6_seeds() -> list[tuple[str, str, bytes]]:
     """Return target, name and message of the seeds about IPv6."""
-    reverse = f"{ip_address(TWIN).reverse_pointer}."
+    reverse = f"{ip_address(MAPPED).reverse_pointer}."
     return [
-        ("dns_gossip6", "entries", one_message(WIRE6, TWIN)),
+        ("dns_gossip6", "entries", one_message(WIRE6, MAPPED)),
         ("dns_gossip6", "request", encode_request({int(peer): bytes(16) for peer in PEERS})),
         ("dns_query", "aaaa", dns.message.make_query("web", "AAAA", id=1).to_wire()),
         ("dns_query", "ip6_arpa", dns.message.make_query(reverse, "PTR", id=1).to_wire()),

@@ -62,9 +62,9 @@ LINK_MESSAGES: Final = (
 
 def write(target: str, name: str, data: bytes) -> None:
     """One seed."""
-    folder = CORPUS / target
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / name).write_bytes(data)
+    directory = CORPUS / target
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / name).write_bytes(data)
 
 
 def block(data: bytes) -> bytes:
@@ -165,7 +165,9 @@ def scripts() -> None:
     life = b"".join([*accept, gossip, up, time, ipam, unicast, overlay, older, time])
     for name, options in (("plain", 0), ("encrypted", 1), ("limit", 4), ("trusted", 3)):
         write("core", f"life_{name}", bytes((options,)) + life)
-    write("core", "twins", b"\0" + accept[0] + accept[0] + bytes((Op.ACCEPT, 2, 0, 0, 1)) + time)
+    write(
+        "core", "duplicates", b"\0" + accept[0] + accept[0] + bytes((Op.ACCEPT, 2, 0, 0, 1)) + time
+    )
     header = bytes((Op.STRANGER, 1, Op.RAW, 0)) + block(b"weave\x02\x02\0")
     write("core", "stranger", b"\0" + header + bytes((Op.RAW, 0)) + block(frame(b"\1\2\3")) + time)
     plain_header = bytes((Op.STRANGER, 1, Op.RAW, 0)) + block(b"weave\x02\x02\0" + b"\0")

@@ -1,7 +1,7 @@
 """Fuzz one target by coverage: ``python -m tests.fuzz.one TARGET [libFuzzer option or path...]``.
 
 A file as argument is replayed, and so a finding is reproduced. Where there is no Atheris, inputs
-are seeds mutated at random (:mod:`tests.fuzz.mutate`), told by the seed of the chance.
+are seeds mutated at random (:mod:`tests.fuzz.mutate`), determined by the random seed.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from pathlib import Path
 
 from tests.fuzz.mutate import mutated
 
-_ROOMS = ("base", "control", "crypto", "ipam", "mesh", "nameserver")
-ROOMS = [f"weftnet.{room}" for room in _ROOMS] + ["tests.fuzz"]
+_PACKAGES = ("base", "control", "crypto", "ipam", "mesh", "nameserver")
+PACKAGES = [f"weftnet.{name}" for name in _PACKAGES] + ["tests.fuzz"]
 
 
 def replay(target: str, paths: list[Path]) -> None:
@@ -30,7 +30,7 @@ def by_coverage(target: str, arguments: list[str]) -> None:
     """Hand over to Atheris, which ends the process."""
     import atheris
 
-    with atheris.instrument_imports(include=ROOMS):
+    with atheris.instrument_imports(include=PACKAGES):
         from tests.fuzz.targets import TARGETS
     atheris.Setup([f"tests.fuzz.one {target}", *arguments], TARGETS[target])
     atheris.Fuzz()
@@ -41,8 +41,8 @@ def by_chance(target: str, arguments: list[str]) -> None:
     from tests.fuzz.targets import TARGETS
 
     options = dict(text[1:].split("=") for text in arguments if text.startswith("-"))
-    folders = [Path(text) for text in arguments if not text.startswith("-")]
-    seeds = [path.read_bytes() for folder in folders for path in sorted(folder.iterdir())]
+    directories = [Path(text) for text in arguments if not text.startswith("-")]
+    seeds = [path.read_bytes() for directory in directories for path in sorted(directory.iterdir())]
     chance = int(options.get("seed", 0)) or time.time_ns()
     end = time.monotonic() + float(options.get("max_total_time", 60))
     runs = 0

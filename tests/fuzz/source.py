@@ -47,6 +47,6 @@ def either_way(data: bytes, read: Callable[[list[bytes]], object]) -> None:
     assert whole == single, f"in one piece {whole!r}, byte by byte {single!r}"
 
 
-def told(err: WeftError) -> str:
+def error_text(err: WeftError) -> str:
     """Return the error for bad input in a form that can be compared."""
     return f"{type(err).__name__}: {err}"

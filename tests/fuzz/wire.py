@@ -10,7 +10,7 @@ import random
 from ipaddress import ip_address
 from typing import Any
 
-from tests.fuzz.source import Source, either_way, told
+from tests.fuzz.source import Source, either_way, error_text
 from weftnet.base.errors import CryptoError, DecryptError, RemoteProtocolError
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
@@ -26,9 +26,9 @@ from weftnet.crypto.tcp import TcpOpener, TcpSealer
 from weftnet.ipam import wire as ipam_wire
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.store import Stored
-from weftnet.ipam.twins import Twins
 from weftnet.linux.packet_filter.packet_log import decode_packets
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import FrameReader
@@ -103,9 +103,9 @@ def update(data: bytes) -> None:
         assert merge.names == {summary.name for summary, _ in sent}
     peers.collect()
     names = sorted(peers.names())
-    told_on = records(peers.encode(names))
-    assert [summary.name for summary, _ in told_on] == names
-    for summary, connections in told_on:
+    forwarded = records(peers.encode(names))
+    assert [summary.name for summary, _ in forwarded] == names
+    for summary, connections in forwarded:
         peer = peers.get(summary.name)
         assert peer is not None
         assert (peer.uid, peer.version, peer.short_id) == summary[2:]
@@ -136,7 +136,7 @@ def frames(data: bytes) -> None:
                     bodies.append(body)
                 assert reader.pending <= limit + 4
         except RemoteProtocolError as err:
-            return bodies, told(err)
+            return bodies, error_text(err)
         return bodies, ""
 
     either_way(data, read)
@@ -182,11 +182,11 @@ def intro(data: bytes) -> None:
                 while done is not None and (body := done.frames.next_body()) is not None:
                     after.append(done.opener.open(body))
         except (RemoteProtocolError, CryptoError) as err:
-            return told(err), after, ours.bytes_to_send(), ours.state
+            return error_text(err), after, ours.bytes_to_send(), ours.state
         if done is not None:
             assert (done.key is not None) == encrypted
             return done.features, done.transcript, after, ours.bytes_to_send()
-        return told(ours.end_of_stream()), ours.bytes_to_send(), ours.state
+        return error_text(ours.end_of_stream()), ours.bytes_to_send(), ours.state
 
     either_way(stream, read)
 
@@ -243,7 +243,7 @@ def control_link(data: bytes) -> None:
             for piece in pieces:
                 bodies.extend(reader.feed(piece))
         except RemoteProtocolError as err:
-            return bodies, told(err)
+            return bodies, error_text(err)
         return bodies, ""
 
     either_way(data, read)
@@ -363,7 +363,7 @@ def floods(data: bytes) -> None:
         assert decode_groups(encode_groups(groups)) == groups
     unused = decode_unused(data)
     assert decode_unused(encode_unused(unused)) == unused
-    macs = DerivedMacs(PeerName.parse("ce:01::01"), "weave", Twins())
+    macs = DerivedMacs(PeerName.parse("ce:01::01"), "weave", AddressMapping())
     macs.add_unused(unused)
     assert all(start < end for start, end in macs.history().unused)
 

@@ -18,9 +18,9 @@ from weftnet.host.files import HostFiles
 from weftnet.linux.errors import NetnsGoneError
 
 
-def _root(folder: Path) -> Path:
+def _root(directory: Path) -> Path:
     """Make the root directory of a host, with the symbolic links that hosts have."""
-    root = folder / "host"
+    root = directory / "host"
     for name in ("run/netns", "var", "etc", "proc"):
         (root / name).mkdir(parents=True)
     (root / "var" / "run").symlink_to("/run")

@@ -38,8 +38,8 @@ async def test_a_sysctl_is_repaired_without_a_notification() -> None:
             tasks.cancel_scope.cancel()
 
 
-def modprobe(folder: Path, script: str) -> None:
-    tool = folder / "modprobe"
+def modprobe(directory: Path, script: str) -> None:
+    tool = directory / "modprobe"
     tool.write_text(f"#!/bin/sh\n{script}\n")
     tool.chmod(0o755)
 

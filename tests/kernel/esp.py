@@ -73,7 +73,7 @@ class Talk:
             while self._receiver.recv(65535):
                 pass
 
-    def heard(self, address: str, count: int) -> None:
+    def until_received(self, address: str, count: int) -> None:
         """Talk until so many datagrams have arrived."""
         limit = time.monotonic() + _PATIENCE_S
         self._receiver.settimeout(0.5)
@@ -86,7 +86,7 @@ class Talk:
                 pass
 
 
-def in_clear(packets: list[Packet]) -> list[bytes]:
+def unencrypted(packets: list[Packet]) -> list[bytes]:
     """Packets that show what was said, or are VXLAN without ESP."""
     return [
         each.data[:80]

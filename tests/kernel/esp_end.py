@@ -105,7 +105,7 @@ class End:
         indices = (self.table.index_of(ours), self.table.index_of(theirs))
         self.datapath.fill_fdb([(each, indices[far]) for each, far in places], 0)
 
-    def hear(self, kind: int, data: bytes) -> None:
+    def receive(self, kind: int, data: bytes) -> None:
         """Take what the other end said, as control does."""
         changes: dict[int, dict[str, Any]] = {
             1: {"fast_offer": data},
@@ -121,12 +121,12 @@ async def _listen(end: End, stream: ByteStream) -> None:
     lines = BufferedByteReceiveStream(stream)
     while True:
         kind, data = json.loads(await lines.receive_until(b"\n", 4096))
-        end.hear(kind, bytes.fromhex(data))
+        end.receive(kind, bytes.fromhex(data))
 
 
 async def _poll(end: End, port: TapPort, stream: ByteStream) -> None:
     """Hand on what the fast path and the kernel say."""
-    told, batch = "", Batch()
+    reported_at, batch = "", Batch()
     while True:
         while end.fast.kernel.maps.read(
             end.datapath, batch, end.fast.kernel.upcall_fd, int(time.monotonic())
@@ -138,8 +138,8 @@ async def _poll(end: End, port: TapPort, stream: ByteStream) -> None:
             if isinstance(said, OverlayMessage) and said.overlay == "fastdp":
                 await stream.send(json.dumps([said.kind, said.data.hex()]).encode() + b"\n")
         now = end.fast.not_fast(end.connection.peer) or "carried"
-        if now != told:
-            told = now
+        if now != reported_at:
+            reported_at = now
             print(now, flush=True)
         if port.read(end.datapath, batch) > 0:
             print("captured", flush=True)

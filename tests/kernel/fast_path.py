@@ -16,7 +16,7 @@ from unittest.mock import patch
 import anyio
 import anyio.to_thread
 
-from tests.kernel.esp import Talk, by_esp, in_clear
+from tests.kernel.esp import Talk, by_esp, unencrypted
 from tests.kernel.hosts import status
 from tests.kernel.traffic import Datagrams, tcp_arrives
 from weftnet.base import timer_scale
@@ -81,14 +81,14 @@ async def broken_ipsec() -> str:
             for count in itertools.count(1):
                 await _break(lab, lab.hosts[count % 2], _BREAKS[(count - 1) % len(_BREAKS)])
                 packets = capture.take()
-                assert in_clear(packets) == []
+                assert unencrypted(packets) == []
                 assert by_esp(packets) >= 100
                 seen, sealed = seen + len(packets), sealed + by_esp(packets)
                 if (elapsed_s := time.monotonic() - begun) >= ESP_S:
                     break
                 lab.hosts[0].kill_router()  # the next connection has new keys
                 await anyio.sleep(1.0)
-    return f"{count} breaks in {elapsed_s:.0f} s: {seen} packets, {sealed} by ESP, none in clear"
+    return f"{count} breaks in {elapsed_s:.0f} s: {seen} packets, {sealed} by ESP, none unencrypted"
 
 
 async def _break(lab: Lab, victim: Host, commands: tuple[str, ...]) -> None:
@@ -96,8 +96,8 @@ async def _break(lab: Lab, victim: Host, commands: tuple[str, ...]) -> None:
     with Talk(one, other) as there, Talk(other, one) as back:
 
         def talk() -> None:
-            there.heard(other.ipv4, 100)
-            back.heard(one.ipv4, 100)
+            there.until_received(other.ipv4, 100)
+            back.until_received(one.ipv4, 100)
 
         for host in lab.hosts:
             await _shows(host, " fastdp ")
@@ -136,7 +136,7 @@ async def renewed_keys() -> str:
                 assert 2 <= len(keys) <= 4
                 seen.update(keys)
                 packets = capture.take()
-                assert in_clear(packets) == []
+                assert unencrypted(packets) == []
                 sealed += by_esp(packets)
         sent = sum(flow.sent for flow in flows)
         assert [flow.lost() for flow in flows] == [0, 0]

@@ -23,8 +23,8 @@ _REPORTS_MAX: Final = 30
 class Hosts:
     """Three hosts with a container each, in a mesh with a password.
 
-    The first two trust each other's network, so their datagrams go in clear; those to and from the
-    third are encrypted. The first and third capture by a TAP, the second by a packet socket.
+    The first two trust each other's network, so their datagrams are unencrypted; those to and from
+    the third are encrypted. The first and third capture by a TAP, the second by a packet socket.
     """
 
     def __init__(self) -> None:

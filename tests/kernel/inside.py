@@ -1,7 +1,7 @@
-"""``python -m tests.kernel.inside FOLDER NAME...`` runs scenarios on the kernel it is started on.
+"""``python -m tests.kernel.inside DIRECTORY NAME...`` runs scenarios on the running kernel.
 
 All run on the same hosts, since starting Python takes long there. The result of each is a file in
-FOLDER, that of the machine outside: what went wrong, or nothing.
+DIRECTORY, that of the machine outside: what went wrong, or nothing.
 """
 
 from __future__ import annotations

@@ -16,14 +16,14 @@ import anyio
 
 from tests import forged
 from tests.kernel import esp_end, fast_path, underlays
-from tests.kernel.esp import Talk, begin, by_esp, in_clear, says
+from tests.kernel.esp import Talk, begin, by_esp, says, unencrypted
 from tests.kernel.hosts import Hosts, kernel_before, offloads, status
 from tests.kernel.traffic import Datagrams, tcp_arrives
 from tests.native.fast_path.restricted import load_command
 from tests.netns.flow_cache import network
 from tests.netns.flow_cache.differential import run_rounds
+from tests.netns.flow_cache.pair import open_pair
 from tests.netns.flow_cache.streams import drain, transfer
-from tests.netns.flow_cache.twins import open_twins
 from weftnet.lab.container import Container
 from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
@@ -42,7 +42,7 @@ for text in (*found.chains, *found.refused):
     print(text)
 """
 #: Join the bridge ``lan``, and print the VLANs that it lets pass.
-_READ_CABLE: Final = """
+_READ_VETH: Final = """
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.lans.bridge_ports import BridgePorts
 join_bridges("weave", "lan")
@@ -63,13 +63,13 @@ def _udp_arrives(
     count: int,
     groups: Sequence[int] = (64,),
     *,
-    train: bool = False,
+    gso_batch: bool = False,
 ) -> None:
     """Send ``count`` datagrams in groups of each size; one of a thousand may be lost."""
     for size in groups:
         datagrams = Datagrams(source, target, 1000)
         while datagrams.sent < count:
-            datagrams.send(size, train=train)
+            datagrams.send(size, gso_batch=gso_batch)
         lost = datagrams.lost()
         assert lost * 1000 <= datagrams.sent, f"{lost} of {datagrams.sent} lost in groups of {size}"
 
@@ -111,7 +111,7 @@ async def udp_in_groups_into_a_tap(hosts: Hosts) -> None:
     """Check that joined UDP frames reach a TAP, or are written one by one before Linux 6.2."""
     one, other, _ = hosts.containers
     _udp_arrives(other, one, 1000, _GROUPS)
-    _udp_arrives(other, one, 300, _GROUPS, train=True)
+    _udp_arrives(other, one, 300, _GROUPS, gso_batch=True)
     joined = "UDP not joined," if kernel_before(6, 2) else "UDP joined"
     assert joined in await offloads(one.host)
 
@@ -121,7 +121,7 @@ async def udp_in_groups_into_a_packet_socket(hosts: Hosts) -> None:
     """So does a packet socket, but it cannot be asked beforehand."""
     one, other, _ = hosts.containers
     _udp_arrives(one, other, 1000, _GROUPS)
-    _udp_arrives(one, other, 300, _GROUPS, train=True)
+    _udp_arrives(one, other, 300, _GROUPS, gso_batch=True)
     refused = "UDP not joined for IPv4 (the bridge port refuses that)"
     joined = refused if kernel_before(6, 2) else "UDP joined"
     assert joined in await offloads(other.host)
@@ -155,7 +155,7 @@ async def rules_of_the_old_ebtables(hosts: Hosts) -> None:
     one, other, _ = hosts.containers
     host = one.host
 
-    async def look() -> list[str]:
+    async def poll() -> list[str]:
         argv = (sys.executable, "-c", _OPEN_CHAINS)
         done = await host.run(*argv, env=weft_environment(), timeout_s=120.0)
         return done.stdout.split("\n")[:-1]
@@ -165,23 +165,23 @@ async def rules_of_the_old_ebtables(hosts: Hosts) -> None:
 
     try:
         await ebtables("-P", "FORWARD", "DROP")
-        assert await look() == ["ebtables-legacy FORWARD"]
+        assert await poll() == ["ebtables-legacy FORWARD"]
         await tcp_arrives(one, other)
         deny = ("FORWARD", "-s", "12:34:56:78:9a:bc", "-j", "DROP")
         await ebtables("-A", *deny)
-        assert await look() == ["ebtables-legacy FORWARD"]
+        assert await poll() == ["ebtables-legacy FORWARD"]
         theirs, ours = (await ebtables("-L", "FORWARD")).strip().splitlines()[-2:]
         assert "12:34:56:78:9a:bc" in theirs
         assert "--logical-in weave" in ours
         await ebtables("-D", *deny)
         await ebtables("-P", "FORWARD", "ACCEPT")
-        assert await look() == []
+        assert await poll() == []
         assert "entries: 0" in await ebtables("-L", "FORWARD")
         await ebtables("-A", "FORWARD", "-i", "vethwe+", "-j", "DROP")
-        (named,) = await look()
+        (named,) = await poll()
         assert "the rule '-i vethwe+ -j DROP' drops traffic between containers" in named
         await host.run(*named.rpartition("run: ")[2].split(), timeout_s=60.0)
-        assert await look() == []
+        assert await poll() == []
     finally:
         await ebtables("--init-table")
 
@@ -191,17 +191,17 @@ async def a_bridge_that_filters_vlans(hosts: Hosts) -> None:
     """Check that probes for loops have the VLAN tags that the bridge lets pass."""
     host = hosts.containers[0].host
 
-    async def look() -> str:
-        argv = (sys.executable, "-c", _READ_CABLE)
+    async def poll() -> str:
+        argv = (sys.executable, "-c", _READ_VETH)
         return (await host.run(*argv, env=weft_environment(), timeout_s=120.0)).stdout.strip()
 
     host.ip("link add lan type bridge vlan_filtering 1 vlan_default_pvid 0", "link set lan up")
     try:
-        assert await look() == "[]"
+        assert await poll() == "[]"
         for words in ("vid 7 pvid untagged", "vid 10-11"):
             argv = ("bridge", "vlan", "add", "dev", "vethwebglan", *words.split())
             await host.run(*argv, timeout_s=60.0)
-        assert await look() == "[0, 10, 11]"
+        assert await poll() == "[0, 10, 11]"
     finally:
         host.ip("link del vethwebllan", "link del lan")
 
@@ -269,7 +269,7 @@ async def ipsec_as_underlay(hosts: Hosts) -> None:
 
 @_scenario
 async def the_kernel_encrypts(_: Hosts) -> None:
-    """VXLAN to an encrypted neighbour goes by ESP, and never in clear.
+    """VXLAN to an encrypted neighbour goes by ESP, and never unencrypted.
 
     IPsec is flushed while somebody talks: the router gets the frames from then on.
     """
@@ -282,7 +282,7 @@ async def the_kernel_encrypts(_: Hosts) -> None:
                     await says(end, "carried")
                 with Talk(one, other) as talk:
                     capture.clear()
-                    talk.heard("10.9.0.2", 200)
+                    talk.until_received("10.9.0.2", 200)
                     assert by_esp(capture.packets()) >= 200
                     await _only_esp_is_accepted(one, other)
                     await one.run("ip", "xfrm", flushed, "flush", timeout_s=60.0)
@@ -291,13 +291,13 @@ async def the_kernel_encrypts(_: Hosts) -> None:
                     await says(ends[1], "peer receives no VXLAN heartbeats")
                     talk.send("10.9.0.2", 20)
                 ours = [each for each in capture.packets() if forged.WORDS not in each.data]
-                assert in_clear(ours) == []
+                assert unencrypted(ours) == []
                 for end in ends:
                     end.close()
 
 
 async def _only_esp_is_accepted(victim: Host, neighbour: Host) -> None:
-    """Send VXLAN in clear from the neighbour's address, to a host that marks all as ESP would."""
+    """Send unencrypted VXLAN from the neighbour's address to a host that marks all as ESP would."""
     marks = "filter add dev eth0 ingress pref 5 matchall action skbedit mark 0x20000"
     await victim.run("tc", *marks.split(), timeout_s=60.0)
     frame = forged.frame(esp_end.mac(1), "10.9.0.1", source_mac=esp_end.mac(2))
@@ -332,7 +332,7 @@ async def nodes_without_the_vxlan_module(_: Hosts) -> None:
 
 @_scenario
 async def nodes_whose_ipsec_breaks(_: Hosts) -> None:
-    """Check that nothing leaves in clear, from the start of the nodes on."""
+    """Check that nothing leaves unencrypted, from the start of the nodes on."""
     print(await fast_path.broken_ipsec(), flush=True)
 
 
@@ -354,9 +354,9 @@ async def the_flow_cache_changes_nothing(_: Hosts) -> None:
     # none over IPv6, which needs a third host: a node takes long to start here
     plans = (network.TCP6_OVER_4, network.LOCAL_UDP, network.SERVICE_UDP, network.MASQUERADED_TCP)
     start = partial(network.launched, "--no-dns", plans=plans)
-    async with open_twins(start, is_slow=True) as twins:
-        twins.warm_up()
-        ends = twins.cached.flows[network.TCP6_OVER_4].ends
+    async with open_pair(start, is_slow=True) as mapping:
+        mapping.warm_up()
+        ends = mapping.cached.flows[network.TCP6_OVER_4].ends
         drain(ends)
         transfer(ends, 1_000_000)  # super-frames of the other family than their datagrams
-        print(run_rounds(twins, 6, has_inet=False), flush=True)
+        print(run_rounds(mapping, 6, has_inet=False), flush=True)

@@ -1,4 +1,4 @@
-"""Take-over from Weave Net and the way back, with a real datapath of Open vSwitch and real keys.
+"""Take-over from Weave Net and the rollback, with a real datapath of Open vSwitch and real keys.
 
     python -m tests.kernel.take_over
 
@@ -36,7 +36,7 @@ def default_mode() -> None:
     assert run("ip", "xfrm", "state") == run("ip", "xfrm", "policy") == ""
 
 
-def way_back() -> None:
+def roll_back() -> None:
     assert weave_host.refusal(no_fastdp=False)
     assert make_datapath()
     assert fit_containers("weave", HostFiles(), None, fast=True) == []
@@ -63,5 +63,5 @@ def datapath_as_bridge() -> None:
 
 if __name__ == "__main__":
     default_mode()
-    way_back()
+    roll_back()
     datapath_as_bridge()

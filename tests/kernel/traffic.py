@@ -82,10 +82,10 @@ class Datagrams:
             return False
         return True
 
-    def send(self, count: int, *, train: bool = False) -> None:
-        """Send ``count`` datagrams at once, as a ``train`` by one call, and take what arrives."""
+    def send(self, count: int, *, gso_batch: bool = False) -> None:
+        """Send ``count`` datagrams at once, as a ``gso_batch`` by one call; take what arrives."""
         datagrams = [self._next() for _ in range(count)]
-        if train:
+        if gso_batch:
             self._sender.setsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT, self._size)
             self._sender.send(b"".join(datagrams))
             self._sender.setsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT, 0)

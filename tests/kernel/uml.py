@@ -30,7 +30,7 @@ def installed() -> bool:
 
 
 class Kernel(GuestKernel):
-    """A started kernel that runs ``python -m MODULE FOLDER ARGUMENT...``; see :class:`Results`."""
+    """A kernel that runs ``python -m MODULE DIRECTORY ARGUMENT...``; see :class:`Results`."""
 
     def __init__(self, module: str, arguments: Sequence[str] = ()) -> None:
         init = Path(__file__).with_name("init.sh")
@@ -49,11 +49,11 @@ class Kernel(GuestKernel):
 class Results:
     """The directory of results, for the program on that kernel."""
 
-    def __init__(self, folder: str) -> None:
-        self._folder = Path(folder)
-        self._folder.mkdir()
-        syscalls.mount("results", folder, "hostfs", data=folder)
+    def __init__(self, directory: str) -> None:
+        self._directory = Path(directory)
+        self._directory.mkdir()
+        syscalls.mount("results", directory, "hostfs", data=directory)
 
     def put(self, name: str, text: str) -> None:
         """Give a result to the machine outside."""
-        put_result(self._folder, name, text)
+        put_result(self._directory, name, text)

@@ -47,16 +47,16 @@ async def vpn(one: Host, other: Host) -> AsyncIterator[None]:
 @asynccontextmanager
 async def ipsec(one: Host, other: Host) -> AsyncIterator[None]:
     """Encrypt all that the two hosts send each other, in transport mode."""
-    ways = [
+    directions = [
         f"src {source.address} dst {target.address}"
         for source, target in ((one, other), (other, one))
     ]
-    for host, (there, back) in ((one, ways), (other, reversed(ways))):
+    for host, (there, back) in ((one, directions), (other, reversed(directions))):
         host.ip(
             *(
-                f"xfrm state add {way} proto esp spi {100 + ways.index(way)} mode transport"
+                f"xfrm state add {ends} proto esp spi {100 + directions.index(ends)} mode transport"
                 f" aead rfc4106(gcm(aes)) {_ESP_KEY} 128"
-                for way in ways
+                for ends in directions
             ),
             f"xfrm policy add {there} dir out tmpl {there} proto esp mode transport",
             f"xfrm policy add {back} dir in tmpl {back} proto esp mode transport",

@@ -81,7 +81,7 @@ def test_a_refusal_names_its_cause(namespace: str, ips: str, subnet: str, cause:
         choose(namespace, ips, subnet)
 
 
-def choose_twins(ips: str, subnet: str = "") -> Cidr | list[int]:
+def choose_mapped(ips: str, subnet: str = "") -> Cidr | list[int]:
     plan = parse_plan("fd00:32::/56", "ipv6")
     reserved = reserved_by({"shop": Annotations(subnet="fd00:32::a28:0/112")}, plan)
     return Rules(RANGE, RANGE, "plain", Annotations(), reserved, plan).choose(
@@ -89,11 +89,11 @@ def choose_twins(ips: str, subnet: str = "") -> Cidr | list[int]:
     )
 
 
-def test_a_twin_stands_for_its_number() -> None:
+def test_a_mapped_address_stands_for_its_number() -> None:
     first = parse_address("10.33.0.1")
-    assert choose_twins("fd00:32::a21:1 - FD00:32::10.33.0.2") == [first, first + 1]
-    assert choose_twins("10.33.0.1,fd00:32::a21:1") == [first]
-    assert choose_twins("", "fd00:32::a21:0/120") == Cidr.parse("10.33.0.0/24")
+    assert choose_mapped("fd00:32::a21:1 - FD00:32::10.33.0.2") == [first, first + 1]
+    assert choose_mapped("10.33.0.1,fd00:32::a21:1") == [first]
+    assert choose_mapped("", "fd00:32::a21:0/120") == Cidr.parse("10.33.0.0/24")
 
 
 @pytest.mark.parametrize(
@@ -111,10 +111,10 @@ def test_a_twin_stands_for_its_number() -> None:
 )
 def test_a_refusal_in_ipv6(ips: str, subnet: str, cause: str) -> None:
     with pytest.raises(CniError, match=cause):
-        choose_twins(ips, subnet)
+        choose_mapped(ips, subnet)
 
 
-def test_a_pod_that_shows_its_twin_has_the_lease() -> None:
+def test_a_pod_that_shows_its_mapped_address_has_the_lease() -> None:
     pods = {"a/db-0": Pod("uid", Annotations("10.33.0.1"), 0, "fd00:32::a21:1")}
     held = renew({}, pods, 0, parse_plan("fd00:32::/56"))
     assert held == {parse_address("10.33.0.1"): Lease("a/db-0")}

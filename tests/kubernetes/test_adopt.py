@@ -51,9 +51,9 @@ class Reader:
         lines = [line for block in part.blocks() for line in block]
         assert lines, part
         for line in lines[first:last]:
-            await self._carry_out(line, node)
+            await self._execute(line, node)
 
-    async def _carry_out(self, line: str, node: KubeNode) -> None:
+    async def _execute(self, line: str, node: KubeNode) -> None:
         where = node if line.endswith(ON_NODE) else self.cluster.nodes[0]
         command = line.replace("NODE", node.name).replace(" weave-net-2.8", " /run/weave-net-2.8")
         command = command.replace("IMAGE", weave_net.IMAGE)

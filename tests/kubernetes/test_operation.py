@@ -18,9 +18,9 @@ from weftnet.lab.kubernetes import programs, settings, web
 from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from weftnet.lab.kubernetes.traffic import flowing
 
-API_AWAY_S = int(os.environ.get("WEFT_API_AWAY_S", "10"))
+API_DOWN_S = int(os.environ.get("WEFT_API_AWAY_S", "10"))
 REPLACED_NODES = int(os.environ.get("WEFT_REPLACED_NODES", "2"))
-pytestmark = netns(600 + API_AWAY_S + 60 * REPLACED_NODES)
+pytestmark = netns(600 + API_DOWN_S + 60 * REPLACED_NODES)
 
 
 async def ready_since(cluster: Cluster) -> list[str]:
@@ -84,26 +84,26 @@ async def test_the_spare_stands_in_for_a_killed_container(
 async def test_a_wrong_image_leaves_the_old_pods_running(
     cluster: Cluster, servers: web.Web
 ) -> None:
-    async def told() -> bool:
+    async def is_reported() -> bool:
         events = await cluster.kubectl("events", "--namespace=kube-system", "--types=Warning")
         return "localhost/weftnet:typo" in events
 
     async with flowing(cluster, servers) as silence:
         await cluster.kubectl("set", "image", *DAEMON_SET, "*=localhost/weftnet:typo")
-        await until(told, "an Event names the image", poll_s=1)
+        await until(is_reported, "an Event names the image", poll_s=1)
         await cluster.kubectl("rollout", "undo", *DAEMON_SET)
         await cluster.rolled_out()
     assert silence.lost == 0
 
 
 async def test_a_wrong_setting_reaches_no_node(cluster: Cluster, servers: web.Web) -> None:
-    async def told() -> bool:
+    async def is_reported() -> bool:
         states = [pod["status"] for pod in await cluster.network_pods()]
         return "weft: HAIRPIN_MODE" in json.dumps(states)
 
     before = {pod["metadata"]["name"] for pod in await cluster.network_pods()}
     await cluster.kubectl("set", "env", *DAEMON_SET, "HAIRPIN_MODE=perhaps")
-    await until(told, "the new pod's status has the error", timeout_s=120, poll_s=2)
+    await until(is_reported, "the new pod's status has the error", timeout_s=120, poll_s=2)
     pods = [pod["metadata"] for pod in await cluster.network_pods()]
     assert before <= {pod["name"] for pod in pods if "deletionTimestamp" not in pod}
     await cluster.kubectl("rollout", "undo", *DAEMON_SET)
@@ -131,7 +131,7 @@ async def test_the_api_server_is_away(cluster: Cluster, servers: web.Web) -> Non
     before = await attached()
     async with flowing(cluster, servers) as silence:
         cluster.stop_api()
-        await anyio.sleep(API_AWAY_S)
+        await anyio.sleep(API_DOWN_S)
         label = 'labels."io.kubernetes.pod.name"==lone'
         for task in (await node.ctr("containers", "list", "--quiet", label)).split():
             await node.ctr("tasks", "kill", "--signal=KILL", task, check=False)

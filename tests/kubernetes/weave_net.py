@@ -23,7 +23,7 @@ from weftnet.lab.kubernetes.cluster import Cluster
 MANIFEST: Final = programs.MANIFEST.read_text(encoding="utf-8")
 (IMAGE,) = set(re.findall(r"image: (\S+)", MANIFEST))
 #: Below /run of every host.
-_FOLDER: Final = "weave-scripts"
+_DIRECTORY: Final = "weave-scripts"
 _LIST: Final = {
     "cniVersion": "0.3.0",
     "name": "weave",
@@ -92,7 +92,7 @@ def manifest(cluster: Cluster) -> str:
         "cni-bin": "/opt",
         "cni-conf": "/etc",
         "root": "/",
-        "scripts": f"/run/{_FOLDER}",
+        "scripts": f"/run/{_DIRECTORY}",
     }
     scripts = {"name": "scripts", "mountPath": "/home/weave"}
     pod = {
@@ -161,8 +161,8 @@ def prepare(cluster: Cluster) -> None:
     """Put the scripts on every host."""
     for node in cluster.nodes:
         for name, text in _SCRIPTS.items():
-            node.write(f"/run/{_FOLDER}/{name}", text)
-            (node.host.run_path / _FOLDER / name).chmod(0o755)
+            node.write(f"/run/{_DIRECTORY}/{name}", text)
+            (node.host.run_path / _DIRECTORY / name).chmod(0o755)
 
 
 async def register(cluster: Cluster) -> None:

@@ -30,8 +30,8 @@ def test_an_announcement_is_made_three_times() -> None:
     with theirs:
         theirs.settimeout(20)
         announcer.announce("one", ours, [b"first", b"second"])
-        heard = [theirs.recv(100) for _ in range(6)]
-        assert heard == [b"first", b"second"] * 3
+        received = [theirs.recv(100) for _ in range(6)]
+        assert received == [b"first", b"second"] * 3
         assert theirs.recv(100) == b""  # it is closed
 
 

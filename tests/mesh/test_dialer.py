@@ -17,9 +17,9 @@ from weftnet.mesh.dialer import (
     ATTEMPTS_MAX,
     INTERVAL_MAX_S,
     Attempt,
+    ConfiguredPeer,
     Dialer,
     DialerConnection,
-    DirectPeer,
     parse_peer_text,
 )
 from weftnet.mesh.discovery import DISCOVERED_MAX
@@ -36,16 +36,16 @@ def _dialer(discovery: bool = True) -> Dialer:
     return Dialer(US, port=6783, discovery=discovery, rng=random.Random(1))
 
 
-def _told(outbound: bool, addr: str) -> Peer:
+def _announced(outbound: bool, addr: str) -> Peer:
     """Peer 2, which says that it is connected to peer 3."""
     peer = Peer(TWO)
     peer.set_connections({THREE: ConnectionRecord(THREE, addr, outbound, True)})
     return peer
 
 
-def test_direct_peer_without_port_uses_ours() -> None:
+def test_configured_peer_without_port_uses_ours() -> None:
     dialer = _dialer()
-    dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
+    dialer.add([ConfiguredPeer("two", "192.0.2.2")], replace=False, now=0)
     assert dialer.evaluate([], [], 0) == ([Attempt(ADDR, True)], None)
     assert dialer.evaluate([], [], 0) == ([], None)  # one attempt at a time
     dialer.attempt_failed(ADDR, "refused", 0)
@@ -55,39 +55,41 @@ def test_direct_peer_without_port_uses_ours() -> None:
     assert 1 <= due <= 3
 
 
-def test_direct_peer_that_called_us_is_suspended_unless_its_port_was_given() -> None:
+def test_configured_peer_that_called_us_is_suspended_unless_its_port_was_given() -> None:
     calling = [DialerConnection(TWO, "192.0.2.2:40000", False)]
     dialer = _dialer()
-    dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
+    dialer.add([ConfiguredPeer("two", "192.0.2.2")], replace=False, now=0)
     dialer.evaluate([], [], 0)
     dialer.attempt_failed(ADDR, "x", 0)
     assert dialer.evaluate(calling, [], 10) == ([], None)
     assert dialer.targets[ADDR].state is TargetState.SUSPENDED
     assert dialer.evaluate([], [], 20)[0] == [Attempt(ADDR, True)]
     other = _dialer()
-    other.add([DirectPeer("two:6783", "192.0.2.2", 6783)], replace=False, now=0)
+    other.add([ConfiguredPeer("two:6783", "192.0.2.2", 6783)], replace=False, now=0)
     assert other.evaluate(calling, [], 0)[0] == [Attempt(ADDR, True)]
 
 
 def test_an_address_we_are_connected_at_is_no_target() -> None:
     dialer = _dialer()
-    dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
+    dialer.add([ConfiguredPeer("two", "192.0.2.2")], replace=False, now=0)
     assert dialer.evaluate([DialerConnection(TWO, ADDR, True)], [], 0)[0] == []
 
 
 @pytest.mark.parametrize(
-    ("outbound", "told", "dialled"),
+    ("outbound", "announced", "dialled"),
     [
         (True, "192.0.2.3:7000", "192.0.2.3:7000"),
         (False, "192.0.2.3:40000", "192.0.2.3:6783"),
     ],
 )
-def test_discovery(outbound: bool, told: str, dialled: str) -> None:
+def test_discovery(outbound: bool, announced: str, dialled: str) -> None:
     own = [DialerConnection(TWO, ADDR, True)]
-    assert _dialer().evaluate(own, [_told(outbound, told)], 0)[0] == [Attempt(dialled, False)]
-    assert _dialer(discovery=False).evaluate(own, [_told(outbound, told)], 0)[0] == []
+    assert _dialer().evaluate(own, [_announced(outbound, announced)], 0)[0] == [
+        Attempt(dialled, False)
+    ]
+    assert _dialer(discovery=False).evaluate(own, [_announced(outbound, announced)], 0)[0] == []
     near = [*own, DialerConnection(THREE, "192.0.2.3:40001", False)]
-    assert _dialer().evaluate(near, [_told(outbound, told)], 0)[0] == []
+    assert _dialer().evaluate(near, [_announced(outbound, announced)], 0)[0] == []
 
 
 @pytest.mark.parametrize(
@@ -104,12 +106,12 @@ def test_discovery(outbound: bool, told: str, dialled: str) -> None:
     ],
 )
 def test_nonsense_addresses_are_not_dialled(addr: str) -> None:
-    assert _dialer().evaluate([], [_told(True, addr)], 0)[0] == []
+    assert _dialer().evaluate([], [_announced(True, addr)], 0)[0] == []
 
 
 def test_discovered_targets_are_removed_with_their_gossip() -> None:
     dialer = _dialer()
-    dialer.evaluate([], [_told(True, "192.0.2.3:6783")], 0)
+    dialer.evaluate([], [_announced(True, "192.0.2.3:6783")], 0)
     dialer.attempt_failed("192.0.2.3:6783", "x", 0)
     dialer.evaluate([], [], 1)
     assert dialer.targets == {}
@@ -117,20 +119,20 @@ def test_discovered_targets_are_removed_with_their_gossip() -> None:
 
 def test_at_the_limit_only_unreachable_peers_are_dialled() -> None:
     dialer = _dialer()
-    direct, found, lost, lost_direct = (f"192.0.2.{number}:6783" for number in (2, 3, 4, 5))
-    peers = [DirectPeer("two", "192.0.2.2"), DirectPeer("five", "192.0.2.5")]
+    configured, found, lost, lost_configured = (f"192.0.2.{number}:6783" for number in (2, 3, 4, 5))
+    peers = [ConfiguredPeer("two", "192.0.2.2"), ConfiguredPeer("five", "192.0.2.5")]
     dialer.add(peers, replace=False, now=0)
-    cached = {found, lost, lost_direct}  # a reachable peer has taken over the first address
-    attempts, due = dialer.evaluate([], [_told(True, found)], 0, cached, "full")
-    assert sorted(attempts) == [Attempt(lost, False), Attempt(lost_direct, True)]
+    cached = {found, lost, lost_configured}  # a reachable peer has taken over the first address
+    attempts, due = dialer.evaluate([], [_announced(True, found)], 0, cached, "full")
+    assert sorted(attempts) == [Attempt(lost, False), Attempt(lost_configured, True)]
     assert due is None
     assert found not in dialer.targets
-    assert dialer.targets[direct].last_error == "full"
+    assert dialer.targets[configured].last_error == "full"
 
 
 def test_with_room_again_targets_are_dialled_one_after_the_other() -> None:
-    dialer, peers = _dialer(), [_told(True, "192.0.2.3:6783")]
-    dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
+    dialer, peers = _dialer(), [_announced(True, "192.0.2.3:6783")]
+    dialer.add([ConfiguredPeer("two", "192.0.2.2")], replace=False, now=0)
     assert dialer.evaluate([], peers, 0, full="full") == ([], None)
     attempts, due = dialer.evaluate([], peers, 100)
     assert attempts == []
@@ -151,7 +153,7 @@ def test_forged_addresses_cost_a_bounded_number_of_dials() -> None:
     ]
     peer.set_connections({record.remote: record for record in liars})
     dialer = _dialer()
-    dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
+    dialer.add([ConfiguredPeer("two", "192.0.2.2")], replace=False, now=0)
     attempts, due = dialer.evaluate([], [peer], 0)
     assert len(dialer.targets) <= DISCOVERED_MAX + 1
     assert ATTEMPTS_MAX <= len(attempts) <= ATTEMPTS_MAX + 1
@@ -166,7 +168,7 @@ def test_forged_addresses_cost_a_bounded_number_of_dials() -> None:
 )
 def test_interval_grows_to_its_maximum_and_starts_again(answered: bool, most_s: float) -> None:
     dialer = _dialer()
-    peer = DirectPeer("two", "192.0.2.2")
+    peer = ConfiguredPeer("two", "192.0.2.2")
     dialer.add([peer], replace=False, now=0)
     now, waits = 0.0, []
     for _ in range(20):
@@ -189,7 +191,7 @@ def test_interval_grows_to_its_maximum_and_starts_again(answered: bool, most_s: 
 
 def test_a_long_lived_connection_is_redialled_at_once() -> None:
     dialer = _dialer()
-    dialer.add([DirectPeer("two", "192.0.2.2")], replace=False, now=0)
+    dialer.add([ConfiguredPeer("two", "192.0.2.2")], replace=False, now=0)
     for held_s, at_once in ((10, False), (100, True)):
         dialer.targets.clear()
         dialer.evaluate([], [], 0)
@@ -202,7 +204,7 @@ def test_a_long_lived_connection_is_redialled_at_once() -> None:
 
 def test_no_redial_until_the_user_adds_the_peer_again() -> None:
     dialer = _dialer()
-    peer = DirectPeer("two", "192.0.2.2")
+    peer = ConfiguredPeer("two", "192.0.2.2")
     dialer.add([peer], replace=False, now=0)
     dialer.evaluate([], [], 0)
     dialer.ended(ADDR, "collision", 1, Redial.NEVER)
@@ -284,9 +286,9 @@ def test_limits_remember_a_bounded_number_of_sources() -> None:
     assert not limits.allow("9", 0.0)
 
 
-def test_direct_peers_take_turns_at_the_limit_of_dials() -> None:
+def test_configured_peers_take_turns_at_the_limit_of_dials() -> None:
     dialer = Dialer(US, port=6783, discovery=False, rng=random.Random(1), dials_max=4)
-    dialer.add([DirectPeer(str(n), f"192.0.2.{n}") for n in range(40)], replace=False, now=0)
+    dialer.add([ConfiguredPeer(str(n), f"192.0.2.{n}") for n in range(40)], replace=False, now=0)
     tried = set()
     for now in range(0, 50, 5):
         attempts, _ = dialer.evaluate([], [], now)

@@ -62,7 +62,7 @@ def entries(shapes: Iterable[dict[str, Any]]) -> list[tuple[Name, State]]:
     ]
 
 
-def told(relay: DnsRelay) -> list[tuple[Name, State]]:
+def gossiped(relay: DnsRelay) -> list[tuple[Name, State]]:
     """Return the names that a new neighbour receives."""
     data = relay.complete()
     if data is None:
@@ -71,7 +71,7 @@ def told(relay: DnsRelay) -> list[tuple[Name, State]]:
     return decode(payload)[1]
 
 
-def hear(relay: DnsRelay, *found: tuple[Name, State], at: int = NOW) -> bool:
+def deliver(relay: DnsRelay, *found: tuple[Name, State], at: int = NOW) -> bool:
     """A neighbour's gossip; whether it is passed on."""
     return relay.on_gossip(encode(at, found), 0.0) is not None
 
@@ -87,19 +87,19 @@ def test_messages_of_the_vectors(vector: dict[str, Any]) -> None:
 @pytest.mark.parametrize("vector", VECTORS["merge"], ids=lambda vector: vector["name"])
 def test_merges_of_the_vectors(vector: dict[str, Any], clock: Clock) -> None:
     relay = make(clock)
-    hear(relay, *entries(vector["ours"]))
-    assert hear(relay, *entries(vector["incoming"])) == bool(vector["new_or_changed"])
+    deliver(relay, *entries(vector["ours"]))
+    assert deliver(relay, *entries(vector["incoming"])) == bool(vector["new_or_changed"])
     after = sorted(entries(vector["ours_after"]))
     spellings = {name.hostname.lower() for name, _ in after}
     assert len(relay) == len(after)
-    assert [each for each in told(relay) if each in after] == after[: len(spellings)]
+    assert [each for each in gossiped(relay) if each in after] == after[: len(spellings)]
 
 
 def test_of_two_spellings_the_live_one_is_sent(clock: Clock) -> None:
     relay = make(clock)
     other = WEB._replace(hostname="Web.weave.local.")
-    hear(relay, (other, State(7, NOW)), (WEB, State(2, 0)))
-    assert told(relay) == [(WEB, State(2, 0))]
+    deliver(relay, (other, State(7, NOW)), (WEB, State(2, 0)))
+    assert gossiped(relay) == [(WEB, State(2, 0))]
 
 
 def test_broadcasts_are_forwarded_and_cached(clock: Clock) -> None:
@@ -107,7 +107,7 @@ def test_broadcasts_are_forwarded_and_cached(clock: Clock) -> None:
     data = encode(NOW, [(WEB, State(0, 0))])
     for message in (data, b"\x07damaged", data):
         assert relay.on_broadcast(ONE, message, 0.0) == Blobs((message,))
-    assert told(relay) == [(WEB, State(0, 0))]
+    assert gossiped(relay) == [(WEB, State(0, 0))]
     relay.on_unicast(ONE, data, 0.0)
 
 
@@ -116,12 +116,12 @@ def test_names_go_with_their_router_and_deleted_ones_in_time(clock: Clock) -> No
     one, _ = peers.acquire_or_add(Peer(ONE))
     relay = DnsRelay(peers, clock)
     gone = WEB._replace(container="gone")
-    assert hear(relay, (WEB, State(0, 0)), (gone, State(1, NOW)))
-    assert len(told(relay)) == 2
+    assert deliver(relay, (WEB, State(0, 0)), (gone, State(1, NOW)))
+    assert len(gossiped(relay)) == 2
     clock.now += TOMBSTONE_LIFE_S + 1
-    assert told(relay) == [(WEB, State(0, 0))]
+    assert gossiped(relay) == [(WEB, State(0, 0))]
     # a neighbour that has it still does not bring it back
-    assert not hear(relay, (gone, State(1, NOW)), at=int(clock.now))
+    assert not deliver(relay, (gone, State(1, NOW)), at=int(clock.now))
     assert len(relay) == 1
     peers.release(one)
     peers.collect()
@@ -146,30 +146,30 @@ def test_entries_that_are_not_cached_are_forwarded(
     clock: Clock, name: Name, state: State, at: int
 ) -> None:
     relay = make(clock)
-    assert hear(relay, (name, state), at=at)
-    assert told(relay) == []
+    assert deliver(relay, (name, state), at=at)
+    assert gossiped(relay) == []
 
 
 def test_records_of_our_previous_run_are_not_cached(clock: Clock) -> None:
     """This router had weaveDNS once; it must not gossip these names."""
     relay = make(clock)
-    assert not hear(relay, (WEB._replace(origin=int(US)), State(0, 0)))
-    assert told(relay) == []
+    assert not deliver(relay, (WEB._replace(origin=int(US)), State(0, 0)))
+    assert gossiped(relay) == []
 
 
 def test_the_memory_is_bounded(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dns_relay, "ENTRIES_MAX", 3)
     relay = make(clock)
     many = [(WEB._replace(addr=number), State(0, 0)) for number in range(5)]
-    assert hear(relay, *many)
-    assert told(relay) == many[:3]
-    assert hear(relay, (many[0][0], State(1, NOW)))  # what is known still changes
-    assert (many[0][0], State(1, NOW)) in told(relay)
+    assert deliver(relay, *many)
+    assert gossiped(relay) == many[:3]
+    assert deliver(relay, (many[0][0], State(1, NOW)))  # what is known still changes
+    assert (many[0][0], State(1, NOW)) in gossiped(relay)
 
 
 def test_merged_with_what_waits(clock: Clock) -> None:
     relay = make(clock)
-    hear(relay, (WEB, State(0, 0)))
+    deliver(relay, (WEB, State(0, 0)))
     names = relay.complete()
     assert names is not None
     assert names.merge(names) is names
@@ -185,4 +185,4 @@ def test_any_bytes(garbage: bytes, place: int) -> None:
     for data in (garbage, good[:place] + garbage + good[place:]):
         relay.on_gossip(data, 0.0)
         relay.on_broadcast(ONE, data, 0.0)
-        told(relay)
+        gossiped(relay)

@@ -29,8 +29,8 @@ def test_records_of_an_earlier_run_may_arrive_in_any_order() -> None:
 def test_growing_versions_prove_another_router_once() -> None:
     duplicates = DuplicateNames()
     assert not duplicates.observe(UID, 1, 0.0)
-    told = [duplicates.observe(UID, 2 + step, GRACE_S + step) for step in range(10)]
-    assert told == [step == GROWTHS - 1 for step in range(10)]  # once
+    reported = [duplicates.observe(UID, 2 + step, GRACE_S + step) for step in range(10)]
+    assert reported == [step == GROWTHS - 1 for step in range(10)]  # once
 
 
 def test_uids_are_counted_separately_and_up_to_a_limit() -> None:
@@ -49,15 +49,17 @@ def test_two_routers_with_one_name_learn_it_by_gossip() -> None:
     """Both are connected to others only, never to each other."""
     neighbour = PeerName.parse("ce:01:00:00:00:01")
     ends = [_connected(NAME, nick, uid, neighbour) for nick, uid in (("one", 1), ("other", 2))]
-    told: list[events.NameCollision] = []
+    reported: list[events.NameCollision] = []
     for second in range(30):
         for (core, ident), (other, _) in (ends, ends[::-1]):
             update = encode_envelope(Envelope(CHANNEL, neighbour, other.peers.encode([NAME])))
             core.receive(ident, frame(bytes((Tag.GOSSIP,)) + update), float(second))
-            told += [each for each in core.take_events() if isinstance(each, events.NameCollision)]
-    assert {each.peer for each in told} == {NAME}
-    assert sorted(each.nick for each in told) == ["one", "other"]
-    assert {each.addr for each in told} == {""}
+            reported += [
+                each for each in core.take_events() if isinstance(each, events.NameCollision)
+            ]
+    assert {each.peer for each in reported} == {NAME}
+    assert sorted(each.nick for each in reported) == ["one", "other"]
+    assert {each.addr for each in reported} == {""}
 
 
 def _connected(name: PeerName, nick: str, uid: int, neighbour: PeerName) -> tuple[MeshCore, int]:

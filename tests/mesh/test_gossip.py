@@ -17,7 +17,7 @@ from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, enc
 from weftnet.mesh.gossip import gossip as gossip_module
 from weftnet.mesh.gossip import gossip_router as router_module
 from weftnet.mesh.gossip import topology_gossip
-from weftnet.mesh.gossip.gossip import DIRECT_MESSAGES_MAX, Blobs, SendQueue, Surrogate, fnv1a_64
+from weftnet.mesh.gossip.gossip import UNMERGED_MESSAGES_MAX, Blobs, SendQueue, Surrogate, fnv1a_64
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.gossip.topology_gossip import PART_RECORDS, TopologyData
 from weftnet.mesh.topology.local_peer import LocalPeer
@@ -110,10 +110,10 @@ def test_names_that_went_are_left_out() -> None:
 
 def test_a_queue_is_bounded() -> None:
     queue = SendQueue(US)
-    assert all(queue.add_message(5, b"x") for _ in range(DIRECT_MESSAGES_MAX))
+    assert all(queue.add_message(5, b"x") for _ in range(UNMERGED_MESSAGES_MAX))
     assert not queue.add_message(5, b"x")
-    assert len(list(queue.next_messages())) == DIRECT_MESSAGES_MAX
-    assert queue.add_message(5, bytes(gossip_module.DIRECT_BYTES_MAX))
+    assert len(list(queue.next_messages())) == UNMERGED_MESSAGES_MAX
+    assert queue.add_message(5, bytes(gossip_module.UNMERGED_BYTES_MAX))
     assert not queue.add_message(5, b"x")
 
 
@@ -146,20 +146,20 @@ def test_updates_of_an_unreachable_peer_are_held_back() -> None:
     peers, router = _router(1)
     two, three, four = (PeerName.from_int(number) for number in (2, 3, 4))
 
-    def told(name: PeerName, version: int, *remotes: PeerName) -> frozenset[PeerName]:
+    def announce(name: PeerName, version: int, *remotes: PeerName) -> frozenset[PeerName]:
         peer = Peer(name, "x", 7, version)
         peer.set_connections({r: ConnectionRecord(r, "", True, True) for r in remotes})
         router.topology.on_gossip(encode_update([peer]), 0)
         data = router.topology.take_updates().get(two)
         return frozenset() if data is None else data.names
 
-    assert told(three, 5, four) == frozenset()
-    assert told(two, 5, US) == {two}
-    assert told(two, 6, US, three) == {two, three}
-    assert told(two, 7, US) == {two}
-    assert told(three, 6) == frozenset()
+    assert announce(three, 5, four) == frozenset()
+    assert announce(two, 5, US) == {two}
+    assert announce(two, 6, US, three) == {two, three}
+    assert announce(two, 7, US) == {two}
+    assert announce(three, 6) == frozenset()
     peers.collect()
-    assert told(two, 8, US) == {two}
+    assert announce(two, 8, US) == {two}
 
 
 def test_number_of_unknown_channels_is_bounded() -> None:

@@ -207,7 +207,7 @@ def test_a_man_in_the_middle_cannot_change_the_handshake(liar: str) -> None:
         if at == 7 + 32:  # X25519 takes no notice of a point's last bit
             assert out.transcript != inward.transcript
             continue
-        assert at in (5, 6), "only the range of versions may be told differently"
+        assert at in (5, 6), "only the range of versions may differ"
         assert (out.key, out.transcript) == (inward.key, inward.transcript)
         assert out.features.extra == inward.features.extra == {FEATURE: "aes-256-gcm"}
 

@@ -151,7 +151,7 @@ def test_a_lost_short_id_is_replaced_once_an_old_router_is_a_neighbour(
     assert net.agree()
 
 
-def test_the_router_is_told_its_parent_in_each_tree() -> None:
+def test_the_router_learns_its_parent_in_each_tree() -> None:
     net, _ = _net((1, 2), (1, 3), (2, 4), (3, 4), (4, 5))
     host = net.hosts[4]
     links = MeshLinks(host.mesh, "")

@@ -17,7 +17,7 @@ from weftnet.base.ip import Family
 from weftnet.mesh import events, lookup
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.intro import Intro, encode_header
-from weftnet.mesh.dialer import DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.listener import SEGMENT_LEN
 from weftnet.mesh.lookup import resolve
 
@@ -49,13 +49,13 @@ async def test_a_node_that_stops_is_forgotten() -> None:
 
 
 async def _read_to_the_end(stream: SocketStream) -> bytes:
-    heard = b""
+    received = b""
     with anyio.fail_after(5):
         try:
             while True:
-                heard += await stream.receive()
+                received += await stream.receive()
         except (anyio.EndOfStream, anyio.BrokenResourceError):
-            return heard
+            return received
 
 
 async def test_noise_is_refused_and_the_node_lives() -> None:
@@ -81,9 +81,9 @@ async def test_a_refused_peer_receives_our_introduction() -> None:
         stream = await anyio.connect_tcp(HOST.format(1), victim.node.port)
         async with stream:
             await stream.send(intro.bytes_to_send())
-            heard = await _read_to_the_end(stream)
-        assert heard.startswith(encode_header(1, 2) + b"\0")
-        done = intro.receive(heard[len(encode_header(1, 2)) + 1 :])
+            received = await _read_to_the_end(stream)
+        assert received.startswith(encode_header(1, 2) + b"\0")
+        done = intro.receive(received[len(encode_header(1, 2)) + 1 :])
         assert done is not None
         assert done.features.uid == victim.node.options.uid
         collisions = [event for event in victim.seen if isinstance(event, events.NameCollision)]
@@ -92,9 +92,9 @@ async def test_a_refused_peer_receives_our_introduction() -> None:
 
 async def test_a_port_in_use_is_reported_in_one_line() -> None:
     async with running_nodes(1) as nodes:
-        twin = Recorder(1, nodes[0].node.port, None)
+        duplicate = Recorder(1, nodes[0].node.port, None)
         with pytest.raises(ConfigError, match="in use; is another router running here"):
-            await twin.node.run()
+            await duplicate.node.run()
 
 
 async def test_unresolvable_peers_do_not_stop_the_others() -> None:
@@ -105,7 +105,7 @@ async def test_unresolvable_peers_do_not_stop_the_others() -> None:
         assert '"y" is not a port number' in errors[1]
         await until(lambda: nodes[0].established() == 1)
         nodes[1].node.forget([HOST.format(1)])
-        assert nodes[1].node._core.dialer.direct == {}
+        assert nodes[1].node._core.dialer.configured == {}
 
 
 async def test_dial_failure_is_kept_with_the_target() -> None:
@@ -135,7 +135,7 @@ async def test_names_are_resolved() -> None:
     ],
 )
 async def test_ipv6_addresses_get_one_spelling(text: str, ip: str, port: int | None) -> None:
-    assert await resolve(text) == DirectPeer(text, ip, port)
+    assert await resolve(text) == ConfiguredPeer(text, ip, port)
 
 
 @pytest.mark.parametrize("text", ["fe80::1", "[fe80::1%eth0]:6783", "2001:db8::1%eth0"])

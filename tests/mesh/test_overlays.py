@@ -26,7 +26,7 @@ def test_offers(password: bytes | None, addr: str, offered: tuple[str, ...]) -> 
     name = PeerName.parse("ce:01::1")
     options = MeshOptions(name, "us", 1, password=password, trusted_subnets=TRUSTED)
     core = MeshCore(options, 0.0, random.Random(1))
-    core.factory.clear_overlays = ("fastdp",)
+    core.factory.unencrypted_overlays = ("fastdp",)
     core.accepted(addr, 0.0)
     (connection,) = core.connections()
     assert connection.offered == offered

@@ -31,7 +31,7 @@ from weftnet.mesh.connection.protocol import (
     encode_envelope,
 )
 from weftnet.mesh.core import MeshCore
-from weftnet.mesh.dialer import DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.topology.topology import CHANNEL, decode_update
 
@@ -192,13 +192,15 @@ def test_a_core_takes_the_place_of_one_side(
     assert {Tag.HEARTBEAT, Tag.GOSSIP, Tag.OVERLAY_CONTROL} <= kinds
     assert messages[0][0] == Tag.OVERLAY_CONTROL or messages[0][0] == Tag.GOSSIP
     assert b"\7\0\1" in messages
-    told: dict[PeerName, int] = {}
+    announced: dict[PeerName, int] = {}
     for message in messages:
         if message[0] == Tag.GOSSIP:
             envelope = decode_envelope(message[0], message[1:])
             assert envelope.source == core.options.name
-            told |= {record.name: record.summary.version for record in decode_update(envelope.data)}
-    assert told[core.options.name] == core.peers.ourself.version
+            announced |= {
+                record.name: record.summary.version for record in decode_update(envelope.data)
+            }
+    assert announced[core.options.name] == core.peers.ourself.version
 
 
 def test_there_are_connections_to_read() -> None:
@@ -214,7 +216,7 @@ def test_a_core_in_the_middle_of_a_line_relays_what_both_ends_say() -> None:
         MeshOptions(mine.name, mine.nick, mine.uid, discovery=False), now, random.Random(1)
     )
     ends = [connection["inbound_address"] for connection in session["tcp_connections"]]
-    core.connect([DirectPeer(addr, *_host_port(addr)) for addr in ends], now)
+    core.connect([ConfiguredPeer(addr, *_host_port(addr)) for addr in ends], now)
     core.timeout(now)
     idents = {
         event.addr: event.conn for event in core.take_events() if isinstance(event, events.Dial)
@@ -250,20 +252,20 @@ def test_a_core_in_the_middle_of_a_line_relays_what_both_ends_say() -> None:
         core.timeout(now)
         for other, reader in readers.items():
             reader.feed(core.bytes_to_send(other, now))
-    heard = {ident: list(iter(reader.next_body, None)) for ident, reader in readers.items()}
+    received = {ident: list(iter(reader.next_body, None)) for ident, reader in readers.items()}
     first, third = (idents[addr] for addr in ends)
     for sender, receiver in ((first, third), (third, first)):
         broadcasts = [m for _, ident, m in said if ident == sender and m[:1] == b"\6"]
         assert broadcasts
-        assert [m for m in heard[receiver] if m[:1] == b"\6"] == broadcasts
+        assert [m for m in received[receiver] if m[:1] == b"\6"] == broadcasts
         unicasts = [m for _, ident, m in said if ident == sender and m[:1] == b"\5"]
         onwards = [
             m for m in unicasts if decode_envelope(m[0], m[1:]).destination != core.options.name
         ]
-        assert [m for m in heard[receiver] if m[:1] == b"\5"] == onwards
+        assert [m for m in received[receiver] if m[:1] == b"\5"] == onwards
     # gossip of channels that the core does not have goes on under its own name, once
     for channel in ("IPallocation", "nameserver"):
-        told = [
+        announced = [
             decode_envelope(m[0], m[1:]).data
             for _, ident, m in said
             if ident == first and m[:1] == b"\4"
@@ -271,11 +273,11 @@ def test_a_core_in_the_middle_of_a_line_relays_what_both_ends_say() -> None:
         ]
         relayed = [
             decode_envelope(m[0], m[1:])
-            for m in heard[third]
+            for m in received[third]
             if m[:1] == b"\4" and decode_envelope(m[0], m[1:]).channel == channel
         ]
         assert {envelope.source for envelope in relayed} <= {core.options.name}
-        assert {envelope.data for envelope in relayed} <= set(told)
+        assert {envelope.data for envelope in relayed} <= set(announced)
     assert len(core.routes.frame_routes()) == 3
     assert len(core.peers) == 3
 

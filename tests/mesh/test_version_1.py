@@ -81,8 +81,10 @@ def test_a_connection_of_version_1(password: bytes | None) -> None:
     assert said[:2] == [b"\1", b"\3\x05\x9e"]
     assert bytes([Tag.HEARTBEAT]) in said
     gossip = [decode_envelope(m[0], m[1:]) for m in said if m[0] == Tag.GOSSIP]
-    told = {r.name for each in gossip if each.channel == CHANNEL for r in decode_update(each.data)}
-    assert US in told
+    announced = {
+        r.name for each in gossip if each.channel == CHANNEL for r in decode_update(each.data)
+    }
+    assert US in announced
     # and so have theirs, which come in any pieces
     wire = b"".join(done.frame(done.sealer.seal(m)) for m in (b"\0", b"\1", b"\3\x05\x9e"))
     for position in range(len(wire)):

@@ -14,5 +14,5 @@ def leave(path: Path, values: Mapping[bytes, bytes] = VALUES) -> Path:
     return path
 
 
-def names(folder: Path) -> list[str]:
-    return sorted(each.name for each in folder.iterdir())
+def names(directory: Path) -> list[str]:
+    return sorted(each.name for each in directory.iterdir())

@@ -56,8 +56,8 @@ def stored(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     return found
 
 
-def lose(folder: Path) -> None:
-    for file in folder.glob("weft-data.db*"):
+def lose(directory: Path) -> None:
+    for file in directory.glob("weft-data.db*"):
         file.unlink()
 
 

@@ -275,4 +275,4 @@ def test_weave_net_has_served_a_node_of_kubernetes_in_between(
     assert names(place.parent) == [f"{place.name}.adopted"]
     leave(place, {key: VALUES[key] for key in (b"version", b"peername")})
     with open_state(prefix, pods) as store:
-        assert IpamStore(store).identity() is None, "it never heard of a division"
+        assert IpamStore(store).identity() is None, "it never received a ring"

@@ -48,8 +48,8 @@ def test_received_messages_of_the_vectors(vector: dict[str, Any]) -> None:
             assert len(present) == len(vector["relay_on_broadcast"] or ())
         assert ours.state() == dict(entries(vector["ours_after"]))
         assert (ours.channel.skew is not None) == (vector["error"] is not None)
-        told = [entry for each in vector["we_broadcast_back"] or () for entry in entries(each)]
-        assert ours.updates() == told
+        announced = [entry for each in vector["we_broadcast_back"] or () for entry in entries(each)]
+        assert ours.updates() == announced
 
 
 def test_a_name_is_announced_deleted_and_revived() -> None:

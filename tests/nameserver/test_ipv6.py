@@ -25,9 +25,9 @@ from weftnet.nameserver.store import NameStore
 from weftnet.nameserver.wire import WIRE4, WIRE6, encode_request
 from weftnet.state.store import StateStore
 
-TWIN = "fd00:32::a20:1"
-WEB = Name("web.weave.local.", int(ONE), "c0ffee", int(ip_address(TWIN)))
-NAMES = {"both": ["10.32.0.1", TWIN], "old": ["10.32.0.2"], "a.new": ["fd00:32::a20:3"]}
+MAPPED = "fd00:32::a20:1"
+WEB = Name("web.weave.local.", int(ONE), "c0ffee", int(ip_address(MAPPED)))
+NAMES = {"both": ["10.32.0.1", MAPPED], "old": ["10.32.0.2"], "a.new": ["fd00:32::a20:3"]}
 
 
 def reverse(address: str) -> str:
@@ -45,7 +45,7 @@ def message(*entries: tuple[Name, State], wire=WIRE6) -> bytes:
     ("name", "kind", "found"),
     [
         ("both", "A", ["10.32.0.1"]),
-        ("both", "AAAA", [TWIN]),
+        ("both", "AAAA", [MAPPED]),
         ("old", "AAAA", []),
         ("a.new", "A", []),
         ("a.new", "AAAA", ["fd00:32::a20:3"]),
@@ -76,16 +76,16 @@ def test_a_change_of_the_ipv6_table_ends_cached_responses():
 def test_reverse_names():
     networks = [ip_network("10.32.0.0/12"), ip_network("fd00:32::a20:0/108")]
     ours = Responder(tables(NAMES), DOMAIN, 1, random.Random(1), networks=networks)
-    for name in (reverse(TWIN), reverse(TWIN).upper()):
+    for name in (reverse(MAPPED), reverse(MAPPED).upper()):
         assert str(ask(ours, name, "PTR").answer[0][0]) == "both.weave.local."
     assert ask(ours, reverse("fd00:32::a20:2"), "PTR").rcode() == dns.rcode.NXDOMAIN
-    whole = reverse(TWIN)
+    whole = reverse(MAPPED)
     foreign = (reverse("2001:db8::1"), reverse("::a20:1"), reverse("::a20:9"))
     for name in (*foreign, whole[2:], f"0.{whole}", f"0{whole}", f"x{whole[1:]}", "ip6.arpa."):
         assert ours.respond(dns.message.make_query(name, "PTR").to_wire()) is None, name
 
 
-def test_a_container_of_docker_gets_the_twins_in_its_subnets():
+def test_a_container_of_docker_gets_the_mapped_addresses_in_its_subnets():
     ours = scoped("10.40.2.0/24", "fd00:32::a28:200/120")
     assert addresses(ask(ours, "db", "AAAA")) == ["fd00:32::a28:202"]
     assert addresses(ask(ours, "far", "AAAA")) == []
@@ -100,7 +100,7 @@ def test_resolvers_are_compared_in_one_spelling():
 
 
 def test_the_form_on_the_wire():
-    row = [WEB.hostname, WEB.origin, WEB.container, ip_address(TWIN).packed, 3, NOW]
+    row = [WEB.hostname, WEB.origin, WEB.container, ip_address(MAPPED).packed, 3, NOW]
     head = b"\1" + NOW.to_bytes(8, "big")
     assert message((WEB, State(3, NOW))) == head + msgspec.msgpack.encode([row])
     later = head + msgspec.msgpack.encode([[*row, "appended"]])
@@ -218,6 +218,6 @@ def test_stored_names_keep_the_form_that_releases_without_ipv6_read(tmp_path):
     assert text.split("\n") == [
         "attached",
         "web.weave.local. 10.32.0.1",
-        f"web.weave.local. {TWIN}",
+        f"web.weave.local. {MAPPED}",
         "primary web.weave.local.",
     ]

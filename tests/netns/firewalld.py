@@ -35,8 +35,8 @@ class Firewalld:
     async def start(self, host: Host) -> None:
         """Start firewalld with its usual zone and the routers' ports open. It ends with the lab."""
         run = host.run_path.parent  # the lab's own /run
-        for folder in ("dbus", "firewalld-settings"):
-            (run / folder).mkdir()
+        for directory in ("dbus", "firewalld-settings"):
+            (run / directory).mkdir()
         (run / "bus.conf").write_text(_BUS)
         settings = (self.root / "etc/firewalld/firewalld.conf").read_text()
         settings = settings.replace("TableOwner=yes", f"TableOwner={self.table_owner}")

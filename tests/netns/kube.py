@@ -29,18 +29,20 @@ class Sandbox(Protocol):
 
 
 class Cluster:
-    """The cluster; its API server is on the first host, with its files in ``folder``."""
+    """The cluster; its API server is on the first host, with its files in ``directory``."""
 
-    def __init__(self, lab: Lab, folder: Path) -> None:
+    def __init__(self, lab: Lab, directory: Path) -> None:
         self.lab = lab
-        self._plugin = folder / "weave-net"
+        self._plugin = directory / "weave-net"
         self._plugin.symlink_to(STUB)
-        self._folder = folder
+        self._directory = directory
         self.api = self._serve()
 
     def _serve(self) -> ApiServer:
         first = self.lab.hosts[0]
-        return ApiServer(self._folder / "account", first.call(lambda: listen(first.address, _PORT)))
+        return ApiServer(
+            self._directory / "account", first.call(lambda: listen(first.address, _PORT))
+        )
 
     def __enter__(self) -> Self:
         self.api.__enter__()

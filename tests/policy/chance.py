@@ -16,7 +16,7 @@ from weftnet.policy.rules.model import PROTOCOLS, TCP, UDP, ContainerPort, Node,
 from weftnet.policy.rules.modes import AUDIT, ENFORCE, MODE_LABEL
 
 
-def twin(text: str) -> str:
+def mapped(text: str) -> str:
     """Return the IPv6 form of an address or a network; that of 0.0.0.0/0 is ::/0."""
     network = IPv4Network(text)
     number = 0xFD00_0032 << 96 | int(network.network_address)
@@ -26,7 +26,7 @@ def twin(text: str) -> str:
 
 def both(*addresses: str) -> tuple[str, ...]:
     """Return addresses or networks, and then their IPv6 forms."""
-    return (*addresses, *map(twin, addresses))
+    return (*addresses, *map(mapped, addresses))
 
 
 SPACES: Final = ("x", "y", "z")
@@ -37,7 +37,7 @@ OUTSIDE: Final = ("192.0.2.9", "192.0.2.77", "198.51.100.7", "10.40.0.1")
 #: The addresses of the host under test: of its Node, of its bridge, and one that nobody announces.
 OWN: Final = ("192.0.2.1", "10.32.255.254", "198.51.100.200")
 #: The same in both families. The other host's Node has no IPv6 address.
-ALIASES6: Final = ALIASES | {twin("10.40.0.1"): "203.0.113.5", twin(OWN[1]): twin(OWN[0])}
+ALIASES6: Final = ALIASES | {mapped("10.40.0.1"): "203.0.113.5", mapped(OWN[1]): mapped(OWN[0])}
 _NODES: Final = (both("192.0.2.1"), ("203.0.113.5",), both("192.0.2.77", "198.51.100.7"))
 _CIDRS: Final = both(
     *("0.0.0.0/0", "10.32.0.0/12", "10.32.0.0/29", "10.32.0.4/30", "10.32.0.3/32", "192.0.2.0/24"),

@@ -12,7 +12,7 @@ from scapy.layers.l2 import Ether
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.test_kernel import attached, transact
-from tests.policy.wire import Place, Probe, Wire, packet
+from tests.policy.wire import Probe, Station, Wire, packet
 from tests.policy.world import World, policy
 from weftnet.base.ip import Family
 from weftnet.policy.kernel.layout import Tables
@@ -43,9 +43,9 @@ def tables(spec: str, *, filtered: bool = True, audit: bool = False) -> Tables:
 
 def group_frame(source: int, port: int = 5353, target: str = GROUP) -> tuple[str, bytes]:
     """Return an IPv4 packet to a group, from one of the pods."""
-    place, group = Place(f"10.32.0.{source + 1}", PORTS[source]), Place(target, "")
+    station, group = Station(f"10.32.0.{source + 1}", PORTS[source]), Station(target, "")
     head = ALL + MACS[source] + b"\x08\x00"
-    return PORTS[source], head + packet(Probe(place, group, "UDP", port), 1)
+    return PORTS[source], head + packet(Probe(station, group, "UDP", port), 1)
 
 
 def plain(source: int, kind: bytes, target: bytes = ALL) -> tuple[str, bytes]:
@@ -189,11 +189,11 @@ def test_packets_that_the_host_sends_for_pods_are_filtered() -> None:
     ingress: [{ports: [{port: 80}]}]
     egress: [{ports: [{port: 80}]}]
     """
-    pods = [Place(f"10.32.0.{at + 1}", PORTS[at], MACS[at]) for at in range(3)]
-    stranger, host = Place("10.40.0.7", ""), Place("10.32.255.254", "")
+    pods = [Station(f"10.32.0.{at + 1}", PORTS[at], MACS[at]) for at in range(3)]
+    stranger, host = Station("10.40.0.7", ""), Station("10.32.255.254", "")
     with Wire(PORTS) as wire, socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_RAW) as raw:
 
-        def passes(source: Place, target: Place, port: int) -> bool:
+        def passes(source: Station, target: Station, port: int) -> bool:
             sent = packet(Probe(source, target, "TCP", port), 1)
             with suppress(PermissionError):
                 raw.sendto(sent, (target.address, 0))

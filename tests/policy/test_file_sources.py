@@ -100,6 +100,6 @@ def test_a_file_beyond_the_limit_is_refused_unread() -> None:
         names("app")
 
 
-def test_files_are_told_from_pods() -> None:
+def test_files_are_distinguished_from_pods() -> None:
     words = ("app/a.yaml", "app/deep/", "app/deep", "app/x.yaml", "80", "a" * 5000 + ".yaml")
     assert list(filter(is_manifest_path, words)) == ["app/a.yaml", "app/deep/"]

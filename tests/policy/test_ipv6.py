@@ -12,8 +12,8 @@ import pytest
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from tests.policy.chance import both, twin
-from tests.policy.test_kernel import DUAL, V4, V6, attached, place, transact
+from tests.policy.chance import both, mapped
+from tests.policy.test_kernel import DUAL, V4, V6, attached, station, transact
 from tests.policy.wire import HOST_MAC, ICMPV6, IPV6, Probe, Wire, ident_of, packet, packet6
 from tests.policy.world import World, cluster_policy, policy
 from weftnet.base.ip import Family
@@ -27,9 +27,9 @@ from weftnet.policy.rules.modes import Modes
 from weftnet.policy.rules.objects import KnownPod
 
 PODS = [Pod("x", f"p{at}", {"pod": f"p{at}"}, (), both(f"10.32.0.{at + 1}")) for at in range(3)]
-PLACES = [place(each, each.addresses[1]) for each in PODS]
-P0, P1, P2 = (each.address for each in PLACES)
-BRIDGE, ADDED, LINK_LOCAL = twin("10.32.255.254"), twin("10.32.7.7"), "fe80::1"
+STATIONS = [station(each, each.addresses[1]) for each in PODS]
+P0, P1, P2 = (each.address for each in STATIONS)
+BRIDGE, ADDED, LINK_LOCAL = mapped("10.32.255.254"), mapped("10.32.7.7"), "fe80::1"
 HOST, EVERYBODY = -1, -2
 HOP_BY_HOP, UDP, ROUTING, FRAGMENT, OPTIONS = 0, 17, 43, 44, 60
 
@@ -93,7 +93,7 @@ class Link:
 
     def passes(
         self,
-        way: tuple[int, int],
+        direction: tuple[int, int],
         source: str,
         target: str,
         protocol: int = UDP,
@@ -102,22 +102,22 @@ class Link:
     ) -> bool:
         """Return whether any packet arrives; of those to EVERYBODY, at p0."""
         self._ident += 1
-        sender, receiver = PLACES[way[0]], PLACES[max(way[1], 0)]
-        mac = {HOST: HOST_MAC, EVERYBODY: b"\x33\x33\0\0\0\1"}.get(way[1], receiver.mac)
+        sender, receiver = STATIONS[direction[0]], STATIONS[max(direction[1], 0)]
+        mac = {HOST: HOST_MAC, EVERYBODY: b"\x33\x33\0\0\0\1"}.get(direction[1], receiver.mac)
         packets = (
             packet6(source, target, protocol, each, self._ident, hops)
             for each in bodies or [udp(80)]
         )
         found = self.wire.exchange((sender.port, mac + sender.mac + IPV6 + one) for one in packets)
-        if way[1] == HOST:
+        if direction[1] == HOST:
             return self._ident in self.wire.seen_by_host()
         return self._ident in map(ident_of, found[receiver.port])
 
 
 @contextmanager
 def link() -> Iterator[Link]:
-    with Wire([each.port for each in PLACES], ipv6=True) as wire:
-        wire.know(PLACES)
+    with Wire([each.port for each in STATIONS], ipv6=True) as wire:
+        wire.know(STATIONS)
         yield Link(wire)
 
 
@@ -147,11 +147,11 @@ def test_between_a_pod_and_its_host_only_its_own_address_passes() -> None:
         def is_routed(target: str) -> bool:
             with suppress(PermissionError):
                 raw.sendto(packet6(BRIDGE, target, UDP, udp(80), 999), (target, 0))
-            return 999 in map(ident_of, net.wire.exchange([])[PLACES[0].port])
+            return 999 in map(ident_of, net.wire.exchange([])[STATIONS[0].port])
 
         sh(
             "ip addr add fe80::9/64 dev weave;"
-            f"ip neigh add {ADDED} lladdr {PLACES[0].mac.hex(':')} dev weave"
+            f"ip neigh add {ADDED} lladdr {STATIONS[0].mac.hex(':')} dev weave"
         )
         assert all(net.passes((0, HOST), *each) for each in ends)
         assert is_routed(ADDED)
@@ -244,11 +244,11 @@ def test_a_family_is_closed_if_a_pod_lacks_it_or_it_bypasses_the_filter() -> Non
     everybody = policy("podSelector: {}\ningress: [{}]\negress: [{}]")
     with link() as net:
 
-        def open_families(way: tuple[int, int]) -> tuple[Family, ...]:
-            sender, receiver = (place(PODS[at]) for at in way)
+        def open_families(direction: tuple[int, int]) -> tuple[Family, ...]:
+            sender, receiver = (station(PODS[at]) for at in direction)
             frame = receiver.mac + sender.mac + b"\x08\0" + packet(Probe(sender, receiver), 999)
             arrived = net.wire.exchange([(sender.port, frame)])[receiver.port]
-            by_ipv6 = net.passes(way, *(PLACES[at].address for at in way))
+            by_ipv6 = net.passes(direction, *(STATIONS[at].address for at in direction))
             return V4 * (999 in map(ident_of, arrived)) + V6 * by_ipv6
 
         present = Tables()
@@ -263,7 +263,7 @@ def test_a_family_is_closed_if_a_pod_lacks_it_or_it_bypasses_the_filter() -> Non
         ):
             transact(wanted.changes(present))
             present = wanted
-            assert [open_families(way) for way in ((0, 1), (1, 0), (1, 2))] == [
+            assert [open_families(direction) for direction in ((0, 1), (1, 0), (1, 2))] == [
                 families,
                 families,
                 DUAL,

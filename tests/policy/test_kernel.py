@@ -16,8 +16,8 @@ import pytest
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from tests.policy.chance import ALIASES6, OUTSIDE, OWN, PORTS, Chance, both, twin
-from tests.policy.wire import HOST, WORLD, Place, Probe, Wire
+from tests.policy.chance import ALIASES6, OUTSIDE, OWN, PORTS, Chance, both, mapped
+from tests.policy.wire import HOST, WORLD, Probe, Station, Wire
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
@@ -74,23 +74,23 @@ def listing(family: str) -> tuple[list[str], dict[str, list[str]]]:
     return sorted(json.dumps(each) for each in found if "rule" not in each), rules
 
 
-def place(pod: Pod, address: str = "") -> Place:
+def station(pod: Pod, address: str = "") -> Station:
     """Return where a pod is, by default with its first address."""
     number = int(pod.name[1:])
     port = f"vethwepl{number}" if number < LOCAL else ROUTER
-    return Place(address or pod.addresses[0], port, bytes([0x0A, 0, 0, 0, 1, number]))
+    return Station(address or pod.addresses[0], port, bytes([0x0A, 0, 0, 0, 1, number]))
 
 
-def host(number: int, address: str) -> Place:
+def host(number: int, address: str) -> Station:
     """Return where an address without a pod is."""
     if address in ALIASES6:
-        return Place(address, ROUTER, bytes([0x0A, 0, 0, 0, 2, number]))
-    return Place(address, WORLD)
+        return Station(address, ROUTER, bytes([0x0A, 0, 0, 0, 2, number]))
+    return Station(address, WORLD)
 
 
 def attached(pods: dict[str, Pod]) -> tuple[Attached, ...]:
     """Return the interfaces of this host."""
-    found = ((key, pod, place(pod).port) for key, pod in pods.items())
+    found = ((key, pod, station(pod).port) for key, pod in pods.items())
     return tuple(Attached(port, pod.addresses, key) for key, pod, port in found if port != ROUTER)
 
 
@@ -135,12 +135,12 @@ class Round:
         pods = (
             (one, pod) for pod in chance.pods.values() for one in of_family(pod.addresses, family)
         )
-        ends = [(End(one, pod), place(pod, one)) for one, pod in pods]
+        ends = [(End(one, pod), station(pod, one)) for one, pod in pods]
         ends += [
             (End(one), host(at, one)) for at, one in enumerate(of_family(both(*OUTSIDE), family))
         ]
         own = [
-            (End(one, is_node=True, node_address=preferred(NODE, family)), Place(one, HOST))
+            (End(one, is_node=True, node_address=preferred(NODE, family)), Station(one, HOST))
             for one in of_family(both(*OWN), family)
         ]
         for source, from_ in ends:
@@ -179,10 +179,10 @@ def test_random_policies_do_what_the_evaluator_says() -> None:
     ports = [f"vethwepl{number}" for number in range(LOCAL)]
     counts = Counter[tuple[Family, bool]]()
     with Wire([*ports, ROUTER], ipv6=True) as wire, pytest.MonkeyPatch.context() as patch:
-        sh(f"ip addr add {OWN[2]}/32 dev weave; ip addr add {twin(OWN[2])}/128 dev weave")
+        sh(f"ip addr add {OWN[2]}/32 dev weave; ip addr add {mapped(OWN[2])}/128 dev weave")
         wire.know(host(at, one) for at, address in enumerate(OUTSIDE) for one in both(address))
         pods = (Pod("", f"p{at}", addresses=both(f"10.32.0.{at + 1}")) for at in range(PODS))
-        wire.know(place(pod, one) for pod in pods for one in pod.addresses)
+        wire.know(station(pod, one) for pod in pods for one in pod.addresses)
         for first in range(SEED, SEED + ROUNDS, STEPS):
             rng = random.Random(first)
             chance = Chance(rng)

@@ -119,15 +119,15 @@ def test_changes_add_up_to_the_assignment_of_the_whole_state(seed: int) -> None:
             )
             for name in rng.sample(names, rng.randrange(3))
         }
-        news = {ip: rng.choice((None, None, ref())) for ip in rng.sample(ips, rng.randrange(2))}
+        updates = {ip: rng.choice((None, None, ref())) for ip in rng.sample(ips, rng.randrange(2))}
         if rng.random() < 0.3:
             owners = (rng.choice((ref(), PodRef("", ""))) for _ in ips)
             every = [
                 Attached(ip, (ip,), one.pod, one.uid) for ip, one in zip(ips, owners, strict=True)
             ]
             attached = tuple(rng.sample(every, rng.randrange(3)))
-        api, announced = api | changed, announced | news
-        pods |= pod_addresses.change(changed, news, attached)
+        api, announced = api | changed, announced | updates
+        pods |= pod_addresses.change(changed, updates, attached)
         whole = assign(*filter(None, api.values()), announced=announced, attached=attached)
         assert {key: pod for key, pod in pods.items() if pod} == whole.pods
         assert pod_addresses.local == whole.local

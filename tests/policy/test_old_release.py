@@ -11,7 +11,7 @@ import anyio
 import msgspec
 import pytest
 
-from tests.policy.chance import both, twin
+from tests.policy.chance import both, mapped
 from tests.policy.world import World, cluster_policy, policy
 from tests.releases import OLD_ROUTER, built
 from weftnet.policy.knowledge import announcements, snapshot
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
 
 POD, HOST, NODE = both("10.32.0.1"), both("10.32.0.9"), both("192.0.2.1")
 #: As the old channel does, up to the confirmation.
-HEAR = """
+RECEIVE = """
 from weftnet.policy.knowledge.announcements import Announcements, decode, encode_confirmation
 heard, confirmations = Announcements(), []
 for found in (decode(bytes.fromhex(each)) for each in sys.argv[1:]):
@@ -51,11 +51,11 @@ async def old(program: str, *arguments: str) -> Any:
 async def test_it_confirms_pods_with_ipv6_and_takes_their_ipv4() -> None:
     messages = [
         *announcements.encode([Attached("", POD, "x/a", "a")], NODE, HOST, request=7),
-        *announcements.encode([Attached("", (twin("10.32.0.2"),), "x/b", "b")], request=8),
-        *announcements.encode([], (twin("192.0.2.2"),), both("10.32.0.8")),
+        *announcements.encode([Attached("", (mapped("10.32.0.2"),), "x/b", "b")], request=8),
+        *announcements.encode([], (mapped("192.0.2.2"),), both("10.32.0.8")),
         *announcements.encode_others({HOST[1]: NODE[0]}),
     ]
-    pods, hosts, confirmations = await old(HEAR, *(each.hex() for each in messages))
+    pods, hosts, confirmations = await old(RECEIVE, *(each.hex() for each in messages))
     assert (pods, hosts) == ({POD[0]: "x/a"}, {HOST[0]: NODE[0]})
     numbers = [announcements.decode_confirmation(bytes.fromhex(each)) for each in confirmations]
     assert numbers == [7, 8]

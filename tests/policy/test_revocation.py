@@ -14,9 +14,9 @@ import pytest
 from tests.cni.calls.runtime import Pod as Sandbox
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from tests.policy.chance import both, twin
+from tests.policy.chance import both, mapped
 from tests.policy.test_kernel import transact
-from tests.policy.wire import Place, Probe, Wire, packet
+from tests.policy.wire import Probe, Station, Wire, packet
 from tests.policy.world import World, cluster_policy, policy
 from weftnet.base.ip import Family
 from weftnet.host.firewall.ruleset import HostRules, replace_table
@@ -116,7 +116,7 @@ class Pods:
             "sysctl -qw net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=1"
             " net.bridge.bridge-nf-call-ip6tables=1;"
             f"ip link add weave up type bridge; ip addr add {HOST}/24 dev weave;"
-            f"ip addr add {twin(HOST)}/64 dev weave nodad;"
+            f"ip addr add {mapped(HOST)}/64 dev weave nodad;"
             "nft 'add table ip proxy; add chain ip proxy c { type nat hook prerouting priority 0; }"
             f"; add rule ip proxy c ip daddr {SERVICE} dnat to {B}'"
         )
@@ -124,7 +124,7 @@ class Pods:
             sh(f"ip link add v{number} up master weave type veth peer eth0 netns {sandbox.netns}")
             commands = f"ip addr add {address}/24 dev eth0; ip link set eth0 up"
             sandbox.run("sh", "-c", f"{commands}; ip route add default via {HOST}")
-            sandbox.run("ip", "addr", "add", f"{twin(address)}/64", "dev", "eth0", "nodad")
+            sandbox.run("ip", "addr", "add", f"{mapped(address)}/64", "dev", "eth0", "nodad")
         for family in Family:
             transact(replace_table(HostRules(has_prefix=True, revoked_flows=True), family))
 
@@ -186,7 +186,11 @@ def test_whichever_end_sends_next_is_reset() -> None:
     with three_pods() as pods:
         listener = pods.listen()
         allowed = pods.connect(C, SERVICE, listener)
-        pairs = [pods.connect(A, to, listener)[::way] for to in (B, SERVICE) for way in (1, -1)]
+        pairs = [
+            pods.connect(A, to, listener)[::direction]
+            for to in (B, SERVICE)
+            for direction in (1, -1)
+        ]
         assert pods.sweep(ONLY_C_TO_B) == Changes(revoked=4)
         assert pods.sweep(ONLY_C_TO_B) == Changes()
         for sender, receiver in pairs:
@@ -217,13 +221,13 @@ def test_both_ends_of_an_idle_connection_notice(local: str, family: int) -> None
 def test_ipv6_connections_end() -> None:
     with three_pods() as pods:
         listener = pods.listen(socket.AF_INET6)
-        allowed, idle = (pods.connect(each, twin(B), listener) for each in (C, A))
-        assert pods.sweep(ONLY_C_TO_B, aborts=(twin(A),)) == Changes(revoked=1)
+        allowed, idle = (pods.connect(each, mapped(B), listener) for each in (C, A))
+        assert pods.sweep(ONLY_C_TO_B, aborts=(mapped(A),)) == Changes(revoked=1)
         for each in idle:
             with pytest.raises((ConnectionAbortedError, ConnectionResetError)):
                 each.recv(9)
         assert works(*allowed)
-        pairs = [pods.connect(A, twin(B), listener)[::way] for way in (1, -1)]
+        pairs = [pods.connect(A, mapped(B), listener)[::direction] for direction in (1, -1)]
         assert pods.sweep(ONLY_C_TO_B) == Changes(revoked=2)
         for sender, _ in pairs:
             sender.send(b"data")
@@ -231,7 +235,7 @@ def test_ipv6_connections_end() -> None:
                 sender.recv(9)
         client, server = (pods.open_socket(at, socket.AF_INET6, socket.SOCK_DGRAM) for at in (A, B))
         server.bind(("", 80))
-        client.connect((twin(B), 80))
+        client.connect((mapped(B), 80))
         assert works(client, server)
         assert pods.sweep(ONLY_C_TO_B) == Changes(revoked=1)
         client.send(b"data")
@@ -268,23 +272,23 @@ def test_udp_ends_in_both_directions_until_it_is_allowed_again() -> None:
 @pytest.mark.parametrize("protocol", ["SCTP", "ICMP"])
 @in_new_netns
 def test_other_protocols_end(protocol: str) -> None:
-    places = [
-        Place(each, f"p{at}", bytes([10, 0, 0, 0, 1, at])) for at, each in enumerate((A, B, C))
+    stations = [
+        Station(each, f"p{at}", bytes([10, 0, 0, 0, 1, at])) for at, each in enumerate((A, B, C))
     ]
     frames = [
-        (each.port, places[1].mac + each.mac + struct.pack("!H", 0x800) + packet(probe, 1))
-        for each in (places[0], places[2])
-        for probe in [Probe(each, places[1], protocol, 80)]
+        (each.port, stations[1].mac + each.mac + struct.pack("!H", 0x800) + packet(probe, 1))
+        for each in (stations[0], stations[2])
+        for probe in [Probe(each, stations[1], protocol, 80)]
     ]
-    with Wire([each.port for each in places]) as wire:
-        wire.know(places)
+    with Wire([each.port for each in stations]) as wire:
+        wire.know(stations)
         for state in ("closed", "cookie_wait"):  # nobody answers the INIT
             sh(f"sysctl -qw net.netfilter.nf_conntrack_sctp_timeout_{state}=300")
         transact(replace_table(HostRules(revoked_flows=True)))
 
         def senders() -> list[str]:
             # a new bridge also sends IGMP reports
-            arrived = (each for each in wire.exchange(frames)["p1"] if each[:6] == places[1].mac)
+            arrived = (each for each in wire.exchange(frames)["p1"] if each[:6] == stations[1].mac)
             return [socket.inet_ntoa(each[26:30]) for each in arrived]
 
         assert senders() == [A, C]

@@ -23,7 +23,7 @@ from tests.cluster.server import (
     listen,
 )
 from tests.host.netns_host import in_netns, ruleset, sh
-from tests.policy.chance import both, twin
+from tests.policy.chance import both, mapped
 from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.base.names import PeerName
@@ -391,7 +391,7 @@ async def test_ipv6_is_closed_until_it_passes_the_filter_and_then_follows_pods()
             patch.delattr(nft, "transact")
             node.pod("b", app="web")
             node.announce(Attached("", both(OTHER), "x/b", "uid-b"))
-            await until(lambda: ruleset().count(twin(OTHER)) == 2, "in both tables")
+            await until(lambda: ruleset().count(mapped(OTHER)) == 2, "in both tables")
 
 
 @in_netns

@@ -24,7 +24,7 @@ from typing import Final, Self
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 
 from tests.host.netns_host import sh
-from tests.policy.chance import twin
+from tests.policy.chance import mapped
 from weftnet.base.ip import Family, pack
 from weftnet.lab.syscalls import CLONE_NEWNET, unshare
 
@@ -58,7 +58,7 @@ table ip6 witness {
 
 
 @dataclass(slots=True, frozen=True)
-class Place:
+class Station:
     """An address and where it is: a port of the bridge, the HOST itself, or the WORLD outside."""
 
     address: str
@@ -70,8 +70,8 @@ class Place:
 class Probe:
     """The first packet of a connection."""
 
-    source: Place
-    target: Place
+    source: Station
+    target: Station
     protocol: str = "TCP"
     port: int = 0
 
@@ -109,7 +109,7 @@ class Wire:
                 sh(
                     f"sysctl -qw net.ipv6.conf.{device}.accept_dad=0"
                     f" net.ipv6.conf.{device}.disable_ipv6=0;"
-                    f"ip addr add {twin(address)}/108 dev {device}"
+                    f"ip addr add {mapped(address)}/108 dev {device}"
                 )
             sh(f"sysctl -qw net.ipv6.conf.all.forwarding=1; ip -6 route add default dev {WORLD}")
         for name in names:
@@ -147,9 +147,9 @@ class Wire:
             link.settimeout(10)
             self._sockets[name] = link
 
-    def know(self, places: Iterable[Place]) -> None:
+    def know(self, stations: Iterable[Station]) -> None:
         """Add neighbour and FDB entries for the addresses, so that no ARP is needed."""
-        for each in places:
+        for each in stations:
             device = WORLD if each.port == WORLD else "weave"
             sh(f"ip neigh replace {each.address} lladdr {each.mac.hex(':')} dev {device}")
             if each.port != WORLD:

@@ -200,11 +200,11 @@ async def test_a_slow_control_receives_the_latest_state(path: Path) -> None:
         for n in range(30_000):
             link.emit(PathMtuChanged(NAME, n, n))
             link.emit(OverlayMessage(NAME, 1, 3, b"answer"))
-        heard: list[ToControl] = []
-        while not heard or heard[-1] != PathMtuChanged(NAME, 29_999, 29_999):
-            heard.append(await end.read())
-        assert OverlayEstablished(NAME, 1) in heard
-        assert len(heard) < 3 * BACKLOG_MAX
+        received: list[ToControl] = []
+        while not received or received[-1] != PathMtuChanged(NAME, 29_999, 29_999):
+            received.append(await end.read())
+        assert OverlayEstablished(NAME, 1) in received
+        assert len(received) < 3 * BACKLOG_MAX
 
 
 async def test_control_may_come_later_and_come_again(path: Path) -> None:

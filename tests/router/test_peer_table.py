@@ -396,7 +396,7 @@ class Histories(RuleBasedStateMachine):
         )
 
     @rule(sender=NAMES, src=NAMES)
-    def hear(self, sender: bytes, src: bytes) -> None:
+    def receive_frame(self, sender: bytes, src: bytes) -> None:
         self.next_mac += 1
         expected = sender in self.near and src in self.known
         assert self.router.receive(sender, src, self.next_mac) == expected
@@ -408,7 +408,7 @@ class Histories(RuleBasedStateMachine):
         assert sorted(self.router.send(BROADCAST)) == [(one, one) for one in sorted(self.near)]
 
     @invariant()
-    def macs_live_where_they_were_heard(self) -> None:
+    def macs_live_where_they_were_learned(self) -> None:
         fdb = self.router.fdb()
         fdb.pop(mac_of(1), None)
         assert fdb == self.macs

@@ -85,12 +85,12 @@ def test_a_detour_is_taken_once_it_can_be_trusted() -> None:
         broadcast=(BroadcastRoute(US, (P2,)),),
     )
     assert router.table.deadline == PREFERRED_S
-    assert router.send(11) == [(P1, P1)], "the others may still take us for the way"
+    assert router.send(11) == [(P1, P1)], "the others may still take us for the next hop"
     assert router.send(33) == [(P2, P3)]
     assert flooded(router) == [(P2, P2)], "or P1 would get it twice"
     router.table.swap(router.table.plan_expiry(PREFERRED_S))
     assert router.send(11) == [(P2, P1)]
-    assert router.receive(P1, P1, 12), "it may not know the way round yet"
+    assert router.receive(P1, P1, 12), "it may not know the detour yet"
 
 
 def test_a_new_connection_takes_the_place() -> None:
@@ -179,7 +179,7 @@ def test_a_restarted_control_with_connections_in_its_first_snapshot() -> None:
     assert flooded(router) == BOTH
     router.table.swap(router.table.plan_expiry(RETENTION_S))
     assert router.table.neighbours.keys() == {P1, P2}
-    assert flooded(router) == [], "it never told of a route"
+    assert flooded(router) == [], "it never announced a route"
 
 
 def test_the_snapshot_of_a_long_running_control_retains_nothing() -> None:

@@ -15,10 +15,10 @@ from weftnet.containers.runtimes.cri.client import CriError
 IMAGE = "localhost/weft-pause:1"
 CONFIG = """\
 version = 2
-root = "{folder}/root"
-state = "{folder}/state"
+root = "{directory}/root"
+state = "{directory}/state"
 [grpc]
-  address = "{folder}/containerd.sock"
+  address = "{directory}/containerd.sock"
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "{image}"
   restrict_oom_score_adj = true
@@ -32,21 +32,21 @@ state = "{folder}/state"
 
 
 class Containerd:
-    """A containerd of our own, with its files in ``folder``.
+    """A containerd of our own, with its files in ``directory``.
 
     It is started in the caller's network, or in that of ``prefix``, a command that runs another.
     """
 
     def __init__(
-        self, folder: Path, plugins: Path, configs: Path, *, prefix: Sequence[str] = ()
+        self, directory: Path, plugins: Path, configs: Path, *, prefix: Sequence[str] = ()
     ) -> None:
-        self._folder = folder
-        self.socket = folder / "containerd.sock"
-        configuration = folder / "config.toml"
+        self._directory = directory
+        self.socket = directory / "containerd.sock"
+        configuration = directory / "config.toml"
         configuration.write_text(
-            CONFIG.format(folder=folder, image=IMAGE, plugins=plugins, configs=configs)
+            CONFIG.format(directory=directory, image=IMAGE, plugins=plugins, configs=configs)
         )
-        self._log = (folder / "containerd.log").open("w")
+        self._log = (directory / "containerd.log").open("w")
         self._process = subprocess.Popen(
             [*prefix, "containerd", "--config", configuration],
             stdin=subprocess.DEVNULL,
@@ -67,7 +67,7 @@ class Containerd:
 
     def log(self) -> str:
         """Return the end of the log."""
-        return (self._folder / "containerd.log").read_text()[-4000:]
+        return (self._directory / "containerd.log").read_text()[-4000:]
 
     def load(self, image: Path) -> None:
         """Import an image for the CRI plugin."""

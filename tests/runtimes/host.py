@@ -30,13 +30,13 @@ TIMEOUT_S = 90
 class Node:
     """Directories and commands of one host."""
 
-    def __init__(self, host: Host, folder: Path) -> None:
+    def __init__(self, host: Host, directory: Path) -> None:
         self.host = host
-        self.folder = folder
-        self.bin = folder / "bin"
-        self.configs = folder / "net.d"
-        self.data = folder / "networks"
-        folder.mkdir()
+        self.directory = directory
+        self.bin = directory / "bin"
+        self.configs = directory / "net.d"
+        self.data = directory / "networks"
+        directory.mkdir()
 
     def run(
         self, *argv: str | Path, check: bool = True, **environment: str
@@ -103,9 +103,9 @@ class Node:
         return self.run("timeout", "20", "bash", "-c", script, check=False).stdout.strip()
 
 
-def build_root(folder: Path) -> Path:
+def build_root(directory: Path) -> Path:
     """Make a root file system with one program, ``/server``."""
-    root = folder / "rootfs"
+    root = directory / "rootfs"
     for name in ("proc", "sys", "dev", "etc", "run"):
         (root / name).mkdir(parents=True)
     subprocess.run(
@@ -134,7 +134,7 @@ def wait_for_cleanup(node: Node) -> None:
 
     It may outlast ``podman rm``, and would write to the storage while that is deleted.
     """
-    users = ("pgrep", "--full", f"{node.folder}/storage")
+    users = ("pgrep", "--full", f"{node.directory}/storage")
     until_sync(lambda: node.run(*users, check=False).returncode == 1, "podman ends")
 
 
@@ -144,9 +144,9 @@ class Podman:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._containers: set[str] = set()
-        folder = node.folder
+        directory = node.directory
         backend = "cni" if _podman_has_cni() else "netavark"
-        configuration = folder / "containers.conf"
+        configuration = directory / "containers.conf"
         configuration.write_text(
             "[network]\n"
             f'network_backend = "{backend}"\n'
@@ -159,9 +159,9 @@ class Podman:
             'runtime = "runc"\n'
         )
         self.command = ["env", f"CONTAINERS_CONF={configuration}", shutil.which("podman") or ""]
-        self.command += [f"--root={folder}/storage", f"--runroot={folder}/runroot"]
+        self.command += [f"--root={directory}/storage", f"--runroot={directory}/runroot"]
         # the overlay driver may leave a mount behind
-        self.command += [f"--tmpdir={folder}/tmp", "--storage-driver=vfs"]
+        self.command += [f"--tmpdir={directory}/tmp", "--storage-driver=vfs"]
 
     def __call__(self, *arguments: str, check: bool = True) -> str:
         """Run a podman command."""

@@ -37,8 +37,8 @@ log_driver = "k8s-file"
 pids_limit = 0
 [network]
 network_backend = "netavark"
-netavark_plugin_dirs = ["{folder}/netavark"]
-network_config_dir = "{folder}/networks"
+netavark_plugin_dirs = ["{directory}/netavark"]
+network_config_dir = "{directory}/networks"
 firewall_driver = "nftables"
 [engine]
 cgroup_manager = "cgroupfs"
@@ -55,8 +55,8 @@ _WRAPPER = """\
 case "$*" in "network create "*weave*)
     set -- "$@" -o routerSocket={socket} -o pendingDir={pending}
 esac
-CONTAINERS_CONF={folder}/containers.conf exec {conda}/bin/podman --root={folder}/storage \\
-    --runroot={folder}/runroot --tmpdir={folder}/tmp --storage-driver=vfs "$@"
+CONTAINERS_CONF={directory}/containers.conf exec {conda}/bin/podman --root={directory}/storage \\
+    --runroot={directory}/runroot --tmpdir={directory}/tmp --storage-driver=vfs "$@"
 """
 
 
@@ -66,22 +66,24 @@ class Podman5:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.host = node.host
-        folder, run = node.folder, node.host.run_path
-        self.program = folder / "podman"
-        self.plugin = folder / "netavark" / "weave"
+        directory, run = node.directory, node.host.run_path
+        self.program = directory / "podman"
+        self.plugin = directory / "netavark" / "weave"
         node.setup_cni(f"--podman-plugin-dir={self.plugin.parent}")
-        places = {"folder": folder, "conda": CONDA}
-        (folder / "containers.conf").write_text(_CONFIGURATION.format(image=IMAGE, **places))
+        places = {"directory": directory, "conda": CONDA}
+        (directory / "containers.conf").write_text(_CONFIGURATION.format(image=IMAGE, **places))
         self.program.write_text(
             _WRAPPER.format(socket=run / "cni.sock", pending=run / "pending-del", **places)
         )
         self.program.chmod(0o755)
-        (folder / "image.tar").write_bytes(box_archive())
-        self(f"import --change ENV=PATH=/bin --change 'CMD sleep 3600' {folder}/image.tar {IMAGE}")
+        (directory / "image.tar").write_bytes(box_archive())
+        self(
+            f"import --change ENV=PATH=/bin --change 'CMD sleep 3600' {directory}/image.tar {IMAGE}"
+        )
 
     def shell(self, script: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
         """Run a script on the host, in which ``podman`` is this one."""
-        path = f"{self.node.folder}:{os.environ['PATH']}"
+        path = f"{self.node.directory}:{os.environ['PATH']}"
         return self.node.run(
             "bash", "-ec", script, check=check, PATH=path, PODMAN_IGNORE_CGROUPSV1_WARNING="1"
         )

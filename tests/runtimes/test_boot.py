@@ -86,7 +86,7 @@ class Machine:
         await self._host.run("nft", "flush", "ruleset")
         await self._host.run("umount", "/proc/sys/kernel/random/boot_id")
         for name in ("runroot", "tmp"):
-            shutil.rmtree(self._node.folder / name)
+            shutil.rmtree(self._node.directory / name)
 
     def apart(self) -> list[str]:
         """Say which containers do not reach the next one on a network that both are on."""
@@ -104,10 +104,10 @@ class Machine:
 @pytest.mark.anyio
 async def test_containers_are_on_their_networks_after_each_boot() -> None:
     with tempfile.TemporaryDirectory(prefix="weft-") as short:
-        folder = Path(short)
-        root = build_root(folder)
+        directory = Path(short)
+        root = build_root(directory)
         async with Lab(1, containers=0) as lab:
-            node = Node(lab.hosts[0], folder / "host")
+            node = Node(lab.hosts[0], directory / "host")
             machine = Machine(node)
             try:
                 await machine.boot()

@@ -30,8 +30,8 @@ pytestmark = [
 @pytest.fixture
 def short() -> Iterator[Path]:
     """Make a directory with a short path, for sockets."""
-    with tempfile.TemporaryDirectory(prefix="weft-") as folder:
-        yield Path(folder)
+    with tempfile.TemporaryDirectory(prefix="weft-") as directory:
+        yield Path(directory)
 
 
 @pytest.mark.anyio
@@ -47,7 +47,7 @@ async def test_sandbox_made_checked_and_removed(short: Path) -> None:
         for plugin in ("portmap", "loopback"):
             shutil.copy(REFERENCE / plugin, node.bin)
         containerd = Containerd(
-            node.folder,
+            node.directory,
             node.bin,
             node.configs,
             prefix=("nsenter", f"--net={host.namespace.net_path}"),

@@ -36,21 +36,21 @@ NAMED = Path("/var/run/netns")
 def pods_elsewhere() -> Iterator[Containerd]:
     """Start a containerd whose pods are on a bridge that is not ours."""
     with tempfile.TemporaryDirectory(prefix="weft-") as name:
-        folder = Path(name)
-        build_image(build_root(folder) / "server", IMAGE, folder / "pause.tar")
-        plugins, configs = folder / "bin", folder / "net.d"
+        directory = Path(name)
+        build_image(build_root(directory) / "server", IMAGE, directory / "pause.tar")
+        plugins, configs = directory / "bin", directory / "net.d"
         plugins.mkdir()
         configs.mkdir()
         for plugin in ("bridge", "host-local", "loopback"):
             shutil.copy(REFERENCE / plugin, plugins)
-        ipam = {"type": "host-local", "subnet": "10.99.0.0/24", "dataDir": f"{folder}/ipam"}
+        ipam = {"type": "host-local", "subnet": "10.99.0.0/24", "dataDir": f"{directory}/ipam"}
         network = {"type": "bridge", "bridge": "pods0", "ipam": ipam}
         shape = {"cniVersion": "1.0.0", "name": "other", "plugins": [network]}
         (configs / "10-other.conflist").write_text(json.dumps(shape))
-        containerd = Containerd(folder, plugins, configs)
+        containerd = Containerd(directory, plugins, configs)
         try:
             containerd.wait()
-            containerd.load(folder / "pause.tar")
+            containerd.load(directory / "pause.tar")
             yield containerd
         except BaseException:  # whatever failed, its log may say why
             print(containerd.log())

@@ -79,7 +79,7 @@ def _knock(router, seconds):
     return ("sh", "-c", f"sleep {seconds} | nc -w{seconds} {router} 6783")
 
 
-async def test_published_ports_and_the_way_out(pair):
+async def test_published_ports_and_outbound_access(pair):
     first, second = pair
     ident = await first("run", "-d", "--net=weave", "--name=web", "-p", "8080:80", *SERVER)
     assert "0.0.0.0:8080" in await first("port", "web", "80")

@@ -29,7 +29,7 @@ CLEAN = {"Leaks": [], "Problems": [], "Unattached": [], "Notes": []}
 OURS = ("network", "create", "-d", "weave", "--ipam-driver=weave")
 
 
-async def twin_of(docker: Docker, name: str, network: str = "weave") -> str:
+async def ipv6_of(docker: Docker, name: str, network: str = "weave") -> str:
     shown = await docker("inspect", "-f", "{{json .NetworkSettings.Networks}}", name)
     return json.loads(shown)[network]["GlobalIPv6Address"]
 
@@ -69,13 +69,13 @@ async def test_from_ipv4_to_both_to_ipv6() -> None:
 
 async def _a_network_that_is_older_than_the_prefix(first: Docker, second: Docker) -> None:
     ident = await first("run", "-d", "--net=weave", "--name=new", *SERVER)
-    twin = await twin_of(first, "new")
-    assert twin == str(parse_plan(PREFIX).twin(IPv4Address(await address_of(first, "new"))))
-    await until_named(second, "new", twin)
-    script = f"wget -qO- http://[{twin}]/hostname; nslookup -type=aaaa new; nslookup {twin}"
+    mapped = await ipv6_of(first, "new")
+    assert mapped == str(parse_plan(PREFIX).mapped(IPv4Address(await address_of(first, "new"))))
+    await until_named(second, "new", mapped)
+    script = f"wget -qO- http://[{mapped}]/hostname; nslookup -type=aaaa new; nslookup {mapped}"
     said = await second("run", "--rm", "--net=weave", IMAGE, "sh", "-c", script)
     assert said.startswith(ident[:12])
-    assert f"Address: {twin}" in said
+    assert f"Address: {mapped}" in said
     assert "name = new.weave.local" in said
     assert await first.host.ask_weft("dns-lookup", "-6", "old") == ""
 
@@ -86,7 +86,7 @@ async def _a_network_that_is_older_than_the_prefix(first: Docker, second: Docker
 async def _networks_with_ipv6(first: Docker, second: Docker) -> None:
     await first(*OURS, "--ipv6", "--subnet=10.40.3.0/24", "app")
     await first("run", "-d", "--net=app", "--name=db", "--ip=10.40.3.7", *SERVER)
-    assert await twin_of(first, "db", "app") == "fd00:32::a28:307"
+    assert await ipv6_of(first, "db", "app") == "fd00:32::a28:307"
     subnets = ("--subnet=10.40.3.0/24", "--subnet=fd00:32::a28:300/120")
     await second(*OURS, "--ipv6", *subnets, "--gateway=fd00:32::a28:3fe", "app")
     await until_named(second, "db", "fd00:32::a28:307")
@@ -114,12 +114,12 @@ async def _only_ipv6(first: Docker, second: Docker) -> None:
     for network, length in (("weave", 108), ("plain", 120)):
         name = f"on-{network}"
         await second("run", "-d", f"--net={network}", f"--name={name}", *SERVER)
-        twin = await twin_of(second, name, network)
+        mapped = await ipv6_of(second, name, network)
         inside = await second("exec", name, "sh", "-c", "ip address show ethwe0; ip route")
-        assert f"{twin}/{length}" in inside
+        assert f"{mapped}/{length}" in inside
         assert "dev ethwe0" not in inside, "no IPv4 route leads into the network"
-        await until_named(first, name, twin)
-        assert await first.host.ask_weft("dns-lookup", name) == f"{twin}\n"
+        await until_named(first, name, mapped)
+        assert await first.host.ask_weft("dns-lookup", name) == f"{mapped}\n"
     await until_network(first)
     await first("run", "-d", "--net=weave", "--name=client", "--ip6=fd00:32::a28:a", *SERVER)
     assert await first("exec", "client", *fetch("on-weave"))

@@ -35,7 +35,7 @@ Pair = tuple[Podman5, Podman5]
 
 @pytest.fixture(scope="module")
 async def shared(anyio_backend: object) -> AsyncIterator[Pair]:
-    with tempfile.TemporaryDirectory(prefix="weft-") as folder:
+    with tempfile.TemporaryDirectory(prefix="weft-") as directory:
         async with Lab(2, containers=0) as lab:
             one, two = lab.hosts
             await one.start_weft(peers=[two.address])
@@ -43,7 +43,7 @@ async def shared(anyio_backend: object) -> AsyncIterator[Pair]:
             await one.wait_established(1)
             for host in lab.hosts:
                 host.sysctl({"net/ipv4/ip_forward": 0})
-            first, second = (Podman5(Node(host, Path(folder, host.name))) for host in lab.hosts)
+            first, second = (Podman5(Node(host, Path(directory, host.name))) for host in lab.hosts)
             yield first, second
             for each in (first, second):
                 wait_for_cleanup(each.node)
@@ -93,7 +93,7 @@ async def test_the_guide(pair: Pair) -> None:
     GUIDE.replay(run)
     assert "weave" in json.loads(first("info --format '{{json .Plugins.Network}}'"))
     assert first.inside("db", "cat /etc/resolv.conf").count("weave.local") == 1
-    first.inside("db", f"ping -c1 -W20 {second.host.address}")  # the way out
+    first.inside("db", f"ping -c1 -W20 {second.host.address}")  # outbound access
     for section in ("Networks", "Containers and pods"):
         first.shell("\n".join(GUIDE.section(section).commands()))
     cart = first.networks("cart")

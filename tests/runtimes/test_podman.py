@@ -25,19 +25,19 @@ pytestmark = [
 @pytest.fixture
 def short() -> Iterator[Path]:
     """Make a directory whose path is short enough for podman."""
-    with tempfile.TemporaryDirectory(prefix="weft-") as folder:
-        yield Path(folder)
+    with tempfile.TemporaryDirectory(prefix="weft-") as directory:
+        yield Path(directory)
 
 
 @asynccontextmanager
-async def hosts(folder: Path, *options: str) -> AsyncIterator[tuple[list[Node], list[Podman]]]:
+async def hosts(directory: Path, *options: str) -> AsyncIterator[tuple[list[Node], list[Podman]]]:
     """Two hosts in a mesh, launched with ``options``, each with our plugins and a podman."""
     async with Lab(2) as lab:
         first, second = lab.hosts
         await first.start_weft(*options, peers=[second.address], attach=False)
         await second.start_weft(*options, peers=[first.address], attach=False)
         await first.wait_established(1)
-        nodes = [Node(host, folder / host.name) for host in (first, second)]
+        nodes = [Node(host, directory / host.name) for host in (first, second)]
         for node in nodes:
             node.setup_cni()
             node.host.sysctl({"net/ipv4/ip_forward": 1})  # as every host of containers has it
@@ -104,12 +104,12 @@ async def test_documented_networks_on_two_hosts(short: Path) -> None:
 
 
 @pytest.mark.anyio
-async def test_documented_way_out_with_host_local(short: Path) -> None:
+async def test_documented_outbound_access_with_host_local(short: Path) -> None:
     root = build_root(short)
     async with hosts(short) as (nodes, podmans):
         node, podman = nodes[0], podmans[0]
-        (way_out,) = re.findall(r'`("gateway": .*\}\])`', DOCUMENT)
-        node.add_documented("local", {'"routes": []': way_out})
+        (outbound,) = re.findall(r'`("gateway": .*\}\])`', DOCUMENT)
+        node.add_documented("local", {'"routes": []': outbound})
         (exposed,) = re.findall(r"`weft expose (10\.60\..*?)`", DOCUMENT)
         await node.host.weft_command("expose", exposed, "--http-addr", node.host.http_socket)
         podman.run("out", root, "--network", "local")
@@ -119,7 +119,7 @@ async def test_documented_way_out_with_host_local(short: Path) -> None:
 
 
 @pytest.mark.anyio
-async def test_host_local_and_the_reference_plugin_share_a_folder(short: Path) -> None:
+async def test_host_local_and_the_reference_plugin_share_a_directory(short: Path) -> None:
     root = build_root(short)
     async with hosts(short) as (nodes, podmans):
         node, podman = nodes[0], podmans[0]

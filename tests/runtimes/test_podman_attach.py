@@ -27,7 +27,7 @@ AS_USER = ("--user=1000", "--sysctl=net.ipv4.ip_unprivileged_port_start=0")
 
 
 def confined(protected: Path) -> list[str]:
-    """Return a command that runs another with the unit's capabilities, and a read-only folder."""
+    """Return a command that runs another with the unit's capabilities and a read-only directory."""
     unit = (ROOT / "deploy/systemd/weft.service").read_text()
     (line,) = re.findall("^CapabilityBoundingSet=(.*)$", unit, re.MULTILINE)
     kept = line.lower().replace("cap_", "+").replace(" ", ",")
@@ -40,26 +40,35 @@ def confined(protected: Path) -> list[str]:
 
 async def test_it_comes_back_until_it_is_removed() -> None:
     with tempfile.TemporaryDirectory(prefix="weft-") as short:
-        folder = Path(short)
-        root = build_root(folder)
+        directory = Path(short)
+        root = build_root(directory)
         async with Lab(1, containers=0) as lab:
-            node = Node(lab.hosts[0], folder / "host")
+            node = Node(lab.hosts[0], directory / "host")
             podman = Podman(node)
-            program = folder / "podman"
+            program = directory / "podman"
             program.write_text(f'#!/bin/sh\nexec {" ".join(podman.command)} "$@"\n')
             program.chmod(0o755)
-            http = str(folder / "weave.sock")
-            places = ("--control-socket", folder / "router.sock", "--db-prefix", folder / "weft-")
+            http = str(directory / "weave.sock")
+            places = (
+                "--control-socket",
+                directory / "router.sock",
+                "--db-prefix",
+                directory / "weft-",
+            )
             launch = subprocess.Popen(  # noqa: ASYNC220 - the whole test blocks
                 [
-                    *("nsenter", f"--net={node.host.namespace.net_path}", *confined(node.folder)),
+                    *(
+                        "nsenter",
+                        f"--net={node.host.namespace.net_path}",
+                        *confined(node.directory),
+                    ),
                     *(*weft_argv(), "launch", "--http-addr", http, *places),
                 ],
                 env=weft_environment(),
             )
 
             def weft(*words: str, check: bool = True) -> str:
-                path = f"{folder}:{weft_environment()['PATH']}"
+                path = f"{directory}:{weft_environment()['PATH']}"
                 done = node.run(*weft_argv(), *words, check=check, PATH=path, WEAVE_HTTP_ADDR=http)
                 return done.stdout.strip()
 

@@ -18,11 +18,11 @@ pytestmark = [pytest.mark.netns]
 
 @pytest.mark.anyio
 async def test_the_network_is_on_the_nodes_bridge() -> None:
-    with tempfile.TemporaryDirectory(prefix="weft-") as folder:
+    with tempfile.TemporaryDirectory(prefix="weft-") as directory:
         async with Lab(1) as lab:
             (host,) = lab.hosts
             await host.start_weft("--weave-bridge", "wb7", peers=[], attach=False)
-            node = Node(host, Path(folder) / "h1")
+            node = Node(host, Path(directory) / "h1")
             node.setup_cni()
             network = json.loads((node.configs / CONFLIST).read_text())
             plugin = network["plugins"][0]

@@ -35,7 +35,7 @@ async def start_as_the_proxy_did(docker: Docker) -> None:
     await docker("create", "--name", "other", "--link", "web:a", IMAGE, "ls", "/w/w")
 
 
-async def test_dependents_are_named_and_docker_is_told() -> None:
+async def test_dependents_are_named_and_docker_is_notified() -> None:
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
         (docker,) = await start_dockers(host)

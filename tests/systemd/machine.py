@@ -36,7 +36,7 @@ _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _BOOT = """
 set -e
 for group in $GROUPS; do mkdir -p "$group/$ID"; echo $$ >"$group/$ID/cgroup.procs"; done
-cd "$FOLDER"
+cd "$DIRECTORY"
 mount -t overlay overlay -o "lowerdir=$LOWER,upperdir=upper,workdir=work" root
 exec systemd-nspawn --quiet --boot --directory=root --machine="$ID" --hostname="$NAME" \\
     --system-call-filter='@keyring bpf' --capability=CAP_BPF,CAP_PERFMON \\
@@ -78,13 +78,15 @@ class Switch:
 class Machine:
     """One host; ``lower`` are the layers of its root directory, the upper one first."""
 
-    def __init__(self, name: str, address: str, lower: str, folder: Path, switch: Switch) -> None:
+    def __init__(
+        self, name: str, address: str, lower: str, directory: Path, switch: Switch
+    ) -> None:
         self.name = name
         self.address = address
         self._switch = switch
-        self._folder = folder / name
+        self._directory = directory / name
         for part in ("upper", "work", "root"):
-            (self._folder / part).mkdir(parents=True)
+            (self._directory / part).mkdir(parents=True)
         groups = [group for group in _GROUPS if Path(group, "cgroup.procs").exists()]
         unique = f"{name[-2:]}-{os.getpid()}"  # other test processes have hosts of the same name
         self._groups = [Path(group, unique) for group in groups]
@@ -95,7 +97,7 @@ class Machine:
             "ID": unique,
             "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1",  # cgroup v2, as Debian boots
             "LOWER": lower,
-            "FOLDER": str(self._folder),
+            "DIRECTORY": str(self._directory),
             "BRIDGE": _SWITCH,
         }
         self._nspawn: subprocess.Popen[bytes] | None = None
@@ -109,7 +111,7 @@ class Machine:
 
     def write(self, path: str, text: str) -> None:
         """Write a file of the host, which may be off."""
-        file = self._folder / "upper" / path.lstrip("/")
+        file = self._directory / "upper" / path.lstrip("/")
         if self._leader:
             file = self.path(path)
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -125,7 +127,7 @@ class Machine:
         """Switch the host on, and wait until systemd has started everything."""
         argv = [*self._switch.enter, "unshare", "--mount", "--propagation", "private"]
         argv += ["sh", "-c", _BOOT]
-        with (self._folder / "console").open("ab") as console:
+        with (self._directory / "console").open("ab") as console:
             self._nspawn = subprocess.Popen(
                 argv, env=self._environ, stdin=subprocess.DEVNULL, stdout=console, stderr=console
             )
@@ -133,7 +135,7 @@ class Machine:
 
         def is_up() -> bool:
             assert self._nspawn is not None
-            assert self._nspawn.poll() is None, (self._folder / "console").read_text()
+            assert self._nspawn.poll() is None, (self._directory / "console").read_text()
             found = children.read_text().split()
             self._leader = int(found[0]) if found else 0
             return self._state() not in ("", "initializing", "starting", "offline", "unknown")
@@ -188,9 +190,9 @@ class Machine:
             self._nspawn.wait()
         self._nspawn, self._leader = None, 0
         for group in self._groups:
-            for folder, _, _ in os.walk(group, topdown=False):
+            for directory, _, _ in os.walk(group, topdown=False):
                 with contextlib.suppress(OSError):
-                    Path(folder).rmdir()
+                    Path(directory).rmdir()
 
     def reboot(self) -> None:
         """Shut the host down and boot it again."""

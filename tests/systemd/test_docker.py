@@ -43,10 +43,10 @@ def on_both(hosts: Hosts, step: Callable[[Machine], object]) -> None:
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    lower, folder = roots.with_docker(), tmp_path_factory.mktemp("hosts")
+    lower, directory = roots.with_docker(), tmp_path_factory.mktemp("hosts")
     with ExitStack() as held:
         switch = held.enter_context(Switch())
-        first, second = (Machine(*each, lower, folder, switch) for each in ADDRESSES.items())
+        first, second = (Machine(*each, lower, directory, switch) for each in ADDRESSES.items())
         for host in (first, second):
             held.push(host)
         on_both((first, second), start_docker_host)

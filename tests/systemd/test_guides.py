@@ -57,7 +57,7 @@ def container(host: Machine, name: str, *options: str) -> str:
 def pod(host: Machine, name: str) -> str:
     """Start a pod of containerd, as a kubelet does; return its address."""
     places = {"plugins": "/opt/cni/bin", "configs": "/etc/cni/net.d"}
-    config = CONFIG.format(folder="/run/containerd", image=IMAGE, **places)
+    config = CONFIG.format(directory="/run/containerd", image=IMAGE, **places)
     config = config.replace("  disable_apparmor", "  disable_cgroup = true\n  disable_apparmor")
     host.write("/etc/containerd/config.toml", config)
     host.shell("mkdir -p /opt/cni/bin; cp -n /usr/lib/cni/* /opt/cni/bin/")

@@ -41,11 +41,11 @@ WantedBy=multi-user.target
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Machine, Machine]]:
-    lower, folder = roots.installed(), tmp_path_factory.mktemp("hosts")
+    lower, directory = roots.installed(), tmp_path_factory.mktemp("hosts")
     with ExitStack() as held:
         switch = held.enter_context(Switch())
         one, two = (
-            held.enter_context(Machine(name, f"192.0.2.{number}", lower, folder, switch))
+            held.enter_context(Machine(name, f"192.0.2.{number}", lower, directory, switch))
             for number, name in enumerate(("h1", "h2"), 1)
         )
         yield one, two

@@ -133,13 +133,13 @@ class Browser:
 
 
 @contextlib.contextmanager
-def browser(folder: Path) -> Iterator[Browser]:
-    """Start a browser whose files are in ``folder``."""
-    arguments = [*_ARGUMENTS, f"--user-data-dir={folder / 'profile'}"]
+def browser(directory: Path) -> Iterator[Browser]:
+    """Start a browser whose files are in ``directory``."""
+    arguments = [*_ARGUMENTS, f"--user-data-dir={directory / 'profile'}"]
     if os.geteuid() == 0:
         arguments.append("--no-sandbox")  # as root it does not start otherwise
     # without IPv6 on loopback, the driver does not say which port it has chosen itself
-    log, port = folder / "driver.log", free_port()
+    log, port = directory / "driver.log", free_port()
     environment = {name: text for name, text in os.environ.items() if "proxy" not in name.lower()}
     with (
         log.open("wb") as output,

@@ -30,11 +30,11 @@ CONTAINERS = (container("web1", 1, "lo"), container("default/frontend-7d9c5b6f4-
 class Site(Served):
     """An API on loopback; ``network`` may be changed while it runs, and it may be ``broken``."""
 
-    def __init__(self, folder: Path, network: Network, attachments: Attachments) -> None:
-        super().__init__(folder, containers=ContainerHost(attachments))
+    def __init__(self, directory: Path, network: Network, attachments: Attachments) -> None:
+        super().__init__(directory, containers=ContainerHost(attachments))
         self.network = network
         self.attachments = attachments
-        self.looks = 0
+        self.polls = 0
         self.broken = False
         self._began = time.monotonic()
 
@@ -44,7 +44,7 @@ class Site(Served):
         return f"http://{self.tcp}/ui"
 
     async def observe(self, macs_max: int) -> NodeView:
-        self.looks += 1
+        self.polls += 1
         if self.broken:
             raise RefusedError(500, "broken by the test")
         self.network.seconds = time.monotonic() - self._began

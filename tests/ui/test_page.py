@@ -143,9 +143,9 @@ def test_keyboard(serve: Serve, chromium: Browser) -> None:
     assert chromium.focused() == f"host-{name_of(0)}"
     chromium.type("Right", "Right")
     assert chromium.focused() == f"host-{name_of(2)}"
-    looks = site.looks
+    polls = site.polls
     chromium.until("return document.querySelector('#changes')")
-    while site.looks < looks + 2:  # the page is renewed below the focus
+    while site.polls < polls + 2:  # the page is renewed below the focus
         chromium.run("return 0")
     assert chromium.focused() == f"host-{name_of(2)}"
     chromium.type("Enter")
@@ -228,14 +228,14 @@ def test_a_hidden_tab_does_not_poll(serve: Serve, chromium: Browser) -> None:
     chromium.until_text("#live", "Live")
     hide = "Object.defineProperty(document, 'hidden', {value: arguments[0], configurable: true});"
     chromium.run(f"{hide} document.dispatchEvent(new Event('visibilitychange'))", True)
-    looks = site.looks
+    polls = site.polls
     wait = "return (window.begun ??= performance.now()) + 5000 < performance.now()"
     chromium.until(wait)
-    assert site.looks <= looks + 1  # one may have been under way
-    looks = site.looks
+    assert site.polls <= polls + 1  # one may have been under way
+    polls = site.polls
     chromium.run(f"{hide} document.dispatchEvent(new Event('visibilitychange'))", False)
     chromium.until("return performance.now() > window.begun + 5500")
-    assert site.looks > looks
+    assert site.polls > polls
 
 
 def test_a_node_that_does_not_respond(serve: Serve, chromium: Browser) -> None:

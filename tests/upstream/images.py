@@ -14,7 +14,7 @@ from pathlib import Path
 from weftnet.lab.kubernetes import programs
 from weftnet.lab.oci_image import layer_of, write_images
 
-STORE = programs.FOLDER.parent
+STORE = programs.DIRECTORY.parent
 POLICY_MODULE = STORE / "network-policy-api"
 PACKAGES = ("bind9-dnsutils", "curl", "iproute2", "iptables", "netcat-openbsd", "socat", "wget")
 #: Entry point and arguments by the last part of an image's name.
@@ -30,14 +30,14 @@ COMMANDS = {
 }
 
 
-def write(folder: Path) -> Path:
-    """Write all images to one archive in ``folder``; return its path."""
-    front = folder / "agnhost"
+def write(directory: Path) -> Path:
+    """Write all images to one archive in ``directory``; return its path."""
+    front = directory / "agnhost"
     subprocess.run(
         ["gcc", "-O2", "-static", "-o", front, Path(__file__).with_name("sctp.c")], check=True
     )
-    files = {name: programs.FOLDER / name for name in ("coredns", "regression-issue-74839")}
-    files |= {"agnhost": front, "agnhost-2": programs.FOLDER / "agnhost"}
+    files = {name: programs.DIRECTORY / name for name in ("coredns", "regression-issue-74839")}
+    files |= {"agnhost": front, "agnhost-2": programs.DIRECTORY / "agnhost"}
     porter = STORE / "kubernetes/test/images/agnhost/porter"
     files |= {path.name: path for path in porter.glob("localhost.*")}
     configs = {}
@@ -45,12 +45,12 @@ def write(folder: Path) -> Path:
         if command := COMMANDS.get(name.rpartition("/")[2].partition(":")[0]):
             path = "PATH=/usr/sbin:/usr/bin:/sbin:/bin"
             configs[name] = {"Entrypoint": command[0], "Cmd": command[1], "Env": [path]}
-    write_images([_debian(), layer_of(files)], configs, folder / "images.tar")
-    return folder / "images.tar"
+    write_images([_debian(), layer_of(files)], configs, directory / "images.tar")
+    return directory / "images.tar"
 
 
 def _names() -> list[str]:
-    listed = subprocess.check_output([programs.FOLDER / "e2e.test", "--list-images"], text=True)
+    listed = subprocess.check_output([programs.DIRECTORY / "e2e.test", "--list-images"], text=True)
     pods = (POLICY_MODULE / "conformance/base/manifests.yaml").read_text(encoding="utf-8")
     return [*listed.split(), *re.findall(r"image: (\S+)", pods), "localhost/coredns:1"]
 
@@ -58,8 +58,8 @@ def _names() -> list[str]:
 def _debian() -> bytes:
     kept = STORE / "debian.tar"
     if not kept.exists():
-        with tempfile.TemporaryDirectory(dir=STORE) as folder:
-            root, fresh = Path(folder, "root"), Path(folder, kept.name)
+        with tempfile.TemporaryDirectory(dir=STORE) as directory:
+            root, fresh = Path(directory, "root"), Path(directory, kept.name)
             script = programs.TREE / "tools/bare-root.sh"
             subprocess.run([script, root, "bookworm", *PACKAGES], check=True)
             unused = ("dev/*", "usr/share/doc", "usr/share/locale", "var/cache", "var/lib/apt")

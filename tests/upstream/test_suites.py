@@ -88,7 +88,7 @@ async def test_kubernetes(cluster: Cluster, suite: str, families: str) -> None:
         *(cluster, report.stem, "ginkgo", "--procs=4", "--no-color", "--silence-skips"),
         *(f"--focus={focus}", f"--skip={skipped}"),
         *(f"--output-dir={REPORTS}", f"--junit-report={report.name}"),
-        *(str(programs.FOLDER / "e2e.test"), "--", "--provider=skeleton", "--num-nodes=2"),
+        *(str(programs.DIRECTORY / "e2e.test"), "--", "--provider=skeleton", "--num-nodes=2"),
     )
     specs = {
         case.attrib["name"]: case.attrib["status"]

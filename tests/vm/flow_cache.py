@@ -8,8 +8,8 @@ from tests.netns.flow_cache import network as plans
 from tests.netns.flow_cache.changes import Change, Command, Policy, nft
 from tests.netns.flow_cache.endings import check_endings
 from tests.netns.flow_cache.flows import Plan
+from tests.netns.flow_cache.pair import FOLLOWS_S, Traffic, find_broken
 from tests.netns.flow_cache.streams import transfer_cached
-from tests.netns.flow_cache.twins import FOLLOWS_S, Traffic, find_broken
 from tests.vm import uplinks
 from tests.vm.probes import expect
 from tests.waiting import until

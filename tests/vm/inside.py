@@ -19,7 +19,7 @@ import anyio
 
 from tests.kernel.guest import RESULTS, put_result
 from tests.netns.flow_cache.cluster import clustered
-from tests.netns.flow_cache.twins import Traffic
+from tests.netns.flow_cache.pair import Traffic
 from tests.vm import flow_cache, ipvs, packet_filter, uplinks
 from tests.vm.probes import expect
 from weftnet.base.ip import Family

@@ -15,7 +15,7 @@ from typing import Any, Final
 from tests.cluster.server import POLICIES
 from tests.netns.flow_cache.flows import Flow, Plan
 from tests.netns.flow_cache.network import Network
-from tests.netns.flow_cache.twins import FOLLOWS_S, Traffic, find_broken
+from tests.netns.flow_cache.pair import FOLLOWS_S, Traffic, find_broken
 from tests.vm.probes import PORT, address_of, expect, source_seen
 from tests.waiting import until
 from weftnet.base.ip import Family, join_host_port

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Final
 
-from tests.netns.flow_cache.twins import Traffic
+from tests.netns.flow_cache.pair import Traffic
 from tests.policy.domains.packets import resolved
 from tests.vm.probes import PORT, address_of, expect, source_seen
 from tests.waiting import until

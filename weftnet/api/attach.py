@@ -34,7 +34,7 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Owned, audit
 from weftnet.containers.inventory import read_addresses
 from weftnet.containers.persistent.hosts_file import HostsOptions
-from weftnet.containers.persistent.operations import LastingAttachments, Wanted
+from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment, has_link
 from weftnet.containers.runtimes.origin import Origin
 from weftnet.host.address_spec import parse_specs
@@ -76,17 +76,19 @@ class ContainerHost(msgspec.Struct, frozen=True):
     """The parts of the node that the routes need.
 
     ``owned`` lists the addresses that the allocator holds; it is None where nothing is allocated.
-    Without ``lasting`` no attachment outlasts its namespace.
+    Without ``persistent`` no attachment outlasts its namespace.
     """
 
     attachments: Attachments
     bridge: str = "weave"
     owned: Callable[[], Owned] | None = None
-    lasting: LastingAttachments | None = None
+    persistent: PersistentAttachments | None = None
 
     def running(self) -> list[Attachment]:
         """Return the records of all attachments, without those of stopped containers."""
-        stopped = set() if self.lasting is None else {one.key for one in self.lasting.stopped()}
+        stopped = (
+            set() if self.persistent is None else {one.key for one in self.persistent.stopped()}
+        )
         return [one for one in self.attachments.registry.records if one.key not in stopped]
 
 
@@ -125,7 +127,7 @@ class _Endpoints:
     def __init__(self, host: ContainerHost) -> None:
         self._host = host
         self._attachments = host.attachments
-        self._lasting = {} if host.lasting is None else host.lasting.entries
+        self._persistent = {} if host.persistent is None else host.persistent.entries
 
     async def attach(self, request: Request) -> Response:
         """Attach a container."""
@@ -146,11 +148,11 @@ class _Endpoints:
                 label=body.label,
                 timeout_s=body.timeout_s,
             )
-            if (lasting := self._host.lasting) is None:
+            if (persistent := self._host.persistent) is None:
                 made = await self._attachments.attach(asked)
             else:
                 wanted = Wanted(body.runtime, body.hosts, body.aliases)
-                made, problem = await lasting.attach(asked, wanted)
+                made, problem = await persistent.attach(asked, wanted)
         if made is None:
             return Response(status_code=_CLIENT_GONE)
         requested = self._attachments.allocations.requested(made, specs)
@@ -167,7 +169,7 @@ class _Endpoints:
         path = query.get("netns", "")
         netns = self._netns(path, 0) if path else None
         try:
-            gone = await (self._host.lasting or self._attachments).detach(
+            gone = await (self._host.persistent or self._attachments).detach(
                 ident, ifname, specs, everything=everything, netns=netns
             )
         finally:
@@ -189,11 +191,11 @@ class _Endpoints:
     async def audit(self, _: Request) -> Response:
         """Return the result of an audit."""
         host = self._host
-        found = await audit(self._attachments, host.bridge, host.owned, set(self._lasting))
+        found = await audit(self._attachments, host.bridge, host.owned, set(self._persistent))
         return _json(found.to_json())
 
     def _record(self, attachment: Attachment) -> dict[str, Any]:
-        return record(attachment) | {"Lasting": attachment.key in self._lasting}
+        return record(attachment) | {"Lasting": attachment.key in self._persistent}
 
     def _netns(self, path: str, pid: int) -> Netns:
         if bool(path) == bool(pid):

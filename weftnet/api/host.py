@@ -6,7 +6,7 @@
     DELETE /expose   addr=SPEC…                hide and release; returns what was hidden
     GET    /expose                             JSON list of what is exposed
 
-An address is of either family, and one of the range stands for its twin, too.
+An address is of either family, and one of the range stands for its mapped address, too.
 SPEC: see :mod:`host.address_spec`; none: the default subnet. A POST that waits for allocation is
 withdrawn when its client disconnects. 400: the request is wrong; 503: the host or the allocator
 cannot do it now.

@@ -10,8 +10,8 @@ clients of Weave Net expect.
 Weave Net does not have ``timeout=SECONDS``, for requests that wait, ``force=true``, to take over a
 peer that is reachable, and ``lasting=true``, for a node that leaves until ``POST /peer``.
 
-On a network with an IPv6 prefix, a twin in the path stands for its number, and the response has
-twins; so has that to a request with ``family=ipv6``.
+On a network with an IPv6 prefix, a mapped address in the path stands for its number, and the
+response has mapped addresses; so has the response to ``family=ipv6``.
 
 Source of truth: docs/protocol/addresses.md#requests, vectors ``http_api_samples.json``.
 """
@@ -44,9 +44,9 @@ from weftnet.base.errors import (
     RequestCancelledError,
 )
 from weftnet.ipam.address import AddressError, Cidr, parse_address
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.twins import Twins
 
 TIMEOUT_S_MAX: Final = 24 * 3600.0
 _CANCELLED: Final = "cancelled"
@@ -69,7 +69,7 @@ def routes(
             route("/peer", _nothing(204), "POST"),
             route("/peer/{id}", _nothing(200), "DELETE"),
         ]
-    handlers = _Handlers(ipam, tracker, Twins.of(IpamAddresses(ipam, plan)))
+    handlers = _Handlers(ipam, tracker, AddressMapping.of(IpamAddresses(ipam, plan)))
     return [
         _route("/ip/{id}", handlers.allocate, "POST"),
         _route("/ip/{id}", handlers.lookup, "GET"),
@@ -92,8 +92,8 @@ def routes(
 class _Handlers:
     """The handlers of the routes, one method each."""
 
-    def __init__(self, ipam: IpamService, tracker: str, twins: Twins) -> None:
-        self._twins = twins
+    def __init__(self, ipam: IpamService, tracker: str, mapping: AddressMapping) -> None:
+        self._mapping = mapping
         self._ipam = ipam
         self._tracker = tracker
 
@@ -152,7 +152,7 @@ class _Handlers:
     async def owned(self, _: Request) -> Response:
         # a copy: the allocator changes its own list while this is sent
         owned = list(self._ipam.owned())
-        return StreamingResponse(_owned_json(owned, self._twins), media_type=_JSON)
+        return StreamingResponse(_owned_json(owned, self._mapping), media_type=_JSON)
 
     async def default_subnet(self, request: Request) -> Response:
         return _text(self._notation(request, request.query_params)(self._ipam.default_subnet))
@@ -182,7 +182,7 @@ class _Handlers:
         raise NoAddressError("gave up waiting for the ring; only root can initialise it")
 
     async def leave(self, request: Request) -> Response:
-        await self._ipam.shutdown(lasting=request.query_params.get("lasting") == "true")
+        await self._ipam.shutdown(persistent=request.query_params.get("lasting") == "true")
         return Response(status_code=204)
 
     async def resume(self, _: Request) -> Response:
@@ -197,14 +197,14 @@ class _Handlers:
 
     def _is_ipv6(self, text: str) -> bool:
         """Return whether a text is read as IPv6; without a prefix it gets Weave Net's errors."""
-        return ":" in text and self._twins.plan.prefix is not None
+        return ":" in text and self._mapping.plan.prefix is not None
 
     def _number(self, text: str) -> Cidr:
         if not self._is_ipv6(text):
             return Cidr.parse(text)
-        if (number := self._twins.number(_parse_ipv6(text))) is None:
-            twins = self._twins.plan.twin(self._twins.universe)
-            raise AddressError(f"{text} is outside the allocation range {twins}")
+        if (number := self._mapping.number(_parse_ipv6(text))) is None:
+            mapping = self._mapping.plan.mapped(self._mapping.universe)
+            raise AddressError(f"{text} is outside the allocation range {mapping}")
         return Cidr(int(number.ip), number.network.prefixlen)
 
     def _subnet(self, request: Request) -> Cidr | None:
@@ -216,7 +216,7 @@ class _Handlers:
                 raise AddressError(
                     f"invalid subnet - bits after network prefix are not all zero: {text}"
                 )
-            text = str(self._twins.subnet(given.network))
+            text = str(self._mapping.subnet(given.network))
         return Cidr.parse_subnet(text)
 
     def _notation(self, request: Request, form: Mapping[str, str]) -> Callable[[Cidr], str]:
@@ -226,9 +226,9 @@ class _Handlers:
             return str
         if family != "ipv6":
             raise FormError(f"family {family[:64]!r} is neither ipv4 nor ipv6")
-        if self._twins.plan.prefix is None:
+        if self._mapping.plan.prefix is None:
             raise FormError("family ipv6: this node has no IPv6 range; see --ipalloc-range6")
-        return lambda cidr: str(self._twins.plan.twin(IPv4Interface(tuple(cidr))))
+        return lambda cidr: str(self._mapping.plan.mapped(IPv4Interface(tuple(cidr))))
 
 
 def _route(path: str, handle: Endpoint, method: str) -> Route:
@@ -287,7 +287,7 @@ def _timeout_s(form: Mapping[str, str]) -> float | None:
 
 
 async def _owned_json(
-    owned: list[tuple[str, tuple[Cidr, ...]]], twins: Twins
+    owned: list[tuple[str, tuple[Cidr, ...]]], mapping: AddressMapping
 ) -> AsyncIterator[str]:
     """Yield the list in pieces, between which other requests are served.
 
@@ -295,7 +295,7 @@ async def _owned_json(
     """
     for start in range(0, len(owned), _CHUNK):
         records = ",".join(
-            json.dumps(_owned_record(ident, cidrs, twins), separators=(",", ":"))
+            json.dumps(_owned_record(ident, cidrs, mapping), separators=(",", ":"))
             for ident, cidrs in owned[start : start + _CHUNK]
         )
         yield f",{records}" if start else f'{{"owned":[{records}'
@@ -303,11 +303,15 @@ async def _owned_json(
     yield "]}\n" if owned else '{"owned":null}\n'
 
 
-def _owned_record(ident: str, cidrs: tuple[Cidr, ...], twins: Twins) -> dict[str, object]:
+def _owned_record(
+    ident: str, cidrs: tuple[Cidr, ...], mapping: AddressMapping
+) -> dict[str, object]:
     record: dict[str, object] = {"containerid": ident, "addrs": [str(cidr) for cidr in cidrs]}
-    if twins.plan.prefix is not None:
+    if mapping.plan.prefix is not None:
         numbers = (IPv4Interface(tuple(cidr)) for cidr in cidrs)
-        record["addrs6"] = [str(twins.plan.twin(one)) for one in numbers if one in twins.universe]
+        record["addrs6"] = [
+            str(mapping.plan.mapped(one)) for one in numbers if one in mapping.universe
+        ]
     return record
 
 

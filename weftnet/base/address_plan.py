@@ -1,7 +1,8 @@
 """The addresses that containers get for the numbers of the ring.
 
-The ring allocates 32-bit numbers, which are written as IPv4 addresses. The *twin* of a number is
-the IPv6 address of the prefix's first 96 bits and that number, so IPv6 needs no second consensus.
+The ring allocates 32-bit numbers, which are written as IPv4 addresses. The *mapped address* of a
+number is the IPv6 address of the prefix's first 96 bits and that number, so IPv6 needs no second
+consensus.
 
 Source of truth: docs/protocol/addresses.md#ipv6.
 """
@@ -23,7 +24,7 @@ import msgspec
 from weftnet.base.errors import OptionError
 from weftnet.base.ip import Address, Family, Interface, Network
 
-#: The bits of a twin that come from the prefix.
+#: The bits of a mapped address that come from the prefix.
 PREFIX_BITS: Final = 96
 #: The values of ``--ip-families``.
 FAMILIES: Final = {
@@ -46,12 +47,14 @@ class AddressPlan(msgspec.Struct, frozen=True):
 
     def addresses(self, number: IPv4Interface) -> tuple[Interface, ...]:
         """Return the addresses that an interface gets for a number, IPv4 first."""
-        return tuple(number if each is Family.IPV4 else self.twin(number) for each in self.families)
+        return tuple(
+            number if each is Family.IPV4 else self.mapped(number) for each in self.families
+        )
 
     def networks(self, numbers: IPv4Network) -> tuple[Network, ...]:
         """Return the networks in which containers have addresses for a subnet of the ring."""
         return tuple(
-            numbers if each is Family.IPV4 else self.twin(numbers) for each in self.families
+            numbers if each is Family.IPV4 else self.mapped(numbers) for each in self.families
         )
 
     def ranges(self, numbers: IPv4Network) -> tuple[Network, ...]:
@@ -60,12 +63,12 @@ class AddressPlan(msgspec.Struct, frozen=True):
         return tuple(filter(None, map(found.get, self.families)))
 
     @overload
-    def twin(self, number: IPv4Interface) -> IPv6Interface: ...
+    def mapped(self, number: IPv4Interface) -> IPv6Interface: ...
     @overload
-    def twin(self, number: IPv4Address) -> IPv6Address: ...
+    def mapped(self, number: IPv4Address) -> IPv6Address: ...
     @overload
-    def twin(self, number: IPv4Network) -> IPv6Network: ...
-    def twin(self, number: IPv4Address | IPv4Network) -> IPv6Address | IPv6Network:
+    def mapped(self, number: IPv4Network) -> IPv6Network: ...
+    def mapped(self, number: IPv4Address | IPv4Network) -> IPv6Address | IPv6Network:
         """Return the IPv6 form of an address or a subnet.
 
         Raises:
@@ -87,9 +90,10 @@ class AddressPlan(msgspec.Struct, frozen=True):
     @overload
     def number(self, address: Network) -> IPv4Network | None: ...
     def number(self, address: Address | Network) -> IPv4Address | IPv4Network | None:
-        """Return the ring's form of an address or a subnet; None for IPv6 that is no twin.
+        """Return the ring's form of an address or a subnet; None for IPv6 that is not mapped.
 
-        An address whose subnet is wider than all twins, such as a /64, keeps its number, as a /0.
+        An address whose subnet is wider than all mapped addresses, such as a /64, keeps its number,
+        as a /0.
         """
         if isinstance(address, IPv4Address | IPv4Network):
             return address

@@ -1,8 +1,8 @@
 """A client of the cluster's API server that uses this pod's service account.
 
 The pod's environment holds the server's address. The token and the server's certificate authority
-are files that the kubelet renews, so each request reads them again. The client uses httpcore, which
-the command line needs anyway. A client library for Kubernetes would keep every object whole, and
+are files that the kubelet renews, so each request reads them again. The client uses httpcore
+directly. A client library for Kubernetes would keep every object whole, and
 1,000 nodes have 15 MB of JSON.
 
 Source of truth: Kubernetes, "Accessing the Kubernetes API from a Pod".

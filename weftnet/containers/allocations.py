@@ -15,7 +15,7 @@ from weftnet.base.ip import Interface
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.address_spec import AddressSpec, FixedAddress
 from weftnet.ipam.addresses import Addresses
-from weftnet.ipam.twins import Twins, number_of, numbers_of
+from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
 
 NO_IPAM: Final = "IP address allocation must be enabled to use 'net:'"
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
@@ -56,7 +56,7 @@ class Allocations:
     def __init__(self, allocator: Addresses | None, other_ipams: OtherIpams) -> None:
         self.allocator = allocator
         self.other_ipams = other_ipams
-        self.twins = Twins.of(allocator)
+        self.mapping = AddressMapping.of(allocator)
 
     async def held(self, ident: str) -> tuple[Interface, ...]:
         """Return all numbers that are allocated to an ident, also those outside the range."""
@@ -73,7 +73,7 @@ class Allocations:
     async def missing(self, record: Attachment) -> list[Interface]:
         """Return the addresses of an attachment whose numbers are not allocated to it."""
         # an address from a pool is allocated with the pool's prefix length
-        return self.twins.not_among(record.addresses, numbers_of(await self.held(record.ident)))
+        return self.mapping.not_among(record.addresses, numbers_of(await self.held(record.ident)))
 
     async def release_all(self, record: Attachment) -> None:
         """Release the addresses of an attachment, also those that an unfinished change left."""
@@ -94,7 +94,7 @@ class Allocations:
         """
 
         def is_fixed(address: Interface) -> TypeGuard[IPv6Interface]:
-            return self.twins.number(address) is None
+            return self.mapping.number(address) is None
 
         found = {address.ip: ident for ident, address in further if is_fixed(address)}
         for record in records:
@@ -104,24 +104,24 @@ class Allocations:
         return found
 
     def matches(self, address: Interface, spec: AddressSpec) -> bool:
-        """Return whether ``spec`` names this address, its twin, or the subnet of either.
+        """Return whether ``spec`` names this address, its mapped address, or the subnet of either.
 
         Raises:
             ConfigError: it names the default subnet, and the node has no IPAM.
         """
-        twins = self.twins
-        number = twins.number(address)
+        mapping = self.mapping
+        number = mapping.number(address)
         if isinstance(spec, FixedAddress):
-            return (number or address) == (twins.number(spec.address) or spec.address)
+            return (number or address) == (mapping.number(spec.address) or spec.address)
         if spec.subnet is None and self.allocator is None:
             raise ConfigError(NO_IPAM)
-        subnet = spec.subnet or twins.default_subnet
+        subnet = spec.subnet or mapping.default_subnet
         if address.network == subnet:
             return True
         try:
-            return number is not None and number.network == twins.subnet(subnet)
+            return number is not None and number.network == mapping.subnet(subnet)
         except ConfigError:
-            return False  # the subnet has no twins
+            return False  # the subnet has no mapped addresses
 
     def requested(self, record: Attachment, specs: Iterable[AddressSpec]) -> list[Interface]:
         """Return the addresses of an attachment that ``specs`` name, in the order of ``specs``."""

@@ -29,7 +29,7 @@ from weftnet.containers.inventory import is_other_end_in
 from weftnet.containers.records import Attachment, unrelated
 from weftnet.containers.registry import LockedContainer
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, check_length
-from weftnet.ipam.twins import number_of, numbers_of
+from weftnet.ipam.mapping import number_of, numbers_of
 from weftnet.linux.interface_names import (
     DEFAULT_IFNAME,
     check_container_id,
@@ -52,7 +52,7 @@ class AttachRequest(msgspec.Struct, frozen=True):
     The caller keeps ``netns`` open until the attach returns. Without it the container's end stays
     on the host, for a runtime that moves and configures it. ``ident`` is that of addresses that
     were allocated beforehand. ``addresses`` are in the order in which the container gets them,
-    each with its twin unless the request ``restores`` an earlier attachment as it was.
+    each with its mapped address unless the request ``restores`` an earlier attachment as it was.
     ``fixed`` are further addresses, which this node does not allocate. ``timeout_s`` limits the
     wait for each address; None means no limit. With ``owner_is_dead`` a claim does not wait for an
     unreachable owner. ``arrived_at`` is the monotonic time of the call behind the request, by which
@@ -264,8 +264,8 @@ class Attaching:
         self.obtained += self._request.fixed
 
     async def _claim(self, asked: Interface) -> None:
-        allocator, number = self._allocations.allocator, self._allocations.twins.number(asked)
-        given = self._with_twin(asked)
+        allocator, number = self._allocations.allocator, self._allocations.mapping.number(asked)
+        given = self._with_mapped(asked)
         there = () if self._known is None else self._known.addresses
         for each in given:
             check_length(each, (*there, *self.obtained))
@@ -279,21 +279,22 @@ class Attaching:
         self.obtained += given
 
     async def _allocate(self, spec: FromSubnet) -> None:
-        allocator, twins = self._allocations.allocator, self._allocations.twins
+        allocator, mapping = self._allocations.allocator, self._allocations.mapping
         if allocator is None:
             raise ConfigError(NO_IPAM)
         subnet = None
         if spec.subnet is not None:
-            subnet = twins.subnet(spec.subnet)
-            twins.check_family(spec.subnet)
+            subnet = mapping.subnet(spec.subnet)
+            mapping.check_family(spec.subnet)
         timeout_s = self._request.timeout_s
         found = await allocator.allocate(self.ident, spec.pool or subnet, timeout_s=timeout_s)
-        given = self._with_twin(IPv4Interface((found.ip, (subnet or found.network).prefixlen)))
-        # a twin that was fixed with a wider subnet stays so; the kernel allows only one length
+        given = self._with_mapped(IPv4Interface((found.ip, (subnet or found.network).prefixlen)))
+        # a mapped address that was fixed with a wider subnet stays so; the kernel allows only one
+        # length
         there = {each.ip: each for each in (self._known or _NOTHING).addresses}
         self.obtained += [there.get(each.ip, each) if each.version == 6 else each for each in given]
 
-    def _with_twin(self, address: Interface) -> tuple[Interface, ...]:
+    def _with_mapped(self, address: Interface) -> tuple[Interface, ...]:
         """Return the addresses that the interface gets for one that is asked for or allocated."""
         request, known = self._request, self._known
         if request.restores:
@@ -305,13 +306,15 @@ class Attaching:
                 if address.version == 6 and address not in present:
                     raise ConfigError(
                         f"address: {address} would be unknown to the runtime that has attached "
-                        f"{request.ifname}; restart the container to give it a twin"
+                        f"{request.ifname}; restart the container to give it an IPv6 address"
                     )
                 return present if present[0].version == 6 else (address, *present)
-        # both of a pair may be asked for, the twin with a prefix length of its own
+        # both of a pair may be asked for, the mapped address with a prefix length of its own
         fixed = (spec.address for spec in request.addresses if isinstance(spec, FixedAddress))
         chosen = {each.ip: each for each in fixed if each.version != address.version}
-        return tuple(chosen.get(one.ip, one) for one in self._allocations.twins.addresses(address))
+        return tuple(
+            chosen.get(one.ip, one) for one in self._allocations.mapping.addresses(address)
+        )
 
     def _desired(self, addresses: tuple[Interface, ...]) -> DesiredInterface:
         request = self._request
@@ -400,4 +403,4 @@ def _claiming(timeout_s: float | None, address: Interface, number: IPv4Interface
     except ClaimConflictError as err:
         if address == number:
             raise
-        raise ClaimConflictError(f"{address.ip} is the twin of {number.ip}: {err}") from err
+        raise ClaimConflictError(f"{address.ip} is mapped from {number.ip}: {err}") from err

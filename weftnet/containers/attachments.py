@@ -187,7 +187,7 @@ class Attachments:
     ) -> list[Interface]:
         """Remove addresses from a container's interface, and return them.
 
-        An address and its twin go together, and the interface with its last address.
+        An address and its mapped address go together, and the interface with its last address.
         Without ``specs`` the addresses in the default
         subnet are removed. All addresses are removed if ``everything`` is true, or if there are no
         ``specs`` and the node has no IPAM. ``netns``, which the caller keeps, is needed only if

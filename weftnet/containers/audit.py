@@ -21,7 +21,7 @@ from weftnet.containers.records import Attachment, Key
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import host_problems
 from weftnet.ipam.addresses import ANONYMOUS_IDENT, GATEWAY_IDENT, exposed_bridge
-from weftnet.ipam.twins import numbers_of
+from weftnet.ipam.mapping import numbers_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 _AT_ONCE: Final = 1000
@@ -56,11 +56,11 @@ async def audit(
     attachments: Attachments,
     bridge: str,
     owned: Callable[[], Owned] | None = None,
-    lasting: Collection[Key] = (),
+    persistent: Collection[Key] = (),
 ) -> Audit:
     """Compare the records with the kernel's interfaces and the allocator's addresses.
 
-    ``bridge`` is the node's own bridge. Attachments in ``lasting`` may be without an interface.
+    ``bridge`` is the node's own bridge. Attachments in ``persistent`` may be without an interface.
 
     Raises:
         NetlinkError: the kernel refused to list links or addresses.
@@ -68,7 +68,7 @@ async def audit(
     """
     registry, host = attachments.registry, attachments.host
     stored = await registry.stored()
-    result, ends = await host.run(_compare_with_kernel, host.netlink, _idle(registry), lasting)
+    result, ends = await host.run(_compare_with_kernel, host.netlink, _idle(registry), persistent)
     records = {record.key: record for record in registry.records}
     known = {record.host_ifname for record in records.values()}
     for end in ends:
@@ -101,14 +101,14 @@ def _idle(registry: AttachmentRegistry) -> list[Attachment]:
 
 
 def _compare_with_kernel(
-    host: RouteSocket, records: list[Attachment], lasting: Collection[Key]
+    host: RouteSocket, records: list[Attachment], persistent: Collection[Key]
 ) -> tuple[Audit, list[HostEnd]]:
     result = Audit()
     ends = host_ends(host)
     by_name = {end.link.name: end for end in ends}
     for record in records:
         end = by_name.get(record.host_ifname)
-        if end is None and record.key in lasting:
+        if end is None and record.key in persistent:
             addresses = ", ".join(map(str, record.addresses))
             result.notes.append(f"{addresses} reserved for {_name(record)} until it starts again")
             continue
@@ -155,7 +155,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
         record = by_ident.get(ident)
         used = set() if record is None else numbers_of(record.addresses)
         unused = (each for each in cidrs if each.ip not in used)
-        texts = [str(address) for each in unused for address in allocations.twins.addresses(each)]
+        texts = [str(address) for each in unused for address in allocations.mapping.addresses(each)]
         if not texts:
             continue
         text = f"{', '.join(texts)} allocated to {ident}, which has no interface with it"
@@ -164,7 +164,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
     for record in _idle(registry):
         if allocations.other_ipams.serve(record):
             continue
-        if missing := allocations.twins.not_among(record.addresses, held.get(record.ident, ())):
+        if missing := allocations.mapping.not_among(record.addresses, held.get(record.ident, ())):
             listed = ", ".join(map(str, missing))
             result.problems.append(f"{_name(record)}: {listed} not held for it")
     if exposed:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment, has_link
-from weftnet.ipam.twins import numbers_of
+from weftnet.ipam.mapping import numbers_of
 
 
 class CheckAlive:

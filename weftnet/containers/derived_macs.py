@@ -23,9 +23,9 @@ from weftnet.base.ip import Interface
 from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.ipam.address import ADDRESS_MAX, Range
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Change
-from weftnet.ipam.twins import Twins
 
 #: A set of more ranges is emptied, since containers can fragment it by false claims.
 RANGES_MAX: Final = 4096
@@ -43,14 +43,14 @@ class History(msgspec.Struct, frozen=True):
 class DerivedMacs:
     """The MAC addresses for a peer's own space on its own ``bridge``, and the history of that."""
 
-    def __init__(self, name: PeerName, bridge: str, twins: Twins) -> None:
+    def __init__(self, name: PeerName, bridge: str, mapping: AddressMapping) -> None:
         digest = hashlib.sha256(name.octets).digest()
         #: The first half: unicast, and locally administered.
         self.prefix = bytes([digest[0] & 0xFC | 2]) + digest[1:3]
         #: While False, new containers get random MAC addresses and are announced.
         self.enabled = False
         self._bridge = bridge
-        self._twins = twins
+        self._mapping = mapping
         self._owned = RangeSet()
         self._unused = RangeSet()
         self._derived = RangeSet()
@@ -98,7 +98,7 @@ class DerivedMacs:
     def _numbers(self, addresses: Iterable[Interface]) -> Iterator[tuple[Interface, int]]:
         """Yield the addresses of our own space, each with its number."""
         for address in addresses:
-            number = self._twins.number(address)
+            number = self._mapping.number(address)
             if number is not None and int(number.ip) in self._owned:
                 yield address, int(number.ip)
 
@@ -139,7 +139,7 @@ class DerivedMacs:
 
     def add_unused(self, ranges: Iterable[Range]) -> None:
         """Note that addresses which are about to become ours were never used."""
-        universe = self._twins.universe
+        universe = self._mapping.universe
         first, last = int(universe.network_address), int(universe.broadcast_address)
         for start, end in ranges:
             offered = Range(max(start, first), min(end, last + 1, ADDRESS_MAX))
@@ -157,7 +157,7 @@ class DerivedMacs:
         self._derived = RangeSet(Range(*each) for each in history.derived)
         self._allocated.clear()
         for record in records:
-            numbers = [int(each.ip) for each in map(self._twins.number, record.addresses) if each]
+            numbers = [int(each.ip) for each in map(self._mapping.number, record.addresses) if each]
             self.forget(number for number in numbers if self._mac(number) != record.mac)
 
 

@@ -15,7 +15,7 @@ from weftnet.containers.interfaces import logged
 from weftnet.containers.records import Attachment, has_link, unrelated
 from weftnet.containers.registry import LockedContainer
 from weftnet.host.address_spec import AddressSpec, FromSubnet
-from weftnet.ipam.twins import number_of, numbers_of
+from weftnet.ipam.mapping import number_of, numbers_of
 from weftnet.linux.netns import Netns
 
 

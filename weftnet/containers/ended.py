@@ -3,7 +3,7 @@
 Nobody runs ``weft detach`` for a container that ends by itself, and a runtime may crash before it
 can report the end. But the kernel deletes the host end of the pair with the container's namespace.
 A container that is back within :data:`ENDED_S` seconds was only restarted and keeps its addresses.
-A lasting attachment (:mod:`weftnet.containers.persistent`) keeps its own for any time.
+A persistent attachment (:mod:`weftnet.containers.persistent`) keeps its own for any time.
 
 Containers that end while the node does not run are found at its start
 (:mod:`weftnet.containers.recovery`).
@@ -47,10 +47,10 @@ class EndedContainers:
         host: HostAccess,
         allocations: Allocations,
         check_alive: CheckAlive,
-        lasting: Container[Key],
+        persistent: Container[Key],
     ) -> None:
         self._check_alive = check_alive
-        self._lasting = lasting
+        self._persistent = persistent
         self._registry = registry
         self._host = host
         self._allocations = allocations
@@ -85,7 +85,7 @@ class EndedContainers:
                 continue
             if not await self._release(record):
                 self._due[record] = now + _RETRY_S
-            elif record.key in self._lasting:
+            elif record.key in self._persistent:
                 self._due[record] = math.inf
 
     def _restore_names(self, records: list[Attachment]) -> list[str]:
@@ -116,7 +116,7 @@ class EndedContainers:
                 if await self._host.run(restore_names, self._host.netlink, name_again):
                     return True  # the container still runs; only its host end was renamed
                 await self._check_alive.release(record.container, self._registry.records)
-                if record.key in self._lasting:
+                if record.key in self._persistent:
                     return True
                 if await self._host.run(self._allocations.other_ipams.release, [record]):
                     return False

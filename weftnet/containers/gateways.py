@@ -28,7 +28,7 @@ from weftnet.containers.registry import AttachmentRegistry
 from weftnet.host.files import HostFiles
 from weftnet.host.gateways import add_gateway, list_gateways
 from weftnet.ipam.addresses import Addresses, expose_ident
-from weftnet.ipam.twins import Twins
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
@@ -108,10 +108,10 @@ class GatewayKeeper:
         self._served = {(one.bridge, each.version) for one in records for each in one.addresses}
         if self._allocator is None:
             return
-        twins = Twins.of(self._allocator)
+        mapping = AddressMapping.of(self._allocator)
         for bridge, version in self._served - before:
             held = await self._allocator.lookup(expose_ident(bridge), _EVERYWHERE)
-            given = (each for one in held for each in twins.addresses(one))
+            given = (each for one in held for each in mapping.addresses(one))
             self._known |= {(bridge, each) for each in given if each.version == version}
 
     async def check(self) -> None:
@@ -160,14 +160,14 @@ def _compare(known: set[Gateway], bridges: set[str]) -> tuple[list[Gateway], lis
 
 
 async def is_gateway(attachments: Attachments, bridge: str, number: IPv4Address) -> bool:
-    """Return whether a container on ``bridge`` has a route through ``number`` or its twin.
+    """Return whether a container on ``bridge`` has a route through ``number``, in either family.
 
     Both the records and the containers' own routes count, because a route that was added by hand
     inside a container is in no record. A container whose routes cannot be read counts as one that
     has such a route.
     """
-    plan = attachments.allocations.twins.plan
-    addresses: set[Address] = {number} if plan.prefix is None else {number, plan.twin(number)}
+    plan = attachments.allocations.mapping.plan
+    addresses: set[Address] = {number} if plan.prefix is None else {number, plan.mapped(number)}
     near = [
         record
         for record in attachments.registry.records

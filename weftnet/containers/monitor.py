@@ -27,7 +27,7 @@ class AttachmentMonitor:
 
     ``found`` has the attachments that existed at the start. ``own_bridge`` is the node's own; on
     other bridges ``on_gateway`` is called after a gateway address was restored. ``checked`` lists
-    the idents that have asked for ``check-alive``. Attachments in ``lasting`` outlast their
+    the idents that have asked for ``check-alive``. Attachments in ``persistent`` outlast their
     containers' stops.
     """
 
@@ -40,7 +40,7 @@ class AttachmentMonitor:
         on_gateway: Callable[[], None] = lambda: None,
         *,
         checked: Callable[[], Collection[str]] = tuple,
-        lasting: Container[Key] = (),
+        persistent: Container[Key] = (),
     ) -> None:
         self.attachments = attachments
         self._found = found
@@ -51,7 +51,7 @@ class AttachmentMonitor:
         )
         self._ports = PortWatch(registry, host)
         self._check_alive = CheckAlive(host, allocations, checked)
-        self.ended = EndedContainers(registry, host, allocations, self._check_alive, lasting)
+        self.ended = EndedContainers(registry, host, allocations, self._check_alive, persistent)
         #: Its owner runs it, since only that knows the MTU of new containers.
         self.mtus = MtuKeeper(registry, host, state, own_bridge)
         self._gateways = GatewayKeeper(

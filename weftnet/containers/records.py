@@ -18,7 +18,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Interface
 from weftnet.containers.interfaces import DesiredInterface
-from weftnet.ipam.twins import numbers_of
+from weftnet.ipam.mapping import numbers_of
 from weftnet.linux.devices import index_of
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import NetnsId

@@ -46,8 +46,8 @@ from weftnet.containers.inventory import (
 )
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.ipam.addresses import expose_ident
+from weftnet.ipam.mapping import AddressMapping, numbers_of
 from weftnet.ipam.store import Allocation
-from weftnet.ipam.twins import Twins, numbers_of
 from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
 from weftnet.linux.rtnetlink import RouteSocket
@@ -71,11 +71,11 @@ class Recovered(msgspec.Struct):
     kept: set[Key] = msgspec.field(default_factory=set)
     gateways: list[IPv4Interface] = msgspec.field(default_factory=list)
 
-    def addresses_in_use(self, twins: Twins) -> list[Allocation]:
+    def addresses_in_use(self, mapping: AddressMapping) -> list[Allocation]:
         """List the numbers in use on this host, for the allocator's start."""
         found: dict[IPv4Address, tuple[str, IPv4Interface]] = {}
         for record in self.alive:  # attachments with a record come first and get the address
-            for number in filter(None, map(twins.number, record.addresses)):
+            for number in filter(None, map(mapping.number, record.addresses)):
                 found.setdefault(number.ip, (record.ident, number))
         in_use = [*found.values(), *((expose_ident(), each) for each in self.gateways)]
         return [
@@ -226,7 +226,7 @@ async def _claim(allocations: Allocations, record: Attachment) -> None:
         for each in held:
             if each.ip not in keep:
                 await allocations.release(record.ident, each)
-    for number in dict.fromkeys(map(allocations.twins.number, record.addresses)):
+    for number in dict.fromkeys(map(allocations.mapping.number, record.addresses)):
         if number is not None and number not in held:
             try:
                 await allocations.allocator.claim(record.ident, number, no_error_on_unknown=True)

@@ -112,7 +112,7 @@ class Counter(StrEnum):
     )
     DROP_WRONG_ADDRESS = (
         "drop_wrong_address",
-        "frame in clear with a neighbour's name, from an address that is not that neighbour's",
+        "unencrypted frame with a neighbour's name, from an address that is not that neighbour's",
     )
     DROP_TRUNCATED_RECORD = "drop_truncated_record", "record that runs past its datagram's end"
     DROP_TRAILING_BYTES = "drop_trailing_bytes", "extra bytes after a datagram's last record"
@@ -146,7 +146,7 @@ class Counter(StrEnum):
     )
     DROP_PLAIN_ON_ENCRYPTED = (
         "drop_plain_on_encrypted",
-        "datagram in clear from a neighbour with whom everything is encrypted",
+        "unencrypted datagram from a neighbour with whom everything is encrypted",
     )
     DROP_NONCE_EXHAUSTED = "drop_nonce_exhausted", "frame not sent: no nonce is left under the key"
     DROP_KEY_CHANGED = (

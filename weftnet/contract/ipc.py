@@ -71,8 +71,9 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     ``conn`` is control's number of the mesh connection; another number is another connection with
     its own state. 0 is a static link: in use at once, without heartbeats. ``heard_us``: the
     neighbour has confirmed over TCP that it received one of our heartbeats. ``established`` and
-    ``acked`` keep the progress of a connection in clear across a restart of the router: the earlier
-    router had established the connection, and had acknowledged one of the neighbour's heartbeats.
+    ``acked`` keep the progress of an unencrypted connection across a restart of the router: the
+    earlier router had established the connection, and had acknowledged one of the neighbour's
+    heartbeats.
 
     ``fast``: both ends speak Weave's fast datapath, so that the kernel may forward frames over
     VXLAN; ``fast_heard_us``: the neighbour has received one of our heartbeats there;
@@ -153,8 +154,8 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     the same holds for all neighbours that the snapshot does not name.
     ``not_fast`` says why the fast path is disabled for all neighbours; "": it is not.
 
-    ``paths``: control negotiates direct paths. In a network with a password, these may be in clear
-    only between addresses of the subnets ``trusted``.
+    ``paths``: control negotiates direct paths. In a network with a password, these may be
+    unencrypted only between addresses of the subnets ``trusted``.
     """
 
     seq: int
@@ -427,7 +428,8 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     not_cached: str | None = None
     #: Of a direct path: the peer's datagrams come through a NAT.
     nat: bool = False
-    #: The age of the key that seals datagrams, None in clear, and whether the peer renews keys.
+    #: The age of the key that seals datagrams, None if unencrypted, and whether the peer renews
+    #: keys.
     key_age_s: float | None = None
     renews_keys: bool = False
 

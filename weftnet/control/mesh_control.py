@@ -30,10 +30,10 @@ from weftnet.api.node_view import Membership, NodeView, Remedies
 from weftnet.base.address_plan import AddressPlan, parse_plan
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.base.signals import Signal
+from weftnet.cni.cni_record import published_ports
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
 from weftnet.cni.leftovers import Leftovers
-from weftnet.cni.memo import published_ports
 from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.pod_addressing import PodAddressing
 from weftnet.cni.readiness import Problem
@@ -47,7 +47,7 @@ from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.monitor import AttachmentMonitor
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.persistent.follower import Follower
-from weftnet.containers.persistent.operations import LastingAttachments, revive
+from weftnet.containers.persistent.operations import PersistentAttachments, revive
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
 from weftnet.containers.runtimes.events import RuntimeEvents
@@ -84,11 +84,11 @@ from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.address import Range
 from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.ipam.database import IpamStore
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
 from weftnet.ipam.store import Allocation
-from weftnet.ipam.twins import Twins
 from weftnet.migration.clean_up import clean_up
 from weftnet.migration.conflicts import refuse_running
 from weftnet.migration.take_over import Adoption, open_state
@@ -157,7 +157,7 @@ class MeshControl(Control):
             self.ipam = IpamService(
                 allocation.options(ours.name, ours.nick, ours.uid),
                 ipam_store,
-                found.addresses_in_use(allocation.twins(plan)),
+                found.addresses_in_use(allocation.mapping(plan)),
                 on_bridge,
                 mesh=self.mesh.node,
                 disk_error=store.stall_reason,
@@ -168,7 +168,9 @@ class MeshControl(Control):
         self.host = HostService(host_settings, addresses, unknown, links_changed.emit, store)
         exposure = self._exposure = HostExposure(self.host, options.bridge)
         records = self._records = AddressRecords(store.path.parent)
-        macs = DerivedMacs(self.mesh.node.options.name, options.bridge, Twins.of(addresses))
+        macs = DerivedMacs(
+            self.mesh.node.options.name, options.bridge, AddressMapping.of(addresses)
+        )
         # the admission of network policy waits for the ports' rules, for many pods at once
         awaits_ports = options.port_security and (options.expect_npc or not options.kubernetes)
         attachments = self.attachments = Attachments(
@@ -188,7 +190,7 @@ class MeshControl(Control):
             options.bridge,
             exposure.reconcile_soon,
             checked=ipam_store.containers,
-            lasting=entries,
+            persistent=entries,
         )
         self.names = make_names(
             options,
@@ -200,8 +202,8 @@ class MeshControl(Control):
             plan,
         )
         rename = None if self.names is None else self.names.rename_container
-        self._lasting = LastingAttachments(attachments, entry_store, entries, rename)
-        self._follower = Follower(self._lasting, self.runtime_events)
+        self._persistent = PersistentAttachments(attachments, entry_store, entries, rename)
+        self._follower = Follower(self._persistent, self.runtime_events)
         stored = attached.load()
         self._announcer = MacAnnouncer(
             exposure.own, lambda: attachments.registry.macs(exposure.own), self._router_answers
@@ -276,7 +278,7 @@ class MeshControl(Control):
             signals.duplicate_name.connect(ipam.set_duplicate_name)
             registry.watch(lambda _: ipam.gateways.request_check())
             registry.watch(lambda _: self._list_fixed_ipv6())
-            self._lasting.gateway_left.connect(ipam.gateways.request_check)
+            self._persistent.gateway_left.connect(ipam.gateways.request_check)
         if (names := self.names) is not None:
             signals.topology_changed.connect(lambda _: names.topology_changed())
             signals.peer_timed_out.connect(names.peer_timed_out)
@@ -312,7 +314,9 @@ class MeshControl(Control):
             ipam=self.ipam,
             plan=self.plan,
             tracker="no-masq-local" if self.options.no_masq_local else "",
-            containers=ContainerHost(self.attachments, self.options.bridge, owned, self._lasting),
+            containers=ContainerHost(
+                self.attachments, self.options.bridge, owned, self._persistent
+            ),
             host=self.host,
             names=self.names,
             remove_networks=None if self._docker is None else self._docker.remove_networks,
@@ -349,7 +353,7 @@ class MeshControl(Control):
             host=replace(host, warnings=(*host.warnings, *self._exposure.warnings(), *docker)),
             containers=replace(
                 containers,
-                attached=containers.attached - len(self._lasting.stopped()),
+                attached=containers.attached - len(self._persistent.stopped()),
                 warnings=(*containers.warnings, *self._follower.warnings()),
             ),
             names=None if self.names is None else self.names.view(),

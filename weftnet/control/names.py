@@ -15,7 +15,7 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.durations import parse_duration
 from weftnet.base.ip import Family, split_host_port
-from weftnet.cni.memo import Memo
+from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.hostnames import fetch_hostnames
 from weftnet.containers.runtimes.unmanaged import runs, sockets_of
@@ -72,7 +72,7 @@ class Containers:
         records = [record for record in self._records() if record.container == ident]
         if all(map(is_endpoint, records)):
             return ()  # the Docker driver names it
-        if given := tuple(name for record in records for name in Memo.of(record).names):
+        if given := tuple(name for record in records for name in CniRecord.of(record).names):
             return given
         for record in records:
             namespace, slash, pod = record.label.partition("/")

@@ -134,8 +134,9 @@ class Endpoints:
     ) -> tuple[IPv4Interface, tuple[Interface, ...]]:
         """Return the number that was leased for an endpoint, and the addresses for its record.
 
-        The driver adds the twin on a network without ``--ipv6``, such as one that is older than the
-        prefix. With that option, Docker omits it only for a container with IPv6 turned off.
+        The driver adds the mapped address on a network without ``--ipv6``, such as one that is
+        older than the prefix. With that option, Docker omits it only for a container with IPv6
+        turned off.
         """
         ipv6 = None
         if given.address6:
@@ -144,9 +145,9 @@ class Endpoints:
                 return number, (ipv6,)
         ipv4 = parsed(IPv4Interface, given.address, "the endpoint's IPv4 address")
         number = self._pools.number_of(ipv4)
-        adds_twin = Family.IPV6 in self._plan.families and network.fits_ipv6 and not network.ipv6
-        if ipv6 is None and adds_twin:
-            ipv6 = self._plan.twin(number)
+        adds_mapped = Family.IPV6 in self._plan.families and network.fits_ipv6 and not network.ipv6
+        if ipv6 is None and adds_mapped:
+            ipv6 = self._plan.mapped(number)
         if Family.IPV4 in self._plan.families:
             return number, (number,) if ipv6 is None else (number, ipv6)
         if ipv6 is None:
@@ -194,12 +195,12 @@ class Endpoints:
         }
 
     def _gateway(self, network: Network, address: Interface) -> str:
-        """Return the gateway for an address; without IPv4, the twin of that gateway will do."""
+        """Return the gateway for an address; without IPv4, the gateway's mapped address."""
         if (gateway := network.gateway_for(address)) or Family.IPV4 in self._plan.families:
             return gateway
         number = self._plan.number(address)
         gateway = "" if number is None else network.gateway_for(number)
-        return gateway and str(self._plan.twin(IPv4Address(gateway)))
+        return gateway and str(self._plan.mapped(IPv4Address(gateway)))
 
     async def leave(self, request: EndpointRequest) -> Reply:
         """Let go of the container's namespace."""

@@ -49,7 +49,7 @@ class Network(msgspec.Struct, frozen=True):
         return self.mtu is None or self.mtu >= ip.IPV6_MTU_MIN
 
     def gateway_for(self, address: ip.Interface) -> str:
-        """Return the gateway in the subnet of an address; "" leaves the way out to Docker."""
+        """Return the gateway in the subnet of an address; "" leaves outbound access to Docker."""
         found = map(ip_interface, (*self.gateways, *self.gateways6))
         return next((str(each.ip) for each in found if each.network == address.network), "")
 
@@ -112,11 +112,13 @@ class Networks:
             raise ConfigError(f"{MTU}: IPv6 needs at least {ip.IPV6_MTU_MIN}, not {network.mtu}")
         ours = [each for each in request.ipv6 or () if each.address_space in SPACES]
         if ours and request.ipv4:
-            twins = [plan.twin(parsed(IPv4Network, each.pool, "--subnet")) for each in request.ipv4]
+            mapped = [
+                plan.mapped(parsed(IPv4Network, each.pool, "--subnet")) for each in request.ipv4
+            ]
             for each in ours:
-                if ip_network(each.pool) not in twins:
+                if ip_network(each.pool) not in mapped:
                     raise ConfigError(
-                        f"--subnet: {each.pool} does not match the IPv4 subnet; give {twins[0]}"
+                        f"--subnet: {each.pool} does not match the IPv4 subnet; give {mapped[0]}"
                     )
 
     def _gateway(self, data: PoolData) -> str:

@@ -21,7 +21,7 @@ HOLD_S: Final = 3.0
 
 
 class Pairing:
-    """The number that Docker has received last, until it has the twin or creates the endpoint."""
+    """Docker's latest number, until Docker has the mapped address or creates the endpoint."""
 
     def __init__(self) -> None:
         self._number: IPv4Address | None = None

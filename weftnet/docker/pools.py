@@ -6,7 +6,7 @@ only leased at first. The endpoint takes the lease over, and its detach releases
 lease that nobody takes expires. Docker's own ReleaseAddress is not needed, and would be harmful
 when it comes late, for an address that another container has by then.
 
-An IPv6 pool is the twin of a subnet, and its addresses are the twins of the same leases.
+An IPv6 pool is the mapped form of a subnet, and its addresses are mapped from the same leases.
 
 Source of truth: docs/protocol/docker.md#addresses.
 """
@@ -71,7 +71,7 @@ class Pools:
             self.require_ipv6()
             latest, until = self._latest
             numbers = latest if anyio.current_time() < until else self.addresses.default_subnet
-            subnet = self.addresses.plan.twin(numbers)
+            subnet = self.addresses.plan.mapped(numbers)
         self._repeats = 0 if request.pool else self._repeats + 1
         if self._repeats > _REPEATS_MAX:
             self._repeats = 0
@@ -120,8 +120,8 @@ class Pools:
             return {"Address": f"{given}/{subnet.prefixlen}"}
         if subnet.version == 6:
             paired = self._pairing.take(numbers)
-            twin = given or plan.twin(paired or await self._lease(within))
-            return {"Address": f"{twin}/{subnet.prefixlen}"}
+            mapped = given or plan.mapped(paired or await self._lease(within))
+            return {"Address": f"{mapped}/{subnet.prefixlen}"}
         number = parsed(IPv4Address, str(given), "address") if given else await self._lease(within)
         if Family.IPV6 in plan.families:
             await self._pairing.begin(number)
@@ -191,7 +191,7 @@ class Pools:
         universe = self.addresses.universe
         choice = f"choose a subnet of {universe}"
         if subnet.version == 6:
-            choice = f"leave it out, or choose a subnet of {self.addresses.plan.twin(universe)}"
+            choice = f"leave it out, or choose a subnet of {self.addresses.plan.mapped(universe)}"
         return ConfigError(f"{subnet} is outside the network's address range; {choice}")
 
     def _ours(self) -> Iterable[tuple[str, tuple[IPv4Interface, ...]]]:

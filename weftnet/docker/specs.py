@@ -45,7 +45,7 @@ def with_our_ipam(found: NetworkInfo, addresses: Addresses) -> NetworkSpec:
     if found.ipv4 and 4 not in versions:
         config |= {each: Subnet(str(each)) for each in numbers}
     if found.ipv6 and 6 not in versions:
-        config |= {twin: Subnet(str(twin)) for twin in map(addresses.plan.twin, numbers)}
+        config |= {mapped: Subnet(str(mapped)) for mapped in map(addresses.plan.mapped, numbers)}
     kept = (found.internal, found.attachable, found.options, found.labels, found.ipv4, found.ipv6)
     return NetworkSpec(found.name, found.driver, Ipam(found.driver, [*config.values()]), *kept)
 

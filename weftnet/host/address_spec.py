@@ -1,7 +1,7 @@
 """Parsing of addresses in the user's notation.
 
 The forms are ``10.2.1.1/24``, ``ip:10.2.1.1/24``, ``net:10.2.1.0/24`` and ``net:default``.
-Addresses and subnets may be of either family; :mod:`weftnet.ipam.twins` finds their numbers.
+Addresses and subnets may be of either family; :mod:`weftnet.ipam.mapping` finds their numbers.
 
 Source of truth: docs/protocol/node.md#commands.
 """

@@ -191,7 +191,7 @@ def add_address(bridge: str, address: Interface, *, of_range: bool = False) -> b
     with netlink("add address to", bridge) as ip:
         index = _index(ip, bridge)
         if isinstance(address, IPv6Interface):
-            return _add_ipv6(index, address, Mark.TWIN if of_range else Mark.FIXED)
+            return _add_ipv6(index, address, Mark.MAPPED if of_range else Mark.FIXED)
         there = address in _addresses(ip, index)
         if there and (not of_range or address in _addresses(ip, index, _OF_THE_RANGE)):
             return False
@@ -301,11 +301,11 @@ def _addresses(ip: Any, index: int, proto: int | None = None) -> tuple[Interface
 
 def _is_exposed(message: Any) -> bool:
     """Return whether an address counts as exposed. The user's own IPv6 addresses do not."""
-    return message["family"] == socket.AF_INET or mark_of(message) in (Mark.TWIN, Mark.FIXED)
+    return message["family"] == socket.AF_INET or mark_of(message) in (Mark.MAPPED, Mark.FIXED)
 
 
 def _is_of_range(message: Any) -> bool:
-    return message.get_attr("IFA_PROTO") == _OF_THE_RANGE or mark_of(message) is Mark.TWIN
+    return message.get_attr("IFA_PROTO") == _OF_THE_RANGE or mark_of(message) is Mark.MAPPED
 
 
 def _link(host: RouteSocket, name: str) -> Any | None:

@@ -4,8 +4,9 @@ At start each address on the bridge is exposed again. If the bridge was lost, th
 the allocator's records and :mod:`weftnet.host.exposed_store`. Only the allocation of a new address
 waits for consensus.
 
-A number of the range and its IPv6 twin are exposed and hidden together. The allocator records the
-number, so the bridge gets the twin when the network gets a prefix, and loses it with the prefix.
+A number of the range and its mapped IPv6 address are exposed and hidden together. The allocator
+records the number, so the bridge gets the mapped address when the network gets a prefix, and loses
+it with the prefix.
 
 Two kinds of addresses are removed from the bridge automatically:
 
@@ -47,7 +48,7 @@ from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, che
 from weftnet.host.exposed_store import ExposedStore
 from weftnet.host.firewall.ruleset import Exposed
 from weftnet.ipam.addresses import EXPOSE_IDENT, Addresses
-from weftnet.ipam.twins import Twins, number_of
+from weftnet.ipam.mapping import AddressMapping, number_of
 from weftnet.linux.settings.ipv6 import ipv6_problem
 from weftnet.state.store import StateStore
 
@@ -92,7 +93,7 @@ class Exposer:
         self._stored = ExposedStore(state)
         self._bridge = bridge
         self._addresses = addresses
-        self._twins = Twins.of(addresses)
+        self._mapping = AddressMapping.of(addresses)
         self._apply_rules = apply_rules
         #: The addresses that the packet filter was last given.
         self._in_rules: list[Exposed] = []
@@ -120,9 +121,9 @@ class Exposer:
         """Return the addresses that a bridge gets together with ``address``, IPv4 first.
 
         Raises:
-            ConfigError: it is a twin, and containers get only IPv4.
+            ConfigError: it is a mapped address, and containers get only IPv4.
         """
-        return self._twins.addresses(address)
+        return self._mapping.addresses(address)
 
     async def expose(
         self, specs: Iterable[AddressSpec], *, masquerade: bool = True
@@ -159,7 +160,7 @@ class Exposer:
     async def _expose_address(
         self, address: Interface, *, masquerade: bool, recorded: bool = False
     ) -> None:
-        together, number = self.addresses_for(address), self._twins.number(address)
+        together, number = self.addresses_for(address), self._mapping.number(address)
         if not all(map(self._is_possible, together)):
             raise NetlinkError(
                 "expose", str(address), str(ipv6_problem(self._bridge)), errno.EACCES
@@ -198,14 +199,14 @@ class Exposer:
         return gone
 
     async def hide_address(self, address: Interface) -> None:
-        """Remove this address, its twin, rules and record. Raises as :meth:`hide`."""
+        """Remove this address, its mapped address, rules and record. Raises as :meth:`hide`."""
         with anyio.CancelScope(shield=True):
             await self._hide_address(address)
 
     async def _hide_address(self, address: Interface) -> None:
         async with self._lock:
             siblings = self._with_siblings(address)
-            await self._stored.discard(self._twins.number(address) or address, *siblings)
+            await self._stored.discard(self._mapping.number(address) or address, *siblings)
             for each in siblings:
                 if await self._take_off(each):
                     log.info("address hidden", extra=kv(addr=str(each)))
@@ -237,7 +238,7 @@ class Exposer:
                 return
             wanted = self._wanted(state, await self._held())
             unwanted = {
-                each: "the network no longer has such twins"
+                each: "the network no longer has such IPv6 addresses"
                 for each in state.addresses
                 if each not in wanted
             }
@@ -259,26 +260,26 @@ class Exposer:
     def _wanted(
         self, state: bridges.BridgeState, held: list[IPv4Interface]
     ) -> dict[Interface, Exposed]:
-        """Return what is exposed, on the bridge or recorded, with the twins of today's plan."""
-        plan, wanted = self._twins.plan, dict(self._known.entries)
+        """Return what is exposed, on the bridge or recorded, as mapped by the current plan."""
+        plan, wanted = self._mapping.plan, dict(self._known.entries)
         for address in state.addresses:
             wanted.setdefault(address, Exposed(address))
-        twins = {each for each in state.of_range if Family.of(each) is Family.IPV6}
+        all_mapped = {each for each in state.of_range if Family.of(each) is Family.IPV6}
         plain = {
             number_of(each.address.ip)
             for each in wanted.values()
             if not each.masquerade
-            and (Family.of(each.address) is Family.IPV4 or each.address in twins)
+            and (Family.of(each.address) is Family.IPV4 or each.address in all_mapped)
         }
         for address, masquerade in () if self._is_restored else self._stored.entries.items():
             if Family.of(address) is Family.IPV6:
                 wanted.setdefault(address, Exposed(address, masquerade))
             elif not masquerade:
                 plain.add(number_of(address.ip))
-        for twin in twins:
-            if Family.IPV6 not in plan.families or plan.number(twin) is None:
-                del wanted[twin]
-        present = {(self._twins.number(each), Family.of(each)): each for each in wanted}
+        for mapped in all_mapped:
+            if Family.IPV6 not in plan.families or plan.number(mapped) is None:
+                del wanted[mapped]
+        present = {(self._mapping.number(each), Family.of(each)): each for each in wanted}
         for number in dict.fromkeys(filter(None, (*(key[0] for key in present), *held))):
             for each in self.addresses_for(number):
                 if (number, Family.of(each)) not in present:
@@ -315,7 +316,7 @@ class Exposer:
             for each in lost:
                 await self._remove(each.address, reason)
             await self._release(address)
-            subnets = {self._twins.subnet(each.address.network): each.masquerade for each in lost}
+            subnets = {self._mapping.subnet(each.address.network): each.masquerade for each in lost}
             for subnet, masquerade in subnets.items():
                 await self._replace(FromSubnet(subnet), masquerade=masquerade)
 
@@ -349,7 +350,7 @@ class Exposer:
         outdated = {each for each in marked if not self._is_current(each)}
         used = set(in_use)
         self._outdated = {one for one in outdated if any(each.ip in one.network for each in used)}
-        ranges = " or ".join(map(str, self._twins.plan.networks(self._twins.universe)))
+        ranges = " or ".join(map(str, self._mapping.plan.networks(self._mapping.universe)))
         for address in outdated - self._outdated:
             await self._remove(address, f"it is from a former range, not from {ranges}")
             await self._release(address)
@@ -395,24 +396,28 @@ class Exposer:
     # ---------------------------------------------------------------------------------------------
 
     def _number_ip(self, address: Interface) -> IPv4Address | None:
-        number = self._twins.number(address)
+        number = self._mapping.number(address)
         return None if number is None else number.ip
 
     def _is_of_range(self, address: Interface) -> bool:
         number = self._number_ip(address)
-        return self._addresses is not None and number is not None and number in self._twins.universe
+        return (
+            self._addresses is not None and number is not None and number in self._mapping.universe
+        )
 
     def _is_current(self, address: Interface) -> bool:
         """Return whether the address is of the range, and in a family that containers get."""
-        return self._is_of_range(address) and Family.of(address) in self._twins.plan.families
+        return self._is_of_range(address) and Family.of(address) in self._mapping.plan.families
 
     def _is_possible(self, address: Interface) -> bool:
         return Family.of(address) is Family.IPV4 or ipv6_problem(self._bridge) is None
 
     def _with_siblings(self, address: Interface) -> list[Interface]:
         """List the exposed addresses of the same number, IPv4 first, or else only ``address``."""
-        number = self._twins.number(address)
-        same = [one for one in self._known.entries if number and self._twins.number(one) == number]
+        number = self._mapping.number(address)
+        same = [
+            one for one in self._known.entries if number and self._mapping.number(one) == number
+        ]
         return sorted(same, key=_order) or [address]
 
     async def _add(self, address: Interface, *, of_range: bool = False) -> bool:
@@ -462,11 +467,11 @@ class Exposer:
             return spec.address
         if self._addresses is None:
             raise ConfigError(_NO_IPAM)
-        subnet = None if spec.subnet is None else self._twins.subnet(spec.subnet)
+        subnet = None if spec.subnet is None else self._mapping.subnet(spec.subnet)
         return await self._addresses.allocate(EXPOSE_IDENT, subnet)
 
     async def _claim(self, address: Interface) -> None:
-        if self._addresses is not None and (number := self._twins.number(address)) is not None:
+        if self._addresses is not None and (number := self._mapping.number(address)) is not None:
             await self._addresses.claim(EXPOSE_IDENT, number, no_error_on_unknown=True)
 
     async def _matching(self, spec: AddressSpec) -> list[Interface]:
@@ -476,13 +481,17 @@ class Exposer:
                 present = () if state is None else state.addresses
                 held = await self._held()
                 exposed = self._known.entries.keys() & self._with_siblings(address)
-                known = address in present or exposed or self._twins.number(address) in held
+                known = address in present or exposed or self._mapping.number(address) in held
                 return [address] if known else []
             case FromSubnet(subnet):
                 if self._addresses is None:
                     raise ConfigError(_NO_IPAM)
-                where = self._twins.default_subnet if subnet is None else self._twins.subnet(subnet)
-                entries = dict.fromkeys(filter(None, map(self._twins.number, self._known.entries)))
+                where = (
+                    self._mapping.default_subnet if subnet is None else self._mapping.subnet(subnet)
+                )
+                entries = dict.fromkeys(
+                    filter(None, map(self._mapping.number, self._known.entries))
+                )
                 held = await self._addresses.lookup(EXPOSE_IDENT, where)
                 # an address recorded with one prefix length may be exposed with others
                 found = [each for each in entries if each.network == where]
@@ -504,7 +513,7 @@ class Exposer:
         if self._addresses is None or number is None:
             return
         if number in map(self._number_ip, self._known.entries):
-            return  # it is still exposed in a nested subnet, or by its twin
+            return  # it is still exposed in a nested subnet, or by its mapped address
         try:
             await self._addresses.free(EXPOSE_IDENT, number)
         except NotHeldError:

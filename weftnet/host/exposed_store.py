@@ -1,6 +1,6 @@
 """What a reboot would lose of exposed addresses, and the allocator's records do not say.
 
-These are IPv6 addresses that are no twins, and the choice not to masquerade.
+These are IPv6 addresses that are not mapped, and the choice not to masquerade.
 
 Source of truth: docs/protocol/node.md#exposed-addresses.
 """
@@ -29,7 +29,7 @@ class ExposedStore:
 
     def __init__(self, state: StateStore | None) -> None:
         self._state = state
-        #: Whether each address is masqueraded. A number stands for its twin, too.
+        #: Whether each address is masqueraded. A number stands for its mapped address, too.
         self.entries: Mapping[Interface, bool] = {}
         if state is not None and (text := state.setting(_SETTING)):
             try:

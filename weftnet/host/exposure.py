@@ -40,7 +40,7 @@ class HostExposure:
         self._changed = Trigger()
 
     async def expose(self, bridge: str, address: Interface) -> None:
-        """Add the address and its twin to the bridge, unless they are there; apply their rules."""
+        """Add the address to the bridge in each family that lacks it, and apply its rules."""
         if bridge == self.own:
             await self._host.expose_address(address)
         else:

@@ -373,9 +373,9 @@ class HostService:
         return [each for each in Family if each in used]
 
     def _local_ranges(self) -> tuple[Network, ...]:
-        """Return the owned ranges and their twins; the next process reads the numbers."""
+        """Return the owned ranges and their mapped ranges; the next process reads the numbers."""
         plan, owned = self._settings.plan, self._owned or ()
-        return owned if plan.prefix is None else (*owned, *map(plan.twin, owned))
+        return owned if plan.prefix is None else (*owned, *map(plan.mapped, owned))
 
     def _desired_rules(self) -> HostRules:
         """Return the desired state of the packet filter for the node's own bridge."""

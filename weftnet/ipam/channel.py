@@ -152,7 +152,7 @@ class MeshChannel:
         if peers != self._topology:
             self._topology = peers
             self._allocator.set_topology(peers, now)
-        if (targets := mesh.count_other_direct_peers()) != self._targets:
+        if (targets := mesh.count_other_configured_peers()) != self._targets:
             self._targets = targets
             self._allocator.set_targets(targets, now)
         self._wake()

@@ -152,7 +152,7 @@ class IpamService:
         self._work.set()
 
     def set_fixed_ipv6(self, idents: Mapping[IPv6Address, str]) -> None:
-        """Set this host's IPv6 addresses that are no twins, so that duplicates are reported."""
+        """Set this host's IPv6 addresses that are not mapped, so that duplicates are reported."""
         if idents != self._fixed_ipv6:
             self._fixed_ipv6 = idents
             self.allocator.outside.set_ipv6(idents)
@@ -251,12 +251,12 @@ class IpamService:
             raise AssertionError("take_over returns a number")
         return value
 
-    async def shutdown(self, *, lasting: bool = False) -> None:
+    async def shutdown(self, *, persistent: bool = False) -> None:
         """Give this node's ranges to another peer, and cancel all other requests from now on.
 
-        ``lasting``: also after a restart, until :meth:`resume`.
+        ``persistent``: also after a restart, until :meth:`resume`.
         """
-        await self._submit(partial(self.allocator.shutdown, lasting=lasting))
+        await self._submit(partial(self.allocator.shutdown, persistent=persistent))
 
     async def resume(self) -> None:
         """Allocate addresses again after :meth:`shutdown`."""

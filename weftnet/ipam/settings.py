@@ -16,8 +16,8 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import OptionError
 from weftnet.base.names import UNKNOWN_PEER, PeerName
 from weftnet.ipam.address import AddressError, Cidr, parse_universe
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.options import AllocatorOptions, Mode
-from weftnet.ipam.twins import Twins
 
 DEFAULT_RANGE: Final = "10.32.0.0/12"
 #: The largest number of peers that can vote.
@@ -39,10 +39,10 @@ class IpamSettings(msgspec.Struct, frozen=True):
     expected: int = 0
     seeds: tuple[PeerName, ...] = ()
 
-    def twins(self, plan: AddressPlan) -> Twins:
+    def mapping(self, plan: AddressPlan) -> AddressMapping:
         """Return the translation between addresses and this range's numbers."""
         universe, default = tuple(self.universe), tuple(self.default_subnet)
-        return Twins(plan, IPv4Network(universe), IPv4Network(default))
+        return AddressMapping(plan, IPv4Network(universe), IPv4Network(default))
 
     def options(self, name: PeerName, nick: str, uid: int) -> AllocatorOptions:
         """Return the allocator's options for the peer ``name``.

@@ -52,7 +52,7 @@ _POLL_S: Final = scaled(5.0)
 #: Shortest interval between two reads of the ConfigMap.
 _SHARE_S: Final = scaled(30.0)
 _SHOWN_MAX: Final = 16
-_IN_CLEAR: Final = NodeWarning(
+_UNENCRYPTED: Final = NodeWarning(
     WarningCode.NO_PASSWORD,
     "no password: traffic between hosts is not encrypted, and peers are admitted by their address",
 )
@@ -87,7 +87,7 @@ class NodeGate:
 
     def admits(self, ip: str) -> bool:
         """Return whether a peer at ``ip`` may join; those that the user has named may."""
-        return self._rule.admits(ip, time.time()) or self._mesh.is_direct(ip)
+        return self._rule.admits(ip, time.time()) or self._mesh.is_configured(ip)
 
     async def accept(self, ip: str) -> bool:
         """Decide about an inbound connection; wait briefly for the Node of an unknown address."""
@@ -122,7 +122,7 @@ class NodeGate:
         found = [*membership.warnings, *self._warnings()]
         networks = self._rule.networks or ()
         if not self._rule.is_open(time.time()) and all(each.prefixlen for each in networks):
-            found = [_IN_CLEAR if each.code is _IN_CLEAR.code else each for each in found]
+            found = [_UNENCRYPTED if each.code is _UNENCRYPTED.code else each for each in found]
         return replace(membership, warnings=tuple(found), refused=self._refused)
 
     def _warnings(self) -> Iterator[NodeWarning]:

@@ -15,8 +15,8 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CniError, NftError
 from weftnet.base.names import format_peer
 from weftnet.base.shared_run import SharedRun
+from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import Code
-from weftnet.cni.memo import Memo
 from weftnet.cni.request import Request
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
@@ -163,7 +163,7 @@ class PolicyPart:
 
 
 def _attached(record: Attachment) -> Attached:
-    pod = Memo.of(record).pod
+    pod = CniRecord.of(record).pod
     name = pod.get("K8S_POD_NAME", "")
     return Attached(
         record.host_ifname,

@@ -70,20 +70,20 @@ def _nodad(address: str) -> str:
 def _add_by_bpf(node: Node, parent: str, name: str, vid: int) -> None:
     mac = node.read(f"/sys/class/net/{parent}/address")
     mtu = node.mtu(parent)
-    twin = f"vlan{vid}"
+    peer = f"vlan{vid}"
     node.ip(
-        f"link add {name} mtu {mtu} address {mac} type veth peer name {twin} mtu {mtu}",
-        f"link set {twin} up",
+        f"link add {name} mtu {mtu} address {mac} type veth peer name {peer} mtu {mtu}",
+        f"link set {peer} up",
     )
-    node.sysctl({f"net/ipv6/conf/{twin}/disable_ipv6": 1})
+    node.sysctl({f"net/ipv6/conf/{peer}/disable_ipv6": 1})
     parent_index = int(node.read(f"/sys/class/net/{parent}/ifindex"))
-    twin_index = int(node.read(f"/sys/class/net/{twin}/ifindex"))
+    peer_index = int(node.read(f"/sys/class/net/{peer}/ifindex"))
 
     def attach() -> None:
-        _attach(twin_index, _push_program(vid, parent_index), f"push{vid}", priority=1)
-        _attach(parent_index, _pop_program(vid, twin_index), f"pop{vid}", priority=vid)
+        _attach(peer_index, _push_program(vid, parent_index), f"push{vid}", priority=1)
+        _attach(parent_index, _pop_program(vid, peer_index), f"pop{vid}", priority=vid)
 
-    for device in (twin, parent):
+    for device in (peer, parent):
         node.namespaces.tool(node.namespace, ["tc", "qdisc", "replace", "dev", device, "clsact"])
     try:
         node.call(attach)

@@ -25,7 +25,7 @@ class Mark(enum.IntEnum):
     is 256, so another network of the host with the same prefix takes precedence.
     """
 
-    TWIN = 257
+    MAPPED = 257
     FIXED = 258
     GATEWAY = 259
 

@@ -1,8 +1,8 @@
 """The cache of peers' addresses, which are kept after their connections end, and across restarts.
 
-The user gives a node one or two direct peers, and it learns of the others from the mesh. It must
-find the mesh again when the direct peers are gone, and so must two halves of the mesh that had lost
-each other. So the addresses of neighbours are kept:
+The user gives a node one or two configured peers, and it learns of the others from the mesh. It
+must find the mesh again when the configured peers are gone, and so must two halves of the mesh that
+had lost each other. So the addresses of neighbours are kept:
 
 - those of this run are dialled for a day after the neighbour can no longer be reached;
 - those of the previous run are dialled only while no other peer is reachable, since the node may

@@ -39,7 +39,7 @@ from weftnet.mesh.connection.factory import ConnectionFactory
 from weftnet.mesh.connection.features import IPV6, SHORT_ID_BITS, Features
 from weftnet.mesh.connection.intro import IntroDone
 from weftnet.mesh.connection.protocol import GOSSIP_TAGS, OVERLAY_TAGS, Tag
-from weftnet.mesh.dialer import Attempt, Dialer, DirectPeer
+from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer
 from weftnet.mesh.duplicate_names import DuplicateNames
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.family_choice import SILENT_S
@@ -192,15 +192,17 @@ class MeshCore:
         self._changes.check_short_id(now)
         self._outgoing.peers_changed(now)
 
-    def connect(self, peers: Iterable[DirectPeer], now: float, *, replace: bool = False) -> None:
-        """Keep connected to ``peers``; with ``replace`` they take the place of all direct peers."""
+    def connect(
+        self, peers: Iterable[ConfiguredPeer], now: float, *, replace: bool = False
+    ) -> None:
+        """Keep connected to ``peers``; with ``replace`` they replace all configured peers."""
         self._outgoing.add(peers, now, replace=replace)
 
     def forget(self, texts: Iterable[str], now: float) -> None:
-        """Stop dialling these direct peers; existing connections stay."""
+        """Stop dialling these configured peers; existing connections stay."""
         self._outgoing.forget(texts, now)
 
-    def looked_up(self, text: str, peer: DirectPeer | None, now: float) -> None:
+    def looked_up(self, text: str, peer: ConfiguredPeer | None, now: float) -> None:
         """Handle the result of a ``LookUp`` event; None for a name without an address."""
         self._outgoing.looked_up(text, peer, now)
 

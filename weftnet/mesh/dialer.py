@@ -5,7 +5,7 @@
        │  └───────────────┴───────────────────┘
        └──valid again── suspended ◀──direct, but not to be tried now
 
-A *direct* peer is one that the user gave; its text identifies it. A name may have several
+A *configured* peer is one that the user gave; its text identifies it. A name may have several
 addresses: all are tried until one of them is connected. The name is looked up again whenever a
 connection to one of them fails or ends, since the host may have moved. With discovery, the address
 of every peer that another peer is connected to becomes a target as well, until we are connected to
@@ -59,7 +59,7 @@ INTERVAL_FACTOR: Final = 1.5
 #: Longest interval for lost neighbours, which may have been removed.
 INTERVAL_CACHED_S: Final = 60.0
 RESET_AFTER_S: Final = 60.0
-#: Time after which the loss of a direct peer is reported.
+#: Time after which the loss of a configured peer is reported.
 UNREACHABLE_AFTER_S: Final = 600.0
 #: Limit of simultaneous dials of addresses that other peers supply.
 ATTEMPTS_MAX: Final = 64
@@ -68,7 +68,7 @@ FIRST_DIALS: Final = 8
 _BUSY_S: Final = 1.0
 
 
-class DirectPeer(msgspec.Struct, frozen=True):
+class ConfiguredPeer(msgspec.Struct, frozen=True):
     """A peer that the user gave: its ``text``, its IP address, and its port if the text has one.
 
     ``named``: the text has a name, whose addresses may change. ``more`` are the name's further
@@ -96,14 +96,14 @@ class DialerConnection(NamedTuple):
 
 
 class Attempt(NamedTuple):
-    """A request to dial ``addr`` now; behind ``direct`` targets there may be unknown peers."""
+    """A request to dial ``addr`` now; behind ``configured`` targets there may be unknown peers."""
 
     addr: str
-    direct: bool
+    configured: bool
 
 
 class ThinTargets(NamedTuple):
-    """The addresses to dial in a thin mesh, and the direct peers that others connect us to."""
+    """The addresses to dial in a thin mesh, and the configured peers that others connect us to."""
 
     found: dict[str, PeerName]
     relayed: AbstractSet[str]
@@ -129,7 +129,7 @@ def parse_peer_text(text: str) -> tuple[str, int | None]:
 
 
 class Dialer:
-    """The direct peers and the targets; :meth:`evaluate` returns those to dial."""
+    """The configured peers and the targets; :meth:`evaluate` returns those to dial."""
 
     def __init__(
         self,
@@ -144,9 +144,9 @@ class Dialer:
         self.port = port
         self.discovery = discovery
         self.terminations = 0
-        self.direct: dict[str, DirectPeer] = {}
+        self.configured: dict[str, ConfiguredPeer] = {}
         self.targets: dict[str, Target] = {}
-        #: Direct peers that we were connected to in this run; at a limit, also through others.
+        #: Configured peers that we were connected to in this run; at a limit, also through others.
         self.reached: set[str] = set()
         self.discovered = Discovery(ourself, self._dialable)
         self.full_peers = FullPeers()
@@ -162,7 +162,7 @@ class Dialer:
         #: Addresses that would be dialled but for our connection limit, or theirs.
         self._held: set[str] = set()
         self._down_since: dict[str, float] = {}
-        #: Direct peers whose names have to be looked up again.
+        #: Configured peers whose names have to be looked up again.
         self.stale: set[str] = set()
         self._rng = rng
         self._dials_max = dials_max
@@ -170,12 +170,12 @@ class Dialer:
 
     # --- the user --------------------------------------------------------------------------------
 
-    def add(self, peers: Iterable[DirectPeer], *, replace: bool, now: float) -> None:
-        """Add direct peers and dial them at once; with ``replace`` remove all others."""
+    def add(self, peers: Iterable[ConfiguredPeer], *, replace: bool, now: float) -> None:
+        """Add configured peers and dial them at once; with ``replace`` remove all others."""
         if replace:
-            self.direct.clear()
+            self.configured.clear()
         for peer in peers:
-            self.direct[peer.text] = peer
+            self.configured[peer.text] = peer
             for addr in self.addrs(peer):
                 self._held.discard(addr)
                 self.full_peers.discard(addr)
@@ -183,17 +183,17 @@ class Dialer:
                     self._try_now(target, now)
 
     def forget(self, texts: Iterable[str]) -> None:
-        """Remove direct peers; their connections stay."""
+        """Remove configured peers; their connections stay."""
         for text in texts:
-            self.direct.pop(text, None)
+            self.configured.pop(text, None)
 
-    def moved(self, peer: DirectPeer) -> None:
-        """Update the addresses of a direct peer, unless the user has removed it."""
-        if peer.text in self.direct:
-            self.direct[peer.text] = peer
+    def moved(self, peer: ConfiguredPeer) -> None:
+        """Update the addresses of a configured peer, unless the user has removed it."""
+        if peer.text in self.configured:
+            self.configured[peer.text] = peer
 
-    def addrs(self, peer: DirectPeer) -> list[str]:
-        """Return every ``IP:port`` of a direct peer that is worth dialling."""
+    def addrs(self, peer: ConfiguredPeer) -> list[str]:
+        """Return every ``IP:port`` of a configured peer that is worth dialling."""
         port = self.port if peer.port is None else peer.port
         ips = [ip for ip in peer.ips if Family.of(ip) in self.families] or peer.ips
         return [join_host_port(ip, port) for ip in ips]
@@ -209,20 +209,24 @@ class Dialer:
         return family_of(addr) in self.families
 
     def lost(self, now: float) -> dict[str, str]:
-        """Return direct peers that were connected but have long been down, with the last error."""
+        """Return configured peers that were up but have long been down, with the last error."""
         found: dict[str, str] = {}
         for text, since in self._down_since.items():
-            if text in self.reached and text in self.direct and now > since + UNREACHABLE_AFTER_S:
-                targets = map(self.targets.get, self.addrs(self.direct[text]))
+            if (
+                text in self.reached
+                and text in self.configured
+                and now > since + UNREACHABLE_AFTER_S
+            ):
+                targets = map(self.targets.get, self.addrs(self.configured[text]))
                 found[text] = next(
                     (one.last_error for one in targets if one and one.last_error), ""
                 )
         return found
 
     def unreached(self) -> dict[str, str]:
-        """Return direct peers that were never connected in this run, each with its last error."""
+        """Return configured peers that were never connected in this run, with the last error."""
         found: dict[str, str] = {}
-        for peer in self.direct.values():
+        for peer in self.configured.values():
             targets = [self.targets.get(addr) for addr in self.addrs(peer)]
             errors = [target.last_error for target in targets if target and target.last_error]
             if peer.text not in self.reached and len(errors) == len(targets):
@@ -230,10 +234,10 @@ class Dialer:
         return found
 
     def unresolved_names(self) -> set[str]:
-        """Return direct peers whose names have no address, or only addresses of this node."""
+        """Return configured peers whose names have no address, or only addresses of this node."""
         return {
             peer.text
-            for peer in self.direct.values()
+            for peer in self.configured.values()
             if peer.named
             and all(
                 (target := self.targets.get(addr)) is not None and target.try_after is None
@@ -269,7 +273,7 @@ class Dialer:
 
     def connected(self, addr: str) -> None:
         """Record that the connection dialled at ``addr`` has been added."""
-        self.reached |= {peer.text for peer in self.direct.values() if addr in self.addrs(peer)}
+        self.reached |= {peer.text for peer in self.configured.values() if addr in self.addrs(peer)}
         if (target := self.targets.get(addr)) is not None:
             target.state = TargetState.CONNECTED
             target.progress = Progress.ADDED
@@ -298,7 +302,9 @@ class Dialer:
 
     def _look_up_again(self, addr: str) -> None:
         self.stale |= {
-            peer.text for peer in self.direct.values() if peer.named and addr in self.addrs(peer)
+            peer.text
+            for peer in self.configured.values()
+            if peer.named and addr in self.addrs(peer)
         }
 
     def _try_now(self, target: Target, now: float) -> None:
@@ -327,11 +333,11 @@ class Dialer:
 
         ``cached`` are the addresses of unreachable peers, with their names if those are known.
         ``full`` is the error text of the connection limit while that is reached. ``thin`` is None
-        in a full mesh. ``slow_above`` asks for a slow start, which spares so many direct peers.
+        in a full mesh. ``slow_above`` asks for a slow start, which spares so many configured peers.
         """
         own = list(own)
         valid: set[str] = set()
-        direct = self._direct_addrs(own, valid, thin.relayed if thin else frozenset(), now)
+        configured = self._configured_addrs(own, valid, thin.relayed if thin else frozenset(), now)
         if thin is not None:
             self.discovered.clear()
             self.found = thin.found
@@ -346,16 +352,16 @@ class Dialer:
             self._note_relayed(own, refusing, full=full is not None)
         lost = self._usable(cached) - found
         self.out_of_reach = {addr for addr in (*cached, *valid) if not self.is_usable(addr)}
-        only_cached = lost - direct
+        only_cached = lost - configured
         valid |= only_cached
         if full is None:
             valid |= found
-        rivals = self._rivals(valid, direct, [cached, self.found if full is None else {}])
+        rivals = self._rivals(valid, configured, [cached, self.found if full is None else {}])
         valid -= {connection.addr for connection in own}
         for addr in valid - self.targets.keys():
             is_slow = thin is not None and addr in only_cached
             self.targets[addr] = self._slow_target(now) if is_slow else Target(now)
-        waiting = self._waiting(valid, direct, only_cached, now)
+        waiting = self._waiting(valid, configured, only_cached, now)
         for addr, target in self.targets.items():
             if addr in valid:
                 target.rivals = rivals.get(addr, ())
@@ -368,7 +374,9 @@ class Dialer:
             for addr in held:
                 waiting.pop(addr).last_error = full
             self._held = held | found
-        return self._start(waiting, direct, self._limits(len(waiting), slow_above, own, now), now)
+        return self._start(
+            waiting, configured, self._limits(len(waiting), slow_above, own, now), now
+        )
 
     def _slow_target(self, now: float) -> Target:
         """Make the target of a lost peer in a thin mesh, where dozens of nodes have its address."""
@@ -378,16 +386,18 @@ class Dialer:
     def _limits(
         self, waiting: int, slow_above: int | None, own: list[DialerConnection], now: float
     ) -> tuple[int, int]:
-        """Return the limits of simultaneous dials: of direct peers, and of other addresses."""
-        direct, others = self._dials_max, min(self._dials_max, ATTEMPTS_MAX)
+        """Return the limits of simultaneous dials: of configured peers, and of other addresses."""
+        configured, others = self._dials_max, min(self._dials_max, ATTEMPTS_MAX)
         if slow_above is None:
             self._slow_since = None
-            return direct, others
+            return configured, others
         if self._slow_since is None and waiting > FIRST_DIALS:
             self._slow_since = now
         doublings = 0 if self._slow_since is None else int(now - self._slow_since)
-        most = (FIRST_DIALS << min(doublings, direct.bit_length())) - len(own)
-        return min(direct, most) if len(self.direct) > slow_above else direct, min(others, most)
+        most = (FIRST_DIALS << min(doublings, configured.bit_length())) - len(own)
+        return min(configured, most) if len(self.configured) > slow_above else configured, min(
+            others, most
+        )
 
     def _usable(self, addrs: Collection[str]) -> set[str]:
         if len(self.families) == len(Family):
@@ -418,7 +428,7 @@ class Dialer:
         return [addr for addr in usable if not has_proven or family_of(addr) is Family.IPV6]
 
     def _rivals(
-        self, valid: set[str], direct: set[str], named: Iterable[Mapping[str, PeerName | None]]
+        self, valid: set[str], configured: set[str], named: Iterable[Mapping[str, PeerName | None]]
     ) -> dict[str, tuple[str, ...]]:
         """Return the rivals of the ``valid`` addresses, after adding substitutes to the sets."""
         groups: list[Iterable[str]] = []
@@ -426,19 +436,19 @@ class Dialer:
             if substitutes := self.choice.substitutes(addr):
                 groups.append((addr, *substitutes))
                 valid.update(substitutes)
-                direct.update(substitutes if addr in direct else ())
+                configured.update(substitutes if addr in configured else ())
         if all(family_of(addr) is Family.IPV4 for addr in valid):
             return {}
         by_name: dict[PeerName, list[str]] = {}
         for addr, name in itertools.chain.from_iterable(each.items() for each in named):
             if name is not None and addr in valid:
                 by_name.setdefault(name, []).append(addr)
-        return rivals_of((*groups, *map(self.addrs, self.direct.values()), *by_name.values()))
+        return rivals_of((*groups, *map(self.addrs, self.configured.values()), *by_name.values()))
 
     def _note_relayed(self, own: list[DialerConnection], refusing: set[str], *, full: bool) -> None:
-        """Count as reached the direct peers that are in the mesh, and only a limit keeps away."""
+        """Count as reached the configured peers in the mesh that only a limit disconnects."""
         hosts = {host_of(one.addr) for one in own}
-        for peer in self.direct.values():
+        for peer in self.configured.values():
             for addr in self.addrs(peer):
                 known = addr in self.discovered.found or addr in self.found
                 in_mesh = known or host_of(addr) in hosts
@@ -447,7 +457,7 @@ class Dialer:
                     self._down_since.pop(peer.text, None)
 
     def _waiting(
-        self, valid: set[str], direct: set[str], cached: AbstractSet[str], now: float
+        self, valid: set[str], configured: set[str], cached: AbstractSet[str], now: float
     ) -> dict[str, Target]:
         """Return the ``valid`` targets that wait; suspend or remove those that are not valid."""
         waiting: dict[str, Target] = {}
@@ -458,7 +468,7 @@ class Dialer:
             if target.state not in (TargetState.WAITING, TargetState.SUSPENDED):
                 continue
             if addr not in valid:
-                if addr in direct:
+                if addr in configured:
                     target.state = TargetState.SUSPENDED
                 else:
                     del self.targets[addr]
@@ -471,7 +481,7 @@ class Dialer:
         return waiting
 
     def _start(
-        self, waiting: dict[str, Target], direct: set[str], limits: tuple[int, int], now: float
+        self, waiting: dict[str, Target], configured: set[str], limits: tuple[int, int], now: float
     ) -> tuple[list[Attempt], float | None]:
         """Start attempts for the targets that are due; also return the time of the next one."""
         attempts: list[Attempt] = []
@@ -481,13 +491,13 @@ class Dialer:
         for addr, target in sorted(waiting.items(), key=lambda each: self.choice.follows(*each)):
             if (due := self.choice.due(addr, self.targets, now)) is None:
                 continue
-            most = limits[0] if addr in direct else limits[1]
+            most = limits[0] if addr in configured else limits[1]
             if due <= now and busy + len(attempts) >= most:
                 due = now + _BUSY_S
             if due <= now:
                 target.state = TargetState.ATTEMPTING
                 target.tried_at, target.progress = now, Progress.DIALLED
-                attempts.append(Attempt(addr, addr in direct))
+                attempts.append(Attempt(addr, addr in configured))
             elif earliest is None or due < earliest:
                 earliest = due
         return attempts, earliest
@@ -504,19 +514,19 @@ class Dialer:
                 target.try_after = now + self._rng.uniform(0, INTERVAL_UNREACHED_S)
                 target.interval_s = INTERVAL_UNREACHED_S
 
-    def _direct_addrs(
+    def _configured_addrs(
         self, own: list[DialerConnection], valid: set[str], relayed: AbstractSet[str], now: float
     ) -> set[str]:
-        """Return the addresses of direct peers; add those that may be tried to ``valid``."""
+        """Return the addresses of configured peers; add those that may be tried to ``valid``."""
         calling = {host_of(one.addr) for one in own if not one.outbound}
         called = {one.addr for one in own if one.outbound}
         families = {one.peer: family_of(one.addr) for one in own}
-        direct: set[str] = set()
-        for peer in self.direct.values():
+        configured: set[str] = set()
+        for peer in self.configured.values():
             addrs = self.addrs(peer)
-            direct.update(addrs)
-            # without a port in its text, a direct peer counts as connected when any router dials us
-            # from its address
+            configured.update(addrs)
+            # without a port in its text, a configured peer counts as connected when any router
+            # dials us from its address
             called_us = peer.port is None and not calling.isdisjoint(peer.ips)
             met = called_us or peer.text in relayed
             met = met or any(self._is_met(addr, families) for addr in addrs)
@@ -527,7 +537,7 @@ class Dialer:
                 self._down_since.setdefault(peer.text, now)
             else:
                 self._down_since.pop(peer.text, None)
-        return direct
+        return configured
 
     def _is_met(self, addr: str, families: Mapping[PeerName, Family]) -> bool:
         """Return whether the peer that was at ``addr`` is our neighbour by the other family."""

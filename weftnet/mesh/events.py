@@ -22,7 +22,7 @@ class Dial(msgspec.Struct, frozen=True):
 
 
 class LookUp(msgspec.Struct, frozen=True):
-    """A request to look up a direct peer's name again and to call ``looked_up``."""
+    """A request to look up a configured peer's name again and to call ``looked_up``."""
 
     text: str
 
@@ -53,12 +53,12 @@ class Close:
 class ConnectionAdded:
     """A new connection to a neighbour, whose overlays may now start.
 
-    ``key`` is the session key for datagrams, None when they go in clear: no password, or both ends
-    trust the path. ``transcript`` is the digest from which the keys of other ciphers are derived,
-    empty without a password. ``overlays`` are those that both ends have, in order. ``compatible``:
-    control messages have the older form. ``features`` are the keys of the neighbour's introduction
-    that Weave Net does not have. ``source`` is the address of our end. ``offered`` are all overlays
-    of the neighbour. ``renews_keys``: both ends do.
+    ``key`` is the session key for datagrams, None when they are unencrypted: no password, or both
+    ends trust the path. ``transcript`` is the digest from which the keys of other ciphers are
+    derived, empty without a password. ``overlays`` are those that both ends have, in order.
+    ``compatible``: control messages have the older form. ``features`` are the keys of the
+    neighbour's introduction that Weave Net does not have. ``source`` is the address of our end.
+    ``offered`` are all overlays of the neighbour. ``renews_keys``: both ends do.
     """
 
     conn: int

@@ -13,7 +13,7 @@ from typing import Any
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.core import MeshCore
-from weftnet.mesh.dialer import DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.gossip.gossip import GossipData, Gossiper
 from weftnet.mesh.gossip.peer_info import PeerInfo
@@ -107,34 +107,34 @@ class Mesh:
 
     # --- peers to dial ---------------------------------------------------------------------------
 
-    def add(self, peers: Iterable[DirectPeer], *, replace: bool = False) -> None:
-        """Keep connected to ``peers``; with ``replace`` they replace all direct peers."""
+    def add(self, peers: Iterable[ConfiguredPeer], *, replace: bool = False) -> None:
+        """Keep connected to ``peers``; with ``replace`` they replace all configured peers."""
         self._core.connect(peers, self.now(), replace=replace)
         self._flush()
 
     def forget(self, texts: Iterable[str]) -> None:
-        """Remove direct peers; their connections stay."""
+        """Remove configured peers; their connections stay."""
         self._core.forget(texts, self.now())
         self._flush()
 
-    def direct_peers(self) -> tuple[str, ...]:
-        """Return the direct peers as the user gave them."""
-        return tuple(self._core.dialer.direct)
+    def configured_peers(self) -> tuple[str, ...]:
+        """Return the configured peers as the user gave them."""
+        return tuple(self._core.dialer.configured)
 
-    def count_other_direct_peers(self) -> int:
-        """Count the direct peers, except those that turned out to be this node."""
+    def count_other_configured_peers(self) -> int:
+        """Count the configured peers, except those that turned out to be this node."""
         dialer = self._core.dialer
 
         def may_be_another(addr: str) -> bool:
             target = dialer.targets.get(addr)
             return target is None or target.last_error is not CloseReason.OURSELF
 
-        addrs = map(dialer.addrs, dialer.direct.values())
+        addrs = map(dialer.addrs, dialer.configured.values())
         return sum(not each or any(map(may_be_another, each)) for each in addrs)
 
-    def is_direct(self, ip: str) -> bool:
-        """Return whether a direct peer has this IP address."""
-        return any(ip in peer.ips for peer in self._core.dialer.direct.values())
+    def is_configured(self, ip: str) -> bool:
+        """Return whether a configured peer has this IP address."""
+        return any(ip in peer.ips for peer in self._core.dialer.configured.values())
 
     def neighbour_addresses(self) -> dict[int, str]:
         """Return the IP address of each neighbour, by the number of its connection."""
@@ -163,8 +163,8 @@ class Mesh:
     # --- overlays --------------------------------------------------------------------------------
 
     def prefer_overlay(self, overlay: str, *, encrypted_too: bool) -> None:
-        """Offer ``overlay`` first on new connections whose datagrams go in clear, or on all."""
-        self._core.factory.clear_overlays = (overlay,)
+        """Offer ``overlay`` first on new connections whose datagrams are unencrypted, or on all."""
+        self._core.factory.unencrypted_overlays = (overlay,)
         self._core.factory.sealed_overlays = (overlay,) if encrypted_too else ()
 
     def send_overlay_control(self, conn: int, overlay: str, kind: int, data: bytes) -> None:
@@ -219,5 +219,5 @@ class Mesh:
         return sorted({*dialer.out_of_reach, *old})
 
     def unreachable_peers(self) -> list[UnreachablePeer]:
-        """List the direct peers that were never reached, or not for a long time."""
+        """List the configured peers that were never reached, or not for a long time."""
         return unreachable_peers(self._core, self.now())

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 #: More than any host allows, so that the host's own limit holds (net.core.somaxconn).
 BACKLOG: Final = 65536
-#: Pause between attempts after an error, so that a lasting error costs no CPU time.
+#: Pause between attempts after an error, so that a persistent error costs no CPU time.
 PAUSE_S: Final = 1.0
 #: The packet that every path of a family must pass, without the headers of IP and TCP.
 SEGMENT_LEN: Final = {Family.IPV4: 576 - 40, Family.IPV6: IPV6_MTU_MIN - 60}

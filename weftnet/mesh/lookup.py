@@ -18,7 +18,7 @@ import anyio
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
-from weftnet.mesh.dialer import DirectPeer, parse_peer_text
+from weftnet.mesh.dialer import ConfiguredPeer, parse_peer_text
 
 LOOK_UP_TIMEOUT_S: Final = 5.0
 #: Time for a name's IPv6 addresses after those of IPv4 have come.
@@ -31,7 +31,7 @@ class TemporaryLookupError(ConfigError):
     """A temporary failure of name resolution; a later lookup may succeed."""
 
 
-async def resolve(text: str) -> DirectPeer:
+async def resolve(text: str) -> ConfiguredPeer:
     """Resolve the user's ``host[:port]`` to addresses, those of IPv4 first.
 
     Raises:
@@ -40,14 +40,14 @@ async def resolve(text: str) -> DirectPeer:
     """
     host, port = parse_peer_text(text)
     if (ip := _address(text, host, port)) is not None:
-        return DirectPeer(text, ip, port)
+        return ConfiguredPeer(text, ip, port)
     results = await _look_up(host)
     found = [ip for family in Family for ip in results.get(family, ())]
     if not found:
         kind = ConfigError if len(results) == len(Family) else TemporaryLookupError
         raise kind(f'peer "{text}": "{host}" has no address; check the name, or give an address')
     first, *more = dict.fromkeys(found)
-    return DirectPeer(text, first, port, tuple(more), named=True)
+    return ConfiguredPeer(text, first, port, tuple(more), named=True)
 
 
 async def _look_up(host: str) -> dict[Family, list[str]]:
@@ -109,13 +109,13 @@ def _address(text: str, host: str, port: int | None) -> str | None:
 
 async def resolve_all(
     texts: Iterable[str], later: type[ConfigError] | None = None
-) -> tuple[list[DirectPeer], list[str]]:
+) -> tuple[list[ConfiguredPeer], list[str]]:
     """Resolve all texts at once; return the peers found and an error text for each other one.
 
     Peers that fail with an error of the type ``later`` count as found, without an address.
     """
     texts = list(dict.fromkeys(texts))
-    results: dict[str, DirectPeer | ConfigError] = {}
+    results: dict[str, ConfiguredPeer | ConfigError] = {}
 
     async def look_up(text: str) -> None:
         try:
@@ -126,14 +126,14 @@ async def resolve_all(
     async with anyio.create_task_group() as tasks:
         for text in texts:
             tasks.start_soon(look_up, text)
-    found: list[DirectPeer] = []
+    found: list[ConfiguredPeer] = []
     errors: list[str] = []
     for text in texts:
         result = results[text]
-        if isinstance(result, DirectPeer):
+        if isinstance(result, ConfiguredPeer):
             found.append(result)
         elif later is not None and isinstance(result, later):
-            found.append(DirectPeer(text, "", named=True))
+            found.append(ConfiguredPeer(text, "", named=True))
             log.warning(
                 "peer's name cannot be resolved yet; retrying", extra=kv(reason=str(result))
             )

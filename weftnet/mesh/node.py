@@ -34,7 +34,7 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.mesh import events
 from weftnet.mesh.core import MeshCore
-from weftnet.mesh.dialer import DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, split_addr
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.listener import Gate, Listener, listen, new_socket
@@ -130,7 +130,7 @@ class MeshNode(Mesh):
                 task_status.started()
 
     async def connect(self, texts: Iterable[str], *, replace: bool = False) -> list[str]:
-        """Add direct peers (``host[:port]``); return an error text for each that is not valid.
+        """Add configured peers (``host[:port]``); return an error text for each that is not valid.
 
         A name must have an address now. It is looked up again later, when its address may have
         changed.
@@ -214,7 +214,7 @@ class MeshNode(Mesh):
             await anyio.sleep(ACK_POLL_S)
 
     async def _look_up(self, text: str) -> None:
-        peer: DirectPeer | None = None
+        peer: ConfiguredPeer | None = None
         try:
             peer = await resolve(text)
         except ConfigError as err:

@@ -16,7 +16,7 @@ from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.connection import Connection
-from weftnet.mesh.dialer import Attempt, Dialer, DialerConnection, DirectPeer
+from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer, DialerConnection
 from weftnet.mesh.endpoints import family_of
 from weftnet.mesh.thin.thin_mesh import ThinMesh
 from weftnet.mesh.timers import CoreTimers, Due
@@ -56,23 +56,23 @@ class OutgoingConnections:
         self._attempts: dict[int, Attempt] = {}
         self._looking_up: set[str] = set()
 
-    def add(self, peers: Iterable[DirectPeer], now: float, *, replace: bool) -> None:
-        """Keep connected to ``peers``; with ``replace`` they take the place of all direct peers."""
+    def add(self, peers: Iterable[ConfiguredPeer], now: float, *, replace: bool) -> None:
+        """Keep connected to ``peers``; with ``replace`` they replace all configured peers."""
         peers = list(peers)
         self._dialer.add(peers, replace=replace, now=now)
         self._thin.added(peer.text for peer in peers)
         self.evaluate_soon(now)
 
     def forget(self, texts: Iterable[str], now: float) -> None:
-        """Stop dialling these direct peers; existing connections stay."""
+        """Stop dialling these configured peers; existing connections stay."""
         for text in texts:
-            if (peer := self._dialer.direct.get(text)) is not None:
+            if (peer := self._dialer.configured.get(text)) is not None:
                 for ip in peer.ips:
                     self._address_cache.forget_host(ip)
             self._dialer.forget([text])
         self.evaluate_soon(now)
 
-    def looked_up(self, text: str, peer: DirectPeer | None, now: float) -> None:
+    def looked_up(self, text: str, peer: ConfiguredPeer | None, now: float) -> None:
         """Handle the result of a lookup; None for a name without an address."""
         self._looking_up.discard(text)
         if peer is not None:
@@ -146,7 +146,7 @@ class OutgoingConnections:
             self._address_cache.referrals.clear()  # the successors take their place
         cached: dict[str, PeerName | None] = {}
         if dialer.discovery:
-            alone = not own and dialer.unreached().keys() | dialer.reached >= set(dialer.direct)
+            alone = not own and dialer.unreached().keys() | dialer.reached >= set(dialer.configured)
             cached = self._address_cache.lost(self._peers, now, alone=alone)
         full = self._local.limit_reached()
         slow_above = self._thin.limit if self._thin.is_size_unknown else None

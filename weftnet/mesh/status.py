@@ -52,7 +52,7 @@ class TargetStatus(msgspec.Struct, frozen=True):
 
 
 class UnreachablePeer(msgspec.Struct, frozen=True):
-    """A direct peer without a connection; ``was_reached``: it had one in this run."""
+    """A configured peer without a connection; ``was_reached``: it had one in this run."""
 
     text: str
     was_reached: bool
@@ -104,7 +104,7 @@ def target_statuses(core: MeshCore, now: float) -> list[TargetStatus]:
 
 
 def unreachable_peers(core: MeshCore, now: float) -> list[UnreachablePeer]:
-    """List the direct peers that were never reached, or not for a long time, except this node."""
+    """List configured peers that were never reached, or not for a long time, except this node."""
     return [
         UnreachablePeer(text, was_reached, error)
         for was_reached, errors in ((False, core.dialer.unreached()), (True, core.dialer.lost(now)))

@@ -76,7 +76,7 @@ class CatchUpChannel(NameChannel):
             self.topology_changed()
 
     def topology_changed(self) -> None:
-        """Do as the base class, and note the peers that are new."""
+        """Apply a change of the topology to the names, and note the peers that are new."""
         super().topology_changed()
         if not self._has_prefix and not len(self.table):
             return

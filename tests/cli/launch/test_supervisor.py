@@ -95,17 +95,17 @@ def _gone(pid: int) -> bool:
 
 def test_control_first_then_router_and_the_reverse_on_stop(tmp_path: Path) -> None:
     with scripted(tmp_path, slow_s=0.3, stop_s=0.2) as weft:
-        weft.until_told("READY=1")
+        weft.until_notified("READY=1")
         until_sync(lambda: "router start" in weft.notes, "router started")
         weft.signal(signal.SIGTERM)
         assert weft.wait() == 0
         assert weft.notes == ["control start", "router start", "router stop", "control stop"]
-        assert weft.told("STOPPING=1") == 1
+        assert weft.notified("STOPPING=1") == 1
 
 
 def test_a_killed_router_restarts_at_once_without_control(tmp_path: Path) -> None:
     with scripted(tmp_path) as weft:
-        weft.until_told("READY=1")
+        weft.until_notified("READY=1")
         until_sync(lambda: weft.notes.count("router start") == 1, "router started")
         control = weft.child("control")
         for _ in range(2):
@@ -116,12 +116,12 @@ def test_a_killed_router_restarts_at_once_without_control(tmp_path: Path) -> Non
             assert time.monotonic() - killed_at < 1
         assert weft.child("control") == control
         assert "reason=SIGKILL" in weft.stderr
-        assert weft.told("READY=1") == 1
+        assert weft.notified("READY=1") == 1
 
 
 def test_a_killed_control_is_restarted(tmp_path: Path) -> None:
     with scripted(tmp_path) as weft:
-        weft.until_told("READY=1")
+        weft.until_notified("READY=1")
         router_starts = weft.notes.count("router start")
         os.kill(weft.child("control"), signal.SIGKILL)
         until_sync(lambda: weft.notes.count("control start") == 2, "control back")
@@ -133,11 +133,11 @@ def test_sighup_goes_to_control_even_before_it_listens(tmp_path: Path) -> None:
         until_sync(lambda: "child started child=control" in weft.stderr, "control started")
         weft.signal(signal.SIGHUP)
         until_sync(lambda: "control hup" in weft.notes, "SIGHUP passed on")
-        weft.until_told("READY=1")
+        weft.until_notified("READY=1")
         weft.signal(signal.SIGHUP)
         until_sync(lambda: weft.notes.count("control hup") == 2, "SIGHUP passed on")
-        weft.until_told("STATUS=reread", times=2)
-        assert weft.told("RELOADING=1") == 2
+        weft.until_notified("STATUS=reread", times=2)
+        assert weft.notified("RELOADING=1") == 2
 
 
 @pytest.mark.parametrize("who", ["control", "router"])
@@ -153,7 +153,7 @@ def test_a_startup_error_stops_the_node_with_one_line(tmp_path: Path, who: str) 
         lines = [line for line in weft.stderr.splitlines() if " DEBUG " not in line]
         assert lines == ["weft: --port: 6783 is in use; choose another"]
         assert "router start" not in weft.notes, "the host was touched"
-        assert weft.told("READY=1") == 0
+        assert weft.notified("READY=1") == 0
 
 
 def test_exit_status_one_after_readiness_causes_a_restart(tmp_path: Path) -> None:
@@ -171,7 +171,7 @@ def test_exit_status_one_after_readiness_causes_a_restart(tmp_path: Path) -> Non
 
 def test_children_do_not_survive_a_killed_supervisor(tmp_path: Path) -> None:
     with scripted(tmp_path) as weft:
-        weft.until_told("READY=1")
+        weft.until_notified("READY=1")
         until_sync(lambda: "router start" in weft.notes, "router started")
         children = [weft.child("control"), weft.child("router")]
         weft.signal(signal.SIGKILL)
@@ -197,12 +197,12 @@ def test_keep_alives_go_on_while_control_refuses_to_start(tmp_path: Path) -> Non
     control = _python(refusing + CONTROL, tmp_path / "notes", 0)
     router = _python(ROUTER, tmp_path / "notes", 0)
     with Supervised(tmp_path, control, router, WATCHDOG_USEC="200000") as weft:
-        weft.until_told("READY=1")
+        weft.until_notified("READY=1")
         until_sync(lambda: "router start" in weft.notes, "router started")
         broken.touch()
         os.kill(weft.child("control"), signal.SIGKILL)
         until_sync(lambda: weft.stderr.count("child died") >= 3, "control has failed again")
-        weft.until_told("WATCHDOG=1", times=weft.told("WATCHDOG=1") + 3)
+        weft.until_notified("WATCHDOG=1", times=weft.notified("WATCHDOG=1") + 3)
         assert not _gone(weft.child("router"))
         broken.unlink()
         until_sync(lambda: weft.notes.count("control start") == 2, "control back")
@@ -225,7 +225,7 @@ def test_notifications_from_other_processes_are_ignored(tmp_path: Path) -> None:
     with Supervised(tmp_path, _python(control, notes, 0), _python(liar, notes, 0)) as weft:
         until_sync(lambda: "router start" in weft.notes, "router started")
         time.sleep(0.3)
-        assert weft.told("READY=1") == 0
+        assert weft.notified("READY=1") == 0
 
 
 def test_the_real_control_with_a_router(tmp_path: Path) -> None:
@@ -252,7 +252,7 @@ def test_the_real_control_with_a_router(tmp_path: Path) -> None:
                 return False
 
     with Supervised(tmp_path, control, router) as weft:
-        weft.until_told("READY=1")
+        weft.until_notified("READY=1")
         assert ready()
         killed_at = time.monotonic()
         os.kill(weft.child("router"), signal.SIGKILL)

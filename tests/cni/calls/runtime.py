@@ -120,7 +120,7 @@ class Node:
     """The service in a namespace of its own with a bridge, and the executables that reach it."""
 
     def __init__(self, directory: Path, *ranges: str) -> None:
-        self.folder = directory
+        self.directory = directory
         self._ranges = ranges
         self.process: subprocess.Popen[str] | None = None
         self._stderr = (directory / "stderr").open("w+")
@@ -143,7 +143,7 @@ class Node:
 
     def start(self) -> None:
         """Start the service and wait until it serves."""
-        argv = [sys.executable, "-m", "tests.cni.calls.serve", str(self.folder), *self._ranges]
+        argv = [sys.executable, "-m", "tests.cni.calls.serve", str(self.directory), *self._ranges]
         self.process = subprocess.Popen(
             ["nsenter", f"--net={self.host.netns}", *argv],
             env=os.environ | {"PYTHONPATH": str(ROOT)},
@@ -158,7 +158,7 @@ class Node:
 
     def log(self) -> str:
         """Return the log of the service."""
-        return (self.folder / "stderr").read_text()
+        return (self.directory / "stderr").read_text()
 
     def stop(self, signum: int = signal.SIGKILL) -> None:
         """End the service."""
@@ -181,7 +181,7 @@ class Node:
             "cniVersion": "1.0.0",
             "name": "weave",
             "type": "weave-net",
-            "routerSocket": str(self.folder / "cni.sock"),
+            "routerSocket": str(self.directory / "cni.sock"),
             "pendingDir": str(self.pending),
             **keys,
         }
@@ -190,20 +190,20 @@ class Node:
     @property
     def pending(self) -> Path:
         """Where releases wait."""
-        return self.folder / "state" / "pending-del"
+        return self.directory / "state" / "pending-del"
 
     def records(self) -> list[str]:
         """Return the names of all address records, and the containers of all attachments."""
-        directory = self.folder / "state" / "cni"
+        directory = self.directory / "state" / "cni"
         found = sorted(path.name for path in directory.iterdir()) if directory.exists() else []
         return found + [str(row["container"]) for row in self.attachments()]
 
     def attachments(self) -> list[dict[str, Any]]:
         """Read the records of attachments from a copy of the state file."""
-        path = self.folder / "weft-data.db"
-        copy = self.folder / "copy"
+        path = self.directory / "weft-data.db"
+        copy = self.directory / "copy"
         copy.mkdir(exist_ok=True)
-        for file in self.folder.glob("weft-data.db*"):
+        for file in self.directory.glob("weft-data.db*"):
             shutil.copy(file, copy)
         with contextlib.closing(sqlite3.connect(copy / path.name)) as connection:
             connection.row_factory = sqlite3.Row
@@ -211,7 +211,7 @@ class Node:
 
     def allocations(self) -> dict[str, list[str]]:
         """Return the addresses of each container."""
-        path = self.folder / "allocations.json"
+        path = self.directory / "allocations.json"
         return json.loads(path.read_text()) if path.exists() else {}
 
     def call(
@@ -264,8 +264,8 @@ class Node:
         self.stop()
         for link in self.host_links():
             self.host.run("ip", "link", "del", link, check=False)
-        shutil.rmtree(self.folder / "state", ignore_errors=True)
-        for file in (*self.folder.glob("weft-*"), self.folder / "allocations.json"):
+        shutil.rmtree(self.directory / "state", ignore_errors=True)
+        for file in (*self.directory.glob("weft-*"), self.directory / "allocations.json"):
             file.unlink(missing_ok=True)
         self.start()
 

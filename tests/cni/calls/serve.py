@@ -1,4 +1,4 @@
-"""A node's CNI service as a process in its own network namespace: ``FOLDER [UNIVERSE [DEFAULT]]``.
+"""A node's CNI service in its own network namespace: ``DIRECTORY [UNIVERSE [DEFAULT]]``.
 
 Prints a line when it serves. ``not-ready`` in the directory is the problem for STATUS. While there
 is a file ``hang`` the disk hangs.

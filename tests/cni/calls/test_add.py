@@ -347,7 +347,7 @@ def test_subnets_that_overlap_are_warned_of(node: Node, pod: Pod) -> None:
     inside = node.config(
         name="in", bridge="storage", ipam={"subnet": "10.32.99.0/24", "routes": []}
     )
-    apart = {"type": "host-local", "dataDir": str(node.folder / "local"), "routes": []}
+    apart = {"type": "host-local", "dataDir": str(node.directory / "local"), "routes": []}
     apart |= {"subnet": "192.168.7.0/24"}
     try:
         assert "overlap" not in node.call("ADD", None, pod).stderr
@@ -392,7 +392,7 @@ def test_bridge_is_missing(node: Node, pod: Pod) -> None:
 
 def test_bridge_of_a_node_that_is_starting(node: Node, pod: Pod) -> None:
     config = node.config(bridge="late", ipam={"routes": []})
-    (node.folder / "not-ready").write_text("the router is not ready")
+    (node.directory / "not-ready").write_text("the router is not ready")
     maker = threading.Timer(0.3, node.bridge, ["late"])
     maker.start()
     try:
@@ -401,7 +401,7 @@ def test_bridge_of_a_node_that_is_starting(node: Node, pod: Pod) -> None:
         assert node.call("ADD", node.config(bridge="never", timeout=0.2), pod).code == 102
     finally:
         maker.join()
-        (node.folder / "not-ready").unlink()
+        (node.directory / "not-ready").unlink()
         node.host.run("ip", "link", "del", "late")
 
 
@@ -423,13 +423,13 @@ def test_pool_exhausted(node: Node, pod: Pod) -> None:
 @pytest.mark.parametrize("obstacle", ["wait", "hang"])
 def test_a_timeout_names_its_cause(node: Node, pod: Pod, obstacle: str) -> None:
     """For an address, or for a disk that hangs, which nothing interrupts."""
-    (node.folder / obstacle).touch()
-    (node.folder / "not-ready").write_text("as the node says")
+    (node.directory / obstacle).touch()
+    (node.directory / "not-ready").write_text("as the node says")
     try:
         error = node.call("ADD", node.config(timeout=0.3), pod).error
     finally:
-        (node.folder / obstacle).unlink()
-        (node.folder / "not-ready").unlink()
+        (node.directory / obstacle).unlink()
+        (node.directory / "not-ready").unlink()
     assert error["code"] == 11
     assert error["msg"] == "ADD was not done within 0.3 s"
     assert error["details"] == "as the node says"
@@ -440,7 +440,7 @@ def test_a_timeout_names_its_cause(node: Node, pod: Pod, obstacle: str) -> None:
 def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> None:
     others = [node.pod(f"waiter{number}") for number in range(12)]
     node.call("ADD", None, pod).result  # noqa: B018
-    (node.folder / "wait").touch()
+    (node.directory / "wait").touch()
     environment = {**os.environ, "CNI_COMMAND": "ADD", "CNI_IFNAME": "eth0", "CNI_PATH": "/"}
     waiting = []
     try:
@@ -461,7 +461,7 @@ def test_waiting_for_an_address_blocks_no_other_call(node: Node, pod: Pod) -> No
             process.kill()
             process.wait()
     finally:
-        (node.folder / "wait").unlink()
+        (node.directory / "wait").unlink()
     for one in others:
         node.call("DEL", None, one).nothing()
 
@@ -482,7 +482,7 @@ def test_configuration_that_is_not_json(node: Node, pod: Pod, stdin: bytes) -> N
 
 @pytest.mark.parametrize("stdin", [b'"name":"x"', b'"name": {}', b'"mtu": "x", "name": "a"', b'"x'])
 def test_invalid_configuration(node: Node, pod: Pod, stdin: bytes) -> None:
-    sock = json.dumps(str(node.folder / "cni.sock")).encode()
+    sock = json.dumps(str(node.directory / "cni.sock")).encode()
     given = b'{"cniVersion":"1.0.0","routerSocket":' + sock + b"," + stdin + b',"bridge": 5}'
     assert node.call("ADD", given, pod).code in (6, 7)
 

@@ -108,11 +108,11 @@ def test_check_sees_the_hosts_end(
 
 
 def test_check_asks_ipam(node: Node, pod: Pod, result: dict[str, Any]) -> None:
-    (node.folder / "forget").touch()
+    (node.directory / "forget").touch()
     try:
         assert "address" in checked(node, pod, result).error["msg"]
     finally:
-        (node.folder / "forget").unlink()
+        (node.directory / "forget").unlink()
     node.call("DEL", None, pod).nothing()
 
 
@@ -156,30 +156,30 @@ def test_status_needs_a_version(node: Node) -> None:
 
 
 def test_status_not_ready(node: Node) -> None:
-    (node.folder / "not-ready").write_text("too few peers agree")
+    (node.directory / "not-ready").write_text("too few peers agree")
     try:
         error = node.call("STATUS", node.config(cniVersion="1.1.0", statusGrace=0)).error
         assert (error["code"], error["msg"]) == (50, "too few peers agree")
     finally:
-        (node.folder / "not-ready").unlink()
+        (node.directory / "not-ready").unlink()
 
 
 def test_status_succeeds_within_the_grace_period(node: Node) -> None:
     config = node.config(cniVersion="1.1.0")
     node.call("STATUS", config).nothing()
-    (node.folder / "not-ready").write_text("the router is not ready")
+    (node.directory / "not-ready").write_text("the router is not ready")
     try:
         node.call("STATUS", config).nothing()
         node.stop()
         node.call("STATUS", config).nothing()
         assert node.call("STATUS", config | {"statusGrace": 0}).code == 50
-        served = node.folder / "cni.sock.served"
+        served = node.directory / "cni.sock.served"
         os.utime(served, (1, time.time() - 61))
         assert node.call("STATUS", config).code == 50
         node.start()
         assert node.call("STATUS", config).code == 50
     finally:
-        (node.folder / "not-ready").unlink()
+        (node.directory / "not-ready").unlink()
     assert node.call("STATUS", config | {"statusGrace": -1}).code == 7
 
 
@@ -188,7 +188,7 @@ def test_status_without_a_bridge(node: Node) -> None:
 
 
 def test_status_without_the_service(node: Node) -> None:
-    config = node.config(cniVersion="1.1.0", routerSocket=str(node.folder / "nobody"))
+    config = node.config(cniVersion="1.1.0", routerSocket=str(node.directory / "nobody"))
     error = node.call("STATUS", config).error
     assert error["code"] == 50
     assert "weft launch" in error["details"]
@@ -253,11 +253,11 @@ def test_gc_continues_after_errors(node: Node, pod: Pod) -> None:
     other = node.pod("gc-second")
     for one in (pod, other):
         node.call("ADD", None, one).result  # noqa: B018
-    (node.folder / "refuse").touch()
+    (node.directory / "refuse").touch()
     try:
         assert collect(node).code == 100
     finally:
-        (node.folder / "refuse").unlink()
+        (node.directory / "refuse").unlink()
     assert pod.links() == other.links() == {"lo"}
     collect(node).nothing()
 

@@ -53,7 +53,7 @@ def test_unreadable_configuration_is_success(node: Node, pod: Pod, stdin: str) -
 
 def test_configuration_of_another_ipam(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
-    config = node.config(ipam={"type": "host-local", "dataDir": str(node.folder / "none")})
+    config = node.config(ipam={"type": "host-local", "dataDir": str(node.directory / "none")})
     node.call("DEL", config, pod).nothing()
 
 
@@ -74,7 +74,7 @@ def test_without_previous_result_or_ipam(node: Node, pod: Pod) -> None:
 def test_records_of_a_lost_disk(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     node.stop()
-    for path in node.folder.glob("weft-*"):
+    for path in node.directory.glob("weft-*"):
         path.unlink()
     node.start()
     node.call("DEL", None, pod).nothing()
@@ -82,7 +82,7 @@ def test_records_of_a_lost_disk(node: Node, pod: Pod) -> None:
 
 def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
-    (node.folder / "refuse").touch()
+    (node.directory / "refuse").touch()
     try:
         outcome = node.call("DEL", None, pod)
         outcome.nothing()
@@ -92,7 +92,7 @@ def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
         (entry,) = node.pending.iterdir()
         assert entry.name.startswith(f"{pod.container}@eth0.")
     finally:
-        (node.folder / "refuse").unlink()
+        (node.directory / "refuse").unlink()
     # the next release wakes the one that waits
     other = node.pod("waker")
     node.call("DEL", None, pod).nothing()
@@ -130,7 +130,7 @@ def test_stub_and_service_name_the_file_alike(node: Node, pod: Pod) -> None:
 
 def test_file_that_appears_while_the_service_runs(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
-    config = node.config(routerSocket=str(node.folder / "nobody.sock"))
+    config = node.config(routerSocket=str(node.directory / "nobody.sock"))
     node.call("DEL", config, pod).nothing()
     until_sync(lambda: pod.links() == {"lo"}, "released")
     until_sync(lambda: not list(node.pending.iterdir()), "taken up")
@@ -153,7 +153,7 @@ def test_add_runs_the_pending_release_first(node: Node, pod: Pod) -> None:
 
 def test_del_fails_if_the_node_is_down_and_the_disk_unwritable(node: Node, pod: Pod) -> None:
     config = node.config(
-        routerSocket=str(node.folder / "nobody.sock"), pendingDir="/proc/nowhere/pending"
+        routerSocket=str(node.directory / "nobody.sock"), pendingDir="/proc/nowhere/pending"
     )
     error = node.call("DEL", config, pod).error
     assert error["code"] == 11

@@ -57,7 +57,7 @@ def recorder(tmp_path: Path) -> Recorder:
 @pytest.fixture
 def config(node: Node) -> Iterator[dict[str, Any]]:
     yield node.config(ipam={"type": "recorder", "routes": [], "own": [1]})
-    for path in (node.folder / "state" / "cni").glob("weave-expose*"):
+    for path in (node.directory / "state" / "cni").glob("weave-expose*"):
         path.unlink()
 
 
@@ -168,12 +168,14 @@ def test_gateway_of_the_bridge_is_asked_for_once(node: Node, pod: Pod, recorder:
         ]
         valid = {"cni.dev/valid-attachments": [{"containerID": pod.container, "ifname": "eth0"}]}
         node.call("GC", {**config, "cniVersion": "1.1.0", **valid}, path=path).nothing()
-        told = json.loads((recorder.directory / "stdin").read_bytes())["cni.dev/valid-attachments"]
-        assert {"containerID": "weave-expose", "ifname": "eth0"} in told
+        passed = json.loads((recorder.directory / "stdin").read_bytes())[
+            "cni.dev/valid-attachments"
+        ]
+        assert {"containerID": "weave-expose", "ifname": "eth0"} in passed
         node.call("DEL", config, pod, path=path).nothing()
     finally:
         node.host.run("ip", "link", "del", "fresh")
-        for entry in (node.folder / "state" / "cni").glob("weave-expose*"):
+        for entry in (node.directory / "state" / "cni").glob("weave-expose*"):
             entry.unlink()
 
 
@@ -253,8 +255,8 @@ def test_reference_plugins_take_our_result(
     node: Node, pod: Pod, chained: str, version: str
 ) -> None:
     network = {"name": "weave", "plugins": [{"type": "weave-net"}, {"type": chained}]}
-    (node.folder / "net.d").mkdir(exist_ok=True)
-    listed = node.folder / "net.d" / "10-weave.conflist"
+    (node.directory / "net.d").mkdir(exist_ok=True)
+    listed = node.directory / "net.d" / "10-weave.conflist"
     listed.write_text(json.dumps(network))
     result = node.call("ADD", node.config(cniVersion=version), pod).result
     listed.unlink()

@@ -56,7 +56,11 @@ def test_whichever_network_is_first_all_are_served_alike(node: Node, first: int)
 
 
 def test_a_network_of_host_local_has_a_gateway_of_its_own(node: Node) -> None:
-    ipam = {"type": "host-local", "subnet": "10.99.5.0/24", "dataDir": str(node.folder / "local")}
+    ipam = {
+        "type": "host-local",
+        "subnet": "10.99.5.0/24",
+        "dataDir": str(node.directory / "local"),
+    }
     for name, keys in (("weave", {}), ("local", ipam), ("again", {})):
         pod = node.pod(name)
         node.call("ADD", node.config(name=name, ipam=keys), pod).result  # noqa: B018
@@ -69,7 +73,7 @@ def test_the_gateway_that_host_local_names(node: Node, chosen: bool) -> None:
     """On a bridge of the user's it is there, unless the configuration means somebody else."""
     node.bridge("storage")
     ipam: dict[str, Any] = {"subnet": "10.99.5.0/24", "routes": [{"dst": "0.0.0.0/0"}]}
-    ipam |= {"type": "host-local", "dataDir": str(node.folder / "local")}
+    ipam |= {"type": "host-local", "dataDir": str(node.directory / "local")}
     ipam |= {"gateway": "10.99.5.1"} if chosen else {}
     for name in ("c1", "c2"):
         pod = node.pod(name)
@@ -84,7 +88,11 @@ def test_the_gateway_that_host_local_names(node: Node, chosen: bool) -> None:
 def test_containers_that_start_together_share_one_gateway(node: Node) -> None:
     """Ask host-local, too, which would give each caller another gateway."""
     node.bridge("storage")
-    ipam = {"type": "host-local", "subnet": "10.99.5.0/24", "dataDir": str(node.folder / "local")}
+    ipam = {
+        "type": "host-local",
+        "subnet": "10.99.5.0/24",
+        "dataDir": str(node.directory / "local"),
+    }
     config = json.dumps(node.config(name="local", bridge="storage", ipam=ipam)).encode()
     pods = [node.pod(f"c{number}") for number in range(12)]
     started = []

@@ -414,7 +414,7 @@ def test_first_container_gives_the_bridge_its_gateway(
         assert (directory / "local" / "10.80.0.3").exists()
     finally:
         node.host.run("ip", "link", "del", "local")
-        for entry in (node.folder / "state" / "cni").glob("weave-expose*"):
+        for entry in (node.directory / "state" / "cni").glob("weave-expose*"):
             entry.unlink()
 
 

@@ -87,7 +87,7 @@ def test_an_invisible_netns_is_not_watched(tmp_path: Path) -> None:
 
 @pytest.mark.netns
 def test_a_netns_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
-    directory = node.folder / "state" / "cni-calls"
+    directory = node.directory / "state" / "cni-calls"
     config = node.config(type="weave-net", ipam={"type": "weave-ipam"})
     assert node.call("ADD", config, pod, plugin="weave-ipam").status == 0
     assert len(list(directory.iterdir())) == 1

@@ -89,7 +89,7 @@ def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.netns
 def test_a_pod_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
-    directory = node.folder / "state" / "cni-pods"
+    directory = node.directory / "state" / "cni-pods"
     assert node.call("ADD", None, pod, CNI_ARGS=POD).status == 0
     (file,) = directory.iterdir()
     node.call("DEL", None, pod, CNI_ARGS=POD).nothing()

@@ -42,7 +42,7 @@ def numbers(text: str) -> dict[str, Any]:
     }
 
 
-def look(pod: Pod) -> dict[str, Any]:
+def inspect_pod(pod: Pod) -> dict[str, Any]:
     text = pod.run("ip", "-o", "-4", "addr") + pod.run("ip", "route") + pod.run("ip", "-o", "link")
     return numbers(text)
 
@@ -66,7 +66,7 @@ def test_calls_in_order(node: Node) -> None:
     node.host.run("ip", "link", "set", "weave", "mtu", "65535")
     pod = node.pod("pod1")
     for sample in SAMPLES:
-        config = {**sample["stdin"], "routerSocket": str(node.folder / "cni.sock")}
+        config = {**sample["stdin"], "routerSocket": str(node.directory / "cni.sock")}
         config["pendingDir"] = str(node.pending)
         outcome = node.call(
             sample["command"], config, pod, ifname=sample["ifname"], plugin=sample["plugin"]
@@ -80,7 +80,7 @@ def test_calls_in_order(node: Node) -> None:
                 assert outcome.code == 2
             continue
         assert outcome.status == sample["exit_code"], (sample, outcome)
-        after, expected = look(pod), numbers(sample["pod_netns_after"])
+        after, expected = inspect_pod(pod), numbers(sample["pod_netns_after"])
         if name == "subnet given, old version":
             assert after["default"]
             assert not expected.pop("default")

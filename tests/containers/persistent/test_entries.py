@@ -1,4 +1,4 @@
-"""What the node keeps of a lasting attachment, and how it finds the container again."""
+"""What the node keeps of a persistent attachment, and how it finds the container again."""
 
 from __future__ import annotations
 

@@ -238,8 +238,8 @@ def test_a_failing_runtime_is_skipped_and_reported(host: Path) -> None:
         FakeRuntime(host / "cri2", **hosted(db="b3")),
     ):
         assert find("db").ident == "b3"
-        told = f"ip netns, {host / 'cri1'} (invalid response), {host / 'cri2'}"
-        assert asked("none") == told
+        listed = f"ip netns, {host / 'cri1'} (invalid response), {host / 'cri2'}"
+        assert asked("none") == listed
 
 
 def test_cri_socket_of_the_environment(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:

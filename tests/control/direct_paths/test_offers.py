@@ -20,7 +20,7 @@ class Line:
 
     def __init__(self, first=None, last=None, *, ciphers=BOTH, middle=None):
         self.net = Net()
-        self.offers, self.told = {}, {1: [], 3: []}
+        self.offers, self.to_router = {}, {1: [], 3: []}
         self.has_router = True
         self.net.add(2, discovery=False, **(middle or first or {}))
         for number, options in ((1, first), (3, first if last is None else last)):
@@ -31,7 +31,7 @@ class Line:
         self.net.run(25.0)
 
     def _router_of(self, number):
-        return lambda message: self.has_router and not self.told[number].append(message)
+        return lambda message: self.has_router and not self.to_router[number].append(message)
 
     def want(self, number, other, failures=0):
         self.offers[number].wanted(PathWanted(name_of(other).octets, failures))
@@ -39,15 +39,15 @@ class Line:
     def agree(self, failures=0) -> tuple[OpenPath, OpenPath]:
         self.want(1, 3, failures)
         self.net.run(1.0)
-        (ours,), (theirs,) = self.told[1], self.told[3]
-        self.told = {1: [], 3: []}
+        (ours,), (theirs,) = self.to_router[1], self.to_router[3]
+        self.to_router = {1: [], 3: []}
         assert (ours.uid, ours.key, ours.cipher) == (theirs.uid, theirs.key, theirs.cipher)
         assert (ours.vni_in, ours.vni_out) == (theirs.vni_out, theirs.vni_in)
         assert (ours.outbound, theirs.outbound) == (True, False)
         return ours, theirs
 
 
-def test_without_a_password_the_path_is_in_clear():
+def test_without_a_password_the_path_is_unencrypted():
     ours, _ = Line().agree()
     assert (ours.cipher, ours.key) == ("none", b"")
     assert ours.candidates == (Candidate(ip_of(3), PORT, own=True),)
@@ -75,10 +75,10 @@ def test_ends_without_a_common_password_get_no_path():
     )
     line.want(1, 3)
     line.net.run(1.0)
-    assert line.told == {1: [PathRefused(name_of(3).octets, offers.OTHER_PASSWORD)], 3: []}
+    assert line.to_router == {1: [PathRefused(name_of(3).octets, offers.OTHER_PASSWORD)], 3: []}
 
 
-def test_only_trust_on_both_sides_leaves_it_in_clear():
+def test_only_trust_on_both_sides_leaves_it_unencrypted():
     sealed = {"password": b"secret"}
     trusting = sealed | {"trusted_subnets": (ip_network("10.0.0.0/24"),)}
     line = Line(trusting)
@@ -102,7 +102,7 @@ def test_peers_that_cannot_have_a_path_are_named():
     line.want(1, 2)
     line.want(1, 4)
     line.want(1, 3)
-    assert [each.reason for each in line.told[1]] == [offers.OLD_ROUTER, offers.TURNED_OFF]
+    assert [each.reason for each in line.to_router[1]] == [offers.OLD_ROUTER, offers.TURNED_OFF]
 
 
 def test_a_node_without_a_router_does_not_answer():
@@ -112,7 +112,7 @@ def test_a_node_without_a_router_does_not_answer():
         line.want(1, 3)
         line.has_router = False
         line.net.run(1.01)
-    assert line.told == {1: [PathRefused(name_of(3).octets, offers.NO_ANSWER)], 3: []}
+    assert line.to_router == {1: [PathRefused(name_of(3).octets, offers.NO_ANSWER)], 3: []}
 
 
 def test_only_a_neighbour_says_how_it_sees_us():
@@ -130,4 +130,4 @@ def test_one_peer_cannot_keep_control_busy():
     line, offer = Line(), wire.encode(wire.Offer(bytes(8), 1))
     for _ in range(100):
         line.offers[3].on_unicast(name_of(1), offer, line.net.now)
-    assert len(line.told[3]) == 5
+    assert len(line.to_router[3]) == 5

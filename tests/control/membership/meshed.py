@@ -39,23 +39,23 @@ def _shown(number: int) -> str:
 class Member(Running):
     """``weft control`` as peer ``ce:0N:00:00:00:0N``, called hostN."""
 
-    def __init__(self, folder: Path, number: int, port: int, *more: str, **environ: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, number: int, port: int, *more: str, **environ: str) -> None:
+        self.directory = directory
         self.number = number
         self.name = f"ce:{number:02}:00:00:00:{number:02}"
-        self.api = folder / f"api{number}.sock"
+        self.api = directory / f"api{number}.sock"
         argv = ["-P", "-m", "weftnet.cli", "control", "--name", self.name]
         argv += ["--nickname", f"host{number}", "--host", host(number), "--port", str(port)]
-        argv += ["--db-prefix", f"{folder}/{number}-", "--http-addr", str(self.api)]
+        argv += ["--db-prefix", f"{directory}/{number}-", "--http-addr", str(self.api)]
         # several on one host, which is the developer's: nothing of it is touched
         argv += ["--no-packet-filter", "--weave-bridge", f"weave{number}"]
         # the socket for CNI calls is beside it
-        argv += ["--control-socket", str(folder / f"run{number}" / "router.sock"), *more]
-        super().__init__(folder, argv, **environ)
+        argv += ["--control-socket", str(directory / f"run{number}" / "router.sock"), *more]
+        super().__init__(directory, argv, **environ)
 
     def until_ready(self) -> None:
         """Wait until the process says that it is ready."""
-        self.until_told("READY=1")
+        self.until_notified("READY=1")
 
     def client(self, timeout_s: float = 30) -> httpx.Client:
         """For its API."""
@@ -91,14 +91,14 @@ class Member(Running):
 
 
 @contextmanager
-def members(folder: Path, count: int, *more: str) -> Iterator[list[Member]]:
+def members(directory: Path, count: int, *more: str) -> Iterator[list[Member]]:
     """So many members, each connected to the first."""
     port = free_port()
     with ExitStack() as stack:
         found = []
         for number in range(1, count + 1):
             peers = ["--", host(1)] if number > 1 else []
-            member = stack.enter_context(Member(folder, number, port, *more, *peers))
+            member = stack.enter_context(Member(directory, number, port, *more, *peers))
             member.until_ready()
             found.append(member)
         for member in found:

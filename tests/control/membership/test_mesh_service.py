@@ -77,7 +77,7 @@ class Router(LinkServer):
         self._machine = LinkCore(service.snapshot())
         self._reader = MessageReader()
         self._session = 0
-        self.told: list[OverlayMessage] = []
+        self.sent: list[OverlayMessage] = []
         self.connections: dict[bytes, Connection] = {}
         self.snapshot = service.snapshot()
         self.join(1)
@@ -120,7 +120,7 @@ class Router(LinkServer):
                 self.connections |= {each.peer: each for each in connections}
             case OverlayMessage():
                 assert any(each.conn == message.conn for each in self.connections.values())
-                self.told.append(message)
+                self.sent.append(message)
 
 
 class Member:
@@ -130,13 +130,13 @@ class Member:
         self,
         number: int,
         port: int,
-        folder: Path,
+        directory: Path,
         password: bytes | None,
         ciphers: str,
         **more: object,
     ) -> None:
         self.name = PeerName.from_int(0xCE0000000000 + number)
-        self.store = StateStore.open(f"{folder}/{number}-")
+        self.store = StateStore.open(f"{directory}/{number}-")
         settings = MeshSettings(
             nickname=f"host{number}",
             name=self.name,
@@ -155,7 +155,7 @@ class Member:
         signals.topology_changed.connect(self.topology_changed)
 
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
-        self.targets.append(self.service.node.count_other_direct_peers())
+        self.targets.append(self.service.node.count_other_configured_peers())
 
     def to(self, other: Member) -> Connection | None:
         return self.router.connections.get(other.name.octets)
@@ -164,9 +164,9 @@ class Member:
 class Mesh:
     """Members by number, of one deployment."""
 
-    def __init__(self, folder: Path, password: bytes | None) -> None:
+    def __init__(self, directory: Path, password: bytes | None) -> None:
         self.port = _free_port()
-        self._folder = folder
+        self._directory = directory
         self._password = password
         self._stack = AsyncExitStack()
 
@@ -180,7 +180,7 @@ class Mesh:
     ) -> Member:
         texts = (*(HOST.format(peer) for peer in peers), *names)
         member = Member(
-            number, self.port, self._folder, self._password, ciphers, peers=texts, **more
+            number, self.port, self._directory, self._password, ciphers, peers=texts, **more
         )
         tasks = await self._stack.enter_async_context(anyio.create_task_group())
         self._stack.callback(member.store.close)
@@ -193,8 +193,8 @@ class Mesh:
 
 
 @asynccontextmanager
-async def _mesh(folder: Path, password: bytes | None = None) -> AsyncIterator[Mesh]:
-    mesh = Mesh(folder, password)
+async def _mesh(directory: Path, password: bytes | None = None) -> AsyncIterator[Mesh]:
+    mesh = Mesh(directory, password)
     try:
         yield mesh
     finally:
@@ -253,7 +253,7 @@ async def test_without_a_password_nothing_is_sealed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("both", [False, True])
-async def test_only_subnets_that_both_trust_go_in_clear(tmp_path: Path, both: bool) -> None:
+async def test_only_subnets_that_both_trust_are_unencrypted(tmp_path: Path, both: bool) -> None:
     trusted = parse_subnets("127.0.8.0/24")
     async with _mesh(tmp_path, b"correct horse") as mesh:
         one = await mesh.start(1, trusted_subnets=trusted)
@@ -306,7 +306,7 @@ async def test_a_fresh_router_gets_new_keys(tmp_path: Path) -> None:
         assert len(keys) == 2
 
 
-async def test_established_connections_in_clear_survive_a_router_restart(
+async def test_established_unencrypted_connections_survive_a_router_restart(
     tmp_path: Path,
 ) -> None:
     async with _mesh(tmp_path) as mesh:
@@ -330,8 +330,8 @@ async def test_established_connections_in_clear_survive_a_router_restart(
 async def test_a_name_that_is_taken_ends_the_start(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
-        folder = tmp_path / "clone"
-        clone = Member(1, mesh.port, folder, None, OFFER, peers=(HOST.format(1),))
+        directory = tmp_path / "clone"
+        clone = Member(1, mesh.port, directory, None, OFFER, peers=(HOST.format(1),))
         clone.service.node._host = HOST.format(2)  # the same name on another host
         with pytest.raises(ExceptionGroup) as caught:
             await clone.service.run()
@@ -355,22 +355,22 @@ async def test_peers_are_stored_as_in_weave_net(tmp_path: Path) -> None:
     # it did not end in order: the edited peers win over those given
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, 2)
-        assert list(one.service.node.direct_peers()) == edited
+        assert list(one.service.node.configured_peers()) == edited
     # nor did this one; a peer that was not given before is new
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, 2, 5)
-        assert list(one.service.node.direct_peers()) == [*edited, HOST.format(5)]
+        assert list(one.service.node.configured_peers()) == [*edited, HOST.format(5)]
         await one.service.forget([HOST.format(5)])
         one.service.stopped()
     # it did, and resumes
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, resume=True)
-        assert list(one.service.node.direct_peers()) == edited
+        assert list(one.service.node.configured_peers()) == edited
         one.service.stopped()
     # stop and launch forgets them
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1, 2)
-        assert list(one.service.node.direct_peers()) == [HOST.format(2)]
+        assert list(one.service.node.configured_peers()) == [HOST.format(2)]
         assert one.store.peers() == [HOST.format(2)]
 
 
@@ -413,7 +413,7 @@ async def test_connect_reports_each_refused_peer(tmp_path: Path) -> None:
         )
         assert len(errors) == 2
         assert '"no.such.host.invalid" has no address' in errors[0]
-        assert list(one.service.node.direct_peers()) == [HOST.format(2)]
+        assert list(one.service.node.configured_peers()) == [HOST.format(2)]
         # all or nothing when it would throw others away
         assert await one.service.connect(["no.such.host.invalid"], replace=True)
         assert one.store.peers() == [HOST.format(2)]
@@ -435,11 +435,11 @@ async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Pa
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
         both = ["no.such.host.invalid", HOST.format(2)]
-        assert list(one.service.node.direct_peers()) == both
+        assert list(one.service.node.configured_peers()) == both
         assert one.store.peers() == both
 
 
-async def test_stored_neighbours_are_dialled_when_direct_peers_are_down(
+async def test_stored_neighbours_are_dialled_when_configured_peers_are_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mesh_service, "_STORE_AFTER_S", 0.01)
@@ -487,13 +487,13 @@ class Names(Surrogate):
     def __init__(self, *payloads: bytes) -> None:
         super().__init__()
         self._payloads = payloads
-        self.heard: list[bytes] = []
+        self.received: list[bytes] = []
 
     def complete(self) -> GossipData | None:
         return Blobs(self._payloads) if self._payloads else None
 
     def on_gossip(self, data: bytes, now: float) -> GossipData | None:
-        self.heard.append(data)
+        self.received.append(data)
         return super().on_gossip(data, now)
 
 
@@ -506,11 +506,11 @@ async def test_a_new_neighbour_receives_relayed_dns_records(tmp_path: Path) -> N
         two = await mesh.start(2, 1, discovery=False)
         await until(lambda: one.to(two) and two.to(one))
         three = await mesh.start(3, discovery=False)
-        heard = Names()
-        three.service.node.channel(dns_wire.CHANNEL, heard)
+        received = Names()
+        three.service.node.channel(dns_wire.CHANNEL, received)
         await three.service.connect([HOST.format(2)], replace=False)
-        await until(lambda: heard.heard)  # periodic gossip would take longer
-        assert dns_wire.decode(heard.heard[0])[1] == [entry]
+        await until(lambda: received.received)  # periodic gossip would take longer
+        assert dns_wire.decode(received.received[0])[1] == [entry]
 
 
 @pytest.mark.parametrize("text", ["10.0.0.0", "x/8", "10.0.0.0/33", "10.0.0.0/8,,y"])

@@ -12,23 +12,23 @@ def test_records_are_cached_until_they_change() -> None:
     views = PeerViews()
     first = net.add(1)
 
-    def look() -> tuple[PeerView, ...]:
+    def poll() -> tuple[PeerView, ...]:
         found = views.of(first.mesh)
         assert found == PeerViews().of(first.mesh)
         return found
 
-    assert [peer.name for peer in look()] == [name_of(1)]
+    assert [peer.name for peer in poll()] == [name_of(1)]
     for number in range(2, 6):
         net.add(number).connect(1)
         for _ in range(20):
             net.run(0.1)
-            look()
-    before = look()
+            poll()
+    before = poll()
     assert [len(peer.connections) for peer in before] == [4] * 5
     assert [link.nick for link in before[0].connections] == [peer.nick for peer in before[1:]]
     net.run(1)
-    kept = zip(before, look(), strict=True)
+    kept = zip(before, poll(), strict=True)
     assert all(old.connections is new.connections for old, new in kept)
     net.stop(net.hosts[5])
     net.run(120)
-    assert [len(peer.connections) for peer in look()] == [3] * 4
+    assert [len(peer.connections) for peer in poll()] == [3] * 4

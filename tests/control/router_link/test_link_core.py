@@ -137,7 +137,7 @@ def test_the_newer_router_wins() -> None:
     assert core.router_pid == 78
 
 
-def test_another_schema_is_refused_in_clear_words() -> None:
+def test_another_schema_is_refused_with_a_plain_message() -> None:
     core = LinkCore(STATE)
     session = core.open()
     (close,) = core.receive(session, encode(RouterHello(SCHEMA_VERSION + 1, 1, 1)))

@@ -61,8 +61,10 @@ async def test_the_kernel_accepts_every_rule() -> None:
 @in_netns
 async def test_the_kernel_accepts_every_rule_for_ipv6() -> None:
     routers = (("192.0.2.7", 7000), ("2001:db8::7", 7000))
-    twin = Exposed(IPv6Interface("fd00:32::a20:1/108"))
-    rules = replace(FULL, exposed=(*FULL.exposed, twin), other_routers=routers, revoked_flows=True)
+    mapped = Exposed(IPv6Interface("fd00:32::a20:1/108"))
+    rules = replace(
+        FULL, exposed=(*FULL.exposed, mapped), other_routers=routers, revoked_flows=True
+    )
     commands = ruleset.replace_table(rules, Family.IPV6)
     await nft.transact(commands)
     assert nft.holds(await nft.list_table("ip6", "weave"), commands)

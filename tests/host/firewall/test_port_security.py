@@ -6,7 +6,7 @@ from ipaddress import IPv4Interface
 
 from tests.native.namespace import in_new_netns
 from tests.policy.test_kernel import transact
-from tests.policy.wire import Place, Probe, Wire, packet
+from tests.policy.wire import Probe, Station, Wire, packet
 from weftnet.host.firewall.bridge_table import replace_table
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
@@ -20,7 +20,7 @@ PORTS = {
 
 def passes(wire: Wire, port: str, source: str, target: str = ALL, tags: str = "") -> bool:
     """Return whether a broadcast frame with a datagram to port 67 reaches another port."""
-    datagram = packet(Probe(Place(source, port), Place(target, ""), "UDP", 67), 1)
+    datagram = packet(Probe(Station(source, port), Station(target, ""), "UDP", 67), 1)
     head = bytes.fromhex(f"ffffffffffff {PORTS[port].mac.replace(':', '')} {tags} 0800")
     arrived = wire.exchange([(port, head + datagram)])["server"]
     return any(each.endswith(datagram) for each in arrived)

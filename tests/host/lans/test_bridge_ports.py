@@ -88,11 +88,11 @@ def test_readers_see_all_ports_during_a_refresh() -> None:
     everything = (ports.snapshot(), roles(ports))
     seen = []
 
-    def look(host: RouteSocket, index: int) -> Link | None:
+    def read_link(host: RouteSocket, index: int) -> Link | None:
         seen.append((ports.snapshot(), roles(ports)))
         return find_link_of(host, index)
 
-    with patch.object(bridge_ports, "find_link_of", look):
+    with patch.object(bridge_ports, "find_link_of", read_link):
         ports.refresh(None)
         ports.refresh(set(ports.ports))
     assert len(seen) > 2 * len(ports.ports)

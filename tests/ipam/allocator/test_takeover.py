@@ -124,20 +124,20 @@ def test_choice_of_the_heir() -> None:
     anybody.
     """
     us, owner, second, other = (int(name_of(number)) for number in range(1, 5))
-    book = PeerRegistry(us, "host1", 1)
+    registry = PeerRegistry(us, "host1", 1)
     whole = Range(0, 256)
     ring = Ring(whole, us, [Entry(0, us, 0, 0), Entry(64, owner, 0, 0), Entry(128, second, 0, 0)])
-    assert book.heir(Ring(whole, us, [Entry(0, us, 0, 0)]).heir) == 0
-    assert book.heir(ring.heir) == owner
-    book.learn({other: "host4"})
-    assert book.heir(Ring(whole, us, [Entry(0, us, 0, 0)]).heir) == other
-    assert book.heir(ring.heir) == owner
-    book.set_topology([KnownPeer(PeerName.from_int(other), "host4", 4)], set())
-    assert book.heir(ring.heir) == other
-    book.set_topology(
+    assert registry.heir(Ring(whole, us, [Entry(0, us, 0, 0)]).heir) == 0
+    assert registry.heir(ring.heir) == owner
+    registry.learn({other: "host4"})
+    assert registry.heir(Ring(whole, us, [Entry(0, us, 0, 0)]).heir) == other
+    assert registry.heir(ring.heir) == owner
+    registry.set_topology([KnownPeer(PeerName.from_int(other), "host4", 4)], set())
+    assert registry.heir(ring.heir) == other
+    registry.set_topology(
         [KnownPeer(PeerName.from_int(each), "", 4) for each in (other, second)], set()
     )
-    assert book.heir(ring.heir) == second
+    assert registry.heir(ring.heir) == second
 
 
 def test_shutdown_leaves_everything_to_an_heir() -> None:
@@ -155,7 +155,7 @@ def test_drained_node_stays_drained_until_resumed() -> None:
     cluster = Cluster(2)
     one, two = cluster.hosts
     one.allocate("a")
-    one.ask("shutdown", lasting=True)
+    one.ask("shutdown", persistent=True)
     cluster.pass_time(LEAVING_S)
     for _ in range(2):
         one.restart()

@@ -29,10 +29,10 @@ BRIDGE = "ip link add weave type bridge; ip link set weave up"
 
 
 @asynccontextmanager
-async def node(folder: str, init: str = f"seed={NAME}") -> AsyncIterator[Node]:
+async def node(directory: str, init: str = f"seed={NAME}") -> AsyncIterator[Node]:
     settings = parse_ipam("10.32.0.0/16", "", init)
     assert settings is not None
-    with StateStore.open(f"{folder}/weft-") as state:
+    with StateStore.open(f"{directory}/weft-") as state:
         ipam = IpamService(
             settings.options(NAME, "host1", 1), IpamStore(state), (), rng=random.Random(1)
         )
@@ -68,12 +68,12 @@ def on_bridge() -> list[str]:
 @in_netns
 async def test_the_gateway_stays_over_restarts_and_the_loss_of_the_bridge() -> None:
     sh(BRIDGE)
-    with tempfile.TemporaryDirectory() as folder:
-        async with node(folder) as it:
+    with tempfile.TemporaryDirectory() as directory:
+        async with node(directory) as it:
             assert await it.expose() == ["10.32.0.1/16"]
             assert str(await it.addresses.allocate("c1")) == "10.32.0.2/16"
         sh(f"ip link delete weave; {BRIDGE}")
-        async with node(folder) as it:
+        async with node(directory) as it:
             await until(lambda: on_bridge() == ["10.32.0.1/16"], "put back")
             assert await it.expose() == ["10.32.0.1/16"]
             assert await it.hide() == ["10.32.0.1/16"]
@@ -87,12 +87,12 @@ async def test_a_subnet_of_the_default_one_is_exposed_beside_it() -> None:
     """The allocator gives one address for both, and records it once."""
     sh(BRIDGE)
     inner, both = "net:10.32.5.0/24", ["10.32.5.1/16", "10.32.5.1/24"]
-    with tempfile.TemporaryDirectory() as folder:
-        async with node(folder) as it:
+    with tempfile.TemporaryDirectory() as directory:
+        async with node(directory) as it:
             assert await it.expose(inner) == ["10.32.5.1/24"]
             assert await it.expose(inner, "net:default") == both[::-1]
             assert (on_bridge(), await it.held()) == (both, ["10.32.5.1/24"])
-        async with node(folder) as it:
+        async with node(directory) as it:
             await until(lambda: len(it.host.exposed) == 2, "put back")
             assert await it.hide(inner) == ["10.32.5.1/24"]
             assert (on_bridge(), await it.held()) == (both[:1], ["10.32.5.1/24"])
@@ -104,8 +104,8 @@ async def test_a_subnet_of_the_default_one_is_exposed_beside_it() -> None:
 @in_netns
 async def test_what_is_on_the_bridge_and_free_is_recorded() -> None:
     sh(f"{BRIDGE}; ip addr add 10.32.9.9/16 dev weave; ip addr add 10.2.0.1/16 dev weave")
-    with tempfile.TemporaryDirectory() as folder:
-        async with node(folder) as it:
+    with tempfile.TemporaryDirectory() as directory:
+        async with node(directory) as it:
             await until(lambda: len(it.host.exposed) == 2, "adopted")
             with anyio.fail_after(20):
                 while await it.held() != ["10.2.0.1/16", "10.32.9.9/16"]:  # noqa: ASYNC110
@@ -117,11 +117,11 @@ async def test_what_is_on_the_bridge_and_free_is_recorded() -> None:
 @in_netns
 async def test_a_containers_address_is_removed_from_the_bridge() -> None:
     sh(BRIDGE)
-    with tempfile.TemporaryDirectory() as folder:
-        async with node(folder) as it:
+    with tempfile.TemporaryDirectory() as directory:
+        async with node(directory) as it:
             await it.addresses.claim("c1", IPv4Interface("10.32.0.7/16"))
         sh("ip addr add 10.32.0.7/16 dev weave")
-        async with node(folder) as it:
+        async with node(directory) as it:
             await until(lambda: on_bridge() == [], "taken off")
             assert await it.held() == []
 
@@ -130,8 +130,8 @@ async def test_a_containers_address_is_removed_from_the_bridge() -> None:
 async def test_without_consensus() -> None:
     """Row 510: what needs no new address does not wait."""
     sh(BRIDGE)
-    with tempfile.TemporaryDirectory() as folder:
-        async with node(folder, "observer") as it:
+    with tempfile.TemporaryDirectory() as directory:
+        async with node(directory, "observer") as it:
             assert await it.expose("10.2.0.1/16") == ["10.2.0.1/16"]
             assert await it.hide("10.2.0.1/16", "net:default") == ["10.2.0.1/16"]
             assert on_bridge() == []
@@ -144,8 +144,8 @@ async def test_without_consensus() -> None:
 @in_netns
 async def test_outside_of_the_range() -> None:
     sh(BRIDGE)
-    with tempfile.TemporaryDirectory() as folder:
-        async with node(folder) as it:
+    with tempfile.TemporaryDirectory() as directory:
+        async with node(directory) as it:
             with pytest.raises(OutOfBoundsError):
                 await it.expose("net:10.99.0.0/24")
             assert on_bridge() == []

@@ -131,18 +131,18 @@ def test_a_host_is_reset(tmp_path: Path) -> None:
 @pytest.mark.root
 def test_nothing_is_left_on_a_node_of_kubernetes(tmp_path: Path) -> None:
     state, plugins, configs = (tmp_path / name for name in ("state", "bin", "net.d"))
-    for folder in (state, plugins, configs):
-        folder.mkdir()
+    for directory in (state, plugins, configs):
+        directory.mkdir()
     (state / "weave-netdata.db").write_bytes(b"of another program")
     for name in ("cni", "cni-calls", "cni-pods", "pending-del"):
         (state / name).mkdir()
     (plugins / "bridge").touch()
-    folders = ["--plugin-dir", str(plugins), "--config-dir", str(configs)]
-    assert weft("setup-cni", "--now", *folders).returncode == 0
+    directories = ["--plugin-dir", str(plugins), "--config-dir", str(configs)]
+    assert weft("setup-cni", "--now", *directories).returncode == 0
     assert len(list(plugins.iterdir())) > 1
     assert list(configs.iterdir())
     options = ["--db-prefix", f"{state}/weft-", "--http-addr", str(tmp_path / "none.sock")]
-    options += ["--control-socket", str(tmp_path / "router.sock"), *folders]
+    options += ["--control-socket", str(tmp_path / "router.sock"), *directories]
     (tmp_path / LOCK_NAME).touch()
     assert weft("reset", *options, apart=True).returncode == 0
     assert not (tmp_path / LOCK_NAME).exists()

@@ -344,11 +344,11 @@ def test_a_damaged_state_file_is_refused(tmp_path: Path, spoil: object) -> None:
 class _Confined(Member):
     """A member whose state is on a small file system of its own mount namespace."""
 
-    def __init__(self, folder: Path, mount_options: str, *more: str) -> None:
-        self.disk = folder / "disk"
+    def __init__(self, directory: Path, mount_options: str, *more: str) -> None:
+        self.disk = directory / "disk"
         self.disk.mkdir()
         self.mount_options = mount_options
-        super().__init__(folder, 1, free_port(), *more, "--db-prefix", f"{self.disk}/weft-")
+        super().__init__(directory, 1, free_port(), *more, "--db-prefix", f"{self.disk}/weft-")
 
     def command(self, argv: list[str]) -> list[str]:
         mount = f'mount -t tmpfs -o {self.mount_options} tmpfs {self.disk} && exec "$@"'

@@ -41,7 +41,7 @@ NAME = PeerName.parse("ce:01:00:00:00:01")
 
 @asynccontextmanager
 async def serving(
-    folder: Path,
+    directory: Path,
     universe: str = "10.32.0.0/16",
     init: str = f"seed={NAME}",
     name: PeerName = NAME,
@@ -50,7 +50,7 @@ async def serving(
 ) -> AsyncIterator[tuple[IpamService, StateStore]]:
     settings = parse_ipam(universe, "", init)
     assert settings is not None
-    with StateStore.open(f"{folder}/weft-") as state:
+    with StateStore.open(f"{directory}/weft-") as state:
         service = IpamService(
             settings.options(name, "host1", 1),
             IpamStore(state),
@@ -236,14 +236,14 @@ async def test_what_is_in_use_is_claimed_at_the_start(tmp_path: Path) -> None:
 
 
 async def test_owned_ranges_are_reported_when_they_change(tmp_path: Path) -> None:
-    told: list[list[str]] = []
+    reported: list[list[str]] = []
     settings = parse_ipam("10.32.0.0/16", "", "consensus=1")
     assert settings is not None
     with StateStore.open(f"{tmp_path}/weft-") as state:
         service = IpamService(
             settings.options(NAME, "host1", 1),
             IpamStore(state),
-            on_ranges=lambda ranges: told.append([str(each) for each in ranges]),
+            on_ranges=lambda ranges: reported.append([str(each) for each in ranges]),
         )
         service.allocator.set_targets(0, 0.0)
         async with anyio.create_task_group() as tasks:
@@ -252,7 +252,7 @@ async def test_owned_ranges_are_reported_when_they_change(tmp_path: Path) -> Non
             await service.allocate("c1")
             await service.allocate("c2")
             tasks.cancel_scope.cancel()
-    assert told == [[], ["10.32.0.0-10.32.255.255"]]
+    assert reported == [[], ["10.32.0.0-10.32.255.255"]]
 
 
 async def test_shut_down(tmp_path: Path) -> None:

@@ -34,8 +34,13 @@ def test_defaults() -> None:
     assert found is not None
     assert found.universe == found.default_subnet == Cidr.parse("10.32.0.0/12")
     assert (found.mode, found.expected, found.seeds) == (Mode.CONSENSUS, 0, ())
-    told = found.options(A, "host1", 7)
-    assert (told.name, told.nick, told.uid, told.universe) == (A, "host1", 7, found.universe)
+    options = found.options(A, "host1", 7)
+    assert (options.name, options.nick, options.uid, options.universe) == (
+        A,
+        "host1",
+        7,
+        found.universe,
+    )
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from tests.control.membership.meshed import members
 pytestmark = pytest.mark.timeout(240)
 
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
-#: Of routers and names, or of what the original was told outside of IPAM.
+#: Of routers and names, or of what the original was given outside of IPAM.
 _OTHERS = ("/name", "/dns", "/domain", "/expose", "/connect", "/forget", "/nothing", "/proxyaddrs")
 _PAGES = ("/status", "/report", "/metrics")
 #: A peer that is reachable is left alone unless one insists.

@@ -313,7 +313,7 @@ def test_the_icmp_error_goes_through_whatever_the_rules_say_for_its_own_path() -
     assert [sent.df for sent in outcome.sent] == [False]
 
 
-def test_an_icmp_error_without_a_way_back_is_lost() -> None:
+def test_an_icmp_error_without_a_route_back_is_lost() -> None:
     relay = World(3, us=1, neighbours=[0, 2], unicast={2: 2}, broadcast={}, mtu=MTU)
     outcome = relay.receive(datagram(0, record(0, 2, ip4_frame(FITS + 1, df=True))), sender=0)
     assert outcome.messages == []
@@ -402,7 +402,7 @@ def behind(tags: bytes, frame: bytes) -> bytes:
     return frame[:12] + tags + frame[12:]
 
 
-def told(frame: bytes, tags: bytes, version: int) -> int:
+def reported_mtu(frame: bytes, tags: bytes, version: int) -> int:
     """Return the MTU in an ICMP error to OURS that has these VLAN tags."""
     assert frame[:12] == mac_of(OURS) + mac_of(THEIRS)
     assert frame[12 : 12 + len(tags)] == tags
@@ -432,7 +432,7 @@ def test_tagged_frames_beyond_the_path_get_an_icmp_error(
     outcome = world.capture(longer)
     assert whole(outcome, longer) == (False, 1)
     (answer,) = outcome.frames
-    assert told(answer, tags, version) == MTU - len(tags)
+    assert reported_mtu(answer, tags, version) == MTU - len(tags)
     assert world.drops() == {}
 
 
@@ -460,7 +460,7 @@ def test_tagged_tcp_super_frames_are_segmented_to_fit_with_an_icmp_error(
     assert [sent.frame for sent in outcome.sent] == [part.frame() for part in expected]
     (answer,) = outcome.frames
     tags = segment.frame()[12 : 12 + 4 * len(vlans)]
-    assert told(answer, tags, version) == MTU - len(tags)
+    assert reported_mtu(answer, tags, version) == MTU - len(tags)
 
 
 # ---- super-frames obey the same rules ----

@@ -185,7 +185,7 @@ def test_tagged_frames_are_handed_up_as_they_were_sent(address: str) -> None:
 
 
 @in_new_netns
-def test_a_neighbour_without_entry_gets_nothing_in_clear() -> None:
+def test_a_neighbour_without_entry_gets_nothing_unencrypted() -> None:
     with fast_host() as host:
         host.maps.clear_peer(1)
         host.bridge.send(frame_of(HERE, THERE))

@@ -1,4 +1,4 @@
-"""Tests of the fast path between encrypted neighbours: no frame may pass in clear.
+"""Tests of the fast path between encrypted neighbours: no frame may pass unencrypted.
 
 A mark on the datagrams stands for ESP, so the kernel needs no IPsec.
 """
@@ -51,7 +51,7 @@ def arrive(host: FastHost, frame: bytes, *, by_esp: bool) -> None:
 
 
 @in_new_netns
-def test_nothing_in_clear_leaves_for_a_closed_address_whatever_the_kernel_is_told() -> None:
+def test_nothing_unencrypted_leaves_for_a_closed_address_in_any_kernel_state() -> None:
     with fast_host() as host:
         Guards(VXLAN_PORT).attach(host.maps.guard)
         host.bridge.send(frame_of(HERE, THERE))

@@ -77,7 +77,7 @@ def directed(frame: bytes) -> bytes:
     return DIRECTED_MAC + frame[6:]
 
 
-def twin(address: str) -> str:
+def mapped(address: str) -> str:
     """Return the IPv6 address for a number of the ring."""
     return str(IPv6Address(PREFIX) + int(ip_address(address)))
 
@@ -96,7 +96,7 @@ def to_group(group: str, body: Any, source: str = "", mac: bytes = OUR_MAC, **ip
         packet = IP(src=source or OURS, dst=group, **ip)
     else:
         ether = Ether(dst=(b"\x33\x33" + to[12:]).hex(":"))
-        packet = IPv6(src=source or twin(OURS), dst=group, **ip)
+        packet = IPv6(src=source or mapped(OURS), dst=group, **ip)
     ether.src = mac.hex(":")
     return bytes(ether / packet / body)
 

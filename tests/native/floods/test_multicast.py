@@ -163,7 +163,7 @@ def test_python_is_woken_once_and_only_by_changes() -> None:
     [igmp_query(), mld_query(), to_group("224.0.0.13", bytes(8), proto=103)],
     ids=["igmp", "mld", "pim"],
 )
-def test_a_multicast_router_is_noticed_and_heard_by_all(frame: bytes) -> None:
+def test_a_multicast_router_is_noticed_and_received_by_all(frame: bytes) -> None:
     world = Limited()
     assert world.receivers(frame[:6] + OUR_MAC + frame[12:]) == FLOODED
     assert [world.table.snooped(world.now_s + after).router for after in (299, 300)] == [

@@ -18,9 +18,9 @@ from tests.native.floods.network import (
     arp,
     directed,
     entry,
+    mapped,
     request,
     solicitation,
-    twin,
 )
 from tests.native.world import datagram, frame_infos, frame_of, mac_of, name_of, record
 from weftnet.containers.mac_announcer import announcement
@@ -29,7 +29,7 @@ from weftnet.native import lib
 from weftnet.native.datapath import Batch
 
 pytestmark = pytest.mark.native
-both_families = pytest.mark.parametrize("form", [str, twin], ids=["ipv4", "ipv6"])
+both_families = pytest.mark.parametrize("form", [str, mapped], ids=["ipv4", "ipv6"])
 Form = Callable[[str], str]
 STRANGER = bytes.fromhex("0a0000000007")
 
@@ -73,7 +73,7 @@ def test_a_listed_address_goes_to_the_peers_that_list_it() -> None:
     world = Limited()
     listed = {"10.9.0.1": [1, 4], "10.32.2.7": [3], "fd99::1": [2], "10.9.0.2": [0]}
     world.add(*(entry(Receives.ADDRESS, peer, each) for each in listed for peer in listed[each]))
-    listed |= {twin("10.32.2.7"): [3], "10.9.0.2": []}
+    listed |= {mapped("10.32.2.7"): [3], "10.9.0.2": []}
     assert {each: world.receivers(request(each)) for each in listed} == listed
 
 
@@ -91,14 +91,14 @@ def test_what_is_in_doubt_is_flooded() -> None:
     frames = {
         "an unknown address": arp("10.9.0.1"),
         "an unknown IPv6 address": solicitation("fd99::a20:201"),
-        "a twin outside the range": solicitation(twin("10.9.0.1")),
+        "a mapped address outside the range": solicitation(mapped("10.9.0.1")),
         "an old owner": arp("10.32.3.1"),
         "an owner that is gone": arp("10.40.0.1"),
         "a probe": arp("10.32.2.1", sender="0.0.0.0"),
-        "duplicate address detection": solicitation(twin("10.32.2.1"), "::"),
+        "duplicate address detection": solicitation(mapped("10.32.2.1"), "::"),
         "gratuitous ARP": arp(OURS),
         "a reply": arp("10.32.2.1", op=2),
-        "an advertisement": advertisement(twin(OURS)),
+        "an advertisement": advertisement(mapped(OURS)),
         "a VLAN": usual[:12] + b"\x81\0\0\5" + usual[12:],
         "another group MAC": b"\1" + usual[1:],
         "half a request": usual[:41],
@@ -160,7 +160,7 @@ def test_floods_are_limited_and_one_sender_gets_half() -> None:
 
 @pytest.mark.parametrize("family", [4, 6])
 def test_an_address_is_also_sought_where_it_was_announced(family: int) -> None:
-    world, address = Limited(), "10.32.2.9" if family == 4 else twin("10.32.2.9")
+    world, address = Limited(), "10.32.2.9" if family == 4 else mapped("10.32.2.9")
     found = []
     for peer in (4, 1, 2):
         mac = mac_of(peer)
@@ -178,7 +178,7 @@ def test_our_addresses_at_other_macs_are_claimed_once() -> None:
     assert world.table.take_claims() == ()
     for _ in range(2):
         world.capture(arp(OURS, mac=STRANGER), arp("10.32.2.1", mac=STRANGER))
-        world.arrive(3, advertisement(twin("10.32.0.5"), mac_of(3)))
+        world.arrive(3, advertisement(mapped("10.32.0.5"), mac_of(3)))
     assert list(map(IPv4Address, world.table.take_claims())) == [
         IPv4Address(OURS),
         IPv4Address("10.32.0.5"),
@@ -226,7 +226,7 @@ def test_a_full_ring_changes_piece_by_piece() -> None:
     assert world.receivers(arp(str(address + 2))) == [5]
 
 
-def test_a_sender_is_told_where_its_destination_is_once_a_minute_and_connection() -> None:
+def test_a_sender_learns_where_its_destination_is_once_a_minute_and_connection() -> None:
     world = Limited()
     world.remove(entry(Receives.PEER, 2))
     world.learn(0, 7)

@@ -292,7 +292,7 @@ def test_datagrams_leave_from_the_address_that_the_neighbour_dialled(
 
 
 @in_new_netns
-def test_df_datagrams_above_the_path_mtu_are_refused_and_told() -> None:
+def test_df_datagrams_above_the_path_mtu_are_refused_and_reported() -> None:
     set_mtu("lo", 1500)
     with sleeve() as here, sleeve() as there:
         world, other = towards(there, mtu=8938), World(2, us=1)

@@ -107,7 +107,7 @@ async def test_a_reused_address_is_reachable_at_once() -> None:
         mac = new.read("/sys/class/net/ethwe/address")
         assert mac != before
         for guest in (near, far):
-            # told, not asked: nobody has sent it anything meanwhile
+            # announced, not requested: nobody has sent it anything meanwhile
             await until(partial(_knows, guest, new.ipv4, mac), "the new MAC")
             assert (await guest.ping(new, count=1, wait_s=3.0)).ok
 

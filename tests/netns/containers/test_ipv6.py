@@ -67,15 +67,15 @@ async def test_a_reused_address_answers_within_a_second(lab: Lab) -> None:
     client, old = lab.new_guest(first, "client"), lab.new_guest(first, "old")
     new = lab.new_guest(second, "new")
     await client.attach()
-    number, twin = await old.attach()
-    assert twin == str(PLAN.twin(ip_interface(number)).ip)
-    assert f"{number}/12 {twin}/108" in await first.ask_weft("ps", "old")
-    assert (await client.ping(twin, count=1, wait_s=5.0)).ok
-    assert await old.detach() == [number, twin]
-    assert await new.attach(f"{twin}/108") == [twin]
+    number, mapped = await old.attach()
+    assert mapped == str(PLAN.mapped(ip_interface(number)).ip)
+    assert f"{number}/12 {mapped}/108" in await first.ask_weft("ps", "old")
+    assert (await client.ping(mapped, count=1, wait_s=5.0)).ok
+    assert await old.detach() == [number, mapped]
+    assert await new.attach(f"{mapped}/108") == [mapped]
     assert not new.addresses(Family.IPV4)
     # without an advertisement the client sends to the old MAC address for 4 s or more
-    await client.run("ping", "-n", "-c", "1", "-i", "0.1", "-w", "1", twin)
+    await client.run("ping", "-n", "-c", "1", "-i", "0.1", "-w", "1", mapped)
     assert (await owned(second))["new"] == [f"{number}/12"]
 
 
@@ -115,9 +115,9 @@ async def test_cni(lab: Lab, tmp_path: Path, index: int, everywhere: list[str]) 
         assert cni("ADD").result == result
         cni("CHECK", prevResult=result).nothing()
         assert clean(await host.audit())
-        twin = result["ips"][-1]["address"]
-        cni.pod.run("ip", "address", "del", twin, "dev", "eth0")
-        assert cni("CHECK", prevResult=result).error["msg"] == f"address {twin} is missing"
+        mapped = result["ips"][-1]["address"]
+        cni.pod.run("ip", "address", "del", mapped, "dev", "eth0")
+        assert cni("CHECK", prevResult=result).error["msg"] == f"address {mapped} is missing"
         cni("GC", **{"cni.dev/valid-attachments": []}).nothing()
         assert cni.pod.links() == {"lo"}
         assert cni.pod.container not in await owned(host)
@@ -180,7 +180,7 @@ async def test_the_last_release_reads_the_state_file(tmp_path: Path) -> None:
         assert all(ident.startswith("weave:expose") for ident in await owned(host))
 
 
-async def test_twins_in_the_http_api(lab: Lab) -> None:
+async def test_mapped_addresses_in_the_http_api(lab: Lab) -> None:
     async def text(method: str, path: str, code: int = 200) -> str:
         response = await ask(lab.hosts[0], method, path)
         assert response.status_code == code, response.text

@@ -43,8 +43,8 @@ RESOLVED = shutil.which(
 STUB = "/run/systemd/resolve/stub-resolv.conf"
 
 
-def write(folder: Path, name: str, text: str) -> None:
-    (folder / name).write_text(text)
+def write(directory: Path, name: str, text: str) -> None:
+    (directory / name).write_text(text)
 
 
 def resolv_conf(host: Host, upstream: str = UPSTREAM) -> str:
@@ -145,8 +145,8 @@ async def test_containers_of_three_hosts_find_each_other() -> None:
             whole = (await client.run("dig", "nobody.weave.local", check=False)).stdout
             assert "status: NXDOMAIN" in whole
             assert (await client.run("getent", "hosts", "nobody", check=False)).returncode == 2
-            for way in ("+notcp", "+tcp"):
-                assert await dig(client, way, "www.example.org") == [FOREIGN]
+            for transport in ("+notcp", "+tcp"):
+                assert await dig(client, transport, "www.example.org") == [FOREIGN]
         # more than a datagram takes
         many = [f"10.99.1.{number}" for number in range(1, 101)]
         await lab.hosts[2].ask_weft("dns-add", *many, "-h", "many")

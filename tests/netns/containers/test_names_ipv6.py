@@ -56,9 +56,9 @@ async def test_names_of_both_families_and_of_ipv6_alone() -> None:
         await db.attach()
         await follow(db, only)
         assert await http_get(only, "/dns-address-port") == f"[{server}]:53"
-        for way in ("+notcp", "+tcp"):
-            assert await dig(db, way, "shop", "AAAA") == [web.ipv6]
-            assert await dig(db, way, "www.example.org") == [FOREIGN]
+        for transport in ("+notcp", "+tcp"):
+            assert await dig(db, transport, "shop", "AAAA") == [web.ipv6]
+            assert await dig(db, transport, "www.example.org") == [FOREIGN]
         assert await dig(db, "-x", web.ipv6) == ["shop.weave.local."]
         await until_resolved(both, "db", db.ipv6)
         assert "status: NOERROR" in (await web.run("dig", "db.weave.local", "A")).stdout

@@ -58,7 +58,7 @@ class Router:
         self.node = done.features.name
         self.uid = features.conn_id ^ done.features.conn_id
         self.ids: dict[str, int] = {str(self.node): done.features.short_id or 0}
-        self.heard: dict[str, Any] = {"offered": done.features.overlays, "acks": []}
+        self.received: dict[str, Any] = {"offered": done.features.overlays, "acks": []}
         self.frames: list[tuple[int, bytes]] = []
         self.heartbeats: list[bytes] = []
         self.tcp.setblocking(False)
@@ -99,18 +99,18 @@ class Router:
             length = 14 + BRIDGE_MTU
             beat = bytes(14) + uid + length.to_bytes(2, "big")
             self.send(self.ids[str(self.node)], beat.ljust(length, b"\0"))
-        self._hear_tcp()
-        self._hear_sleeve()
-        self._hear_vxlan()
+        self._receive_tcp()
+        self._receive_sleeve()
+        self._receive_vxlan()
         time.sleep(0.005)
 
-    def _hear_tcp(self) -> None:
+    def _receive_tcp(self) -> None:
         while data := _receive(self.tcp):
             self.done.frames.feed(data)
         while (body := self.done.frames.next_body()) is not None:
             message = self.done.opener.open(body)
             if message[:1] == bytes((Tag.OVERLAY_CONTROL,)):
-                self.heard["acks"].append([message[1], message[2]])
+                self.received["acks"].append([message[1], message[2]])
             elif message[:1] == bytes((Tag.GOSSIP,)) and b"topology" in message[:20]:
                 self._learn_ids(message)
 
@@ -121,7 +121,7 @@ class Router:
                 if record.summary.short_id is not None:
                     self.ids[str(record.name)] = record.summary.short_id
 
-    def _hear_sleeve(self) -> None:
+    def _receive_sleeve(self) -> None:
         while data := _receive(self.sleeve):
             inner = data[20:]
             if inner[:14] != bytes(14):
@@ -129,11 +129,11 @@ class Router:
             elif len(inner) == 22:
                 self._control(SLEEVE, 1)
 
-    def _hear_vxlan(self) -> None:
+    def _receive_vxlan(self) -> None:
         while data := _receive(self.vxlan):
             vni = int.from_bytes(data[4:7], "big")
             if data[:4] != b"\x08\0\0\0" or vni != SHORT_ID << 12 | self.ids[str(self.node)]:
-                self.heard["stray"] = data[:8].hex()
+                self.received["stray"] = data[:8].hex()
             elif data[8:22] == bytes(14):
                 self.heartbeats.append(data[8:])
                 self._control(FASTDP, 0)
@@ -141,8 +141,8 @@ class Router:
                 self.frames.append((FASTDP, data[8:]))
 
     def _control(self, overlay: int, kind: int) -> None:
-        if (told := self.heard.setdefault("told", [])).count([overlay, kind]) == 0:
-            told.append([overlay, kind])
+        if (reported := self.received.setdefault("told", [])).count([overlay, kind]) == 0:
+            reported.append([overlay, kind])
             self.say(bytes((Tag.OVERLAY_CONTROL, overlay, kind)))
 
     def wait(self, what: str, kind: int, at: int, wanted: bytes) -> bytes:
@@ -156,10 +156,10 @@ class Router:
             for overlay, found in self.frames:
                 is_ours = found[:6] == MAC and found[12:14] == kind.to_bytes(2, "big")
                 if is_ours and found[at : at + len(wanted)] == wanted:
-                    self.heard[what] = overlay
+                    self.received[what] = overlay
                     self.frames.clear()
                     return found
-        self.heard[what] = None
+        self.received[what] = None
         return bytes(64)
 
 
@@ -222,7 +222,7 @@ def main(node_ip: str, near: str, far: str) -> None:
     """Join the mesh, exchange frames, and print what arrived."""
     router = Router(node_ip)
     limit = time.monotonic() + PATIENCE_S
-    while len(router.heard["acks"]) < 2 and time.monotonic() < limit:
+    while len(router.received["acks"]) < 2 and time.monotonic() < limit:
         router.turn()
     router.gossip()
     node_id = router.ids[str(router.node)]
@@ -236,9 +236,9 @@ def main(node_ip: str, near: str, far: str) -> None:
     router.send(others[0] if others else node_id, ping(mac, far, 2))
     router.wait("far", 0x0800, 34, b"\0\0")
     beat = router.heartbeats[0] if router.heartbeats else bytes(24)
-    router.heard["uid_ok"] = beat[14:22] == router.uid.to_bytes(8, "big")
-    router.heard["length_ok"] = int.from_bytes(beat[22:24], "big") == len(beat)
-    sys.stdout.write(json.dumps(router.heard))
+    router.received["uid_ok"] = beat[14:22] == router.uid.to_bytes(8, "big")
+    router.received["length_ok"] = int.from_bytes(beat[22:24], "big") == len(beat)
+    sys.stdout.write(json.dumps(router.received))
 
 
 if __name__ == "__main__":

@@ -99,7 +99,7 @@ async def test_bulk_passes_without_the_router(lab: Lab, stream_tool: Path) -> No
 
 
 @pytest.mark.parametrize("cipher", ["secretbox", "aes-256-gcm"])
-async def test_what_is_encrypted_never_takes_it_in_clear(cipher: str, stream_tool: Path) -> None:
+async def test_encrypted_frames_never_take_plain_vxlan(cipher: str, stream_tool: Path) -> None:
     async with Lab(2) as lab:
         with lab.hosts[0].capture() as capture:
             await lab.start_weft(password=PASSWORD, cipher=cipher)
@@ -159,7 +159,7 @@ async def test_a_container_that_moves_is_found(lab: Lab) -> None:
 @pytest.mark.parametrize("options", [(), ("--no-fastdp",)], ids=["fastdp", "sleeve"])
 @pytest.mark.alone
 async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[str]) -> None:
-    """The new host has heard from the container until the last moment, as it would in a loop."""
+    """The new host receives the container's frames until the last moment, as it would in a loop."""
     async with Lab(3) as lab:
         await lab.start_weft(*options, mesh=True)
         await lab.converged(overlay="sleeve" if options else "fastdp")

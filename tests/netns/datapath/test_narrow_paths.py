@@ -1,4 +1,4 @@
-"""Tests of long packets whose senders cannot be told of a narrow path, such as multicast.
+"""Tests of long packets whose senders cannot be notified of a narrow path, such as multicast.
 
 Ref: docs/protocol/sleeve.md#sending-frames, docs/protocol/sleeve.md#mtu-of-a-path.
 """
@@ -99,10 +99,10 @@ async def test_multicast_of_every_size_reaches_a_narrower_host(*, fragments: boo
                     for receiver in receivers:
                         await _arrives(receiver, data)
                 sender.setsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT, 1350)
-                train = [bytes([number]) * 1350 for number in range(10)]
-                sender.sendto(b"".join(train), (group, PORT))
+                gso_batch = [bytes([number]) * 1350 for number in range(10)]
+                sender.sendto(b"".join(gso_batch), (group, PORT))
                 for receiver in receivers:
-                    for data in train:
+                    for data in gso_batch:
                         await _arrives(receiver, data)
 
 

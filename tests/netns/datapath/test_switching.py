@@ -24,7 +24,7 @@ pytestmark = netns()
 #: IEEE's for experiments.
 ETHERTYPE = bytes.fromhex("88b5")
 COUNT = 50
-#: Until a container that moved is heard from its new host.
+#: Until a container that moved is learned at its new host.
 MOVED_S = 10.0
 
 
@@ -135,11 +135,11 @@ async def test_a_relay_learns_nothing_of_what_is_not_for_it() -> None:
         frames = [_frame(stranger, last.mac, number) for number in range(5)]
         middle = lab.hosts[1]
         macs = {entry["Mac"] for entry in (await middle.report())["Router"]["MACs"] or ()}
-        heard_before = stranger.mac in macs
+        learned_before = stranger.mac in macs
         _send(stranger, frames)
         await anyio.sleep(0.2)
         macs = {entry["Mac"] for entry in (await middle.report())["Router"]["MACs"] or ()}
-        assert (stranger.mac in macs) == heard_before
+        assert (stranger.mac in macs) == learned_before
         far = {entry["Mac"] for entry in (await lab.hosts[2].report())["Router"]["MACs"] or ()}
         assert stranger.mac in far
 

@@ -99,7 +99,7 @@ async def _carries_fragments(host: Host) -> bool:
     return all(each["StackFragmentation"] for each in (await host.report())["Forwarders"])
 
 
-async def _told(source: Container, target: str, size: int, *options: str) -> int | None:
+async def _reported_mtu(source: Container, target: str, size: int, *options: str) -> int | None:
     """Return the MTU in the response to a long ping, or None if there is no response."""
     argv = ("ping", "-n", "-c2", "-i0.2", "-W0.5", f"-s{size}", "-Mdo", *options, target)
     said = (await source.run(*argv, check=False)).stdout
@@ -126,7 +126,7 @@ async def test_ipv4_with_df_gets_fragmentation_needed(lab: Lab) -> None:
     one, other = lab.containers
     before = await counters(lab.hosts[0])
     with one.capture() as capture:
-        assert await _told(one, other.ipv4, 5000) == OVERLAY_MTU
+        assert await _reported_mtu(one, other.ipv4, 5000) == OVERLAY_MTU
         answers = _answers(capture.packets(), ICMP)
     assert len(answers) == 1, "the second ping knows already"
     (answer,) = answers
@@ -146,12 +146,12 @@ async def test_ipv4_with_df_gets_fragmentation_needed(lab: Lab) -> None:
 async def test_ipv6_gets_packet_too_big(lab: Lab) -> None:
     one, other = lab.containers
     with one.capture() as capture:
-        assert await _told(one, other.ipv6, 5000, "-6") == OVERLAY_MTU
+        assert await _reported_mtu(one, other.ipv6, 5000, "-6") == OVERLAY_MTU
         answers = _answers(capture.packets(), ICMPv6PacketTooBig)
     assert len(answers) == 1
     assert answers[0][ICMPv6PacketTooBig].mtu == OVERLAY_MTU
     assert (answers[0].src, answers[0].dst) == (other.mac, one.mac)
-    # The container cuts what it may cut; the other end is told when it answers for the first time.
+    # The container fragments what it may; the other end learns the MTU at its first response.
     assert (await one.ping(other, size=5000, ipv6=True)).received >= 2
     size = OVERLAY_MTU - 48
     assert (await one.ping(other, size=size, ipv6=True, dont_fragment=True)).received == 3
@@ -172,7 +172,7 @@ async def test_no_icmp_for_an_error_or_a_broadcast(lab: Lab) -> None:
     one, other = lab.containers
     one.ip(f"neigh replace {other.ipv4} lladdr 02:00:00:00:99:99 dev eth0")
     before = await counters(lab.hosts[0])
-    assert await _told(one, other.ipv4, 5000) is None
+    assert await _reported_mtu(one, other.ipv4, 5000) is None
     found = grown(before, await counters(lab.hosts[0]))
     assert found["flooded_frames"] >= 2
     assert not {"too_big_answers", "drop_too_big_flooded"} & found.keys()
@@ -183,13 +183,13 @@ async def test_the_relay_before_the_narrow_link_sends_icmp(narrow_line: Lab) -> 
     before = [await counters(host) for host in narrow_line.hosts]
     with first.capture() as capture:
         # Fits the first link, not the second: h2 answers, in the name of the last container.
-        assert await _told(first, last.ipv4, NARROW_MTU - 27) == NARROW_MTU
+        assert await _reported_mtu(first, last.ipv4, NARROW_MTU - 27) == NARROW_MTU
         answers = _answers(capture.packets(), ICMP)
     assert len(answers) == 1
     assert answers[0].src == last.mac
     after = [await counters(host) for host in narrow_line.hosts]
-    told = [grown(b, a).get("too_big_answers", 0) for b, a in zip(before, after, strict=True)]
-    assert told == [0, 1, 0]
+    reported = [grown(b, a).get("too_big_answers", 0) for b, a in zip(before, after, strict=True)]
+    assert reported == [0, 1, 0]
     assert (await first.ping(last, size=NARROW_MTU - 28, dont_fragment=True)).received == 3
     # Other paths keep their own number.
     assert (await first.ping(middle, size=OVERLAY_MTU - 28, dont_fragment=True)).received == 3
@@ -197,15 +197,15 @@ async def test_the_relay_before_the_narrow_link_sends_icmp(narrow_line: Lab) -> 
 
 async def test_the_relay_sends_icmpv6(narrow_line: Lab) -> None:
     first, _, last = narrow_line.containers
-    assert await _told(first, last.ipv6, NARROW_MTU - 47, "-6") == NARROW_MTU
+    assert await _reported_mtu(first, last.ipv6, NARROW_MTU - 47, "-6") == NARROW_MTU
     assert (await first.ping(last, size=3000, ipv6=True, count=4)).received >= 2
 
 
 async def test_too_big_for_both_links(narrow_line: Lab) -> None:
     """The first router answers for its path, and then the relay for the next one."""
     first, _, last = narrow_line.containers
-    assert await _told(first, last.ipv4, 5000) == OVERLAY_MTU
-    assert await _told(first, last.ipv4, OVERLAY_MTU - 28) == NARROW_MTU
+    assert await _reported_mtu(first, last.ipv4, 5000) == OVERLAY_MTU
+    assert await _reported_mtu(first, last.ipv4, OVERLAY_MTU - 28) == NARROW_MTU
     assert (await first.iperf(last)).gbps > 0.02
 
 
@@ -262,8 +262,8 @@ async def test_the_router_of_a_narrow_bridge_sends_icmp() -> None:
         await lab.wait_connected()
         one, other = lab.containers
         before = await counters(first)
-        assert await _told(other, one.ipv4, 5000) == 1400
-        assert await _told(other, one.ipv6, 5000, "-6") == 1400
+        assert await _reported_mtu(other, one.ipv4, 5000) == 1400
+        assert await _reported_mtu(other, one.ipv6, 5000, "-6") == 1400
         assert grown(before, await counters(first))["too_big_answers"] == 2
         assert (await other.ping(one, size=1372, dont_fragment=True)).received == 3
         assert (await other.ping(one, size=5000, dont_fragment=False)).received == 3
@@ -278,8 +278,8 @@ async def test_a_container_with_a_larger_mtu_than_the_bridge(capture: str) -> No
         assert one.host.mtu("weave") == OVERLAY_MTU
         for container in lab.containers:
             container.set_mtu(65535)
-        assert await _told(one, other.ipv4, 5000) == OVERLAY_MTU
-        assert await _told(one, other.ipv6, 5000, "-6") == OVERLAY_MTU
+        assert await _reported_mtu(one, other.ipv4, 5000) == OVERLAY_MTU
+        assert await _reported_mtu(one, other.ipv6, 5000, "-6") == OVERLAY_MTU
         for size in (1411, 10_000, 60_000):
             assert (await one.ping(other, size=size, dont_fragment=False)).received == 3
         assert (await one.iperf(other, length=10_000, bitrate="50M")).gbps > 0.04

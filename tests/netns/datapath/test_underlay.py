@@ -74,7 +74,7 @@ async def _record(lab: Lab, tool: Path) -> Captured:
         return {name: list(capture.packets()) for name, capture in captures.items()}
 
 
-def _assert_by_the_book(captured: Captured) -> None:
+def _assert_conforms(captured: Captured) -> None:
     for name, packets in captured.items():
         assert not underlay.oversized(packets, MTU), name
         seen = underlay.read(packets)
@@ -120,7 +120,7 @@ async def test_mesh(stream_tool: Path) -> None:
     async with Lab(3, "mesh", underlay_mtu=MTU) as lab:
         await lab.start_weft()
         captured = await _record(lab, stream_tool)
-        _assert_by_the_book(captured)
+        _assert_conforms(captured)
         _assert_every_kind_was_there(captured)
         h1, h2, h3 = (host.peer_name for host in lab.hosts)
         for host in lab.hosts:
@@ -137,7 +137,7 @@ async def test_line_relays_and_keeps_the_source(stream_tool: Path) -> None:
     async with Lab(3, "line", underlay_mtu=MTU) as lab:
         await lab.start_weft()
         captured = await _record(lab, stream_tool)
-        _assert_by_the_book(captured)
+        _assert_conforms(captured)
         _assert_every_kind_was_there(captured)
         h1, h2, h3 = (host.peer_name for host in lab.hosts)
         middle = underlay.read(captured["h2"])

@@ -93,7 +93,7 @@ async def test_nothing_inner_is_seen_outside(sealed_lab: Lab) -> None:
     )
 
 
-async def test_in_clear_all_of_it_is_seen() -> None:
+async def test_without_encryption_everything_is_seen() -> None:
     """Without a password, the same search finds every secret."""
     async with Lab(2) as lab:
         await lab.start_weft(mesh=True)
@@ -133,10 +133,10 @@ async def test_other_sources_of_the_password(source: str, monkeypatch: pytest.Mo
         if source == "variable":
             monkeypatch.setenv("WEAVE_PASSWORD", PASSWORD)
         elif source == "credential":
-            folder = second.run_path / "credentials"
-            folder.mkdir(mode=0o700)
-            (folder / "weave-password").write_text(f"{PASSWORD}\n")
-            inside = Path(second.control_socket).parent / folder.name
+            directory = second.run_path / "credentials"
+            directory.mkdir(mode=0o700)
+            (directory / "weave-password").write_text(f"{PASSWORD}\n")
+            inside = Path(second.control_socket).parent / directory.name
             monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(inside))
         await second.start_weft(*options, peers=[first.address])
         await second.wait_established(1)

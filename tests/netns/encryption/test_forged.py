@@ -123,7 +123,7 @@ async def test_replayed_datagrams_are_dropped_and_counted(sealed_lab: Lab) -> No
     assert moved.get("delivered_frames", 0) <= 2
 
 
-async def test_datagrams_in_clear_are_dropped_and_counted(sealed_lab: Lab) -> None:
+async def test_unencrypted_datagrams_are_dropped_and_counted(sealed_lab: Lab) -> None:
     one, other = sealed_lab.containers
     first, second = sealed_lab.hosts
     with second.capture() as capture:

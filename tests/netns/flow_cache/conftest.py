@@ -1,4 +1,4 @@
-"""The twins that the tests of this directory share."""
+"""The networks that the tests of this directory share."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ import pytest
 
 from tests.netns.flow_cache.cluster import clustered
 from tests.netns.flow_cache.network import launched
-from tests.netns.flow_cache.twins import Twins, open_twins
+from tests.netns.flow_cache.pair import NetworkPair, open_pair
 
 
 @pytest.fixture(scope="package")
 async def clusters(
     tmp_path_factory: pytest.TempPathFactory, anyio_backend: object
-) -> AsyncIterator[Twins]:
+) -> AsyncIterator[NetworkPair]:
     """Run two Kubernetes clusters."""
-    async with open_twins(
+    async with open_pair(
         lambda *options: clustered(tmp_path_factory.mktemp("api"), *options)
     ) as made:
         yield made
 
 
 @pytest.fixture(scope="package")
-async def twins(anyio_backend: object) -> AsyncIterator[Twins]:
+async def pair(anyio_backend: object) -> AsyncIterator[NetworkPair]:
     """Run two networks of plain hosts."""
-    async with open_twins(launched) as made:
+    async with open_pair(launched) as made:
         yield made

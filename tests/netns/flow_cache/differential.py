@@ -1,7 +1,7 @@
 """The differential test: random changes under cached flows have the effect that they have without.
 
 A round begins when all flows are cached. It adds and removes rules that rewrite headers, and may
-add something that stops flows. A second later the twins are compared, and what stops flows is
+add something that stops flows. A second later the networks are compared, and what stops flows is
 undone. ``WEFT_FLOW_ROUNDS`` is the number of rounds, and ``WEFT_FLOW_SEED`` chooses other changes.
 """
 
@@ -25,7 +25,7 @@ from tests.netns.flow_cache.changes import (
 )
 from tests.netns.flow_cache.flows import VXLAN_PORT, Plan
 from tests.netns.flow_cache.network import HOSTS, Outcome
-from tests.netns.flow_cache.twins import Twins, find_broken
+from tests.netns.flow_cache.pair import NetworkPair, find_broken
 from weftnet.base.ip import Family
 
 SEED: Final = int(os.environ.get("WEFT_FLOW_SEED", "1"))
@@ -154,40 +154,40 @@ class _Chooser:
         return [Policy(plan, also, is_egress=self.random.random() < 0.5)]
 
 
-def _compare(twins: Twins, rewrites: list[Change], obstacles: list[Change]) -> Outcome:
+def _compare(pair: NetworkPair, rewrites: list[Change], obstacles: list[Change]) -> Outcome:
     """Make the changes, compare the networks, and undo the obstacles."""
-    twins.apply(rewrites + obstacles)
+    pair.apply(rewrites + obstacles)
     try:
-        return twins.compare(flushed=[each.host for each in obstacles if isinstance(each, Flush)])
+        return pair.compare(flushed=[each.host for each in obstacles if isinstance(each, Flush)])
     finally:
-        twins.undo(obstacles)
+        pair.undo(obstacles)
 
 
-def run_rounds(twins: Twins, rounds: int, *, has_inet: bool = True) -> str:
+def run_rounds(pair: NetworkPair, rounds: int, *, has_inet: bool = True) -> str:
     """Run ``rounds``, or as many as the environment says; return a summary."""
     rounds = int(os.environ.get("WEFT_FLOW_ROUNDS", rounds))
-    is_cluster = twins.cached.api is not None
-    chooser = _Chooser(list(twins.cached.flows), is_cluster=is_cluster, has_inet=has_inet)
+    is_cluster = pair.cached.api is not None
+    chooser = _Chooser(list(pair.cached.flows), is_cluster=is_cluster, has_inet=has_inet)
     rewrites: list[Change] = []
     stopped, headers = 0, set()
     try:
         for number in range(rounds):
             fresh = [chooser.choose_rewrite() for _ in range(3)]
             obstacles = chooser.choose_obstacle()
-            twins.warm_up()
+            pair.warm_up()
             while len(rewrites) + len(fresh) > _REWRITES_MAX:
-                twins.undo([rewrites.pop(chooser.random.randrange(len(rewrites)))])
+                pair.undo([rewrites.pop(chooser.random.randrange(len(rewrites)))])
             rewrites += fresh
             try:
-                outcome = _compare(twins, fresh, obstacles)
+                outcome = _compare(pair, fresh, obstacles)
             except AssertionError as err:
                 changes = "\n".join(map(str, rewrites + obstacles))
                 raise AssertionError(f"seed {SEED}, round {number}:\n{changes}\n{err}") from None
             stopped += len(find_broken(outcome))
             headers |= {each for arrivals in outcome.values() for each in arrivals.headers}
     finally:
-        twins.undo(rewrites)
-        twins.reopen(twins.cached.flows)
+        pair.undo(rewrites)
+        pair.reopen(pair.cached.flows)
     assert stopped, "no change has stopped a flow"
     assert any(" dscp 0 " not in each for each in headers), "no change has rewritten a header"
     return f"seed {SEED}: {rounds} rounds, {stopped} flows stopped, {len(headers)} kinds of headers"

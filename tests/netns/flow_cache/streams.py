@@ -68,7 +68,10 @@ def transfer_cached(network: Network, plan: Plan, length: int, direction: int = 
 def count_packets(network: Network, pod: str) -> int:
     """Return how many packets have passed the interface of a pod."""
     statistics = "/sys/class/net/eth0/statistics"
-    return sum(int(network.pods[pod].read(f"{statistics}/{way}_packets")) for way in ("rx", "tx"))
+    return sum(
+        int(network.pods[pod].read(f"{statistics}/{direction}_packets"))
+        for direction in ("rx", "tx")
+    )
 
 
 def drain(ends: Sequence[socket.socket]) -> None:

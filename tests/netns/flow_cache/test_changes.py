@@ -25,7 +25,7 @@ from tests.netns.flow_cache.network import (
     UDP6_OVER_4,
     UDP6_OVER_6,
 )
-from tests.netns.flow_cache.twins import FOLLOWS_S, MESSAGES, Twins, find_broken
+from tests.netns.flow_cache.pair import FOLLOWS_S, MESSAGES, NetworkPair, find_broken
 from tests.netns.node.test_handover import stand_by
 from tests.netns.support import netns
 from weftnet.base.ip import Family
@@ -35,7 +35,7 @@ pytestmark = [*netns(), pytest.mark.alone]
 _ON_H1 = {plan for plan in PLANS if "h1" in (HOSTS[plan.client], HOSTS[plan.server])}
 
 
-async def test_a_drop_rule(twins: Twins) -> None:
+async def test_a_drop_rule(pair: NetworkPair) -> None:
     dropped = {
         "h1": (REMOTE_TCP, LOCAL_UDP, TCP6_OVER_4),
         "h2": (REMOTE_UDP, SERVICE_TCP, LOCAL_UDP6),
@@ -45,142 +45,142 @@ async def test_a_drop_rule(twins: Twins) -> None:
         nft(host, "inet", "forward", *(f"{plan.protocol} dport {plan.port} drop" for plan in plans))
         for host, plans in dropped.items()
     ]
-    with twins.changed(*rules):
-        assert find_broken(twins.compare()) == set().union(*dropped.values())
-    twins.reopen(PLANS)
+    with pair.changed(*rules):
+        assert find_broken(pair.compare()) == set().union(*dropped.values())
+    pair.reopen(PLANS)
 
 
-async def test_a_flush_of_conntrack(twins: Twins) -> None:
+async def test_a_flush_of_conntrack(pair: NetworkPair) -> None:
     ports = "{ 7000-8999 }"
     rules = (f"th {side} {ports} ct state new drop" for side in ("sport", "dport"))
-    with twins.changed(nft("h1", "inet", "forward", *rules)):
-        twins.warm_up()
-        twins.apply([Flush("h1")])
-        assert find_broken(twins.compare()) == _ON_H1
-    twins.reopen(PLANS)
+    with pair.changed(nft("h1", "inet", "forward", *rules)):
+        pair.warm_up()
+        pair.apply([Flush("h1")])
+        assert find_broken(pair.compare()) == _ON_H1
+    pair.reopen(PLANS)
 
 
-async def test_changed_routes(twins: Twins) -> None:
-    """One leads the datagrams through a gateway, and one ends the way to a Service's endpoint."""
-    other = twins.cached.hosts["h2"].address
+async def test_changed_routes(pair: NetworkPair) -> None:
+    """One route leads the datagrams through a gateway, and one blocks a Service's endpoint."""
+    other = pair.cached.hosts["h2"].address
     gateway = f"{other.rpartition('.')[0]}.254"
-    with twins.changed(
+    with pair.changed(
         Sysctl("h1", {f"net/ipv4/conf/{each}/accept_redirects": 0 for each in ("all", "eth0")}),
         Sysctl("switch", {"net/ipv4/ip_forward": 1}),
         ip("switch", "address", f"{gateway}/24 dev sw0"),
         ip("h1", "route", f"{other} via {gateway}"),
         ip("h2", "route", "blackhole $a"),
     ):
-        outcome = twins.compare()
-    twins.reopen(PLANS)
+        outcome = pair.compare()
+    pair.reopen(PLANS)
     assert find_broken(outcome) == {MASQUERADED_TCP, MASQUERADED_UDP}
     assert any("at switch: mac h1 > switch " in each for each in outcome[REMOTE_TCP, 0].headers)
 
 
-async def test_a_lower_mtu_of_a_port(twins: Twins) -> None:
-    mtu = twins.cached.hosts["h1"].mtu("weave")
+async def test_a_lower_mtu_of_a_port(pair: NetworkPair) -> None:
+    mtu = pair.cached.hosts["h1"].mtu("weave")
     changes = [
         Command(
             HOSTS[pod], f"ip link set $port_{pod} mtu 700", f"ip link set $port_{pod} mtu {mtu}"
         )
         for pod in "bc"
     ]
-    with twins.changed(*changes):
-        twins.run(FOLLOWS_S)
-        cached, plain = twins.observe()
-    twins.reopen(PLANS)
+    with pair.changed(*changes):
+        pair.run(FOLLOWS_S)
+        cached, plain = pair.observe()
+    pair.reopen(PLANS)
     for plan in (LOCAL_UDP, REMOTE_UDP):
         assert cached[plan, 0] == plain[plan, 0]
         assert cached[plan, 0].count == MESSAGES / 2, "only the short ones fit"
 
 
-async def test_moved_containers(twins: Twins) -> None:
+async def test_moved_containers(pair: NetworkPair) -> None:
     """Two swap their hosts, so a local flow becomes a remote one, and the other way round."""
-    with twins.changed(Move("b", "h2"), Move("c", "h1")):
-        outcome = twins.compare((REMOTE_TCP, REMOTE_UDP, LOCAL_TCP, LOCAL_UDP))
+    with pair.changed(Move("b", "h2"), Move("c", "h1")):
+        outcome = pair.compare((REMOTE_TCP, REMOTE_UDP, LOCAL_TCP, LOCAL_UDP))
     assert not find_broken(outcome)
     assert any("at switch" in each for each in outcome[LOCAL_UDP, 0].headers)
     assert not any("at switch" in each for each in outcome[REMOTE_UDP, 0].headers)
 
 
-async def test_a_limit_rule_sees_each_packet(twins: Twins) -> None:
+async def test_a_limit_rule_sees_each_packet(pair: NetworkPair) -> None:
     rule = f"udp dport {REMOTE_UDP.port} limit rate over 10/second burst 1 packets drop"
-    with twins.changed(nft("h1", "inet", "forward", rule)):
-        twins.run(FOLLOWS_S)
-        twins.cached.count_uncached()
-        for outcome in twins.observe():
+    with pair.changed(nft("h1", "inet", "forward", rule)):
+        pair.run(FOLLOWS_S)
+        pair.cached.count_uncached()
+        for outcome in pair.observe():
             assert find_broken(outcome) == {REMOTE_UDP}
-        assert {f"{plan} on h1" for plan in _ON_H1} <= set(twins.find_uncached())
+        assert {f"{plan} on h1" for plan in _ON_H1} <= set(pair.find_uncached())
 
 
-async def test_a_limit_rule_for_ipv6_leaves_ipv4_cached(twins: Twins) -> None:
+async def test_a_limit_rule_for_ipv6_leaves_ipv4_cached(pair: NetworkPair) -> None:
     rule = f"udp dport {UDP6_OVER_4.port} limit rate over 10/second burst 1 packets drop"
-    with twins.changed(nft("h1", "ip6", "forward", rule)):
-        twins.run(FOLLOWS_S)
-        twins.cached.count_uncached()
-        for outcome in twins.observe():
+    with pair.changed(nft("h1", "ip6", "forward", rule)):
+        pair.run(FOLLOWS_S)
+        pair.cached.count_uncached()
+        for outcome in pair.observe():
             assert find_broken(outcome) == {UDP6_OVER_4}
         by_ipv6 = (plan for plan in _ON_H1 if plan.family is Family.IPV6 or plan.client == "e")
-        assert set(twins.find_uncached()) == {f"{plan} on h1" for plan in by_ipv6}
-        cache = (await twins.cached.hosts["h1"].report())["FlowCache"]
+        assert set(pair.find_uncached()) == {f"{plan} on h1" for plan in by_ipv6}
+        cache = (await pair.cached.hosts["h1"].report())["FlowCache"]
         assert cache["Enabled"]
         assert cache["IPv6Reason"].endswith("needs each packet (limit)")
 
 
-async def test_a_killed_router(twins: Twins) -> None:
-    with twins.changed(KillRouter("h1")):
-        assert find_broken(twins.compare()) == _ON_H1 - {LOCAL_TCP, LOCAL_UDP}
-        twins.cached.count_uncached()
-        twins.observe()
-        assert f"{LOCAL_TCP} on h1" in twins.find_uncached()
-    twins.warm_up()
+async def test_a_killed_router(pair: NetworkPair) -> None:
+    with pair.changed(KillRouter("h1")):
+        assert find_broken(pair.compare()) == _ON_H1 - {LOCAL_TCP, LOCAL_UDP}
+        pair.cached.count_uncached()
+        pair.observe()
+        assert f"{LOCAL_TCP} on h1" in pair.find_uncached()
+    pair.warm_up()
 
 
-async def test_a_successor_caches_the_same_connections(twins: Twins) -> None:
-    network, host = twins.cached, twins.cached.hosts["h1"]
+async def test_a_successor_caches_the_same_connections(pair: NetworkPair) -> None:
+    network, host = pair.cached, pair.cached.hosts["h1"]
     old, (router,) = host.weft, host.pids("router")
     assert old is not None
     host.weft = await stand_by(network.lab, host)
-    twins.warm_up()
+    pair.warm_up()
     ports = [flow.client_port for flow in network.flows.values()]
     old.kill(signal.SIGTERM)
-    twins.run_until(lambda: router not in host.pids("router"), "the old router ends")
-    twins.run(FOLLOWS_S)
-    twins.warm_up()
+    pair.run_until(lambda: router not in host.pids("router"), "the old router ends")
+    pair.run(FOLLOWS_S)
+    pair.warm_up()
     assert [flow.client_port for flow in network.flows.values()] == ports, "one was broken"
     old.close()  # it would stay for ten seconds
 
 
-async def test_a_lower_mtu_of_the_uplink(twins: Twins) -> None:
+async def test_a_lower_mtu_of_the_uplink(pair: NetworkPair) -> None:
     """Longer frames would pass the veth pair. When the router takes them over is up to chance."""
-    uplink = twins.cached.hosts["h2"].read("/sys/class/net/eth0/address")
-    with twins.changed(Command("h2", "ip link set eth0 mtu 950", "ip link set eth0 mtu 1500")):
-        twins.run(FOLLOWS_S)
-        sent = [each for each in twins.record(0.2) if each[6:12].hex(":") == uplink]
+    uplink = pair.cached.hosts["h2"].read("/sys/class/net/eth0/address")
+    with pair.changed(Command("h2", "ip link set eth0 mtu 950", "ip link set eth0 mtu 1500")):
+        pair.run(FOLLOWS_S)
+        sent = [each for each in pair.record(0.2) if each[6:12].hex(":") == uplink]
     vxlan = [each for each in sent if Headers(Headers(each).inner).protocol == socket.IPPROTO_UDP]
-    assert any(twins.cached.flows[REMOTE_UDP].tag(0, 1) in each for each in sent)
+    assert any(pair.cached.flows[REMOTE_UDP].tag(0, 1) in each for each in sent)
     assert all(len(each) <= 14 + 950 for each in vxlan)
-    _forget_path_mtus(twins)
+    _forget_path_mtus(pair)
 
 
-def _forget_path_mtus(twins: Twins) -> None:
-    """Restore the shared twins, whose pods would otherwise send fragments for ten minutes."""
-    nodes = [(network, name) for network in twins.networks for name in network.nodes]
+def _forget_path_mtus(pair: NetworkPair) -> None:
+    """Restore the shared networks, whose pods would otherwise send fragments for ten minutes."""
+    nodes = [(network, name) for network in pair.networks for name in network.nodes]
 
     def is_wide_again() -> bool:
         for network, name in nodes:
             network.run(name, "ip route flush cache")
             network.run(name, "ip -6 route flush cache")
-        twins.run(0.3)
+        pair.run(0.3)
         return not any("mtu" in network.run(name, "ip route show cache") for network, name in nodes)
 
-    twins.run_until(is_wide_again, "the routers find the wider path")
-    twins.reopen(PLANS)
+    pair.run_until(is_wide_again, "the routers find the wider path")
+    pair.reopen(PLANS)
 
     def is_all_vxlan() -> bool:
         # the neighbour learns of the wider path from the next heartbeat
-        arrivals = (each for outcome in twins.observe() for each in outcome.values())
+        arrivals = (each for outcome in pair.observe() for each in outcome.values())
         return not any("> 6783" in header for each in arrivals for header in each.headers)
 
-    twins.run_until(is_all_vxlan, "long packets take the fast path again")
-    twins.warm_up()
+    pair.run_until(is_all_vxlan, "long packets take the fast path again")
+    pair.warm_up()

@@ -22,8 +22,8 @@ from tests.netns.flow_cache.network import (
     TCP6_OVER_6,
     Network,
 )
+from tests.netns.flow_cache.pair import NetworkPair, find_broken
 from tests.netns.flow_cache.streams import drain, receive, transfer_cached
-from tests.netns.flow_cache.twins import Twins, find_broken
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.base.ip import Family
@@ -51,13 +51,13 @@ def _read_timeouts(network: Network, plan: Plan) -> list[int]:
     return [int(entry.split()[4]) for entry in _find_entries(network, plan)]
 
 
-async def test_streams_outlast_the_timeouts_and_close(twins: Twins) -> None:
-    network = twins.cached
+async def test_streams_outlast_the_timeouts_and_close(pair: NetworkPair) -> None:
+    network = pair.cached
     values = {_SETTINGS + name: _SHORT_S for name in _TIMEOUTS} | {f"{_SETTINGS}tcp_loose": 0}
-    with twins.changed(*(Sysctl(host, values) for host in network.hosts)):
+    with pair.changed(*(Sysctl(host, values) for host in network.hosts)):
         invalid = _count_invalid(network)
-        twins.run(_SHORT_S + 0.5)
-        assert not find_broken(twins.compare())
+        pair.run(_SHORT_S + 0.5)
+        assert not find_broken(pair.compare())
         for plan in (SERVICE_TCP, MASQUERADED_TCP, TCP6_OVER_6):
             assert max(_read_timeouts(network, plan)) <= _SHORT_S
             transfer_cached(network, plan, 50_000_000)
@@ -68,22 +68,22 @@ async def test_streams_outlast_the_timeouts_and_close(twins: Twins) -> None:
             for entry in _find_entries(network, plan):
                 assert " TIME_WAIT " in entry
         assert _count_invalid(network) == invalid
-    twins.reopen(PLANS)
+    pair.reopen(PLANS)
 
 
-async def test_a_reset_arrives_after_half_of_all_sequence_numbers(twins: Twins) -> None:
-    twins.warm_up()
-    client, server = twins.cached.flows[SERVICE_TCP].ends
-    transfer_cached(twins.cached, SERVICE_TCP, 2**31 + 200_000_000)
+async def test_a_reset_arrives_after_half_of_all_sequence_numbers(pair: NetworkPair) -> None:
+    pair.warm_up()
+    client, server = pair.cached.flows[SERVICE_TCP].ends
+    transfer_cached(pair.cached, SERVICE_TCP, 2**31 + 200_000_000)
     abort(client)
     with pytest.raises(ConnectionResetError):
         receive(server)
-    twins.reopen([SERVICE_TCP])
+    pair.reopen([SERVICE_TCP])
 
 
-async def test_an_idle_connection_keeps_its_long_timeout(twins: Twins) -> None:
-    network = twins.cached
-    twins.warm_up()
+async def test_an_idle_connection_keeps_its_long_timeout(pair: NetworkPair) -> None:
+    network = pair.cached
+    pair.warm_up()
     drain(network.flows[SERVICE_TCP].ends)
     for _ in range(100):  # until conntrack has seen data, and has missed its acknowledgement
         transfer_cached(network, SERVICE_TCP, 50_000_000)
@@ -96,18 +96,18 @@ async def test_an_idle_connection_keeps_its_long_timeout(twins: Twins) -> None:
     )
 
 
-async def test_each_ending_leaves_the_same_entry(twins: Twins) -> None:
-    twins.warm_up()
-    check_endings(twins.networks, (LOCAL_TCP, SERVICE_TCP, TCP6_OVER_6), patience_s=15)
+async def test_each_ending_leaves_the_same_entry(pair: NetworkPair) -> None:
+    pair.warm_up()
+    check_endings(pair.networks, (LOCAL_TCP, SERVICE_TCP, TCP6_OVER_6), patience_s=15)
 
 
-async def test_accounting_counts_each_packet(twins: Twins) -> None:
-    with twins.changed(Sysctl("h1", {f"{_SETTINGS}acct": 1})):
-        twins.reopen([LOCAL_UDP])
-        twins.compare()
-        cached, plain = (each.find_conntrack("h1", LOCAL_UDP) for each in twins.networks)
-        cache = (await twins.cached.hosts["h1"].report())["FlowCache"]
-    twins.reopen([LOCAL_UDP])
+async def test_accounting_counts_each_packet(pair: NetworkPair) -> None:
+    with pair.changed(Sysctl("h1", {f"{_SETTINGS}acct": 1})):
+        pair.reopen([LOCAL_UDP])
+        pair.compare()
+        cached, plain = (each.find_conntrack("h1", LOCAL_UDP) for each in pair.networks)
+        cache = (await pair.cached.hosts["h1"].report())["FlowCache"]
+    pair.reopen([LOCAL_UDP])
     assert " packets=" in cached
     assert cached.split()[5:] == plain.split()[5:]
     assert "nf_conntrack_acct" in cache["Reason"]

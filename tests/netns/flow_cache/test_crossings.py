@@ -13,7 +13,7 @@ import pytest
 from tests.netns.flow_cache.changes import Change, Command, Sysctl, ip, nft
 from tests.netns.flow_cache.flows import Plan
 from tests.netns.flow_cache.network import PLANS
-from tests.netns.flow_cache.twins import MESSAGES, Twins, find_broken
+from tests.netns.flow_cache.pair import MESSAGES, NetworkPair, find_broken
 from tests.netns.support import netns, new_container
 from weftnet.base.ip import Family
 from weftnet.lab import plan as lab_plan
@@ -34,8 +34,8 @@ _SHAPER = Command(
 
 
 @pytest.fixture(scope="module", autouse=True)
-async def wall(twins: Twins) -> AsyncIterator[None]:
-    for network in twins.networks:
+async def wall(pair: NetworkPair) -> AsyncIterator[None]:
+    for network in pair.networks:
         network.nodes["wall"] = new_container(network.lab, network.hosts["h1"], 8)
     ignoring = {
         f"net/{family}/conf/{device}/accept_redirects": 0
@@ -43,13 +43,13 @@ async def wall(twins: Twins) -> AsyncIterator[None]:
         for device in ("all", "eth0")
     }
     changes = [Sysctl(pod, ignoring) for pod in "abc"]
-    twins.apply(changes)
+    pair.apply(changes)
     yield
-    twins.undo(changes)
-    for network in twins.networks:
+    pair.undo(changes)
+    for network in pair.networks:
         network.run("h1", f"ip link del {_WALL_PORT}")
         del network.nodes["wall"]
-    twins.reopen(_FLOWS)
+    pair.reopen(_FLOWS)
 
 
 def _routes(gateway: str, gateway6: str = "") -> list[Change]:
@@ -65,7 +65,7 @@ def _firewall(node: str) -> list[Change]:
     return [Sysctl(node, forwarding), nft(node, "inet", "forward", "ct state invalid drop")]
 
 
-def _check(twins: Twins, node: str, changes: list[Change], plans: Iterable[Plan]) -> None:
+def _check(pair: NetworkPair, node: str, changes: list[Change], plans: Iterable[Plan]) -> None:
     """Check that ``node`` gets all messages: of flows that were cached before, and of new ones."""
     names = {f"flow{plan.port}": plan for plan in plans}
     counters = "".join(f"counter {name} {{}}; " for name in names)
@@ -79,29 +79,29 @@ def _check(twins: Twins, node: str, changes: list[Change], plans: Iterable[Plan]
     counting = Command(node, f"nft '{table} {{ {counters} {chain}; }}'", f"nft delete {table}")
 
     def count() -> dict[str, int]:
-        listed = twins.cached.run(node, f"nft list counters {table}")
+        listed = pair.cached.run(node, f"nft list counters {table}")
         return {name: int(each) for name, each in re.findall(r"(\w+) {\s+packets (\d+)", listed)}
 
-    with twins.changed(counting, *changes):
-        twins.reopen(plan for plan in names.values() if plan.protocol == "tcp")
-        assert not find_broken(twins.compare())
+    with pair.changed(counting, *changes):
+        pair.reopen(plan for plan in names.values() if plan.protocol == "tcp")
+        assert not find_broken(pair.compare())
         for _ in range(4):  # more than a period
             before = count()
-            twins.observe()
+            pair.observe()
             seen = {name: packets - before[name] for name, packets in count().items()}
             assert min(seen.values()) >= 2 * MESSAGES, seen
 
 
 @pytest.mark.parametrize("shapers", [[], [_SHAPER]], ids=["plain", "shaped"])
-async def test_a_firewall_on_the_same_host(twins: Twins, shapers: list[Change]) -> None:
-    _check(twins, "wall", [*shapers, *_firewall("wall"), *_routes(_WALL, _WALL6)], _FLOWS)
+async def test_a_firewall_on_the_same_host(pair: NetworkPair, shapers: list[Change]) -> None:
+    _check(pair, "wall", [*shapers, *_firewall("wall"), *_routes(_WALL, _WALL6)], _FLOWS)
 
 
-async def test_a_firewall_on_another_host(twins: Twins) -> None:
-    _check(twins, "d", [*_firewall("d"), *_routes("$d", "$d6")], _FLOWS)
+async def test_a_firewall_on_another_host(pair: NetworkPair) -> None:
+    _check(pair, "d", [*_firewall("d"), *_routes("$d", "$d6")], _FLOWS)
 
 
-async def test_a_firewall_to_which_the_host_routes(twins: Twins) -> None:
+async def test_a_firewall_to_which_the_host_routes(pair: NetworkPair) -> None:
     """Each packet leaves from the bridge's MAC address, as if the host had routed it once."""
     marking = f"ether saddr != {_WALL_MAC} meta pkttype host ip saddr {{ $a, $b, $c }}"
     ports = ", ".join(str(plan.port) for plan in _FLOWS4)
@@ -112,12 +112,12 @@ async def test_a_firewall_to_which_the_host_routes(twins: Twins) -> None:
         ip("h1", "rule", "fwmark 9 table 9"),
         nft("h1", "inet", "prerouting", *rules),
     ]
-    _check(twins, "wall", [_SHAPER, *_firewall("wall"), *detour, *_routes(_HOST)], _FLOWS4)
+    _check(pair, "wall", [_SHAPER, *_firewall("wall"), *detour, *_routes(_HOST)], _FLOWS4)
 
 
-async def test_a_container_that_forwards_frames(twins: Twins) -> None:
+async def test_a_container_that_forwards_frames(pair: NetworkPair) -> None:
     """As a transparent bridge or a load balancer does, it keeps source MAC address and TTL."""
-    pods = twins.cached.pods
+    pods = pair.cached.pods
     rules = (f"ip daddr ${pod} ether daddr set {pods[pod].mac} fwd to eth0" for pod in "abc")
     learning = f"bridge link set dev {_WALL_PORT}"
     changes = [
@@ -126,12 +126,12 @@ async def test_a_container_that_forwards_frames(twins: Twins) -> None:
         Command("h1", f"bridge fdb replace {_WALL_MAC} dev {_WALL_PORT} master static"),
         nft("wall", "netdev", "ingress device eth0", *rules),
     ]
-    _check(twins, "wall", [*changes, *_routes(_WALL)], _FLOWS4)
+    _check(pair, "wall", [*changes, *_routes(_WALL)], _FLOWS4)
 
 
-async def test_what_only_the_host_routes_is_cached(twins: Twins) -> None:
-    with twins.changed(*_routes(_HOST, _HOST6)):
-        outcome = twins.compare()
-        twins.warm_up()
+async def test_what_only_the_host_routes_is_cached(pair: NetworkPair) -> None:
+    with pair.changed(*_routes(_HOST, _HOST6)):
+        outcome = pair.compare()
+        pair.warm_up()
     for plan in _FLOWS:
         assert any(" ttl 63 " in each for each in outcome[plan, 0].headers)

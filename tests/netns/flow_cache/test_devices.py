@@ -30,8 +30,8 @@ from tests.netns.flow_cache.network import (
     UDP4_OVER_6,
     Network,
 )
+from tests.netns.flow_cache.pair import FOLLOWS_S, MESSAGES, NetworkPair, find_broken
 from tests.netns.flow_cache.streams import connected, drain, transfer, transfer_cached
-from tests.netns.flow_cache.twins import FOLLOWS_S, MESSAGES, Twins, find_broken
 from tests.netns.support import netns, new_container
 from weftnet.base.ip import Family
 from weftnet.lab.container import Container
@@ -74,31 +74,31 @@ def _assert_outer_checksums(network: Network) -> None:
 
 
 @pytest.mark.parametrize("name", _OFFLOADS)
-async def test_offloads(twins: Twins, name: str) -> None:
-    network, (uplinks, ports, pods) = twins.cached, _OFFLOADS[name]
+async def test_offloads(pair: NetworkPair, name: str) -> None:
+    network, (uplinks, ports, pods) = pair.cached, _OFFLOADS[name]
     changes = [_ethtool(host, "eth0", uplinks) for host in network.hosts]
     changes += [_ethtool("switch", host.port, ports) for host in network.lab.hosts if ports]
     changes += [_ethtool(pod, "eth0", pods) for pod in network.pods if pods]
     errors = sum(map(_count_checksum_errors, network.nodes.values()))
-    with twins.changed(*changes):
-        twins.warm_up()
-        cached, plain = twins.observe()
+    with pair.changed(*changes):
+        pair.warm_up()
+        cached, plain = pair.observe()
         assert cached == plain
         for plan in (REMOTE_TCP, SERVICE_TCP, MASQUERADED_TCP):
             for direction in (0, 1):
                 transfer_cached(network, plan, 10_000_000, direction)
         for plan, direction in itertools.product((TCP6_OVER_4, TCP4_OVER_6, TCP6_OVER_6), (0, 1)):
             network.empty_taps()
-            twins.run(0.02)  # single packets of all flows, before the super-frames
+            pair.run(0.02)  # single packets of all flows, before the super-frames
             transfer_cached(network, plan, 5_000_000, direction)
             if "tx off" in uplinks and plan is not TCP6_OVER_4:
                 _assert_outer_checksums(network)
     assert sum(map(_count_checksum_errors, network.nodes.values())) == errors
 
 
-async def test_a_container_that_forwards(twins: Twins) -> None:
+async def test_a_container_that_forwards(pair: NetworkPair) -> None:
     """It has to segment super-frames, and also listens on the port itself."""
-    network, port = twins.cached, REMOTE_TCP.port
+    network, port = pair.cached, REMOTE_TCP.port
     gateway, behind = network.pods["c"], network.lab.new_node("behind")
     gateway.ip(
         f"link add inner type veth peer eth0 netns {behind.namespace.net_path}",
@@ -110,9 +110,7 @@ async def test_a_container_that_forwards(twins: Twins) -> None:
     )
     await gateway.set_offloads("inner", on=False)
     with (
-        twins.changed(
-            Sysctl("c", {"net/ipv4/ip_forward": 1}), ip("a", "route", "192.0.2.2 via $c")
-        ),
+        pair.changed(Sysctl("c", {"net/ipv4/ip_forward": 1}), ip("a", "route", "192.0.2.2 via $c")),
         gateway.call(lambda: socket.create_server(("", port))),
         connected(network.pods["a"], behind, "192.0.2.2", port) as ends,
     ):
@@ -124,11 +122,11 @@ async def test_a_container_that_forwards(twins: Twins) -> None:
     assert uncached["h1", REMOTE_TCP.number] * 10 < uncached["h2", REMOTE_TCP.number]
 
 
-async def test_containers_that_bridge_and_shape(twins: Twins) -> None:
+async def test_containers_that_bridge_and_shape(pair: NetworkPair) -> None:
     """The shaper segments super-frames that have the offload flags of their tunnel."""
     redirect = "u32 match u32 0 0 action mirred egress redirect dev shaper"
-    mac = twins.cached.pods["d"].mac
-    with twins.changed(
+    mac = pair.cached.pods["d"].mac
+    with pair.changed(
         Command("c", "ip link add shaper up type ifb", "ip link del shaper"),
         Command("c", f"tc qdisc add dev shaper root tbf rate {_RATE_BITS} burst 20k limit 1m"),
         Command("c", "tc qdisc add dev eth0 ingress", "tc qdisc del dev eth0 ingress"),
@@ -137,38 +135,38 @@ async def test_containers_that_bridge_and_shape(twins: Twins) -> None:
         Command("d", "ip link set eth0 master inner"),
         Command("d", "ip route add $b dev inner src $d"),
     ):
-        assert not find_broken(twins.compare((REMOTE_TCP, REMOTE_UDP, SERVICE_TCP, SERVICE_UDP)))
-        transfer_cached(twins.cached, SERVICE_TCP, 10_000_000)
+        assert not find_broken(pair.compare((REMOTE_TCP, REMOTE_UDP, SERVICE_TCP, SERVICE_UDP)))
+        transfer_cached(pair.cached, SERVICE_TCP, 10_000_000)
         for plan in (REMOTE_TCP, TCP6_OVER_4):
-            drain(twins.cached.flows[plan].ends)
-            _assert_shaped(twins.cached.flows[plan].ends)
-    twins.reopen(PLANS)
+            drain(pair.cached.flows[plan].ends)
+            _assert_shaped(pair.cached.flows[plan].ends)
+    pair.reopen(PLANS)
 
 
-async def test_containers_that_filter(twins: Twins) -> None:
+async def test_containers_that_filter(pair: NetworkPair) -> None:
     rule = f"udp dport {REMOTE_UDP.port} numgen inc mod 2 0 drop"
-    with twins.changed(DropByXdp("b"), nft("c", "netdev", "ingress device eth0", rule)):
-        broken = find_broken(twins.compare([plan for plan in PLANS if plan.protocol == "udp"]))
-        (port,) = (await twins.cached.hosts["h1"].report())["FlowCache"]["RefusedPorts"]
+    with pair.changed(DropByXdp("b"), nft("c", "netdev", "ingress device eth0", rule)):
+        broken = find_broken(pair.compare([plan for plan in PLANS if plan.protocol == "udp"]))
+        (port,) = (await pair.cached.hosts["h1"].report())["FlowCache"]["RefusedPorts"]
     assert broken == {REMOTE_UDP, LOCAL_UDP, SERVICE_UDP, UDP4_OVER_6}
     assert port["Reason"].endswith("has an XDP program")
 
 
-async def test_a_lower_mtu_inside_a_container(twins: Twins) -> None:
-    mtu = twins.cached.hosts["h1"].mtu("weave")
-    for network in twins.networks:
+async def test_a_lower_mtu_inside_a_container(pair: NetworkPair) -> None:
+    mtu = pair.cached.hosts["h1"].mtu("weave")
+    for network in pair.networks:
         network.flows[LOCAL_UDP].lengths = (mtu - 28, 500)
-    with twins.changed(Command("b", "ip link set eth0 mtu 1280", f"ip link set eth0 mtu {mtu}")):
-        twins.run(FOLLOWS_S / 2)  # the router polls for it
-        outcome = twins.compare()
-    for network in twins.networks:
+    with pair.changed(Command("b", "ip link set eth0 mtu 1280", f"ip link set eth0 mtu {mtu}")):
+        pair.run(FOLLOWS_S / 2)  # the router polls for it
+        outcome = pair.compare()
+    for network in pair.networks:
         network.flows[LOCAL_UDP].lengths = LENGTHS
     assert outcome[LOCAL_UDP, 0].count == MESSAGES / 2
 
 
-async def test_qdiscs_on_the_ordinary_path(twins: Twins) -> None:
+async def test_qdiscs_on_the_ordinary_path(pair: NetworkPair) -> None:
     places = {"h2": "weave", "h3": VXLAN.format(VXLAN_PORT)}
-    with twins.changed(
+    with pair.changed(
         *(
             Command(
                 host, f"tc qdisc add dev {device} root pfifo", f"tc qdisc del dev {device} root"
@@ -176,12 +174,12 @@ async def test_qdiscs_on_the_ordinary_path(twins: Twins) -> None:
             for host, device in places.items()
         )
     ):
-        assert not find_broken(twins.compare())
-        twins.cached.count_uncached()
-        twins.observe()
-        uncached = twins.find_uncached()
+        assert not find_broken(pair.compare())
+        pair.cached.count_uncached()
+        pair.observe()
+        uncached = pair.find_uncached()
         for host, device in places.items():
-            cache = (await twins.cached.hosts[host].report())["FlowCache"]
+            cache = (await pair.cached.hosts[host].report())["FlowCache"]
             assert cache["Reason"] == f"{device} has the qdisc pfifo"
     ends = {(plan, HOSTS[pod]) for plan in PLANS for pod in (plan.client, plan.server)}
     assert set(uncached) == {f"{plan} on {host}" for plan, host in ends if host in places}
@@ -198,16 +196,16 @@ def _divert(host: str, device: str, side: str, plan: Plan, *, at: int = 0) -> li
     ]
 
 
-async def test_filters_of_other_programs(twins: Twins) -> None:
-    with twins.changed(
+async def test_filters_of_other_programs(pair: NetworkPair) -> None:
+    with pair.changed(
         *_divert("h1", "$port_a", "ingress", LOCAL_UDP),
         *_divert("h2", "$port_d", "egress", LOCAL_SERVICE_UDP),
         *_divert("h2", "eth0", "ingress", REMOTE_UDP, at=INNER_AT),
         *_divert("h1", "eth0", "egress", SERVICE_UDP, at=INNER_AT),
     ):
-        broken = find_broken(twins.compare())
+        broken = find_broken(pair.compare())
     assert broken == {LOCAL_UDP, LOCAL_SERVICE_UDP, REMOTE_UDP, SERVICE_UDP}
-    twins.warm_up()
+    pair.warm_up()
 
 
 def _call_bandwidth(command: str, pod: Container, *directions: str) -> None:
@@ -235,14 +233,14 @@ def _assert_shaped(ends: list[socket.socket]) -> None:
     assert 8 * length - _BURST_BITS <= _RATE_BITS * (time.monotonic() - begun)
 
 
-async def test_the_bandwidth_plugin_shapes_a_new_container(twins: Twins) -> None:
-    network = twins.cached
+async def test_the_bandwidth_plugin_shapes_a_new_container(pair: NetworkPair) -> None:
+    network = pair.cached
     pod, other = new_container(network.lab, network.hosts["h1"], 9), network.pods["c"]
     # CNI adds no qdisc ahead of this plugin, but the lab does
     await pod.host.run("tc", "qdisc", "del", "dev", pod.port, "clsact")
     with connected(pod, other, other.ipv4, 5002) as ends:
         transfer(ends, 100_000)
-    twins.run(0.6)  # the router sees an active port before the plugin runs
+    pair.run(0.6)  # the router sees an active port before the plugin runs
     _call_bandwidth("ADD", pod, "ingress", "egress")
     with connected(pod, other, other.ipv4, 5001) as ends:
         _assert_shaped(ends)
@@ -251,12 +249,12 @@ async def test_the_bandwidth_plugin_shapes_a_new_container(twins: Twins) -> None
     pod.host.ip(f"link del {pod.port}")
 
 
-async def test_the_bandwidth_plugin_shapes_a_cached_stream(twins: Twins) -> None:
-    pod, ends = twins.cached.pods["c"], twins.cached.flows[REMOTE_TCP].ends
-    twins.warm_up()
+async def test_the_bandwidth_plugin_shapes_a_cached_stream(pair: NetworkPair) -> None:
+    pod, ends = pair.cached.pods["c"], pair.cached.flows[REMOTE_TCP].ends
+    pair.warm_up()
     _call_bandwidth("ADD", pod, "ingress")
     try:
-        twins.run(FOLLOWS_S)
+        pair.run(FOLLOWS_S)
         drain(ends)
         _assert_shaped(ends)
     finally:

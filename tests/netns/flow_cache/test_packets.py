@@ -27,8 +27,8 @@ from tests.netns.flow_cache.network import (
     UDP6_OVER_4,
     UDP6_OVER_6,
 )
+from tests.netns.flow_cache.pair import MESSAGES, NetworkPair, Traffic, find_broken
 from tests.netns.flow_cache.streams import drain
-from tests.netns.flow_cache.twins import MESSAGES, Traffic, Twins, find_broken
 from tests.netns.support import netns
 from weftnet.base.ip import Family
 
@@ -70,7 +70,7 @@ def _count_arrivals(
     return traffic.cached.flows[plan].count_received(_FORGED, 0)
 
 
-async def test_port_security(clusters: Twins) -> None:
+async def test_port_security(clusters: NetworkPair) -> None:
     clusters.warm_up()
     frame = _copy_datagram(clusters)[INNER_AT:]
     owner, other = (clusters.cached.taps[pod].socket.send for pod in "ab")
@@ -81,23 +81,23 @@ async def test_port_security(clusters: Twins) -> None:
     assert _count_arrivals(clusters, owner, _replace(frame, 6, mac)) == 0
 
 
-async def test_vxlan_of_strangers(twins: Twins) -> None:
-    twins.warm_up()
-    datagram, lab = _copy_datagram(twins), twins.cached.lab
+async def test_vxlan_of_strangers(pair: NetworkPair) -> None:
+    pair.warm_up()
+    datagram, lab = _copy_datagram(pair), pair.cached.lab
     with lab.switch.call(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)) as raw:
         raw.bind((lab.hosts[1].port, 0))
-        assert _count_arrivals(twins, raw.send, datagram) == MESSAGES
+        assert _count_arrivals(pair, raw.send, datagram) == MESSAGES
         # the last bytes of the source and of the destination, and the receiver's part of the VNI
         for at in (29, 33, 46):
             forged = _replace(datagram, at, bytes([datagram[at] ^ 0x40]))
-            assert _count_arrivals(twins, raw.send, forged) == 0, f"byte {at}"
+            assert _count_arrivals(pair, raw.send, forged) == 0, f"byte {at}"
 
 
-async def test_forged_and_damaged_vxlan_over_ipv6(twins: Twins) -> None:
-    twins.warm_up()
-    plan, lab = UDP6_OVER_6, twins.cached.lab
-    flow = twins.cached.flows[plan]
-    copy = next(each for each in twins.record(0.1) if flow.tag(0, 0) in each)
+async def test_forged_and_damaged_vxlan_over_ipv6(pair: NetworkPair) -> None:
+    pair.warm_up()
+    plan, lab = UDP6_OVER_6, pair.cached.lab
+    flow = pair.cached.flows[plan]
+    copy = next(each for each in pair.record(0.1) if flow.tag(0, 0) in each)
     copy = copy.replace(flow.tag(0, 0), flow.tag(_FORGED, 0))
     checksum_at = 14 + 40 + 6
     inner = Headers(copy).inner
@@ -114,22 +114,22 @@ async def test_forged_and_damaged_vxlan_over_ipv6(twins: Twins) -> None:
 
     with lab.switch.call(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)) as raw:
         raw.bind((lab.hosts[2].port, 0))
-        assert _count_arrivals(twins, raw.send, flipped(55), plan) == MESSAGES, "the source port"
+        assert _count_arrivals(pair, raw.send, flipped(55), plan) == MESSAGES, "the source port"
         # source and destination, the checksum, and the receiver's part of the VNI
         for at in (30, 46, checksum_at, 66):
-            assert _count_arrivals(twins, raw.send, flipped(at), plan) == 0, f"byte {at}"
+            assert _count_arrivals(pair, raw.send, flipped(at), plan) == 0, f"byte {at}"
 
 
-async def test_ecn(twins: Twins) -> None:
+async def test_ecn(pair: NetworkPair) -> None:
     plans = (REMOTE_UDP, UDP6_OVER_4, UDP4_OVER_6, UDP6_OVER_6)
     capable = [
         traffic_class(plan, end, value)
         for plan in plans
         for end, value in enumerate((_ECT_0, _ECT_1))
     ]
-    with twins.changed(*capable), twins.changed(*map(congestion, Family)):
-        outcome = twins.compare()
-    twins.reopen(plans)
+    with pair.changed(*capable), pair.changed(*map(congestion, Family)):
+        outcome = pair.compare()
+    pair.reopen(plans)
     assert not find_broken(outcome)
     for plan in plans:
         for direction, place, ecn in ((0, plan.server, 3), (1, plan.client, _ECT_1)):
@@ -137,25 +137,25 @@ async def test_ecn(twins: Twins) -> None:
             assert f" ecn {ecn} " in seen, outcome[plan, direction]
 
 
-async def test_extension_headers_take_the_ordinary_path(twins: Twins) -> None:
+async def test_extension_headers_take_the_ordinary_path(pair: NetworkPair) -> None:
     plans, padding = (TCP6_OVER_4, UDP6_OVER_6), bytes((0, 0, 1, 4, 0, 0, 0, 0))
-    with twins.changed(
+    with pair.changed(
         *(SocketOption(plan, end, socket.IPV6_DSTOPTS, padding) for plan in plans for end in (0, 1))
     ):
-        twins.cached.count_uncached()
-        cached, plain = twins.observe()
-        uncached = twins.cached.count_uncached()
-    twins.reopen(plans)
+        pair.cached.count_uncached()
+        cached, plain = pair.observe()
+        uncached = pair.cached.count_uncached()
+    pair.reopen(plans)
     assert cached == plain
     for plan in plans:
         assert cached[plan, 0].count == cached[plan, 1].count == MESSAGES
         assert uncached["h1", plan.number] >= 2 * MESSAGES
 
 
-async def test_each_flow_keeps_its_source_port(twins: Twins) -> None:
-    twins.warm_up()
+async def test_each_flow_keeps_its_source_port(pair: NetworkPair) -> None:
+    pair.warm_up()
     ports = defaultdict(set)
-    for frame in twins.record(_PERIOD_S):
+    for frame in pair.record(_PERIOD_S):
         if tag := read_tag(frame):
             ports[tag].add(Headers(frame).transport[:2])
     assert [len(each) for each in ports.values()] == [1] * 24
@@ -182,12 +182,12 @@ def _exchange_numbers(flow: Flow, fill_queue: Callable[[], object]) -> tuple[int
     return sent, received
 
 
-async def test_udp_keeps_its_order(twins: Twins) -> None:
+async def test_udp_keeps_its_order(pair: NetworkPair) -> None:
     """A queue on the bridge delays what a host routes, so cached packets could overtake."""
-    network, plan = twins.cached, MASQUERADED_UDP
+    network, plan = pair.cached, MASQUERADED_UDP
     add = "tc qdisc add dev weave root tbf rate 20mbit burst 1600 limit 100000"
     with (
-        twins.changed(PauseRouter("h2"), Command("h2", add, "tc qdisc del dev weave root")),
+        pair.changed(PauseRouter("h2"), Command("h2", add, "tc qdisc del dev weave root")),
         network.hosts["h2"].call(lambda: socket.socket(type=socket.SOCK_DGRAM)) as filler,
     ):
         network.count_uncached()
@@ -202,19 +202,19 @@ async def test_udp_keeps_its_order(twins: Twins) -> None:
 
 
 @pytest.mark.parametrize("features", ["gro on", "gro on rx-gro-list on"])
-async def test_a_damaged_payload_is_dropped(twins: Twins, features: str) -> None:
+async def test_a_damaged_payload_is_dropped(pair: NetworkPair, features: str) -> None:
     """GRO counts the outer checksum as verified, which says nothing about the inner one."""
-    lab, undone = twins.cached.lab, features.replace(" on", " off")
+    lab, undone = pair.cached.lab, features.replace(" on", " off")
     port = lab.hosts[1].port
     with (
-        twins.changed(
+        pair.changed(
             Command("h2", f"ethtool -K eth0 {features}", f"ethtool -K eth0 {undone}"),
             Command("switch", f"ethtool -K {port} tso off", f"ethtool -K {port} tso on"),
         ),
         lab.switch.call(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)) as raw,
     ):
         raw.bind((port, 0))
-        datagram = _copy_datagram(twins)
+        datagram = _copy_datagram(pair)
         intact = _replace(datagram, INNER_AT + 40, Headers(datagram[INNER_AT:]).compute_checksum())
-        assert _count_arrivals(twins, raw.send, intact) == MESSAGES
-        assert _count_arrivals(twins, raw.send, intact[:-1] + b"!") == 0
+        assert _count_arrivals(pair, raw.send, intact) == MESSAGES
+        assert _count_arrivals(pair, raw.send, intact[:-1] + b"!") == 0

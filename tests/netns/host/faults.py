@@ -100,7 +100,7 @@ class HostFaults:
         guests = [guest for each in self._guests.values() for guest in each]
         found: list[str] = []
 
-        async def look(one: Guest, other: Guest) -> None:
+        async def check_pair(one: Guest, other: Guest) -> None:
             with suppress(CommandError):  # it has no route
                 if (await one.ping(other, count=1, wait_s=0.5)).ok:
                     return
@@ -110,7 +110,7 @@ class HostFaults:
             for one in guests:
                 for other in guests:
                     if one is not other:
-                        tasks.start_soon(look, one, other)
+                        tasks.start_soon(check_pair, one, other)
         return found
 
     # --- what happens ----------------------------------------------------------------------------

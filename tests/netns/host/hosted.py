@@ -199,7 +199,7 @@ class Served:
         """Run another service until this one ends; return once it has started."""
         self._portal.call(self._tasks.start, function)
 
-    def tell(self, function: Callable[..., None], *arguments: Any) -> None:
+    def call_sync(self, function: Callable[..., None], *arguments: Any) -> None:
         """Call a plain method of the service on its event loop."""
         self._portal.call(function, *arguments)
 

@@ -79,11 +79,11 @@ def test_containers_advertise_to_each_other_and_to_no_host(world: World) -> None
     )
     accept_all(world)
 
-    def all_hear() -> bool:
+    def all_receive() -> bool:
         speak(world, speaker)
         return gateways(world, listener) == gateways(world, guest) == ["eth0"]
 
-    until_sync(all_hear, "containers hear it, on both bridges")
+    until_sync(all_receive, "containers hear it, on both bridges")
     assert gateways(world) == []
     assert gateways(world, world.outside) == []
     # the host's own router is behind its uplink
@@ -95,15 +95,15 @@ def test_links_on_the_bridge_refuse_them_without_a_packet_filter(world: World) -
     """This covers links that were there before the node, and those that come later."""
     speaker = world.container(1)
     world.sh("echo 0 > /proc/sys/net/ipv6/conf/weave/accept_ra")
-    until_sync(lambda: _heard_by(world, speaker) == ["mv0", "veth8"], "accepted without us")
+    until_sync(lambda: _received_by(world, speaker) == ["mv0", "veth8"], "accepted without us")
     world.sh("ip link set veth9 nomaster; ip -6 route flush dev veth8")
     world.serve(settings=HostSettings(packet_filter=False))
     until_sync(lambda: gateways(world) == [], "taken away")
     world.sh("ip link add mv1 link weave type macvlan; ip link set mv1 up")
     until_sync(lambda: world.sh("cat /proc/sys/net/ipv6/conf/mv1/accept_ra") == "0\n", "refused")
-    assert _heard_by(world, speaker) == []
+    assert _received_by(world, speaker) == []
 
 
-def _heard_by(world: World, speaker: Namespace) -> list[str]:
+def _received_by(world: World, speaker: Namespace) -> list[str]:
     speak(world, speaker)
     return gateways(world)

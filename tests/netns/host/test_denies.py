@@ -52,8 +52,8 @@ class Site:
         expose(self.served)
 
     def reaches(self, address: str, port: int) -> bool:
-        patience = () if port == OPEN else (SILENCE_S / 2,)
-        return self.world.connect(self.client, address, port, *patience)
+        timeout = () if port == OPEN else (SILENCE_S / 2,)
+        return self.world.connect(self.client, address, port, *timeout)
 
     def check(self, targets: tuple[str, ...], denied: int) -> None:
         for address in targets:

@@ -90,7 +90,7 @@ def test_owned_ranges_keep_the_clients_address(world: World) -> None:
 
     assert seen() == [GATEWAY, GATEWAY]
     start = int(IPv4Address("10.32.0.0"))
-    served.tell(served.service.set_local_ranges, [(start, start + (1 << 19))])
+    served.call_sync(served.service.set_local_ranges, [(start, start + (1 << 19))])
     until_sync(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
 
 
@@ -106,7 +106,7 @@ def test_published_ports(world: World) -> None:
         Published("tcp", IPv4Address("192.0.2.1"), 8082, target, 80),
         Published("tcp", None, 8090, target, 79, count=2),
     ]
-    served.tell(served.service.set_published, ports)
+    served.call_sync(served.service.set_published, ports)
     served.call(served.service.apply_published)
     for port in (8080, 8081, 8091):
         assert world.source_seen(server, world.outside, HOST, port) == OUTSIDE
@@ -266,11 +266,11 @@ def test_a_host_that_starts_to_forward_keeps_its_advertised_route(world: World, 
     def has_route() -> bool:
         return "dev eth0 proto ra" in world.sh("ip -6 route show default")
 
-    def hears() -> bool:
+    def receives() -> bool:
         world.spaces.call(world.outside, lambda: advertise("eth0"))
         return has_route()
 
-    until_sync(hears, "a route by advertisement")
+    until_sync(receives, "a route by advertisement")
     if by == "kube-init":
         world.spaces.call(world.host, lambda: enable_forwarding(Family.IPV6))
     elif by == "the remedy":
@@ -284,4 +284,4 @@ def test_a_host_that_starts_to_forward_keeps_its_advertised_route(world: World, 
     settings = "all/forwarding eth0/accept_ra weave/accept_ra docker0/accept_ra"
     assert world.sh(f"cd /proc/sys/net/ipv6/conf; cat {settings}").split() == ["1", "2", "1", "1"]
     world.sh("ip -6 route flush default")
-    until_sync(hears, "it still listens to its router")
+    until_sync(receives, "it still listens to its router")

@@ -12,7 +12,7 @@ from weftnet.lab.lab import Lab
 pytestmark = netns()
 
 PREFIX = ("--ipalloc-range6", "fd00:32::/56")
-TWIN = "fd00:32::a20:1"
+MAPPED = "fd00:32::a20:1"
 
 
 async def test_a_host_without_any_ipv4_address() -> None:
@@ -38,8 +38,8 @@ async def test_a_host_without_any_ipv4_address() -> None:
 
         host.sysctl({"net/ipv4/ip_forward": 0, "net/ipv6/conf/all/forwarding": 0})
         await host.start_weft(*PREFIX, "--ip-families", "ipv6", "--port-security", peers=())
-        assert await host.expose() == [TWIN]
-        assert await on_bridge() == [f"{TWIN}/108"]
+        assert await host.expose() == [MAPPED]
+        assert await on_bridge() == [f"{MAPPED}/108"]
         guest = lab.new_guest(host, "pod")
         (address,) = await guest.attach()
         await host.run("ping", "-c", "1", "-W", "20", address)
@@ -54,4 +54,4 @@ async def test_a_host_without_any_ipv4_address() -> None:
 
         await host.stop_weft()
         await host.start_weft(peers=())
-        await until(has_only_the_number, "the twin is gone with the prefix")
+        await until(has_only_the_number, "the mapped address is gone with the prefix")

@@ -24,7 +24,7 @@ from weftnet.lab.lab import Lab
 
 pytestmark = netns()
 
-CABLE = "vethwebllan"
+VETH_PAIR = "vethwebllan"
 #: What a frame of ours is known by; IEEE 802 leaves this type to experiments, too.
 TYPE = 0x88B6
 #: Little enough for a storm to leave the machine its processors.
@@ -45,7 +45,7 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 async def forwards(host: Host) -> bool:
-    shown = await host.run("bridge", "link", "show", "dev", CABLE, check=False)
+    shown = await host.run("bridge", "link", "show", "dev", VETH_PAIR, check=False)
     return "state forwarding" in shown.stdout
 
 
@@ -103,7 +103,7 @@ async def test_one_connection_stays_and_the_other_takes_over(lab: Lab) -> None:
     await until(said, "the other says why")
     (warning,) = [each for each in (await loser.report())["Warnings"] if "LAN" in each]
     assert f"{winner.peer_name}({winner.name}) joins the same LAN" in warning
-    assert f"ip link delete {CABLE}" in warning
+    assert f"ip link delete {VETH_PAIR}" in warning
     doctor = await loser.weft_command(
         "doctor", "--json", "--http-addr", loser.http_socket, check=False
     )
@@ -112,7 +112,7 @@ async def test_one_connection_stays_and_the_other_takes_over(lab: Lab) -> None:
     assert "LAN" not in await winner.weft_status()
     assert await copies(*lab.containers) == 1
 
-    winner.ip(f"link delete {CABLE}")
+    winner.ip(f"link delete {VETH_PAIR}")
 
     async def took_over() -> bool:
         return await forwards(loser) and "LAN" not in await loser.weft_status()

@@ -68,7 +68,7 @@ def test_the_default_route_leads_out(world: World) -> None:
     served.start(exposure.run)
     world.sh("nft flush ruleset && iptables -P FORWARD DROP")
     for pod in pods.values():
-        until_sync(partial(world.connect, pod, OUTSIDE, 80, 1), "a way out again")
+        until_sync(partial(world.connect, pod, OUTSIDE, 80, 1), "outbound access again")
     served.stop()
     world.sh("ip link del storage")  # what was there for it goes all the same
     world.serve().call(withdraw)

@@ -52,9 +52,9 @@ def hide(served: Served, *specs: str) -> list[str]:
     return [str(each) for each in served.call(run)]
 
 
-def patience(wish: bool) -> float:
+def timeout_for(is_open: bool) -> float:
     """Return how long to wait for a packet that must arrive, or for one that must not."""
-    return PATIENCE_S if wish else SILENCE_S
+    return PATIENCE_S if is_open else SILENCE_S
 
 
 def publish(world: World, port: int, target: str) -> None:
@@ -92,8 +92,8 @@ def test_subnets_are_exposed_one_by_one(world: World) -> None:
     world.listen(second, "10.2.2.10", 80)
 
     def check(*wanted: bool) -> None:
-        for address, wish in zip(("10.2.1.10", "10.2.2.10"), wanted, strict=True):
-            assert world.connect(world.host, address, 80, patience(wish)) is wish
+        for address, is_open in zip(("10.2.1.10", "10.2.2.10"), wanted, strict=True):
+            assert world.connect(world.host, address, 80, timeout_for(is_open)) is is_open
 
     served = world.serve()
     expose(served, "10.2.1.1/24")
@@ -161,9 +161,9 @@ def test_owned_ranges_keep_the_clients_address(world: World) -> None:
 
     assert seen() == [GATEWAY, GATEWAY]
     start = int(IPv4Interface("10.32.0.0/13").ip)
-    served.tell(served.service.set_local_ranges, [(start, start + (1 << 19))])
+    served.call_sync(served.service.set_local_ranges, [(start, start + (1 << 19))])
     until_sync(lambda: seen() == [OUTSIDE, GATEWAY], "our own only")
-    served.tell(served.service.set_local_ranges, [(start + (1 << 19), start + (1 << 20))])
+    served.call_sync(served.service.set_local_ranges, [(start + (1 << 19), start + (1 << 20))])
     until_sync(lambda: seen() == [GATEWAY, OUTSIDE], "the other half")
 
 
@@ -416,8 +416,8 @@ def test_pods_do_not_reach_the_router(world: World) -> None:
     expose(served)
 
     def check(*wanted: bool) -> None:
-        for port, wish in zip((6783, 6784, 7000), wanted, strict=True):
-            assert world.connect(pod, GATEWAY, port, patience(wish)) is wish
+        for port, is_open in zip((6783, 6784, 7000), wanted, strict=True):
+            assert world.connect(pod, GATEWAY, port, timeout_for(is_open)) is is_open
 
     check(False, False, True)
     assert world.connect(world.host, GATEWAY, 6783)
@@ -439,7 +439,7 @@ def test_loopback_port_is_not_for_neighbours(world: World) -> None:
         world.outside,
     )
     world.serve()
-    assert world.connect(world.outside, "127.0.0.1", 7000)  # so the way is open
+    assert world.connect(world.outside, "127.0.0.1", 7000)  # so the path is open
     assert not world.connect(world.outside, "127.0.0.1", 6784, SILENCE_S)
     assert world.connect(world.host, "127.0.0.1", 6784)
 
@@ -469,7 +469,7 @@ def test_a_container_sends_as_itself_only(world: World) -> None:
 
     world.sh("ip addr add 10.32.0.9/12 dev eth0", pods[1])
     assert reached("10.32.0.9"), "so it would be"
-    served.tell(served.service.set_ports, ports)
+    served.call_sync(served.service.set_ports, ports)
     until_sync(lambda: not reached("10.32.0.9", SILENCE_S), "another address is refused")
     assert reached("10.32.0.1")
     # by ARP: the address of a neighbour claimed, at our MAC
@@ -510,7 +510,7 @@ def test_multicast_keeps_to_its_subnet(world: World) -> None:
     mouth = world.multicast(pods[1], addresses[1], listen=False)
     served = world.serve()
 
-    def heard() -> dict[int, bool]:
+    def received() -> dict[int, bool]:
         mouth.sendto(b"hello", ("224.1.2.3", 5000))
         found = {}
         for number, ear in ears.items():
@@ -521,19 +521,19 @@ def test_multicast_keeps_to_its_subnet(world: World) -> None:
                 found[number] = False
         return found
 
-    until_sync(lambda: heard() == {2: True, 3: True}, "no isolation before it is asked for")
+    until_sync(lambda: received() == {2: True, 3: True}, "no isolation before it is asked for")
     ports = {
         f"vethwepl{n}": Port(addresses=(IPv4Interface(f"{each}/16"),))
         for n, each in addresses.items()
     }
-    served.tell(served.service.set_ports, ports)
-    until_sync(lambda: heard() == {2: True, 3: False}, "isolated")
+    served.call_sync(served.service.set_ports, ports)
+    until_sync(lambda: received() == {2: True, 3: False}, "isolated")
     # a container in both subnets hears both
     ports["vethwepl3"] = Port(
         addresses=(IPv4Interface("10.1.0.12/16"), *ports["vethwepl3"].addresses)
     )
-    served.tell(served.service.set_ports, ports)
-    until_sync(lambda: heard() == {2: True, 3: True}, "a member of both")
+    served.call_sync(served.service.set_ports, ports)
+    until_sync(lambda: received() == {2: True, 3: True}, "a member of both")
     world.sh("nft delete table bridge weave")
     until_sync(lambda: "table bridge weave" in world.sh("nft list ruleset"), "restored")
 

@@ -38,7 +38,7 @@ from weftnet.lab.lab import Lab
 
 pytestmark = netns()
 
-#: Promised for what a dead node owned to be somebody else's everywhere.
+#: The promised time until every peer knows the new owner of a dead node's ranges.
 TAKE_OVER_S = 5.0
 
 

@@ -110,25 +110,25 @@ async def test_another_range_after_a_restart() -> None:
 
 
 async def _small_state(host: Host) -> tuple[str, str]:
-    """Mount a disk of 1 MB for the node's state; return its folder and the prefix of the files."""
-    folder = f"/run/{host.name}/disk"
-    await host.run("mkdir", "-p", folder)
-    await host.run("mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", folder)
-    return folder, f"{folder}/weft-"
+    """Mount a disk of 1 MB for the node's state; return its directory and the files' prefix."""
+    directory = f"/run/{host.name}/disk"
+    await host.run("mkdir", "-p", directory)
+    await host.run("mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", directory)
+    return directory, f"{directory}/weft-"
 
 
 async def test_a_full_disk() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = ("--ipalloc-range", "10.32.0.0/16", *seeds(lab.hosts))
-        folder, prefix = await _small_state(first)
+        directory, prefix = await _small_state(first)
         await first.start_weft(*options, "--db-prefix", prefix, peers=[])
         await second.start_weft(*options, peers=[first.address])
         guests = await attach_all(lab)
         await until_all_reach(guests)
         before = _processes(first)
         async with Pinging(*guests) as ping:
-            await first.run("sh", "-c", f"cat /dev/zero > {folder}/ballast", check=False)
+            await first.run("sh", "-c", f"cat /dev/zero > {directory}/ballast", check=False)
             kept = {"g1": f"{guests[0].ipv4}/16"}
             refusal = await _fill(first, kept)
             assert "full" in refusal
@@ -142,7 +142,7 @@ async def test_a_full_disk() -> None:
             assert len(done.stderr.splitlines()) == 1, done.stderr
             assert late.addresses() == []
             assert await allocate(second, "elsewhere")
-            await first.run("rm", f"{folder}/ballast")
+            await first.run("rm", f"{directory}/ballast")
             await late.attach()
             kept |= {"late": f"{late.ipv4}/16", "later": await allocate(first, "later")}
         assert ping.missing == []
@@ -174,7 +174,7 @@ async def test_a_disk_that_has_become_read_only() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = ("--ipalloc-range", "10.32.0.0/16", *seeds(lab.hosts))
-        folder, prefix = await _small_state(first)
+        directory, prefix = await _small_state(first)
         await first.start_weft(*options, "--db-prefix", prefix, peers=[])
         await second.start_weft(*options, peers=[first.address])
         guests = await attach_all(lab)
@@ -184,11 +184,11 @@ async def test_a_disk_that_has_become_read_only() -> None:
         routers = first.pids("router")
         async with Pinging(guests[0], near) as ping:
             first.kill_control()
-            remount = partial(_remounted, first, folder)
+            remount = partial(_remounted, first, directory)
             await until(remount, "nobody writes there")
             said = partial(_has_said, first, "weft: --db-prefix: ", "Read-only file system")
             await until(said, "the reason")
-            await first.run("mount", "-o", "remount,rw", folder)
+            await first.run("mount", "-o", "remount,rw", directory)
             await until_up(first)
         assert ping.missing == []
         assert first.pids("router") == routers
@@ -200,8 +200,8 @@ async def test_a_disk_that_has_become_read_only() -> None:
         assert clean(audit), audit
 
 
-async def _remounted(host: Host, folder: str) -> bool:
-    done = await host.run("mount", "-o", "remount,ro", folder, check=False)
+async def _remounted(host: Host, directory: str) -> bool:
+    done = await host.run("mount", "-o", "remount,ro", directory, check=False)
     return done.returncode == 0
 
 
@@ -214,8 +214,8 @@ def _has_said(host: Host, *texts: str) -> bool:
 async def test_a_read_only_directory_ends_the_start() -> None:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
-        folder, prefix = await _small_state(host)
-        await host.run("mount", "-o", "remount,ro", folder)
+        directory, prefix = await _small_state(host)
+        await host.run("mount", "-o", "remount,ro", directory)
         argv = [*host.launch_argv(peers=[]), "--db-prefix", prefix]
         done = await host.run(*argv, check=False, env=weft_environment())
         assert done.returncode == 1

@@ -21,12 +21,12 @@ from weftnet.lab.lab import Lab
 pytestmark = [*netns(), pytest.mark.usefixtures("short_timers")]
 
 #: Events about what a node warns of are written twice a minute.
-TOLD_S = 90.0
+REPORTED_S = 90.0
 #: On a host: of plugins, and of network lists.
-FOLDERS = ("opt/cni/bin", "etc/cni/net.d")
+DIRECTORIES = ("opt/cni/bin", "etc/cni/net.d")
 
 
-async def told(cluster: Cluster, host: Host, cause: str, remedy: str, **pod: str) -> None:
+async def until_reported(cluster: Cluster, host: Host, cause: str, remedy: str, **pod: str) -> None:
     """Wait until an Event of the Node has cause and remedy, then check log and doctor."""
 
     def by_event() -> bool:
@@ -37,7 +37,7 @@ async def told(cluster: Cluster, host: Host, cause: str, remedy: str, **pod: str
         )
 
     try:
-        await until(by_event, f"an Event of {host.name}: {cause}", timeout_s=TOLD_S)
+        await until(by_event, f"an Event of {host.name}: {cause}", timeout_s=REPORTED_S)
     except AssertionError as err:
         raise AssertionError(f"{err}\n{cluster.api.events}") from err
     assert host.weft is not None
@@ -76,10 +76,14 @@ async def test_a_node_without_the_secret(tmp_path: Path) -> None:
             await cluster.serving(first)
             cluster.start(second, f"--ready-file=/run/{second.name}/ready", **ring)
             for host in lab.hosts:
-                await told(cluster, host, "refused for another password", "Secret weave-passwd")
+                await until_reported(
+                    cluster, host, "refused for another password", "Secret weave-passwd"
+                )
             reason = second.run_path / "ready.reason"
             await until(
-                lambda: "put their password" in reason.read_text(), "it says why", timeout_s=TOLD_S
+                lambda: "put their password" in reason.read_text(),
+                "it says why",
+                timeout_s=REPORTED_S,
             )
             assert [(host.run_path / "ready").exists() for host in lab.hosts] == [True, False]
 
@@ -95,7 +99,7 @@ async def test_services_in_the_range_and_two_network_lists(tmp_path: Path) -> No
             inside = {"WEAVE_CNI_CONFIG_DIR": f"{root_of(host)}/etc/cni/net.d"}
             wrong = {"IPALLOC_RANGE": "10.99.0.0/16"}
             cluster.start(host, **inside, **wrong)
-            await told(
+            await until_reported(
                 cluster,
                 host,
                 "the API server's address 10.99.0.1 lies in the pods' range 10.99.0.0/16",
@@ -107,7 +111,7 @@ async def test_services_in_the_range_and_two_network_lists(tmp_path: Path) -> No
             (networks / "05-other.conflist").write_text("{}")
             cluster.start(host, **inside)
             await until((networks / CONFLIST).exists, "the node serves pods")
-            await told(cluster, host, "05-other.conflist", "remove 05-other.conflist")
+            await until_reported(cluster, host, "05-other.conflist", "remove 05-other.conflist")
 
 
 async def test_a_kernel_without_br_netfilter(tmp_path: Path) -> None:
@@ -122,18 +126,20 @@ async def test_a_kernel_without_br_netfilter(tmp_path: Path) -> None:
             await host.run("sh", "-ec", hide)
             cluster.join(host)
             cluster.start(host)
-            await told(cluster, host, "so these do not work: services", "modprobe br_netfilter")
+            await until_reported(
+                cluster, host, "so these do not work: services", "modprobe br_netfilter"
+            )
 
 
 async def test_a_read_only_plugin_directory(tmp_path: Path) -> None:
     async with Lab(1) as lab:
         (host,) = lab.hosts
         with Cluster(lab, tmp_path) as cluster:
-            plugins, networks = (host.run_path / "root" / each for each in FOLDERS)
+            plugins, networks = (host.run_path / "root" / each for each in DIRECTORIES)
             plugins.mkdir(parents=True)
             networks.mkdir(parents=True)
             (networks / CONFLIST).touch()  # the node has served pods before
-            inside = f"{root_of(host)}/{FOLDERS[0]}"
+            inside = f"{root_of(host)}/{DIRECTORIES[0]}"
             await host.run("mount", "--bind", "-o", "ro", inside, inside)
             done = await host.run(
                 *(*weft_argv(), "kube-init", "--plugin-dir", inside),

@@ -54,7 +54,7 @@ class Shop:
         self._programs: list[subprocess.Popen[str]] = []
         #: Each pod's first address, and its last.
         self.addresses: dict[str, str] = {}
-        self.twins: dict[str, str] = {}
+        self.addresses6: dict[str, str] = {}
         cluster.api.collections[NAMESPACES].put({"metadata": {"name": "shop"}})
 
     def policy(self, name: str, **spec: object) -> None:
@@ -79,7 +79,7 @@ class Shop:
             args += f";IP={address}"
         found = self._cluster.call(host, "ADD", pod, args=args).result
         self.addresses[name] = found["ips"][0]["address"].partition("/")[0]
-        self.twins[name] = found["ips"][-1]["address"].partition("/")[0]
+        self.addresses6[name] = found["ips"][-1]["address"].partition("/")[0]
         return pod
 
     def report(self, name: str) -> None:
@@ -302,11 +302,11 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
 
     # the API is unreachable, control dies, and then the whole node is started again
     shop.report("web-0")
-    told = shop.addresses["web-0"].encode()
+    expected = shop.addresses["web-0"].encode()
 
     def is_saved() -> bool:
         saved = (second.run_path / FILE).read_bytes()
-        return told in saved and b"weft/policy" not in saved
+        return expected in saved and b"weft/policy" not in saved
 
     await until(is_saved, "the address and the end of audit mode are remembered")
     cluster.api.is_silent = True

@@ -59,23 +59,23 @@ async def test_policies_hold_for_ipv6_from_the_first_packet(tmp_path: Path) -> N
         await cluster.serving(old)
         await second.wait_established(2)
         database = shop.start(second, "db-0", "db")
-        twin = shop.twins["db-0"]
-        assert twin.startswith("fd00:32::")
+        mapped = shop.addresses6["db-0"]
+        assert mapped.startswith("fd00:32::")
         assert second.weft is not None
         assert "not confirmed" not in second.weft.stderr()
         for host in (first, second):
-            assert reaches(shop.start(host, f"web-{host.name}", "web"), twin)
+            assert reaches(shop.start(host, f"web-{host.name}", "web"), mapped)
             other = shop.start(host, f"other-{host.name}", "other")
-            assert not reaches(other, twin)
+            assert not reaches(other, mapped)
         shown = database.run("ip", "-6", "-o", "addr", "show", "dev", "eth0", "scope", "link")
         assert not reaches(other, f"{shown.split()[3].partition('/')[0]}%eth0")
-        await second.run("ping", "-c", "1", "-W", "5", twin)
+        await second.run("ping", "-c", "1", "-W", "5", mapped)
 
         denial = {
             "Protocol": "ICMPv6",
             "Source": f"shop/other-{first.name}",
             "Destination": "shop/db-0",
-            "DestinationAddress": twin,
+            "DestinationAddress": mapped,
         }
 
         async def is_watched() -> bool:
@@ -85,17 +85,17 @@ async def test_policies_hold_for_ipv6_from_the_first_packet(tmp_path: Path) -> N
         await until(is_watched, "the other node shows the denial")
 
         shop.policy("all", podSelector={}, ingress=[{"from": [{"ipBlock": {"cidr": "::/0"}}]}])
-        await until(lambda: reaches(other, twin), "the block is allowed")
+        await until(lambda: reaches(other, mapped), "the block is allowed")
         assert not reaches(other, shop.addresses["db-0"])
         asked = f"/policy/explain?source=shop/other-{second.name}&port=icmp&destination="
         assert "IPv4 and IPv6 differ" in await http_get(second, f"{asked}shop/db-0")
-        assert "shop/db-0, ICMP: allowed" in await http_get(second, f"{asked}{twin}")
+        assert "shop/db-0, ICMP: allowed" in await http_get(second, f"{asked}{mapped}")
 
         resolver = shop.start(second, "dns", "dns", RESOLVER)
         cluster.api.collections[CLUSTER_POLICIES].put(ONLY_BY_NAME)
-        await until(lambda: not reaches(other, twin), "other destinations are denied")
-        resolve(other, resolver, twin)
-        assert reaches(other, twin)
+        await until(lambda: not reaches(other, mapped), "other destinations are denied")
+        resolve(other, resolver, mapped)
+        assert reaches(other, mapped)
         assert 'weft_policy_dns_packets_total{result="read"} 1' in await http_get(
             second, "/metrics"
         )

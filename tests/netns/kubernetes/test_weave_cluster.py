@@ -23,7 +23,7 @@ from weftnet.lab.lab import Lab
 
 pytestmark = netns()
 
-#: Held by a pod that ended while Weave Net could not be told.
+#: Held by a pod that ended while Weave Net could not be notified.
 LOST = "d" * 64
 
 

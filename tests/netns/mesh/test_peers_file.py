@@ -106,7 +106,7 @@ async def test_an_invalid_file_is_refused(lab: Lab) -> None:
 
 
 async def test_a_line_becomes_a_mesh(lab: Lab) -> None:
-    """While c1 pings c3, its route changes from the way over h2 to the direct one."""
+    """While c1 pings c3, its route changes from the one over h2 to the direct one."""
     c1, _, c3 = lab.containers
     line = plan.peers_file(3, "line")
     for host in lab.hosts:

@@ -55,7 +55,7 @@ async def test_three_nodes_from_one_target() -> None:
         await lab.start_weft(mesh=True)
         await lab.converged()
         _, second, third = lab.hosts
-        # the third was told of the first alone, and so was the second
+        # the third was given only the first, and so was the second
         assert (await second.weft_status("targets")).split() == [lab.hosts[0].address]
         assert {each["Name"] for each in await third.connections()} == {
             lab.hosts[0].peer_name,
@@ -190,12 +190,12 @@ async def test_two_nodes_with_one_name() -> None:
         text = f"routers at {where} share the name {second.peer_name}"
         await until(lambda: _says(first, text), "status names the two", poll_s=0.5)
 
-        async def told() -> bool:
+        async def is_announced() -> bool:
             # the one that is refused just now
             said = [await host.weft_status("connections") for host in (second, third)]
             return any(f"has the name {second.peer_name}" in text for text in said)
 
-        await until(told, "who is refused is told why")
+        await until(is_announced, "the refused peer learns why")
 
 
 async def _says(host: Host, text: str) -> bool:

@@ -90,9 +90,9 @@ async def test_a_weave_net_node_is_replaced_in_place() -> None:
         container = first.containers[0]
 
         doctor = await first.weft_command("doctor", "--json", check=False)
-        (told,) = (each for each in json.loads(doctor) if each["Name"] == "predecessor")
-        assert told["State"] == "warn"
-        assert "weft launch --adopt" in told["Remedy"]
+        (reported,) = (each for each in json.loads(doctor) if each["Name"] == "predecessor")
+        assert reported["State"] == "warn"
+        assert "weft launch --adopt" in reported["Remedy"]
         with pytest.raises(CommandError, match=r"vethwe-bridge is here and is not a TAP.* --adopt"):
             await start(first, second.address)
         assert has_interface(first, "vethwe-pcap")

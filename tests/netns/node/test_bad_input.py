@@ -189,8 +189,8 @@ async def test_second_router_on_one_host() -> None:
         host = lab.hosts[0]
         one, other = lab.containers
         before = await picture(host)
-        folder = PurePath(host.control_socket).parent / "second"
-        elsewhere = ("--control-socket", str(folder / "router.sock"), "--http-addr", "")
+        directory = PurePath(host.control_socket).parent / "second"
+        elsewhere = ("--control-socket", str(directory / "router.sock"), "--http-addr", "")
         async with Pinging(one, other) as ping:
             for options, complaint in (
                 ((), r"already running \(pid \d+\); stop it with weft stop"),

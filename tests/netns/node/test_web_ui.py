@@ -21,7 +21,7 @@ from tests.http_clients import async_unix_transport
 from tests.netns.support import netns
 from tests.ui.browser import browser, missing
 from tests.waiting import until
-from weftnet.lab.demo.addresses import divide
+from weftnet.lab.demo.addresses import seed_ring
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -106,7 +106,7 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
         )
         for host in lab.hosts:
             await host.wait_established(4)
-        await divide(lab)
+        await seed_ring(lab)
         guests = [lab.new_guest(host, name) for host, name in ((first, "web1"), (second, "db"))]
         # the first division may leave a host out; with a container the victim surely owns a range
         for guest in (*guests, lab.new_guest(victim, "web2")):
@@ -135,13 +135,13 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
 
         await until(is_drawn, "all faults in the picture", timeout_s=90, poll_s=1)
         async with on_loopback(first) as address:
-            await anyio.to_thread.run_sync(look, address, tmp_path)
+            await anyio.to_thread.run_sync(browse, address, tmp_path)
         assert server.returncode is receiver.returncode is None
 
 
-def look(address: str, folder: Path) -> None:
+def browse(address: str, directory: Path) -> None:
     """Open the page as a user does, and find each fault on it."""
-    with browser(folder) as chromium:
+    with browser(directory) as chromium:
         chromium.resize(1280, 800)
         chromium.open(f"http://{address}/ui")
         chromium.until_text(".facts", "1 unreachable")

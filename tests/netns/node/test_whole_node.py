@@ -17,16 +17,16 @@ from tests.waiting import until_sync
 
 
 class _Node(Running):
-    """A node without peers, started by ``weft launch`` with its state in ``folder``."""
+    """A node without peers, started by ``weft launch`` with its state in ``directory``."""
 
-    def __init__(self, folder: Path, *more: str) -> None:
-        self.api = folder / "weave.sock"
-        self.state = ["--db-prefix", f"{folder}/weft-"]
-        self.state += ["--control-socket", str(folder / "router.sock")]
+    def __init__(self, directory: Path, *more: str) -> None:
+        self.api = directory / "weave.sock"
+        self.state = ["--db-prefix", f"{directory}/weft-"]
+        self.state += ["--control-socket", str(directory / "router.sock")]
         self.address = ["--http-addr", str(self.api)]
         argv = ["-P", "-m", "weftnet.cli", "launch", "--nickname", "host1"]
         argv += ["--ipalloc-init", "consensus=1", *self.state, *self.address, *more]
-        super().__init__(folder, argv)
+        super().__init__(directory, argv)
 
     def ready(self) -> bool:
         with socket.socket(socket.AF_UNIX) as client:

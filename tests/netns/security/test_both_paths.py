@@ -64,7 +64,7 @@ async def talk(lab: Lab) -> None:
 
 @both
 @pytest.mark.smoke
-async def test_frames_in_clear_stay_between_the_trusted_addresses(lab, path) -> None:
+async def test_unencrypted_frames_stay_between_the_trusted_addresses(lab, path) -> None:
     with lab.hosts[0].capture("eth0") as public, lab.hosts[0].capture("eth1") as private:
         await talk(lab)
         assert not any(SECRET in each.data for each in public.packets())
@@ -157,16 +157,16 @@ async def start_without_host(lab: Lab, *more: str) -> None:
         host.attach()
 
 
-@pytest.mark.parametrize("way", ["sleeve", "fastdp"])
-async def test_a_neighbour_moves_but_not_out_of_the_trusted_subnets(way) -> None:
+@pytest.mark.parametrize("overlay", ["sleeve", "fastdp"])
+async def test_a_neighbour_moves_but_not_out_of_the_trusted_subnets(overlay) -> None:
     async with Lab(2) as lab:
-        await start_without_host(lab, *options(way), "--trusted-subnets", "10.99.0.0/29")
-        await lab.converged(overlay=way)
+        await start_without_host(lab, *options(overlay), "--trusted-subnets", "10.99.0.0/29")
+        await lab.converged(overlay=overlay)
         await lab.wait_connected()
         first, second = lab.hosts
         second.ip(f"addr del {second.address}/24 dev eth0", "addr add 10.99.0.5/24 dev eth0")
         await talk(lab)
-        await lab.converged(overlay=way)
+        await lab.converged(overlay=overlay)
 
         second.ip("addr del 10.99.0.5/24 dev eth0", "addr add 10.99.0.77/24 dev eth0")
         await anyio.sleep(1.5)
@@ -177,13 +177,13 @@ async def test_a_neighbour_moves_but_not_out_of_the_trusted_subnets(way) -> None
 
 
 @pytest.mark.usefixtures("short_timers")
-@pytest.mark.parametrize("way", ["sleeve", "fastdp"])
-async def test_a_neighbour_behind_nat_whose_mapping_changes(way) -> None:
+@pytest.mark.parametrize("overlay", ["sleeve", "fastdp"])
+async def test_a_neighbour_behind_nat_whose_mapping_changes(overlay) -> None:
     """The second host translates its own datagrams, to an address that the connection lacks."""
     async with Lab(2) as lab:
         first, second = lab.hosts
-        await lab.start_weft(*options(way), mesh=True)
-        await lab.converged(overlay=way)
+        await lab.start_weft(*options(overlay), mesh=True)
+        await lab.converged(overlay=overlay)
         second.ip("addr add 10.99.0.9/24 dev eth0")
         await second.run(
             "nft",
@@ -204,21 +204,21 @@ async def test_a_neighbour_behind_nat_whose_mapping_changes(way) -> None:
 
         await until(followed, "a heartbeat shows the address")
         await talk(lab)
-        await lab.converged(overlay=way)
+        await lab.converged(overlay=overlay)
 
 
-@pytest.mark.parametrize("way", ["sleeve", "fastdp"])
-async def test_long_packets_without_df_reach_a_narrow_weave_net(way, monkeypatch) -> None:
+@pytest.mark.parametrize("overlay", ["sleeve", "fastdp"])
+async def test_long_packets_without_df_reach_a_narrow_weave_net(overlay, monkeypatch) -> None:
     """The second node plays it: it names no ciphers, and its bridge drops what is too long."""
     async with Lab(2) as lab:
         first, second = lab.hosts
-        await first.start_weft(*options(way), peers=[])
+        await first.start_weft(*options(overlay), peers=[])
         played = "import weftnet.crypto.ciphers as ciphers\nciphers.offer = str\n"
         (second.run_path / "sitecustomize.py").write_text(played)
         monkeypatch.setenv("PYTHONPATH", f"/run/{second.name}")
         await second.start_weft(mtu=1376, peers=[first.address])
         await lab.wait_connected()
-        await lab.converged(overlay=way)
+        await lab.converged(overlay=overlay)
         one, other = lab.containers
         other.sysctl({"net/ipv4/icmp_echo_ignore_broadcasts": 0})
         before = await counters(second)

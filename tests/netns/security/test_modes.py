@@ -27,13 +27,13 @@ class Mode:
 
     options: tuple[str, ...] = ()
     password: str | None = None
-    in_clear: bool = True
+    unencrypted: bool = True
     containers_spoof: bool = True
 
 
 MODES = {
     "no password": Mode(),
-    "password": Mode(password=PASSWORD, in_clear=False),
+    "password": Mode(password=PASSWORD, unencrypted=False),
     "trusted subnets": Mode(TRUSTED, PASSWORD),
     "port security": Mode(("--port-security", *TRUSTED), PASSWORD, containers_spoof=False),
 }
@@ -59,7 +59,7 @@ async def network(request, anyio_backend):
         first, second, _ = lab.hosts
         for host, peers in ((first, []), (second, [first.address])):
             await host.start_weft(*mode.options, peers=peers, password=mode.password)
-        await lab.converged(first, second, overlay="fastdp" if mode.in_clear else "sleeve")
+        await lab.converged(first, second, overlay="fastdp" if mode.unencrypted else "sleeve")
         victim, container = (lab.new_guest(host, f"c{host.index}") for host in (first, second))
         await victim.attach()
         await container.attach()
@@ -75,12 +75,12 @@ async def test_a_stranger_on_the_underlay(network: Network) -> None:
     mode, (first, second, third) = network.mode, network.lab.hosts
     assert await network.injects(network.stranger) == {0}
     by_forgery = await network.injects(network.stranger, posing_as=second.address)
-    assert by_forgery == {COUNT if mode.in_clear else 0}
+    assert by_forgery == {COUNT if mode.unencrypted else 0}
 
     with first.capture() as underlay:
         ping = ("ping", "-c2", "-i.1", "-p", b"secret".hex(), network.victim.ipv4)
         await network.container.run(*ping)
-        assert any(b"secret" in each.data for each in underlay.packets()) == mode.in_clear
+        assert any(b"secret" in each.data for each in underlay.packets()) == mode.unencrypted
 
     await third.start_weft("--no-discovery", peers=[first.address])
 
@@ -111,7 +111,7 @@ async def test_a_container(network: Network) -> None:
 async def test_a_local_user(network: Network) -> None:
     """Its UDP socket has the host's address, and needs no privilege."""
     first, second, _ = network.lab.hosts
-    assert await network.injects(second) == {COUNT if network.mode.in_clear else 0}
+    assert await network.injects(second) == {COUNT if network.mode.unencrypted else 0}
 
     user = ("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")
     request = ("curl", "-sf", "-X", "POST", "--unix-socket", first.http_socket, "http://weft/ip/x")

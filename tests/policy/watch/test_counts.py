@@ -44,7 +44,7 @@ def test_list_has_a_column_once_something_was_audited(
 ) -> None:
     served = Served(tmp_path)
     service: Any = Counted(audited)
-    served._tenants = Services(policy=service)
+    served._services = Services(policy=service)
     with served.running():
         done = CliRunner().invoke(commands, ["list", "--http-addr", str(served.unix)])
     assert done.output.splitlines() == expected

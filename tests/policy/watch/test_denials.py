@@ -33,7 +33,7 @@ def test_a_connection_is_reported_once_with_pods_and_rule() -> None:
     ]
 
 
-def test_audit_mode_is_told_from_a_denial(caplog: pytest.LogCaptureFixture) -> None:
+def test_audit_mode_is_distinguished_from_a_denial(caplog: pytest.LogCaptureFixture) -> None:
     denials = Denials(Shop())
     with caplog.at_level(logging.INFO):
         denials.add([packet(prefix="audit egress old rule"), packet(prefix="audit ingress x")])

@@ -168,7 +168,7 @@ async def test_other_users_of_the_host_see_no_denials() -> None:
 @pytest.mark.skipif(bool(missing()), reason=f"needs the Debian packages {missing()}")
 @pytest.mark.timeout(240)
 async def test_the_link_opens_the_denials_in_a_browser(tmp_path: Path) -> None:
-    def look(link: str) -> None:
+    def browse(link: str) -> None:
         with browser(tmp_path) as window:
             window.resize(1360, 1100)
             window.open(link.partition("#")[0])
@@ -187,4 +187,4 @@ async def test_the_link_opens_the_denials_in_a_browser(tmp_path: Path) -> None:
         nodes.third.own.add([packet(SCANNER, 5432, "audit ingress x")])
         argv = [*weft_argv(), "ui", "--denials", "--http-addr", f"{nodes.unix},{nodes.tcp}"]
         link = (await anyio.run_process(argv)).stdout.decode().strip()
-        await anyio.to_thread.run_sync(look, link)
+        await anyio.to_thread.run_sync(browse, link)

@@ -27,7 +27,7 @@ def bridge(name: str, port_kind: str) -> list[str]:
     return [*device(name, "bridge"), *port, f"addr add 172.17.0.1/16 dev {name}"]
 
 
-#: The commands that set up a host, its ``--host``, and the MTU in clear.
+#: The commands that set up a host, its ``--host``, and the unencrypted MTU.
 HOSTS = {
     "IPv6": ([IPV6], "", 1418),
     "both": ([IPV4, IPV6], "", 1438),

@@ -82,7 +82,7 @@ class RecordedIpsec:
 
 
 class Maps(RecordedMaps):
-    """Refuse to carry what could leave in clear."""
+    """Refuse to forward what could leave unencrypted."""
 
     guarded: tuple[str, int] | None = None
     ipsec: RecordedIpsec
@@ -155,7 +155,7 @@ def ready(monkeypatch: pytest.MonkeyPatch, **changes: object) -> SealedNode:
     return node
 
 
-def test_heartbeats_in_clear_or_from_elsewhere_do_not_count(
+def test_unencrypted_or_foreign_heartbeats_do_not_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with_offer = msgspec.structs.replace(SEALED, fast_offer=THEIRS.encode())

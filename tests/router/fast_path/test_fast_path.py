@@ -254,7 +254,7 @@ def test_a_heartbeat_from_outside_the_trusted_subnets_does_not_count() -> None:
     assert node.kernel.forwarded
 
 
-def test_a_new_connection_in_clear_does_not_inherit_an_untrusted_address() -> None:
+def test_a_new_unencrypted_connection_does_not_inherit_an_untrusted_address() -> None:
     node = Node(with_connection(cipher="secretbox", key=b"i" * 32))
     clear = msgspec.structs.replace(CLEAR, conn=6, addr="", port=0, trusted=("198.51.100.0/24",))
     node.delta(connections=(clear,))

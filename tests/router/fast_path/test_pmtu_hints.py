@@ -92,8 +92,8 @@ async def test_hints_go_on_after_the_socket_was_aborted() -> None:
     async with _signs() as signs:
         sh("ss -K -w -a")
 
-        def heard() -> bool:
+        def received() -> bool:
             _send(_unreachable(TARGET))
             return bool(signs)
 
-        await until(heard, "a sign")
+        await until(received, "a sign")

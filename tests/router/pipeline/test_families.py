@@ -212,7 +212,7 @@ def test_ipv6_datagrams_leave_from_the_dialled_address(source: str, seen: str) -
     ],
     ids=["its address", "the same low bits", "its IPv4 address, mapped"],
 )
-def test_frames_in_clear_count_only_from_the_neighbours_address(
+def test_unencrypted_frames_count_only_from_the_neighbours_address(
     source: str, neighbour: str, accepted: bool
 ) -> None:
     frame = frame_of(THEIRS, 1)

@@ -180,9 +180,9 @@ def test_lines_are_bounded_and_the_rest_is_counted(
     count = 100
     for _ in range(LINES_PER_S // count + 2):
         node.capture(*[frame_of(OURS, THEIRS)] * count)
-    told = lines.take()
-    assert len(told) == LINES_PER_S
-    assert not any("suppressed" in line for line in told)
+    logged = lines.take()
+    assert len(logged) == LINES_PER_S
+    assert not any("suppressed" in line for line in logged)
     now[0] += 1
     node.capture(frame_of(OURS, THEIRS), frame_of(OURS, THEIRS))
     first, second = lines.take()

@@ -22,7 +22,7 @@ from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.connection.connection import ConnectionState
 from weftnet.mesh.core import MeshCore
-from weftnet.mesh.dialer import DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import family_of
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.interface import Mesh
@@ -93,9 +93,9 @@ class SetChannel:
         return Items(received)
 
     def on_gossip(self, data: bytes, now: float) -> GossipData | None:
-        news = frozenset(data.decode().split(",")) - self.values
-        self.values |= news
-        return Items(news) if news else None
+        unseen = frozenset(data.decode().split(",")) - self.values
+        self.values |= unseen
+        return Items(unseen) if unseen else None
 
     def complete(self) -> GossipData | None:
         return Items(self.values) if self.values else None
@@ -209,12 +209,12 @@ class Host:
 
     def connect_to(self, name: str) -> None:
         """Connect to a peer by name, which may not resolve yet."""
-        peer = self.net.named(name) or DirectPeer(name, "", named=True)
+        peer = self.net.named(name) or ConfiguredPeer(name, "", named=True)
         self.core.connect([peer], self.net.now)
         self.sync()
 
     def connect(self, *numbers: int, replace: bool = False, port: int | None = None) -> None:
-        peers = [DirectPeer(ip_of(number), ip_of(number), port) for number in numbers]
+        peers = [ConfiguredPeer(ip_of(number), ip_of(number), port) for number in numbers]
         self.core.connect(peers, self.net.now, replace=replace)
         self.sync()
 
@@ -359,12 +359,12 @@ class Net:
         self.now = end
         return limit_s
 
-    def named(self, name: str) -> DirectPeer | None:
+    def named(self, name: str) -> ConfiguredPeer | None:
         """Resolve a host name."""
         numbers = self.names.get(name, ())
         ips = [ip_of(number) for number in numbers]
         ips += filter(self.by_ip.__contains__, (ip_of(number, Family.IPV6) for number in numbers))
-        return DirectPeer(name, ips[0], None, tuple(ips[1:]), named=True) if ips else None
+        return ConfiguredPeer(name, ips[0], None, tuple(ips[1:]), named=True) if ips else None
 
     # --- the wire --------------------------------------------------------------------------------
 

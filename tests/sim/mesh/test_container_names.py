@@ -30,7 +30,7 @@ class Names:
     def __init__(self, net: Net, host: Host, *, ipv6: bool = False) -> None:
         self.net = net
         self.host = host
-        self._told = True
+        self._announced = True
         shell = (host.core.peers, lambda: EPOCH + net.now, self._wake)
         self.channel = (
             CatchUpChannel(*shell, host.core.routes.gossip_hop, has_prefix=True)
@@ -59,18 +59,18 @@ class Names:
             self.net.later(RETRY_S, self._settle)
 
     def _wake(self) -> None:
-        if self._told:
-            self._told = False
-            self.net.later(GOSSIP_DELAY_S, self._tell)
+        if self._announced:
+            self._announced = False
+            self.net.later(GOSSIP_DELAY_S, self._announce)
 
-    def _tell(self) -> None:
-        self._told = True
+    def _announce(self) -> None:
+        self._announced = True
         core, name = self.host.core, self.channel.wire.channel
-        changed, heard = self.channel.take_updates()
+        changed, received = self.channel.take_updates()
         if self.host.alive and changed is not None:
             core.broadcast(name, changed)
-        if self.host.alive and heard is not None:
-            core.gossip_neighbours(name, heard)
+        if self.host.alive and received is not None:
+            core.gossip_neighbours(name, received)
         if self.host.alive and isinstance(self.channel, CatchUpChannel):
             for peer, message in self.channel.take_unicasts():
                 core.send_unicast(name, peer, message, self.net.now)

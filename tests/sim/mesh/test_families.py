@@ -16,7 +16,7 @@ from weftnet.control.membership.mesh_view import PeerViews
 from weftnet.mesh import events
 from weftnet.mesh.connection import factory
 from weftnet.mesh.connection.close_reason import CloseReason
-from weftnet.mesh.dialer import DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import family_of
 from weftnet.mesh.family_choice import HEAD_START_S, SILENT_S
 from weftnet.mesh.options import HANDSHAKES_MAX
@@ -26,7 +26,7 @@ BOTH = (V4, V6)
 
 
 def _connect(host: Host, number: int, family: Family) -> None:
-    host.mesh.add([DirectPeer(ip_of(number, family), ip_of(number, family))])
+    host.mesh.add([ConfiguredPeer(ip_of(number, family), ip_of(number, family))])
 
 
 def _established(host: Host) -> dict[str, Family]:
@@ -237,14 +237,14 @@ def test_ipv6_connects_during_a_change_of_password(olds: tuple[bytes | None, ...
     assert _established(one) == {"host2": V6}
 
 
-@pytest.mark.parametrize(("subnet", "in_clear"), [("2001:db8::/64", True), ("0.0.0.0/0", False)])
-def test_a_subnet_is_trusted_by_its_own_family(subnet: str, in_clear: bool) -> None:
+@pytest.mark.parametrize(("subnet", "unencrypted"), [("2001:db8::/64", True), ("0.0.0.0/0", False)])
+def test_a_subnet_is_trusted_by_its_own_family(subnet: str, unencrypted: bool) -> None:
     net = Net()
     options = {"password": b"secret", "trusted_subnets": parse_subnets(subnet)}
     one, two = (net.add(number, families=BOTH, **options) for number in (1, 2))
     _connect(two, 1, V6)
     net.run(1)
-    assert [each.sealed for each in one.mesh.connections()] == [not in_clear]
+    assert [each.sealed for each in one.mesh.connections()] == [not unencrypted]
 
 
 def test_a_host_with_only_ipv6_says_when_nothing_relays_to_ipv4() -> None:

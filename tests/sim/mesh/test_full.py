@@ -54,11 +54,11 @@ def test_a_connection_is_evicted_when_all_peers_are_at_their_limit(seed: int) ->
         assert all(len(host.neighbours()) <= 2 for host in net.alive())
 
 
-def _triangle_and_tail(net: Net, *, direct: bool) -> Host:
+def _triangle_and_tail(net: Net, *, configured: bool) -> Host:
     """Connect 1, 2 and 3 to each other, and 4 to 2. Return 3, which is at its limit.
 
-    With ``direct`` it has 4 as a direct peer, else it only discovers it. Its link to 2 is the one
-    that is not in the spanning tree.
+    With ``configured`` it has 4 as a configured peer, else it only discovers it. Its link to 2 is
+    the one that is not in the spanning tree.
     """
     net.add(1, discovery=False)
     net.add(2, discovery=False).connect(1)
@@ -66,7 +66,7 @@ def _triangle_and_tail(net: Net, *, direct: bool) -> Host:
     full.connect(1, 2)
     net.run(5)
     net.add(4, discovery=False).connect(2)
-    if direct:
+    if configured:
         full.connect(4)
     net.run(30)
     assert full.neighbours() == [1, 2]
@@ -74,31 +74,33 @@ def _triangle_and_tail(net: Net, *, direct: bool) -> Host:
     return full
 
 
-@pytest.mark.parametrize("direct", [False, True])
-def test_a_full_node_looks_for_no_targets(direct: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("configured", [False, True])
+def test_a_full_node_looks_for_no_targets(
+    configured: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     net = Net(1)
-    full = _triangle_and_tail(net, direct=direct)
-    assert full.mesh.is_target(f"{ip_of(4)}:6783") is direct
+    full = _triangle_and_tail(net, configured=configured)
+    assert full.mesh.is_target(f"{ip_of(4)}:6783") is configured
     dials = full.dials
     monkeypatch.setattr(Dialer, "evaluate", lambda *_: pytest.fail("targets were evaluated"))
     net.run(600)
     assert full.dials == dials
 
 
-@pytest.mark.parametrize("direct", [False, True])
-def test_a_node_dials_again_when_it_has_room(direct: bool) -> None:
+@pytest.mark.parametrize("configured", [False, True])
+def test_a_node_dials_again_when_it_has_room(configured: bool) -> None:
     net = Net(1)
-    full = _triangle_and_tail(net, direct=direct)
+    full = _triangle_and_tail(net, configured=configured)
     net.run(600)
     net.stop(net.hosts[1])
     net.run(INTERVAL_UNREACHED_S + 1)
     assert full.neighbours() == [2, 4]
 
 
-@pytest.mark.parametrize("direct", [False, True])
-def test_a_full_node_heals_a_partition(direct: bool) -> None:
+@pytest.mark.parametrize("configured", [False, True])
+def test_a_full_node_heals_a_partition(configured: bool) -> None:
     net = Net(1)
-    full = _triangle_and_tail(net, direct=direct)
+    full = _triangle_and_tail(net, configured=configured)
     net.hosts[4].connect(replace=True)  # only the full node is left to dial
     net.part({1, 2, 3}, {4})
     net.run(600)
@@ -139,7 +141,7 @@ def test_a_full_peer_is_dialled_only_when_it_has_room(
     assert host.neighbours() == [1, 2]
 
 
-def test_a_full_peer_is_dialled_when_no_other_way_leads_to_it() -> None:
+def test_a_full_peer_is_dialled_when_no_other_route_leads_to_it() -> None:
     net = Net(1)
     host = _with_room_next_to_a_full_peer(net)
     net.run(600)

@@ -156,7 +156,7 @@ def test_forget_and_replace() -> None:
     one.connect(4, replace=True)
     net.run(3)
     assert one.neighbours() == [3, 4]
-    assert list(one.core.dialer.direct) == [ip_of(4)]
+    assert list(one.core.dialer.configured) == [ip_of(4)]
 
 
 def test_a_target_that_is_down_is_tried_every_few_seconds() -> None:
@@ -222,12 +222,14 @@ def test_connecting_to_oneself_is_tried_once() -> None:
 def test_two_routers_of_one_name() -> None:
     net = Net(12)
     one = net.add(1)
-    twin = net.add(2, name=name_of(1))
-    twin.connect(1)
+    duplicate = net.add(2, name=name_of(1))
+    duplicate.connect(1)
     net.run(600)
-    assert twin.dials == 1
-    assert "peer names collision" in str(twin.core.dialer.targets[f"{ip_of(1)}:6783"].last_error)
-    (collision,) = twin.seen(events.NameCollision)
+    assert duplicate.dials == 1
+    assert "peer names collision" in str(
+        duplicate.core.dialer.targets[f"{ip_of(1)}:6783"].last_error
+    )
+    (collision,) = duplicate.seen(events.NameCollision)
     assert collision.addr == f"{ip_of(1)}:6783"
     assert one.seen(events.NameCollision)
 

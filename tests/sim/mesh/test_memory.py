@@ -49,7 +49,7 @@ def test_a_host_that_was_set_up_anew_for_another_network_stays_there() -> None:
 
 
 @pytest.mark.parametrize("limit", [200, 2])
-def test_partitions_rejoin_without_their_common_direct_peer(limit: int) -> None:
+def test_partitions_rejoin_without_their_common_configured_peer(limit: int) -> None:
     net = Net(3)
     for number in range(1, 8):
         host = net.add(number, conn_limit=limit)

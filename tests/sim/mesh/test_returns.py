@@ -55,10 +55,10 @@ def test_a_router_with_a_duplicate_name_does_not_replace_the_connection(seed: in
     assert list(centre.added) == [conn]
     (seen, *_) = centre.seen(events.DuplicateNameSeen)
     assert (seen.peer, seen.addrs[0]) == (name_of(2), centre.added[conn].addr)
-    # the clone is told so, by whom and of whom
-    (told, *_) = clone.seen(events.NameCollision)
-    assert told.addr == centre.added[conn].addr
-    assert told.refused_by == f"{ip_of(1)}:6783"
+    # the clone learns of the collision, and who reports it
+    (reported, *_) = clone.seen(events.NameCollision)
+    assert reported.addr == centre.added[conn].addr
+    assert reported.refused_by == f"{ip_of(1)}:6783"
     # when the first one has gone for good the name is free
     net.stop(site)
     assert net.run_until(lambda: centre.neighbours() == [2] and bool(clone.added), 600) < 600

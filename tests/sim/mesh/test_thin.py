@@ -12,7 +12,7 @@ from tests.sim.mesh.thin import activity, grow, in_order, is_settled, ring_links
 from weftnet.base.ip import Family
 from weftnet.mesh import events
 from weftnet.mesh.connection.spanning_tree import Weight, checksum, is_outside_tree, rank
-from weftnet.mesh.dialer import FIRST_DIALS, DirectPeer
+from weftnet.mesh.dialer import FIRST_DIALS, ConfiguredPeer
 from weftnet.mesh.thin.orders import distance
 from weftnet.mesh.thin.successors import RETRY_MAX_S
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
@@ -138,7 +138,7 @@ def test_two_thin_halves_without_a_common_peer_find_each_other() -> None:
     assert net.run_until(lambda: _is_thin(net), 90, every_s=0.5) <= 30
 
 
-def test_a_direct_peer_stays_a_neighbour_until_it_is_forgotten() -> None:
+def test_a_configured_peer_stays_a_neighbour_until_it_is_forgotten() -> None:
     net = _thin()
     rings = ring_links(net.hosts)
     pairs = map(frozenset, itertools.combinations(range(2, SIZE + 1), 2))
@@ -268,7 +268,7 @@ def test_ipv6(mixed: bool) -> None:
         families = kinds[(number - 1) % len(kinds)]
         seed = ip_of(1, families[0])
         host = start(net, number, families=families)
-        host.mesh.add([DirectPeer(seed, seed)] if number > 1 else [])
+        host.mesh.add([ConfiguredPeer(seed, seed)] if number > 1 else [])
         net.run(0.1)
     net.run(30)
     assert is_settled(net) if mixed else _is_thin(net)

@@ -70,7 +70,7 @@ class Node:
         self.port = FakePort(joins=lib.WN_JOIN_ALL if offloads else 0)
         self.events: list[Event] = []
         port_ref = PortRef(self.port)
-        self.socket = FakeSocket(lambda message: mesh.carry(self, message))
+        self.socket = FakeSocket(lambda message: mesh.forward(self, message))
         box = SealedBox(self.datapath)
         self.egress = build_egress(self.datapath, port_ref, self.socket, box, self._note)
         self.ingress = build_ingress(self.datapath, port_ref, self.socket, box, self._note)
@@ -194,7 +194,7 @@ class Mesh:
                 if a < 0 or {a, b} == {node.number, number_of(name)}:
                     node.datapath.set_mtu(neighbour.forwarder, mtu, stack_frag=stack_frag)
 
-    def carry(self, node: Node, message: Message) -> None:
+    def forward(self, node: Node, message: Message) -> None:
         """Note the records of a message, and pass its datagrams to the neighbour."""
         name = node.table.neighbour_of_forwarder(message.forwarder)
         assert name is not None

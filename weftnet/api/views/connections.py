@@ -27,7 +27,7 @@ class OwnConnection(msgspec.Struct, frozen=True):
     """One line of ``weft status connections``.
 
     ``mtu`` (overlay) and ``pmtu_bytes`` (underlay) are in bytes; they and ``rtt_us`` are 0 when not
-    known. ``cipher`` is "none" for datagrams in clear. ``degraded`` says what is worse than it
+    known. ``cipher`` is "none" for unencrypted datagrams. ``degraded`` says what is worse than it
     could be, "" for nothing. ``not_fast`` says why the kernel does not forward the frames, "" when
     it does; ``not_cached`` says the same of the flow cache, and is None when that is not known.
     """

@@ -227,20 +227,20 @@ def _connections(view: NodeView) -> Iterator[Metric]:
 
 
 def _routes(view: NodeView) -> Iterator[Metric]:
-    """Yield the ways to the peers. In a thin mesh idle ones are only counted: that would be N²."""
-    counts = GaugeMetricFamily("weft_routes", "Peers by the way to them.", labels=("route",))
+    """Yield the paths to the peers. In a thin mesh idle ones are only counted: that would be N²."""
+    counts = GaugeMetricFamily("weft_routes", "Peers by the route to them.", labels=("route",))
     for route, count in count_routes(view).items():
         counts.add_metric((route,), count)
-    ways = GaugeMetricFamily(
+    paths_to_peers = GaugeMetricFamily(
         "weft_peer_route",
-        "Always 1; the way of frames to this peer, the next hop of a relay, and the reason for it.",
+        "Always 1; the route to this peer, the next hop of a relay, and the reason for it.",
         labels=(*_PEER_LABELS, "route", "via", "reason"),
     )
     for each in peer_paths(view):
         if each.route is not Route.IDLE or not view.membership.is_thin:
             texts = (each.peer, each.nick, each.route, each.via or "", each.reason)
-            ways.add_metric([printable(str(text)) for text in texts], 1)
-    yield from (counts, ways)
+            paths_to_peers.add_metric([printable(str(text)) for text in texts], 1)
+    yield from (counts, paths_to_peers)
 
 
 def _peers(report: RouterReport) -> Iterator[Metric]:

@@ -114,19 +114,19 @@ def _hosts(view: NodeView, traffic: Mapping[str, Traffic]) -> list[Host]:
         path.append(("Flow cache", printable(flow_cache.summary(cache))))
     nick = printable(view.snapshot.nick)
     found = {here: Host(str(here), nick, State.HERE, _own_address(view), path=tuple(path))}
-    ways = {each.peer: each for each in peer_paths(view)}
+    paths_to_peers = {each.peer: each for each in peer_paths(view)}
     for peer in view.membership.peers:
         if peer.name == here:
             continue
-        way = ways[peer.name]
+        peer_path = paths_to_peers[peer.name]
         if (connection := connections.get(peer.name)) is not None:
             host = _neighbour(connection, peer, slow_ms)
-        elif way.path is not None:
-            host = replace(_neighbour(of_path(way.path), peer, slow_ms), state=State.DIRECT)
+        elif peer_path.path is not None:
+            host = replace(_neighbour(of_path(peer_path.path), peer, slow_ms), state=State.DIRECT)
         else:
-            state = _STATES.get(way.route, State.PENDING)
+            state = _STATES.get(peer_path.route, State.PENDING)
             host = Host(str(peer.name), _nick(peer.name, peer.nick), state)
-        facts = (*_describe(way), *host.path)
+        facts = (*_describe(peer_path), *host.path)
         found[peer.name] = replace(host, path=facts, traffic=traffic.get(host.key))
     for name, nick in _lost(view):
         address = view.membership.remembered.get(name, "")
@@ -136,13 +136,13 @@ def _hosts(view: NodeView, traffic: Mapping[str, Traffic]) -> list[Host]:
     return [replace(host, address=split_host_port(host.address)[0]) for host in hosts]
 
 
-def _describe(way: PeerPath) -> Iterator[tuple[str, str]]:
+def _describe(peer_path: PeerPath) -> Iterator[tuple[str, str]]:
     """Yield how frames reach a peer, unless its connection says it all."""
-    if way.path is not None:
-        yield "Direct path", "through a NAT" if way.path.nat else "to the host's own address"
-    if way.via is not None:
-        yield "Relayed by", _nick(way.via, way.via_nick)
-        yield "Why", printable(way.reason)
+    if peer_path.path is not None:
+        yield "Direct path", "through a NAT" if peer_path.path.nat else "to the host's own address"
+    if peer_path.via is not None:
+        yield "Relayed by", _nick(peer_path.via, peer_path.via_nick)
+        yield "Why", printable(peer_path.reason)
 
 
 def _own_address(view: NodeView) -> str:

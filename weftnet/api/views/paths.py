@@ -1,4 +1,4 @@
-"""The way that frames take to each peer: directly, or by whom, and why.
+"""The path that frames take to each peer: directly, or by whom, and why.
 
 Source of truth: docs/protocol/paths.md#status.
 """
@@ -23,7 +23,7 @@ _NO_ROUTE: Final = "no chain of established connections leads there"
 
 
 class Route(enum.StrEnum):
-    """The kinds of ways. An idle peer would be relayed, but nobody has frames for it."""
+    """The kinds of paths. An idle peer would be relayed, but nobody has frames for it."""
 
     CONNECTION = "connection"
     DIRECT = "direct"
@@ -33,7 +33,7 @@ class Route(enum.StrEnum):
 
 
 class PeerPath(msgspec.Struct, frozen=True):
-    """The way to one peer. ``via`` is the next hop of a relay, ``path`` the report of a path."""
+    """The path to one peer. ``via`` is the next hop of a relay, ``path`` the report of a path."""
 
     peer: PeerName
     nick: str
@@ -51,7 +51,7 @@ class PeerPath(msgspec.Struct, frozen=True):
 
 
 def peer_paths(view: NodeView) -> list[PeerPath]:
-    """Return the way to each other peer, in the order of the membership."""
+    """Return the path to each other peer, in the order of the membership."""
     snapshot, report = view.snapshot, view.report
     nicks = {peer.name: peer.nick for peer in view.membership.peers}
     hops = {route.dst: route.via for route in snapshot.unicast}
@@ -59,7 +59,7 @@ def peer_paths(view: NodeView) -> list[PeerPath]:
     paths = {each.peer: each for each in (report.paths if report else ())}
     reasons = report.relayed if report else {}
 
-    def way(name: PeerName, nick: str) -> PeerPath:
+    def peer_path(name: PeerName, nick: str) -> PeerPath:
         key, hop = name.octets, hops.get(name.octets)
         is_neighbour = key in neighbours
         if key in paths:
@@ -75,11 +75,11 @@ def peer_paths(view: NodeView) -> list[PeerPath]:
         route, via = Route.RELAYED if reason else Route.IDLE, PeerName(hop)
         return PeerPath(name, nick, route, is_neighbour, via, nicks.get(via, ""), reason or _IDLE)
 
-    return [way(name, nick) for name, nick in nicks.items() if name.octets != snapshot.name]
+    return [peer_path(name, nick) for name, nick in nicks.items() if name.octets != snapshot.name]
 
 
 def count_routes(view: NodeView) -> dict[Route, int]:
-    """Count the peers by the kind of their way."""
+    """Count the peers by the kind of their path."""
     counts = Counter(each.route for each in peer_paths(view))
     return {route: counts[route] for route in Route}
 

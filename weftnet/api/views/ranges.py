@@ -14,8 +14,8 @@ def ipv6_fields(known: IpamStatus, plan: AddressPlan) -> dict[str, str]:
         return {}
     return {
         "Prefix6": str(plan.prefix),
-        "Range6": str(plan.twin(IPv4Network(tuple(known.range)))),
-        "DefaultSubnet6": str(plan.twin(IPv4Network(tuple(known.default_subnet)))),
+        "Range6": str(plan.mapped(IPv4Network(tuple(known.range)))),
+        "DefaultSubnet6": str(plan.mapped(IPv4Network(tuple(known.default_subnet)))),
         "IPFamilies": next(name for name, each in FAMILIES.items() if each == plan.families),
     }
 

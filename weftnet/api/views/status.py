@@ -69,7 +69,7 @@ def summary(view: NodeView) -> str:
 
 
 def _paths_summary(view: NodeView) -> str:
-    """Return a line on the ways to the peers, if it leads to some without a connection."""
+    """Return a line on the paths to the peers, if it leads to some without a connection."""
     counts = count_routes(view)
     others = counts[Route.DIRECT] + counts[Route.RELAYED] + counts[Route.IDLE]
     if view.membership.protocol is None or not others:
@@ -124,17 +124,17 @@ def connections(view: NodeView) -> str:
 
     There is a line for each connection, for each target without one, and then for each other peer.
     """
-    ways = peer_paths(view) if view.membership.protocol is not None else []
+    paths_to_peers = peer_paths(view) if view.membership.protocol is not None else []
     relays: dict[PeerName | None, str] = {
-        each.peer: each.relay for each in ways if each.is_neighbour
+        each.peer: each.relay for each in paths_to_peers if each.is_neighbour
     }
     own = own_connections(view)
     lines = (_connection(each, relays.get(each.view.peer, "")) for each in own)
-    return "".join((*lines, *(_path(each) for each in ways if not each.is_neighbour)))
+    return "".join((*lines, *(_path(each) for each in paths_to_peers if not each.is_neighbour)))
 
 
 def paths(view: NodeView) -> str:
-    """Return ``GET /status/paths``: the way to each peer."""
+    """Return ``GET /status/paths``: the path to each peer."""
     return "".join(map(_path, peer_paths(view)))
 
 

@@ -40,7 +40,7 @@ net:default for one in the default subnet. Without ADDRESS, the container's vari
 used, or else net:default. Attaching again adds addresses and keeps the existing ones.
 
 Addresses and subnets may be of IPv4 or IPv6. On a network with an IPv6 prefix, an address of the
-allocation range comes with its twin in the other family.
+allocation range comes with the corresponding address in the other family.
 
 A Docker or podman container is attached again after each restart, with the same addresses and
 names, until it is detached or removed.
@@ -68,7 +68,7 @@ Examples:
 
 _DETACH = """
 Detach containers from the network, also stopped ones. Removes the given addresses, or else those of
-WEAVE_CIDR or in the default subnet, and prints them. A twin goes with its address, and the
+WEAVE_CIDR or in the default subnet, and prints them. The two families go together, and the
 interface with its last one. Never waits for peers.
 
 CONTAINER is given as for weft attach, or as a prefix of an ID that weft ps shows.

@@ -115,11 +115,11 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     if not options.adopt:
         check_devices(options.capture, options.bridge)
     replaces = (options.host, options.port) if options.adopt else None
-    with NodeLock(options.control_socket, standby=options.standby, replaces=replaces) as place:
+    with NodeLock(options.control_socket, standby=options.standby, replaces=replaces) as lock:
         supervisor = Supervisor(
             control_argv(options),
             router_argv(options),
-            place=place,
+            lock=lock,
             ready_file=options.ready_file,
             serves_pods=options.kubernetes,
         )

@@ -91,7 +91,7 @@ class _Slot(msgspec.Struct):
     delay: RestartDelay = msgspec.field(default_factory=RestartDelay)
 
 
-class Place(Protocol):
+class Lock(Protocol):
     """The right to run a node on this host; see :class:`weftnet.control.node_lock.NodeLock`."""
 
     async def wait(self) -> None:
@@ -113,7 +113,7 @@ class Place(Protocol):
 class Supervisor:
     """The parent of control and router, which keeps both running. One use per object.
 
-    With ``place`` the children begin once this node may run. ``ready_file`` exists while the node
+    With ``lock`` the children begin once this node may run. ``ready_file`` exists while the node
     forwards or is on standby; with ``serves_pods`` control has to confirm that it serves them, too.
     """
 
@@ -123,11 +123,11 @@ class Supervisor:
         router_argv: Sequence[str],
         environ: Mapping[str, str] | None = None,
         clock: Clock | None = None,
-        place: Place | None = None,
+        lock: Lock | None = None,
         ready_file: Path | None = None,
         serves_pods: bool = False,
     ) -> None:
-        self._place = place
+        self._lock = lock
         self._ready = ReadyFile(ready_file, serves_pods=serves_pods)
         self._unprepared = {"control", "router"}
         self._control = _Slot("control", control_argv)
@@ -176,15 +176,15 @@ class Supervisor:
     async def _run_children(self, environ: Mapping[str, str]) -> None:
         # the router gets session keys from control and does not need the password
         public = {key: value for key, value in environ.items() if key not in _CONTROL_ONLY}
-        if self._place is not None and self._place.is_taken():
+        if self._lock is not None and self._lock.is_taken():
             self._control.prepared = Child.start(self._control.argv, environ, standby=True)
             self._router.prepared = Child.start(self._router.argv, public, standby=True)
-        if self._place is not None:
+        if self._lock is not None:
             async with anyio.create_task_group() as waiting:
                 for slot in (self._control, self._router):
                     if slot.prepared is not None:
                         waiting.start_soon(self._watch_prepared, slot.prepared)
-                await self._place.wait()
+                await self._lock.wait()
                 waiting.cancel_scope.cancel()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._ready.take_over)
@@ -240,8 +240,8 @@ class Supervisor:
 
     async def _stop_children(self) -> None:
         self._ready.reset()
-        if self._place is not None and self._place.is_wanted():
-            await self._hand_over(self._place)
+        if self._lock is not None and self._lock.is_wanted():
+            await self._hand_over(self._lock)
         for slot in (self._router, self._control):
             if slot.prepared is not None:
                 await slot.prepared.stop(STOP_GRACE_S)
@@ -250,17 +250,17 @@ class Supervisor:
                 if status == -signal.SIGKILL:
                     log.warning("child had to be killed", extra=kv(child=slot.name))
 
-    async def _hand_over(self, place: Place) -> None:
+    async def _hand_over(self, lock: Lock) -> None:
         """Let another node take over, and wait until its router has replaced ours."""
         control, router = self._control.child, self._router.child
         if control is None or router is None or not (control.alive and router.alive):
             return
         log.info("another node takes over")
         await control.stop(STOP_GRACE_S)
-        place.leave()
+        lock.leave()
         with anyio.move_on_after(HANDOVER_S) as waiting:
             # the other node may be killed meanwhile; it releases one lock after it has the other
-            while router.alive and (place.is_wanted() or place.is_held()):
+            while router.alive and (lock.is_wanted() or lock.is_held()):
                 with anyio.move_on_after(_POLL_S):
                     await router.wait()
         if waiting.cancelled_caught:

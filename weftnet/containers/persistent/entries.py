@@ -1,4 +1,4 @@
-"""What the node keeps of a lasting attachment, besides its record.
+"""What the node keeps of a persistent attachment, besides its record.
 
 Each is the setting ``lasting:CONTAINER:IFNAME`` of the state file, as JSON. An earlier release
 ignores these, and releases the addresses of stopped containers.
@@ -25,7 +25,7 @@ _PREFIX: Final = "lasting:"
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A lasting attachment.
+    """A persistent attachment.
 
     ``mtu`` is the one that the user chose. ``aliases`` are the container's DNS names other than its
     name; None if it is not to be in DNS. ``mac`` and ``addresses`` repeat the record, which lacks

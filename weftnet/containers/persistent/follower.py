@@ -1,7 +1,7 @@
-"""The task that reconciles lasting attachments when their containers may have changed.
+"""The task that reconciles persistent attachments when their containers may have changed.
 
 It is woken by Docker's events, by podman's files, and by changes of the host's links. Without
-lasting attachments it has neither a connection nor a timer.
+persistent attachments it has neither a connection nor a timer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from weftnet.base.ip import Interface
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.inventory import addresses_on
-from weftnet.containers.persistent.operations import LastingAttachments
+from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Key
 from weftnet.containers.runtimes.activation import Activation
 from weftnet.containers.runtimes.docker import NoResponseError
@@ -47,12 +47,12 @@ class _Worker(msgspec.Struct):
 
 
 class Follower:
-    """The follower of the containers in ``lasting``. Runs in the event loop's thread."""
+    """The follower of the containers in ``persistent``. Runs in the event loop's thread."""
 
-    def __init__(self, lasting: LastingAttachments, events: RuntimeEvents) -> None:
-        self._lasting = lasting
+    def __init__(self, persistent: PersistentAttachments, events: RuntimeEvents) -> None:
+        self._persistent = persistent
         self._events = events
-        self._registry, self._host = lasting.attachments.registry, lasting.attachments.host
+        self._registry, self._host = persistent.attachments.registry, persistent.attachments.host
         self._workers: dict[Key, _Worker] = {}
         self._receivers: dict[str, tuple[Path, Receiver]] = {}
         #: The sockets that serve. No other is asked, since that might start a stopped daemon.
@@ -60,7 +60,7 @@ class Follower:
         self._work = Trigger()
         self._links = Trigger()
         self._files_wait = anyio.CancelScope()
-        lasting.changed.connect(self._on_entries)
+        persistent.changed.connect(self._on_entries)
 
     async def run(self) -> None:
         """Follow the containers until cancelled."""
@@ -98,7 +98,7 @@ class Follower:
         self._request_of(container)  # it may have restarted since the request found it
 
     def _subscribe(self) -> None:
-        wanted = {entry.origin.socket for entry in self._lasting.entries.values()} - {""}
+        wanted = {entry.origin.socket for entry in self._persistent.entries.values()} - {""}
         for socket in self._receivers.keys() - wanted:
             self._events.unsubscribe(*self._receivers.pop(socket))
             self._connected.pop(socket, None)
@@ -113,7 +113,7 @@ class Follower:
                 self._request_of(notice.actor)
         elif isinstance(notice, Connected):
             self._connected[socket] = Activation(Path(self._host.files.path(socket)))
-            entries = self._lasting.entries.items()
+            entries = self._persistent.entries.items()
             self._request(key for key, entry in entries if entry.origin.socket == socket)
         else:
             self._connected.pop(socket, None)
@@ -126,7 +126,7 @@ class Follower:
                 with anyio.CancelScope() as self._files_wait:
                     paths = {
                         key: entry.origin.watched(self._host.files)
-                        for key, entry in self._lasting.entries.items()
+                        for key, entry in self._persistent.entries.items()
                         if not entry.origin.socket
                     }
                     if not paths:
@@ -142,10 +142,10 @@ class Follower:
         addresses: dict[str, tuple[Interface, ...]] = {}
         while True:
             await self._links.wait()
-            records = [one for one in self._registry.records if one.key in self._lasting.entries]
+            records = [one for one in self._registry.records if one.key in self._persistent.entries]
             if not records:
                 continue
-            before, stopped = stopped, {record.key for record in self._lasting.stopped()}
+            before, stopped = stopped, {record.key for record in self._persistent.stopped()}
             self._request(stopped - before)
             with suppress(NetlinkError):  # the next change of a link repeats it
                 now = {
@@ -161,7 +161,7 @@ class Follower:
 
     def _request_of(self, container: str) -> None:
         self._request(
-            key for key in {*self._lasting.entries, *self._workers} if key[0] == container
+            key for key in {*self._persistent.entries, *self._workers} if key[0] == container
         )
 
     def _request(self, keys: Iterable[Key]) -> None:
@@ -186,11 +186,11 @@ class Follower:
 
     async def _round(self, key: Key, worker: _Worker) -> bool:
         """Reconcile an attachment once; return False if that has to be repeated."""
-        entry = self._lasting.entries.get(key)
+        entry = self._persistent.entries.get(key)
         if entry is None or (entry.origin.socket and not await self._serves(entry.origin.socket)):
             return True  # the next connection requests a round
         try:
-            return await self._lasting.reconcile(key)
+            return await self._persistent.reconcile(key)
         except NoResponseError:
             return False  # the daemon is ending or busy; nothing is known of the container
         except WeftError as err:

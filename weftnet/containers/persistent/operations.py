@@ -1,7 +1,7 @@
-"""The operations on lasting attachments: attach, detach, and the comparison with a runtime.
+"""The operations on persistent attachments: attach, detach, and the comparison with a runtime.
 
-While its container is stopped, a lasting attachment keeps its record, and with that its addresses
-and names. It ends by a detach or with the container's removal.
+While its container is stopped, a persistent attachment keeps its record, and with that its
+addresses and names. It ends by a detach or with the container's removal.
 
 Source of truth: docs/protocol/node.md#lasting-attachments.
 """
@@ -36,7 +36,7 @@ from weftnet.containers.recovery import Recovered
 from weftnet.containers.runtimes.hostnames import Rename
 from weftnet.containers.runtimes.origin import ContainerState, Origin
 from weftnet.host.address_spec import AddressSpec, FixedAddress
-from weftnet.ipam.twins import numbers_of
+from weftnet.ipam.mapping import numbers_of
 from weftnet.linux.errors import NetnsGoneError
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
@@ -63,8 +63,8 @@ def revive(found: Recovered, entries: dict[Key, Entry]) -> None:
     found.gone = [one for one in found.gone if one.key not in entries]
 
 
-class LastingAttachments:
-    """The lasting attachments, beginning with the stored ``entries``.
+class PersistentAttachments:
+    """The persistent attachments, beginning with the stored ``entries``.
 
     ``changed`` is emitted with a container whose entries have changed, ``gateway_left`` after a
     default route was removed. Call all methods in the event loop's thread.
@@ -90,7 +90,7 @@ class LastingAttachments:
         self._inspections = anyio.CapacityLimiter(_INSPECTIONS_MAX)
 
     def stopped(self) -> list[Attachment]:
-        """Return the records of lasting attachments that have no interface now."""
+        """Return the records of persistent attachments that have no interface now."""
         records = (self._registry.get(*key) for key in self.entries)
         return [record for record in records if record is not None and not has_link(record)]
 
@@ -268,7 +268,7 @@ class LastingAttachments:
             return True
         held = numbers_of(await allocations.held(record.ident))
         held -= {each.ip for each in allocations.allocator.refused(record.ident)}
-        return not allocations.twins.not_among(record.addresses, held)
+        return not allocations.mapping.not_among(record.addresses, held)
 
     async def _end(self, key: Key, record: Attachment | None) -> None:
         with anyio.CancelScope(shield=True):

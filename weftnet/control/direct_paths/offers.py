@@ -27,7 +27,7 @@ from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.timers import RateLimits
 
-#: The time for which an answer is awaited, and the number of offers before the router is told.
+#: The time for which an answer is awaited, and the number of offers before the router is notified.
 ANSWER_WAIT_S: Final = 2.0
 OFFERS_MAX: Final = 3
 #: The time after an agreement in which a request of the router may still be from before it.

@@ -18,7 +18,7 @@ from weftnet.mesh.interface import GossipChannel, Mesh
 
 
 class ReflexiveAddresses:
-    """What neighbours have told this node, and what it has yet to tell them."""
+    """The addresses that neighbours have reported, and the reports that this node owes them."""
 
     def __init__(self, mesh: Mesh, channel: GossipChannel) -> None:
         self._mesh = mesh

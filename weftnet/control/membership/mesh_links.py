@@ -57,7 +57,7 @@ OverlayUpdate = OverlayMessage | OverlayEstablished | OverlayFailed | RemoteAddr
 
 @dataclass(slots=True)
 class Link:
-    """The sleeve side of one mesh connection. ``key`` is empty for datagrams in clear."""
+    """The sleeve side of one mesh connection. ``key`` is empty for unencrypted datagrams."""
 
     conn: int
     peer: PeerName

@@ -67,7 +67,7 @@ from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.features import IPV6
 from weftnet.mesh.connection.intro import VERSION_SEALED
-from weftnet.mesh.dialer import DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, same_spelling
 from weftnet.mesh.gossip.dns_relay import DnsRelay
 from weftnet.mesh.gossip.dns_wire import CHANNEL as NAMES
@@ -292,14 +292,14 @@ class MeshService:
     # --- the user's commands ---------------------------------------------------------------------
 
     async def connect(self, peers: list[str], *, replace: bool) -> list[str]:
-        """Add direct peers, or with ``replace`` put them in the place of all others.
+        """Add configured peers, or with ``replace`` put them in the place of all others.
 
         Returns a sentence for each peer that was refused. With ``replace`` all are taken or none.
         """
         found, errors = await resolve_all(peers)
         if errors and replace:
             return errors
-        before = () if replace else self.node.direct_peers()
+        before = () if replace else self.node.configured_peers()
         try:
             await self._store_peers([*before, *(peer.text for peer in found)])
         except ConfigError as err:
@@ -309,13 +309,13 @@ class MeshService:
         return errors
 
     async def forget(self, peers: list[str]) -> None:
-        """Remove direct peers; their connections stay.
+        """Remove configured peers; their connections stay.
 
         Raises:
             ConfigError: the change could not be stored; nothing was changed.
         """
         unwanted = set(map(same_spelling, peers))
-        kept = {text: same_spelling(text) not in unwanted for text in self.node.direct_peers()}
+        kept = {text: same_spelling(text) not in unwanted for text in self.node.configured_peers()}
         await self._store_peers([text for text in kept if kept[text]])
         self.node.forget(text for text in kept if not kept[text])
         self._emit_topology()
@@ -337,7 +337,7 @@ class MeshService:
 
     # --- the start -------------------------------------------------------------------------------
 
-    async def _choose_peers(self) -> list[DirectPeer]:
+    async def _choose_peers(self) -> list[ConfiguredPeer]:
         """Return the peers to begin with; some may have no address yet."""
         given = list(dict.fromkeys(self._settings.peers))
         crashed = self._store.crashed()
@@ -353,14 +353,14 @@ class MeshService:
         return found
 
     async def wait_for_first_attempts(self) -> None:
-        """Wait for the first connection attempt to each direct peer, with a timeout."""
+        """Wait for the first connection attempt to each configured peer, with a timeout."""
         with anyio.move_on_after(FIRST_ATTEMPTS_S):
             while True:
                 await anyio.sleep(_POLL_S)
                 if not self.node.has_pending_attempts():
                     return
 
-    async def _check_name(self, peers: list[DirectPeer]) -> None:
+    async def _check_name(self, peers: list[ConfiguredPeer]) -> None:
         """Wait for the first attempts, and refuse to start if a peer has this node's name."""
         with anyio.move_on_after(FIRST_ATTEMPTS_S):
             while peers and self._refused_name is None:

@@ -70,7 +70,7 @@ def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) ->
         protocol=options.versions,
         encryption=options.password is not None,
         discovery=options.discovery,
-        targets=mesh.direct_peers(),
+        targets=mesh.configured_peers(),
         peers=peers.of(mesh),
         connections=tuple(_connections(mesh)),
         trusted_subnets=tuple(str(subnet) for subnet in options.trusted_subnets),

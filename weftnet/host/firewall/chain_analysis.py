@@ -155,7 +155,7 @@ def judge(chain: Chain, table: Table, overlay: Overlay) -> Judgement:
 
 
 class _Path(msgspec.Struct, frozen=True):
-    """How a flow gets to a rule. ``cause`` is the last rule with conditions on the way."""
+    """How a flow gets to a rule. ``cause`` is the last rule with conditions on the path."""
 
     match: Match = Match.ALL
     is_named: bool = False
@@ -164,7 +164,7 @@ class _Path(msgspec.Struct, frozen=True):
 
 
 class _Walk:
-    """The way of one flow through the rules."""
+    """The path of one flow through the rules."""
 
     def __init__(self, chain: Chain, table: Table, flow: Flow, found: Judgement) -> None:
         self._chain, self._table, self._flow, self._found = chain, table, flow, found

@@ -6,7 +6,7 @@ of the caller hold too.
 
 A called chain may be *shared*: INPUT or a ban leads to it as well, and must not be opened. If it
 has no denies, the node's rules go before the call. Otherwise they pass only what cannot come by the
-other ways, which is at most the traffic between containers.
+other paths, which is at most the traffic between containers.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def _conditions(chain: Chain, bridge: str) -> dict[str, tuple[Condition, ...]]:
 
 
 class _Planner:
-    """The way of a packet that matches no condition."""
+    """The path of a packet that matches no condition."""
 
     def __init__(self, chain: Chain, table: Table, overlay: Overlay) -> None:
         self._chain, self._table, self._overlay = chain, table, overlay
@@ -257,9 +257,9 @@ class _Planner:
     def _other_callers(self, call: Rule) -> list[Rule]:
         """List the rules that share the chain which ``call`` calls."""
         callers = (*self._callers[call.target], *self._callers[""])
-        return [each for each in callers if not self._is_same_way(each, call)]
+        return [each for each in callers if not self._is_same_path(each, call)]
 
-    def _is_same_way(self, rule: Rule, call: Rule) -> bool:
+    def _is_same_path(self, rule: Rule, call: Rule) -> bool:
         # firewalld 1 lists the interfaces of its default zone before it sends all others there
         is_zone = call.chain.endswith("_ZONES") and all(
             each.key in (IN, OUT) for each in rule.conditions

@@ -227,7 +227,7 @@ class Firewall:
         if found.changed:
             self._repaired_at.append(time.monotonic())
         self.rules = replace(self.rules, strict=frozenset(found.strict))
-        if self.rules.has_unrouted_twins and self._backend is not third_party.Backend.LEGACY:
+        if self.rules.has_unrouted_ipv6 and self._backend is not third_party.Backend.LEGACY:
             found.refused += map(str, await reverse_path.find_filters())
         try:
             found.refused += await direct_access.open_joined(overlay, rules.joined, self._backend)

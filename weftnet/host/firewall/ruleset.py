@@ -160,12 +160,12 @@ class HostRules:
         return tuple({*self.ranges, *used, *(each.address.network for each in self.exposed)})
 
     @property
-    def has_unrouted_twins(self) -> bool:
-        """True if containers have twins, and the host has no IPv6 route to the bridge."""
-        has_twins = self.has_prefix and any(
+    def has_unrouted_ipv6(self) -> bool:
+        """True if containers have mapped addresses, but the host no IPv6 route to the bridge."""
+        has_mapped = self.has_prefix and any(
             one.addresses_in(Family.IPV6) for one in self.ports.values()
         )
-        return has_twins and not _networks(self, Family.IPV6)
+        return has_mapped and not _networks(self, Family.IPV6)
 
 
 def table_name(bridge: str) -> str:
@@ -428,7 +428,7 @@ def _to_other_routers(rules: HostRules, family: Family) -> _Rules:
 
 
 def _container_bridges(rules: HostRules) -> list[str]:
-    """List the bridges of containers; those of the Docker driver have their way out by the last."""
+    """List the bridges of containers; the last gives the Docker driver's outbound access."""
     names = (rules.bridge, rules.docker_bridge, "docker_gwbridge" if rules.docker_driver else "")
     return list(filter(None, dict.fromkeys(names)))
 

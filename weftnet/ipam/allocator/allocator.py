@@ -229,12 +229,12 @@ class Allocator:
         """
         self._lifecycle.take_over(request, peer, now, force=force)
 
-    def shutdown(self, request: int, now: float, *, lasting: bool = False) -> None:
+    def shutdown(self, request: int, now: float, *, persistent: bool = False) -> None:
         """Hand our ranges to another peer, then respond with None; cancel all other requests.
 
-        ``lasting``: also after a restart, until :meth:`resume`.
+        ``persistent``: also after a restart, until :meth:`resume`.
         """
-        self._lifecycle.shutdown(request, now, lasting=lasting)
+        self._lifecycle.shutdown(request, now, persistent=persistent)
 
     def resume(self, request: int, now: float) -> None:
         """Allocate again after :meth:`shutdown`."""

@@ -214,13 +214,13 @@ class Lifecycle:
         context.out.respond(request, free - free_before)
         self._requests.retry_waiting(now)
 
-    def shutdown(self, request: int, now: float, *, lasting: bool) -> None:
+    def shutdown(self, request: int, now: float, *, persistent: bool) -> None:
         """Stop allocating, and hand all of our ranges to another peer soon.
 
-        ``lasting``: stay drained after a restart, until :meth:`resume`.
+        ``persistent``: stay drained after a restart, until :meth:`resume`.
         """
         context = self._context
-        if lasting:
+        if persistent:
             context.state.owed_drained = True
         if self._leaving is not None:
             context.out.respond(request)

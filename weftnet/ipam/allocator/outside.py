@@ -21,8 +21,8 @@ A message, big-endian, is the whole list of one peer::
     | form 1 | process run, 64 | number, 64      | address, 32     | …      ascending, unique
     +--------+-----------------+-----------------+-----------------+----
 
-Fixed IPv6 addresses that are no twins have a list of their own: form 3, with addresses of 128 bits.
-It is sent only by a process that has had such an address; earlier releases skip it.
+Fixed IPv6 addresses that are not mapped have a list of their own: form 3, with addresses of 128
+bits. It is sent only by a process that has had such an address; earlier releases skip it.
 
 Of two lists from one process run the one with the higher number is newer. A list is repeated every
 minute and expires after three. A peer that leaves sends the single byte 2.
@@ -163,7 +163,7 @@ class OutsideLists:
     # --- announcing ------------------------------------------------------------------------------
 
     def set_ipv6(self, idents: Mapping[IPv6Address, str]) -> None:
-        """Set this host's fixed IPv6 addresses that are no twins, each with its ident."""
+        """Set this host's fixed IPv6 addresses that are not mapped, each with its ident."""
         if idents or self._ipv6 is not None:
             self._ipv6 = {int(address): ident for address, ident in idents.items()}
 

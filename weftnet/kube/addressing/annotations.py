@@ -1,6 +1,6 @@
 """The annotations of Pods and Namespaces that choose addresses, and their values. Sans-IO.
 
-An address and its IPv6 twin are two spellings of one number of the ring.
+An address and its mapped IPv6 address are two spellings of one number of the ring.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def read_fixed_pod(raw: msgspec.Raw | bytes) -> Pod | None:
 
 @lru_cache(maxsize=256)
 def parse_ips(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> tuple[Range, ...]:
-    """Parse a list of addresses and ranges, in its order; an entry and its twin count once.
+    """Parse a list of addresses and ranges, in its order; both forms of an entry count once.
 
     Raises:
         CniError: the list is invalid; the message names the object by ``whose``.
@@ -132,7 +132,7 @@ def parse_ips(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> tuple[Ran
         except (AddressError, ValueError):
             raise bad(f"{word[:_SHOWN_LEN]!r} is neither an address nor a range") from None
         if start is None or end is None:
-            raise _no_twin(word, IPS, whose, plan)
+            raise _not_mapped(word, IPS, whose, plan)
         one, family = Range(start, end + 1), Family.of(word)
         if one in found and family not in found[one]:
             found[one].add(family)
@@ -153,7 +153,7 @@ def parse_subnet(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> Cidr:
         if Family.of(text) is Family.IPV4:
             return Cidr.parse_subnet(text)
         if (numbers := plan.number(IPv6Network(text))) is None:
-            raise _no_twin(text, SUBNET, whose, plan)
+            raise _not_mapped(text, SUBNET, whose, plan)
         return Cidr.parse_subnet(str(numbers))
     except (AddressError, ValueError):
         raise invalid(
@@ -164,26 +164,27 @@ def parse_subnet(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> Cidr:
 
 
 def _number(text: str, plan: AddressPlan) -> int | None:
-    """Return an address's number; None for IPv6 that is no twin. Raises as the parsers do."""
+    """Return an address's number; None for IPv6 that is not mapped. Raises as the parsers do."""
     if Family.of(text) is Family.IPV4:
         return parse_address(text)
     number = plan.number(IPv6Address(text))
     return None if number is None else int(number)
 
 
-def _no_twin(text: str, key: str, whose: str, plan: AddressPlan) -> CniError:
+def _not_mapped(text: str, key: str, whose: str, plan: AddressPlan) -> CniError:
     return invalid(
         f"{text[:_SHOWN_LEN]!r} in the annotation {key} of {whose} is outside the pod network",
         "the network has no IPv6 prefix; write IPv4, or set IPALLOC_RANGE6"
         if plan.prefix is None
-        else f"choose a part of {plan.twin(IPv4Network((0, 0)))}, with a number of the pods' range",
+        else f"choose a part of {plan.mapped(IPv4Network((0, 0)))}, with a number of the "
+        "pods' range",
     )
 
 
 def spellings(number: int, plan: AddressPlan) -> list[str]:
     """Return the addresses that a pod has for a number."""
     address = IPv4Address(number)
-    return [str(address if each is Family.IPV4 else plan.twin(address)) for each in plan.families]
+    return [str(address if each is Family.IPV4 else plan.mapped(address)) for each in plan.families]
 
 
 def addresses_of(ranges: tuple[Range, ...]) -> list[int]:

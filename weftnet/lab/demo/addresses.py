@@ -40,7 +40,7 @@ class Addresses(msgspec.Struct, frozen=True):
     after: tuple[Share, ...]
 
 
-async def divide(lab: Lab) -> float:
+async def seed_ring(lab: Lab) -> float:
     """Initialise the ring on all nodes at once; return the seconds that they took.
 
     Raises:

@@ -105,7 +105,7 @@ async def _run(options: Options) -> Findings:
             given += [f"--ipalloc-range6={plan.RANGE6}"] if options.ipv6 else []
             await lab.start_weft(*given, mesh=True, password=password, connect_timeout_s=None)
             step("initialise IPAM")
-            division_s = await demo_addresses.divide(lab)
+            division_s = await demo_addresses.seed_ring(lab)
             step("attach containers")
             for host in lab.hosts:
                 guest = lab.new_guest(host, plan.container_name(host.index, 1, 1))

@@ -10,7 +10,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.lab import preflight
 
 TREE: Final = Path(__file__).resolve().parents[3]
-FOLDER: Final = TREE / "build" / "kubernetes" / "bin"
+DIRECTORY: Final = TREE / "build" / "kubernetes" / "bin"
 #: The product's image, built by tools/image.sh.
 IMAGE: Final = TREE / "build" / "weftnet.tar"
 MANIFEST: Final = TREE / "deploy" / "kubernetes" / "weave-net.yaml"
@@ -24,7 +24,7 @@ def check() -> None:
         ConfigError: one is missing; the message names it and the command that creates it.
     """
     preflight.check(_TOOLS)
-    for path, script in ((FOLDER / "kubelet", "kubernetes.sh"), (IMAGE, "image.sh")):
+    for path, script in ((DIRECTORY / "kubelet", "kubernetes.sh"), (IMAGE, "image.sh")):
         if not path.exists():
             raise ConfigError(f"{path} is missing; run tools/{script}")
 
@@ -32,4 +32,4 @@ def check() -> None:
 def environment() -> dict[str, str]:
     """Return this process's environment, with Kubernetes' programs first in PATH."""
     unpacked = TREE / "build" / "bin"  # runc, where the machine has none
-    return {**os.environ, "PATH": f"{FOLDER}:{os.environ.get('PATH', os.defpath)}:{unpacked}"}
+    return {**os.environ, "PATH": f"{DIRECTORY}:{os.environ.get('PATH', os.defpath)}:{unpacked}"}

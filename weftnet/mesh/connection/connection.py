@@ -159,7 +159,7 @@ class Connection:
 
     @property
     def trusted(self) -> bool:
-        """True if both ends trust the path, so that datagrams go in clear."""
+        """True if both ends trust the path, so that datagrams are unencrypted."""
         return self.trusts and self.features is not None and self.features.trusted
 
     @property
@@ -191,7 +191,7 @@ class Connection:
         return self.renewal is not None and self.renewal.agreed
 
     def take_session_key(self) -> bytes | None:
-        """Return the handshake's key for the datagrams, and forget it; None if they go in clear."""
+        """Return the handshake's key for the datagrams, and forget it; None if unencrypted."""
         key, self._session_key = self._session_key, None
         return None if self.trusted else key
 

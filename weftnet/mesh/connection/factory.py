@@ -26,8 +26,9 @@ class ConnectionFactory:
         self._ourself = ourself
         self._address_cache = address_cache
         self._rng = rng
-        #: Further overlays, offered before the others: on connections in clear, and encrypted ones.
-        self.clear_overlays: tuple[str, ...] = ()
+        #: Further overlays, offered before the others: on unencrypted connections, and encrypted
+        #: ones.
+        self.unencrypted_overlays: tuple[str, ...] = ()
         self.sealed_overlays: tuple[str, ...] = ()
 
     def make(self, ident: int, addr: str, attempt: Attempt | None, now: float) -> Connection:
@@ -63,7 +64,7 @@ class ConnectionFactory:
             addr=addr,
             target=None if attempt is None else attempt.addr,
             accept_new=attempt is None
-            or attempt.direct
+            or attempt.configured
             or attempt.addr in self._address_cache.referrals,
             conn_id=conn_id,
             trusts=trusts,
@@ -72,8 +73,8 @@ class ConnectionFactory:
 
     def _overlays(self, trusts: bool) -> tuple[str, ...]:
         """Return the overlays to offer, which depend on the encryption of datagrams."""
-        in_clear = trusts or self._options.password is None
-        more = self.clear_overlays if in_clear else self.sealed_overlays
+        unencrypted = trusts or self._options.password is None
+        more = self.unencrypted_overlays if unencrypted else self.sealed_overlays
         return (*more, *self._options.overlays)
 
     def _trusts(self, addr: str) -> bool:

@@ -5,8 +5,8 @@
                            01 <public key>                       1 + 32 bytes
     then, framed           feature map (gob), sealed as message 0 if encrypted
 
-    or, version 1          feature map (gob), in clear, with the public key among the features; the
-                           messages are further values of the same gob stream
+    or, version 1          feature map (gob), unencrypted, with the public key among the features;
+                           the messages are further values of the same gob stream
 
 Both ends write each part before they read the other's, or they would wait for each other for ever.
 Version 1 has fewer features and does not authenticate them: a router without the password can
@@ -332,7 +332,7 @@ class Intro:
             raise PasswordMismatchError(OTHER_PASSWORD) from err
 
     def _send_clear_features(self) -> None:
-        """Send the features of version 1, which go in clear."""
+        """Send the features of version 1, which are unencrypted."""
         pairs = _version_1(self._features.to_map())
         if (public := self._public()) is not None:
             pairs[_PUBLIC_KEY] = public.hex()

@@ -23,8 +23,8 @@ from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
 
 GOSSIP_INTERVAL_S: Final = 30.0
 #: Every peer of the largest mesh may respond to one broadcast, and all through one neighbour.
-DIRECT_MESSAGES_MAX: Final = 32_768
-DIRECT_BYTES_MAX: Final = 32 * 1024 * 1024
+UNMERGED_MESSAGES_MAX: Final = 32_768
+UNMERGED_BYTES_MAX: Final = 32 * 1024 * 1024
 BROADCAST_SLOTS_MAX: Final = 32_768
 _SURROGATE_MESSAGES_MAX: Final = 512
 _SURROGATE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -172,20 +172,23 @@ class SendQueue:
         #: Called whenever something is queued.
         self.on_add: Callable[[], None] = lambda: None
         self._ourself = ourself
-        self._direct: deque[bytes] = deque()
-        self._direct_bytes = 0
+        self._unmerged: deque[bytes] = deque()
+        self._unmerged_bytes = 0
         self._gossip: dict[str, GossipData] = {}
         self._broadcast: dict[tuple[str, PeerName], GossipData] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._direct or self._gossip or self._broadcast)
+        return bool(self._unmerged or self._gossip or self._broadcast)
 
     def add_message(self, tag: int, payload: bytes = b"") -> bool:
         """Queue a complete message; return False if the queue is full."""
-        if len(self._direct) >= DIRECT_MESSAGES_MAX or self._direct_bytes > DIRECT_BYTES_MAX:
+        if (
+            len(self._unmerged) >= UNMERGED_MESSAGES_MAX
+            or self._unmerged_bytes > UNMERGED_BYTES_MAX
+        ):
             return False
-        self._direct.append(bytes((tag,)) + payload)
-        self._direct_bytes += 1 + len(payload)
+        self._unmerged.append(bytes((tag,)) + payload)
+        self._unmerged_bytes += 1 + len(payload)
         self.on_add()
         return True
 
@@ -207,9 +210,9 @@ class SendQueue:
 
     def next_messages(self) -> Iterator[bytes]:
         """Encode and yield everything that is queued; the queue is empty afterwards."""
-        while self._direct:
-            message = self._direct.popleft()
-            self._direct_bytes -= len(message)
+        while self._unmerged:
+            message = self._unmerged.popleft()
+            self._unmerged_bytes -= len(message)
             yield message
         while self._gossip:
             channel = next(iter(self._gossip))

@@ -1,4 +1,4 @@
-"""The direct peers of a node in a thin mesh: which are neighbours, and which need not be.
+"""The configured peers of a node in a thin mesh: which are neighbours, and which need not be.
 
 A thousand nodes may have been given the same peer, or each of them all others. Such a peer is
 *relayed*: it counts as connected for as long as it is in the topology, and is dialled when it is
@@ -14,7 +14,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from weftnet.base.names import PeerName
-from weftnet.mesh.dialer import Dialer, DirectPeer
+from weftnet.mesh.dialer import ConfiguredPeer, Dialer
 from weftnet.mesh.endpoints import host_of, to_topology
 from weftnet.mesh.thin.orders import ROUNDS
 from weftnet.mesh.thin.surplus import GIVEN_MAX
@@ -26,10 +26,10 @@ NEIGHBOURS_MAX: Final = 2 * ROUNDS + GIVEN_MAX
 
 
 class GivenPeers:
-    """The direct peers by their texts. Of more than ``limit``, none has to be a neighbour."""
+    """The configured peers by their texts. Of more than ``limit``, none has to be a neighbour."""
 
     def __init__(self, peers: Peers, local: LocalPeer, dialer: Dialer, limit: int) -> None:
-        #: The direct peers that are not to be dialled.
+        #: The configured peers that are not to be dialled.
         self.relayed: dict[str, PeerName] = {}
         self._peers = peers
         self._local = local
@@ -44,15 +44,15 @@ class GivenPeers:
         self.relayed |= {text: name for text, each in self._neighbours.items() if each == name}
 
     def added(self, texts: Iterable[str]) -> None:
-        """Have these direct peers dialled again, since the user has just given them."""
+        """Have these configured peers dialled again, since the user has just given them."""
         for text in texts:
             self.relayed.pop(text, None)
 
     def update(self, not_thin: AbstractSet[PeerName], *, peers_changed: bool) -> set[PeerName]:
-        """Bring :attr:`relayed` up to date; return the neighbours to keep as direct peers."""
-        direct = self._dialer.direct
+        """Bring :attr:`relayed` up to date; return the neighbours to keep as configured peers."""
+        configured = self._dialer.configured
         self._neighbours = self._find_neighbours()
-        absent = direct.keys() - self._neighbours.keys()
+        absent = configured.keys() - self._neighbours.keys()
         self.relayed = {
             text: name
             for text, name in self.relayed.items()
@@ -60,8 +60,8 @@ class GivenPeers:
         }
         absent -= self.relayed.keys()
         if peers_changed or not absent <= self._located.keys():
-            self._located = self._locate([direct[text] for text in absent])
-        are_many = len(direct) > self._limit
+            self._located = self._locate([configured[text] for text in absent])
+        are_many = len(configured) > self._limit
         for text in absent:
             name = self._located[text]
             peer = None if name is None or name in not_thin else self._peers.get(name)
@@ -70,7 +70,7 @@ class GivenPeers:
         return set() if are_many else set(self._neighbours.values())
 
     def _find_neighbours(self) -> dict[str, PeerName]:
-        """Return the direct peers that are neighbours, whichever end has dialled."""
+        """Return the configured peers that are neighbours, whichever end has dialled."""
         at = {
             each.addr if each.outbound else host_of(each.addr): each.peer.name
             for each in self._local
@@ -81,12 +81,12 @@ class GivenPeers:
                 at.setdefault(addr, target.peer)
         return {
             text: at[place]
-            for text, peer in self._dialer.direct.items()
+            for text, peer in self._dialer.configured.items()
             for place in (*(peer.ips if peer.port is None else ()), *self._dialer.addrs(peer))
             if place in at
         }
 
-    def _locate(self, sought: list[DirectPeer]) -> dict[str, PeerName | None]:
+    def _locate(self, sought: list[ConfiguredPeer]) -> dict[str, PeerName | None]:
         """Search the topology for the peers that others have dialled at these addresses."""
         found: dict[str, PeerName | None] = {peer.text: None for peer in sought}
         texts = {

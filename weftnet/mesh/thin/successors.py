@@ -80,7 +80,7 @@ class Successors:
         self._has_passed_over = False
 
     def failed(self, addr: str, now: float) -> None:
-        """Record that dialling ``addr`` has given no lasting connection."""
+        """Record that dialling ``addr`` has given no stable connection."""
         before = self._failures.get(addr)
         pause_s = RETRY_S if before is None else min(2 * before.pause_s, RETRY_MAX_S)
         self._failures[addr] = _Failure(before and before.uid, now + pause_s, pause_s)

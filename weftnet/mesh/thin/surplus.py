@@ -37,7 +37,7 @@ class Need(enum.Enum):
     """What one end needs a connection for; the value is the message."""
 
     MESH = b"\0"
-    #: Only as the connection to a direct peer.
+    #: Only as the connection to a configured peer.
     GIVEN = b"\1"
     NONE = b"\2"
 
@@ -94,7 +94,7 @@ class Surplus:
         return taken
 
     def _unneeded(self) -> list[Connection]:
-        """List the connections that no end needs, and those of direct peers beyond the limit."""
+        """List the connections that no end needs, and those of configured peers over the limit."""
         unneeded: list[Connection] = []
         given: list[Connection] = []
         room = GIVEN_MAX

@@ -76,8 +76,8 @@ class ThinMesh:
     @property
     def is_size_unknown(self) -> bool:
         """True while the mesh may be thin, but no neighbour has sent its topology."""
-        told = (each.peer is not None and each.peer.neighbours for each in self._local)
-        return bool(self.limit) and not any(told)
+        announced = (each.peer is not None and each.peer.neighbours for each in self._local)
+        return bool(self.limit) and not any(announced)
 
     def weight(self) -> Weight:
         """Return the weight of links. That of a thin mesh puts the tree on links to successors."""

@@ -98,7 +98,7 @@ class Cluster(msgspec.Struct, frozen=True):
         """Return the pods' range in a family."""
         numbers = IPv4Network(self.pod_range, strict=False)
         plan = AddressPlan(IPv6Network(self.prefix or _PREFIX))
-        return numbers if family is Family.IPV4 else plan.twin(numbers)
+        return numbers if family is Family.IPV4 else plan.mapped(numbers)
 
     def pod_addresses(self, family: Family) -> Range:
         """Return the first and the last address of the pods' range in a family."""
@@ -152,8 +152,8 @@ def decode_cluster(content: bytes) -> Cluster:
 def _shown_plan(members: Iterable[Member]) -> AddressPlan | None:
     """Return the prefix and the families of the first pod that has an IPv6 address."""
     for addresses in (each.pod.addresses for each in members):
-        for twin in of_family(addresses, Family.IPV6):
-            prefix = IPv6Network((twin, PREFIX_BITS), strict=False)
+        for mapped in of_family(addresses, Family.IPV6):
+            prefix = IPv6Network((mapped, PREFIX_BITS), strict=False)
             return AddressPlan(prefix, families_of(addresses))
     return None
 

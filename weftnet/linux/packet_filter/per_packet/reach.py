@@ -41,7 +41,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class _Outcome:
-    """What may become of a packet in a chain, and a per-packet rule on the way to each end."""
+    """What may become of a packet in a chain, and a per-packet rule on the path to each end."""
 
     accepts: bool = False
     returns: bool = False
@@ -72,7 +72,7 @@ def search(bases: Iterable[BaseChain], read: Callable[[str], Sequence[Rule]]) ->
 
 
 class _Walk:
-    """The ways of one class of packets through a table."""
+    """The paths of one class of packets through a table."""
 
     def __init__(self, packet: int, read: Callable[[str], Sequence[Rule]]) -> None:
         self._packet = packet

@@ -24,7 +24,7 @@ _ACK, _PSH = 0x10, 0x08
 _INTERFACE_LEN: Final = 16
 
 
-class Place(IntEnum):
+class Stage(IntEnum):
     """Where a chain meets packets. ``BEFORE_CONNTRACK`` is a part of prerouting."""
 
     LINK_LAYER = 0
@@ -34,31 +34,31 @@ class Place(IntEnum):
     POSTROUTING = 4
 
 
-def _flows(place: Place) -> int:
+def _flows(stage: Stage) -> int:
     """Return the classes of established TCP and UDP flows between containers."""
-    return 0b11 << 2 * place
+    return 0b11 << 2 * stage
 
 
-_TCP: Final = sum(1 << 2 * place for place in Place)
+_TCP: Final = sum(1 << 2 * stage for stage in Stage)
 _UDP: Final = _TCP << 1
-_EARLY_VXLAN: Final = 1 << 2 * len(Place)
+_EARLY_VXLAN: Final = 1 << 2 * len(Stage)
 _VXLAN: Final = _EARLY_VXLAN << 1
 _ALL: Final = (_VXLAN << 1) - 1
 #: The classes that chains of bridges and devices see.
-AT_LINK_LAYER: Final = _flows(Place.LINK_LAYER) | _EARLY_VXLAN
+AT_LINK_LAYER: Final = _flows(Stage.LINK_LAYER) | _EARLY_VXLAN
 _PREROUTING, _INPUT, _FORWARD, _OUTPUT, _POSTROUTING = range(5)
 
 
 def at_ip_hook(hook: int, *, before_conntrack: bool) -> int:
     """Return the classes that pass a hook of IP, given by the kernel's number."""
     vxlan = _EARLY_VXLAN if before_conntrack and hook in (_PREROUTING, _OUTPUT) else _VXLAN
-    prerouting = Place.BEFORE_CONNTRACK if before_conntrack else Place.PREROUTING
+    prerouting = Stage.BEFORE_CONNTRACK if before_conntrack else Stage.PREROUTING
     return {
         _PREROUTING: _flows(prerouting) | vxlan,
         _INPUT: vxlan,
-        _FORWARD: _flows(Place.FORWARD),
+        _FORWARD: _flows(Stage.FORWARD),
         _OUTPUT: vxlan,
-        _POSTROUTING: _flows(Place.POSTROUTING) | vxlan,
+        _POSTROUTING: _flows(Stage.POSTROUTING) | vxlan,
     }.get(hook, AT_LINK_LAYER)  # ingress
 
 
@@ -87,8 +87,8 @@ class Traffic(msgspec.Struct, frozen=True):
 def cached_traffic(bridge: str, vxlan_port: int, family: Family) -> Traffic:
     """Describe the flows and the VXLAN datagrams of a family that a node's flow cache handles."""
     vxlan = _VXLAN | _EARLY_VXLAN
-    tracked = _flows(Place.PREROUTING) | _flows(Place.FORWARD) | _flows(Place.POSTROUTING)
-    entering = _flows(Place.BEFORE_CONNTRACK) | _flows(Place.PREROUTING) | _flows(Place.FORWARD)
+    tracked = _flows(Stage.PREROUTING) | _flows(Stage.FORWARD) | _flows(Stage.POSTROUTING)
+    entering = _flows(Stage.BEFORE_CONNTRACK) | _flows(Stage.PREROUTING) | _flows(Stage.FORWARD)
     name = bridge.encode().ljust(_INTERFACE_LEN, b"\0")
     unicast = (socket.PACKET_HOST, socket.PACKET_OTHERHOST)
     state = struct.Struct("=I").pack
@@ -97,7 +97,7 @@ def cached_traffic(bridge: str, vxlan_port: int, family: Family) -> Traffic:
         Field.ETHERTYPE: {family.ethertype.to_bytes(2, "big"): _ALL},
         Field.PACKET_TYPE: {bytes([each]): _ALL & ~AT_LINK_LAYER for each in unicast},
         Field.IN: {name: entering},
-        Field.OUT: {name: _flows(Place.FORWARD) | _flows(Place.POSTROUTING)},
+        Field.OUT: {name: _flows(Stage.FORWARD) | _flows(Stage.POSTROUTING)},
         Field.PROTOCOL: {
             bytes([socket.IPPROTO_TCP]): _TCP,
             bytes([socket.IPPROTO_UDP]): _UDP | vxlan,

@@ -1,7 +1,7 @@
 """Translation between the addresses that users name, of either family, and the ring's numbers.
 
-An address of the range and its twin stand for one number, and an interface gets what the network's
-plan has for that number. Any other address is given as it is.
+An address of the range and its mapped address stand for one number, and an interface gets what the
+network's plan has for that number. Any other address is given as it is.
 
 Source of truth: docs/protocol/addresses.md#ipv6.
 """
@@ -36,7 +36,7 @@ def numbers_of(addresses: Iterable[Address]) -> set[IPv4Address]:
     return set(map(number_of, addresses))
 
 
-class Twins(msgspec.Struct, frozen=True):
+class AddressMapping(msgspec.Struct, frozen=True):
     """The plan of a network, with the range and the default subnet of its ring."""
 
     plan: AddressPlan = IPV4_ONLY
@@ -44,16 +44,17 @@ class Twins(msgspec.Struct, frozen=True):
     default_subnet: IPv4Network = _EVERYWHERE
 
     @staticmethod
-    def of(addresses: Addresses | None) -> Twins:
-        """Return the twins of an allocator; a node without one has none."""
+    def of(addresses: Addresses | None) -> AddressMapping:
+        """Return the mapping of an allocator; a node without one maps nothing."""
         if addresses is None:
-            return Twins()
-        return Twins(addresses.plan, addresses.universe, addresses.default_subnet)
+            return AddressMapping()
+        return AddressMapping(addresses.plan, addresses.universe, addresses.default_subnet)
 
     def number(self, address: Interface) -> IPv4Interface | None:
         """Return what the allocator records for an address; None for IPv6 outside the range.
 
-        A twin whose subnet is wider than the range, such as a /64, gets the usual prefix length.
+        A mapped address whose subnet is wider than the range, such as a /64, gets the usual prefix
+        length.
         """
         if isinstance(address, IPv4Interface):
             return address
@@ -66,7 +67,7 @@ class Twins(msgspec.Struct, frozen=True):
         return IPv4Interface((number.ip, usual.prefixlen))
 
     def subnet(self, network: Network) -> IPv4Network:
-        """Return the ring's form of a subnet. One that contains all twins is the default subnet.
+        """Return the ring's form of a subnet. The whole IPv6 prefix means the default subnet.
 
         Raises:
             ConfigError: it is an IPv6 subnet from which nothing is allocated.
@@ -75,13 +76,13 @@ class Twins(msgspec.Struct, frozen=True):
             return network
         if self.plan.prefix is None:
             raise ConfigError(f"{network}: this node has no IPv6 range; see --ipalloc-range6")
-        twins, found = self.plan.twin(self.universe), self.plan.number(network)
-        if not network.overlaps(twins):
-            raise ConfigError(f"{network} is outside the allocation range {twins}")
+        mapped, found = self.plan.mapped(self.universe), self.plan.number(network)
+        if not network.overlaps(mapped):
+            raise ConfigError(f"{network} is outside the allocation range {mapped}")
         return self.default_subnet if found is None or not found.prefixlen else found
 
     def check_family(self, asked: Address | Network) -> None:
-        """Raise ConfigError if a twin is asked for, and this node gives containers none."""
+        """Raise ConfigError if IPv6 is asked for, and this node gives containers only IPv4."""
         if Family.of(asked) is Family.IPV6 and Family.IPV6 not in self.plan.families:
             raise ConfigError(
                 f"{asked}: this node gives containers only IPv4; see --ipalloc-range6 and "

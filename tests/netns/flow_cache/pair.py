@@ -152,7 +152,7 @@ class Traffic:
             self.reopen(plan for plan in change.spoils if plan in self.cached.flows)
 
 
-class Twins(Traffic):
+class NetworkPair(Traffic):
     """A network with the cache, and one without."""
 
     def compare(self, plans: Container[Plan] = PLANS, flushed: Container[str] = ()) -> Outcome:
@@ -209,11 +209,11 @@ def find_broken(outcome: Outcome) -> set[Plan]:
 
 
 @asynccontextmanager
-async def open_twins(
+async def open_pair(
     start: Callable[..., AbstractAsyncContextManager[Network]], *, is_slow: bool = False
-) -> AsyncIterator[Twins]:
+) -> AsyncIterator[NetworkPair]:
     """Start both networks by a function that takes the nodes' options."""
     async with start("--no-flow-cache") as plain, start() as cached:
         for network in (cached, plain):
             await network.wait_for_fast_path()
-        yield Twins(cached, plain, is_slow=is_slow)
+        yield NetworkPair(cached, plain, is_slow=is_slow)

@@ -1,7 +1,7 @@
-"""The CNI facts in the record of an attachment, and conversions between record and result.
+"""The CNI record, stored as an attachment's ``memo``, and conversions to and from a result.
 
-The result of an ADD is not stored. A repeated ADD gets the same one, composed again from the record
-and its :class:`Memo`.
+The result of an ADD is not stored. A repeated ADD gets the same one, composed again from the
+attachment and its :class:`CniRecord`.
 
 Source of truth: docs/protocol/cni.md#results, #other-commands.
 """
@@ -36,7 +36,7 @@ class PortMapping(msgspec.Struct, frozen=True):
     range: int = 1
 
 
-class Memo(msgspec.Struct, frozen=True, kw_only=True):
+class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The facts about an attachment that only weave-net needs.
 
     ``sandbox`` is the network namespace as the runtime named it. ``gateway`` serves all addresses
@@ -61,7 +61,7 @@ class Memo(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, record: Attachment | None) -> Self:
-        """Return the memo of a record; an empty one if the record has none of weave-net."""
+        """Return the CNI record of an attachment; an empty one if weave-net has stored none."""
         if record is None or not record.memo:
             return cls()
         try:
@@ -77,8 +77,8 @@ def published_ports(records: Iterable[Attachment]) -> list[Published]:
     """
     found = []
     for record in reversed(list(records)):
-        memo = Memo.of(record)
-        for version, ports in ((4, memo.ports), (6, memo.ports6)):
+        cni_record = CniRecord.of(record)
+        for version, ports in ((4, cni_record.ports), (6, cni_record.ports6)):
             found += [
                 Published(
                     one.protocol,
@@ -87,7 +87,7 @@ def published_ports(records: Iterable[Attachment]) -> list[Published]:
                     address,
                     one.container_port,
                     one.range,
-                    memo.routed_here,
+                    cni_record.routed_here,
                 )
                 for one in ports
                 for address in [each.ip for each in record.addresses if each.version == version][:1]
@@ -100,10 +100,10 @@ def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:
 
     ``bridge_mac`` and ``host_mac`` are those of the bridge and of the interface's end on the host.
     """
-    memo = Memo.of(record)
+    cni_record = CniRecord.of(record)
     ips = []
     for address in record.addresses:
-        named = (memo.gateways.get(str(address)), memo.gateway, memo.gateway6)
+        named = (cni_record.gateways.get(str(address)), cni_record.gateway, cni_record.gateway6)
         gateways = (ip_address(text) for text in named if text)
         ips.append(
             Ip(address, next((g for g in gateways if g.version == address.version), None), 2)
@@ -112,11 +112,11 @@ def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:
         links=(
             Link(record.bridge, bridge_mac),
             Link(record.host_ifname, host_mac),
-            Link(record.ifname, record.mac, memo.sandbox or record.netns, record.mtu or None),
+            Link(record.ifname, record.mac, cni_record.sandbox or record.netns, record.mtu or None),
         ),
         ips=tuple(ips),
         routes=tuple(Route(one.destination, one.gateway) for one in record.routes),
-        dns=memo.dns,
+        dns=cni_record.dns,
     )
 
 

@@ -30,7 +30,7 @@ from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.state.store import StateStore
 
 PREFIX = "fd00:32::/56"
-NUMBER, TWIN = "10.32.0.1/12", "fd00:32::a20:1/108"
+NUMBER, MAPPED = "10.32.0.1/12", "fd00:32::a20:1/108"
 MASQUERADE = "masquerade from fd00:32::a20:0/108"
 
 
@@ -55,18 +55,18 @@ async def has(host: HostService, *addresses: str) -> None:
 
 
 @in_netns
-async def test_a_number_and_its_twin_come_and_go_together() -> None:
+async def test_a_number_and_its_mapped_address_come_and_go_together() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
     async with node(addresses) as host:
         clean = ruleset()
-        for word in ("net:default", NUMBER, TWIN, "net:fd00:32::a20:0/108"):
+        for word in ("net:default", NUMBER, MAPPED, "net:fd00:32::a20:0/108"):
             specs = parse_specs([word])
-            assert list(map(str, await host.expose(specs))) == [NUMBER, TWIN]
-            assert on_bridge() == {NUMBER, TWIN}
+            assert list(map(str, await host.expose(specs))) == [NUMBER, MAPPED]
+            assert on_bridge() == {NUMBER, MAPPED}
             assert addresses.held[EXPOSE_IDENT] == [IPv4Interface(NUMBER)]
             assert MASQUERADE in rule_comments("ip6", "weave")
-            assert list(map(str, await host.hide(specs))) == [NUMBER, TWIN]
+            assert list(map(str, await host.hide(specs))) == [NUMBER, MAPPED]
             assert (on_bridge(), ruleset(), addresses.held[EXPOSE_IDENT]) == (set(), clean, [])
 
 
@@ -79,10 +79,10 @@ async def test_an_exposed_host_follows_the_prefix() -> None:
         await host.expose(DEFAULT, masquerade=False)
     assert "nf_call_ip6tables 0" in sh("ip -d link show weave")
     for prefix, families, wanted in (
-        (PREFIX, "", [NUMBER, TWIN]),
+        (PREFIX, "", [NUMBER, MAPPED]),
         ("fd77::/96", "", [NUMBER, "fd77::a20:1/108"]),
         ("fd77::/96", "ipv4", [NUMBER]),
-        (PREFIX, "ipv6", [TWIN]),
+        (PREFIX, "ipv6", [MAPPED]),
         ("", "", [NUMBER]),
     ):
         async with node(addresses, prefix, families) as host:
@@ -100,15 +100,15 @@ async def test_ipv6_only() -> None:
     sh(f"{BRIDGE}; sysctl -w net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0")
     addresses = FakeAddresses()
     async with node(addresses, families="ipv6") as host:
-        assert await host.expose(DEFAULT) == [IPv6Interface(TWIN)]
-        assert on_bridge() == {TWIN}
+        assert await host.expose(DEFAULT) == [IPv6Interface(MAPPED)]
+        assert on_bridge() == {MAPPED}
         assert "10.32" not in ruleset()
         settings = [each.subject for each in host.view().warnings if "forward" in each.code]
         assert settings == ["net.ipv6.conf.all.forwarding"]
     sh(f"ip link del weave; {BRIDGE}")
     async with node(addresses, families="ipv6") as host:
-        await has(host, TWIN)
-        assert await host.hide(DEFAULT) == [IPv6Interface(TWIN)]
+        await has(host, MAPPED)
+        assert await host.hide(DEFAULT) == [IPv6Interface(MAPPED)]
         assert (on_bridge(), addresses.held[EXPOSE_IDENT]) == (set(), [])
 
 
@@ -122,9 +122,9 @@ async def test_the_ipv4_gateway_stays_for_older_containers() -> None:
         host.set_ports({"vethwepl1": Port("", (IPv4Interface("10.32.0.7/12"),))})
         stale = WarningCode.STALE_BRIDGE_ADDRESS
         await until(lambda: stale in {each.code for each in host.view().warnings}, "named")
-        assert on_bridge() == {NUMBER, TWIN}
+        assert on_bridge() == {NUMBER, MAPPED}
         host.set_ports({})
-        await has(host, TWIN)
+        await has(host, MAPPED)
         assert addresses.held[EXPOSE_IDENT] == [IPv4Interface(NUMBER)]
 
 
@@ -138,15 +138,15 @@ async def test_a_number_is_kept_if_containers_are_known_before_the_bridge_is_che
     exposer = Exposer("weave", addresses, anyio.lowlevel.checkpoint, lambda *_: None)
     exposer.adopt([number], [str(number.ip)])
     await exposer.drop_outdated([])
-    assert exposer.exposed == [Exposed(IPv6Interface(TWIN), masquerade=False)]
-    assert (on_bridge(), addresses.held[EXPOSE_IDENT]) == ({TWIN}, [number])
+    assert exposer.exposed == [Exposed(IPv6Interface(MAPPED), masquerade=False)]
+    assert (on_bridge(), addresses.held[EXPOSE_IDENT]) == ({MAPPED}, [number])
 
 
 @in_netns
 async def test_a_reboot_keeps_addresses_outside_the_range_and_the_choice_of_masquerade() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
-    wanted = {NUMBER: False, TWIN: False, "fd01::1/64": False, "fd02::1/64": True}
+    wanted = {NUMBER: False, MAPPED: False, "fd01::1/64": False, "fd02::1/64": True}
     with TemporaryDirectory() as directory, StateStore.open(f"{directory}/weft-") as state:
         async with node(addresses, state=state) as host:
             routed = parse_specs(["net:default", "fd01::1/64", "10.9.0.1/24"])
@@ -178,17 +178,17 @@ async def test_a_restored_address_counts_as_exposed_only_with_its_rules() -> Non
 
 
 @in_netns
-async def test_a_lost_twin_is_restored() -> None:
+async def test_a_lost_mapped_address_is_restored() -> None:
     sh(BRIDGE)
     async with node(FakeAddresses()) as host:
         await host.expose(DEFAULT)
         for fault in ("ip link set weave down; ip link set weave up", "ip -6 addr flush dev weave"):
             sh(fault)
-            await has(host, NUMBER, TWIN)
+            await has(host, NUMBER, MAPPED)
 
 
 @in_netns
-async def test_a_twin_goes_with_a_number_that_a_peer_has_reallocated() -> None:
+async def test_a_mapped_address_goes_with_a_number_that_a_peer_has_reallocated() -> None:
     sh(BRIDGE)
     addresses = _Elsewhere()
     async with node(addresses) as host:
@@ -199,7 +199,7 @@ async def test_a_twin_goes_with_a_number_that_a_peer_has_reallocated() -> None:
 
 
 @in_netns
-async def test_nested_subnets_share_the_twin() -> None:
+async def test_nested_subnets_share_the_mapped_address() -> None:
     sh(BRIDGE)
     async with node(FakeAddresses(default="10.32.0.0/16")) as host:
         await host.expose(parse_specs(["net:10.32.7.0/24"]))
@@ -210,7 +210,7 @@ async def test_nested_subnets_share_the_twin() -> None:
 
 
 @in_netns
-async def test_addresses_outside_the_range_have_no_twin() -> None:
+async def test_addresses_outside_the_range_have_no_mapped_address() -> None:
     sh(BRIDGE)
     addresses, given = FakeAddresses(), ["10.2.0.1/24", "fd99::1/64"]
     async with node(addresses) as host:
@@ -233,18 +233,18 @@ async def test_a_bridge_without_ipv6_keeps_ipv4_and_says_why() -> None:
             await host.expose(DEFAULT)
         sh(warning.remedy.split("'")[1])
         sh("ip link set weave alias changed")
-        await has(host, NUMBER, TWIN)
+        await has(host, NUMBER, MAPPED)
 
 
 @in_netns
-async def test_owned_ranges_have_twins() -> None:
+async def test_owned_ranges_have_mapped_ranges() -> None:
     sh(BRIDGE)
     addresses, start = FakeAddresses(), int(IPv4Network("10.32.0.0/12").network_address)
     async with node(addresses, no_masq_local=True) as host:
         await host.expose(DEFAULT)
-        for size, twin in ((4096, "fd00:32::a20:0/116"), (8192, "fd00:32::a20:0/115")):
+        for size, mapped in ((4096, "fd00:32::a20:0/116"), (8192, "fd00:32::a20:0/115")):
             host.set_local_ranges([(start, start + size)])
-            await until(lambda: f"{{ {twin} }}" in ruleset(), twin)  # noqa: B023
+            await until(lambda: f"{{ {mapped} }}" in ruleset(), mapped)  # noqa: B023
         before = ruleset()
     async with node(addresses, no_masq_local=True):
         assert ruleset() == before

@@ -1,4 +1,4 @@
-"""Tests of encrypted frames that pass all stages in one call: none is lost or sent in clear."""
+"""Tests of encrypted frames that pass all stages in one call: none is lost or sent unencrypted."""
 
 from __future__ import annotations
 

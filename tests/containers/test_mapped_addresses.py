@@ -28,7 +28,7 @@ from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.gateways import is_gateway
 from weftnet.containers.persistent.default_route import set_default_routes
 from weftnet.containers.persistent.entries import Entry, EntryStore
-from weftnet.containers.persistent.operations import LastingAttachments, Wanted
+from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.origin import Origin
 from weftnet.host.address_spec import FromSubnet, parse_specs
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.root
 
 PREFIX = "fd00:32::/56"
 DUAL, IPV6_ONLY = parse_plan(PREFIX), parse_plan(PREFIX, "ipv6")
-NUMBER, TWIN = "10.32.1.1/24", "fd00:32::a20:101/120"
+NUMBER, MAPPED = "10.32.1.1/24", "fd00:32::a20:101/120"
 
 
 def has(netns: Netns) -> list[str]:
@@ -61,7 +61,7 @@ def listed(record: Attachment) -> list[str]:
 
 
 @on_a_host
-async def test_a_number_and_its_twin_come_and_go_together(tmp_path: Path) -> None:
+async def test_a_number_and_its_mapped_address_come_and_go_together(tmp_path: Path) -> None:
     pair = ["10.32.2.7/24", "fd00:32::a20:207/120"]
     async with running(tmp_path, plan=DUAL) as node:
         with new_netns() as netns:
@@ -85,14 +85,14 @@ async def test_subnets_of_either_family(tmp_path: Path) -> None:
             await node.attach("web", netns, f"net:{PREFIX}")
             record = await node.attach("web", netns, "net:fd00:32::a20:200/120")
             assert listed(record) == has(netns)
-            assert has(netns) == [NUMBER, "10.32.2.1/24", TWIN, "fd00:32::a20:201/120"]
+            assert has(netns) == [NUMBER, "10.32.2.1/24", MAPPED, "fd00:32::a20:201/120"]
             with pytest.raises(
                 ConfigError, match="outside the allocation range fd00:32::a20:0/112"
             ):
                 await node.attach("web", netns, "net:fd00:99::/64")
             assert await node.attachments.detach("web", netns=netns) == [
                 ip_interface(NUMBER),
-                ip_interface(TWIN),
+                ip_interface(MAPPED),
             ]
             assert node.owned() == {"web": ["10.32.2.1/24"]}
             await node.clean()
@@ -106,8 +106,8 @@ async def test_fixed_addresses(tmp_path: Path) -> None:
             await node.attach("one", one, wide, "fd00:99::5/64", "192.168.9.1/24")
             await node.attach("one", one)
             assert has(one) == [NUMBER, "192.168.9.1/24", wide, "fd00:99::5/64"]
-            with pytest.raises(ClaimConflictError, match=r"is the twin of 10\.32\.1\.1: .* one"):
-                await node.attach("two", two, TWIN)
+            with pytest.raises(ClaimConflictError, match=r"is mapped from 10\.32\.1\.1: .* one"):
+                await node.attach("two", two, MAPPED)
             with pytest.raises(ClaimConflictError, match="already owned by one"):
                 await node.attach("two", two, "net:default", "fd00:99::5/80")
             assert "two" not in node.owned()
@@ -118,7 +118,7 @@ async def test_fixed_addresses(tmp_path: Path) -> None:
 async def test_ipv6_only_survives_the_loss_of_the_state_file(tmp_path: Path) -> None:
     with new_netns() as one, new_netns() as two:
         async with running(tmp_path, plan=IPV6_ONLY) as node:
-            assert listed(await node.attach("one", one)) == has(one) == [TWIN]
+            assert listed(await node.attach("one", one)) == has(one) == [MAPPED]
             await node.clean()
         fresh = tmp_path / "fresh"
         async with running(fresh, plan=IPV6_ONLY) as node:
@@ -132,12 +132,12 @@ async def test_ipv6_only_survives_the_loss_of_the_state_file(tmp_path: Path) -> 
                 "two ethwe: fd00:32::a20:102/120 not held for it"
             ]
         async with running(fresh) as node:  # the prefix is gone
-            assert await node.detach("one", everything=True) == [TWIN]
+            assert await node.detach("one", everything=True) == [MAPPED]
             assert node.owned() == {}
 
 
 @on_a_host
-async def test_attaching_again_adds_the_twin_but_not_to_a_pod(tmp_path: Path) -> None:
+async def test_attaching_again_adds_the_mapped_address_but_not_to_a_pod(tmp_path: Path) -> None:
     with new_netns() as web, new_netns() as pod:
         add = AttachRequest("pod", pod, addresses=(FromSubnet(None),), network="weave")
         async with running(tmp_path) as node:
@@ -146,7 +146,7 @@ async def test_attaching_again_adds_the_twin_but_not_to_a_pod(tmp_path: Path) ->
         async with running(tmp_path, plan=DUAL) as node:
             assert has(web) == [NUMBER]
             await node.attach("web", web)
-            assert has(web) == [NUMBER, TWIN]
+            assert has(web) == [NUMBER, MAPPED]
             await node.attachments.attach(add)
             await node.attach("pod", pod)
             with pytest.raises(ConfigError, match="restart the container"):
@@ -157,8 +157,8 @@ async def test_attaching_again_adds_the_twin_but_not_to_a_pod(tmp_path: Path) ->
 
 @on_a_host
 async def test_a_restarted_container_gets_what_it_had(tmp_path: Path) -> None:
-    # the container never had the twin of its second number
-    had = [NUMBER, "10.32.2.1/24", TWIN, "fd00:99::5/64"]
+    # the container never had the mapped address of its second number
+    had = [NUMBER, "10.32.2.1/24", MAPPED, "fd00:99::5/64"]
     key = ("web", "ethwe")
     with new_netns() as first, new_netns() as second, new_netns() as third:
         async with running(tmp_path) as node:
@@ -166,10 +166,10 @@ async def test_a_restarted_container_gets_what_it_had(tmp_path: Path) -> None:
         async with running(tmp_path, plan=DUAL) as node:
             record = await node.attach("web", first, "net:default", had[3])
             entries = {key: Entry(Origin(socket="/none"), "", ()).following(record)}
-            lasting = LastingAttachments(node.attachments, EntryStore(node.state), entries)
+            persistent = PersistentAttachments(node.attachments, EntryStore(node.state), entries)
             for netns in (second, third):
                 again = AttachRequest("web", netns, addresses=tuple(parse_specs(had[3:])))
-                assert (await lasting.attach(again, Wanted()))[0].addresses == record.addresses
+                assert (await persistent.attach(again, Wanted()))[0].addresses == record.addresses
                 assert sorted(has(netns)) == had
                 await node.clean()
                 assert node.ipam is not None
@@ -177,10 +177,10 @@ async def test_a_restarted_container_gets_what_it_had(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_a_node_that_gives_no_twins_refuses_one(tmp_path: Path) -> None:
+async def test_a_node_that_gives_no_mapped_addresses_refuses_one(tmp_path: Path) -> None:
     async with running(tmp_path, plan=parse_plan(PREFIX, "ipv4")) as node:
         with new_netns() as netns:
-            for asked in (TWIN, f"net:{PREFIX}"):
+            for asked in (MAPPED, f"net:{PREFIX}"):
                 with pytest.raises(ConfigError, match="--ip-families"):
                     await node.attach("web", netns, asked)
             assert node.owned() == {}
@@ -196,7 +196,7 @@ async def test_settings_of_a_runtime_do_not_keep_ipv6_out(tmp_path: Path) -> Non
             assert sysctl_in(netns, "ipv6/conf/ethwe/addr_gen_mode") == "0"
             for state in ("down", "up"):
                 run_in(netns, "ip", "link", "set", "ethwe", state)
-            assert has(netns) == [NUMBER, TWIN]
+            assert has(netns) == [NUMBER, MAPPED]
 
 
 @on_a_host
@@ -217,13 +217,13 @@ async def test_a_reused_address_is_announced(tmp_path: Path) -> None:
 
     async with running(tmp_path, plan=IPV6_ONLY) as node:
         with new_netns() as old, new_netns() as new, new_netns() as peer:
-            await node.attach("old", old, TWIN)
+            await node.attach("old", old, MAPPED)
             await node.attach("peer", peer)
             # up long before it gets the address, so the kernel has no cause to announce it
             record = await node.attach("new", new)
             assert await anyio.to_thread.run_sync(responds_to_ping, peer, "fd00:32::a20:101")
             await node.detach("old")
-            await node.attach("new", new, TWIN)
+            await node.attach("new", new, MAPPED)
             # nothing asks for the address, so only an advertisement with "override" changes this
             await until(lambda: known_mac(peer) == record.mac)
 
@@ -248,7 +248,7 @@ async def test_no_mtu_below_1280(tmp_path: Path) -> None:
             await node.attach("web", netns)
             await _set_mtu(node, 1200)
             assert sysctl_in(netns, "ipv6/conf/ethwe/mtu") == "1280"
-            assert has(netns) == [NUMBER, TWIN]
+            assert has(netns) == [NUMBER, MAPPED]
             (warning,) = node.containers.view().warnings
             assert "IPv6 needs an MTU of 1280" in warning.text
             await _set_mtu(node, 1400)

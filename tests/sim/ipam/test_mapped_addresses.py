@@ -11,7 +11,7 @@ import pytest
 from tests.sim.ipam.lives import Plan, live
 from weftnet.base.address_plan import parse_plan
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.twins import Twins
+from weftnet.ipam.mapping import AddressMapping
 
 pytestmark = pytest.mark.sim
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.sim
 def test_no_address_of_either_family_twice_after_a_take_over(kind: str, seed: int) -> None:
     net = live(Plan(seed, takeover=True, twice=kind == "twice"))
     universe = IPv4Network(tuple(net.universe))
-    twins = Twins(parse_plan("fd00:32::/56"), universe, universe)
+    mapping = AddressMapping(parse_plan("fd00:32::/56"), universe, universe)
     rng = random.Random(seed)
     nodes = net.alive()
     wanted = [
@@ -30,7 +30,7 @@ def test_no_address_of_either_family_twice_after_a_take_over(kind: str, seed: in
     # all nodes ask for each at the same time, in one family or the other
     for index, address in enumerate(wanted):
         for node in nodes:
-            number = twins.number(rng.choice(twins.addresses(address)))
+            number = mapping.number(rng.choice(mapping.addresses(address)))
             assert number is not None
             cidr = Cidr(int(number.ip), number.network.prefixlen)
             node.ask("claim", f"fixed-{node.number}-{index}", cidr)
@@ -41,7 +41,7 @@ def test_no_address_of_either_family_twice_after_a_take_over(kind: str, seed: in
         address
         for node in nodes
         for addr in node.stored()
-        for address in twins.addresses(IPv4Interface((addr, universe.prefixlen)))
+        for address in mapping.addresses(IPv4Interface((addr, universe.prefixlen)))
     )
     assert set(given.values()) == {1}
-    assert {twins.plan.twin(address) for address in wanted} <= given.keys()
+    assert {mapping.plan.mapped(address) for address in wanted} <= given.keys()
