@@ -1,29 +1,52 @@
-"""State files of earlier releases open whole: one dump for each released format in ``stored/``."""
+"""The state of earlier releases opens whole.
+
+``stored/`` has a dump of each released format, and whole state directories (see ``record.py``).
+Beside each directory, a JSON file has the values that today's loaders must return.
+tests/runtimes/test_released_state.py starts nodes on these directories.
+"""
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from contextlib import closing
+from ipaddress import ip_address
 from pathlib import Path
+from typing import Any, cast
 
+import anyio
+import msgspec
 import pytest
 
+from tests.state.support import BOOT, STORED, restore, restore_dump
 from weftnet.base.names import PeerName
+from weftnet.cni.cni_record import CniRecord
+from weftnet.cni.records import AddressRecords
+from weftnet.cni.releases import PendingReleases
+from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.records import AttachmentStore
+from weftnet.control.floods import mac_history
+from weftnet.docker.networks import Networks
+from weftnet.host.exposed_store import ExposedStore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
+from weftnet.kube import node_gate, state_guard
+from weftnet.kube.addressing import cache
+from weftnet.linux.boot import boot_id
+from weftnet.nameserver.store import NameStore
+from weftnet.policy.domains import journal
+from weftnet.policy.knowledge import snapshot
+from weftnet.state.own_bridge import last_bridge
 from weftnet.state.store import SCHEMA_VERSION, StateStore
-from weftnet.state.strict_tables import supports_strict
 
 US, THEM = PeerName.parse("ce:01:00:00:00:01"), PeerName.parse("ce:02:00:00:00:02")
-STORED = Path(__file__).parent / "stored"
+DIRECTORIES = ["133686b/host", "133686b/pod"]
+#: Settings that only a running node reads, so the tests of whole nodes cover them.
+READ_BY_NODES = {"boot", "container_mtu", "gateways", "gateways6"}
 
 
-@pytest.mark.skipif(not supports_strict(), reason="needs SQLite 3.37, to make such a file")
 def test_format_3(tmp_path: Path) -> None:
-    path = tmp_path / "weft-data.db"
-    with closing(sqlite3.connect(path)) as file:
-        file.executescript((STORED / "format3.sql").read_text(encoding="utf-8"))
+    restore_dump(STORED / "format3.sql", tmp_path)
     with StateStore.open(f"{tmp_path}/weft-") as state:
         assert (state.name(), state.peers()) == (US, ["192.0.2.2", "host3:6783"])
         stored = IpamStore(state).load()
@@ -47,3 +70,98 @@ def test_every_format_that_a_release_wrote_has_its_file() -> None:
     """Formats 1 and 2 were never released; a new format comes with its dump."""
     found = {int(path.stem.removeprefix("format")) for path in STORED.glob("format*.sql")}
     assert found == set(range(3, SCHEMA_VERSION + 1))
+
+
+def load_state_file(state: StateStore) -> dict[str, Any]:
+    ipam = IpamStore(state).load()
+    attachments = AttachmentStore(state).load()
+    networks = Networks(state, cast("Any", None))  # only a new network needs the pools
+    ids = state.rows("SELECT substr(key, 16) FROM setting WHERE key GLOB 'docker-network:*'")
+    history = state.setting(mac_history._SETTING)
+    return {
+        "name": str(state.name()),
+        "peers": state.peers(),
+        "neighbours": [f"{name} {address}" for name, address in state.neighbours().items()],
+        "crashed": state.crashed(),
+        "ring of": ipam.identity and [str(each) for each in msgspec.structs.astuple(ipam.identity)],
+        "seeds": [str(each) for each in ipam.seeds],
+        "ring": [
+            (ip_address(one.token), f"{one.peer:x}", one.version, one.free) for one in ipam.entries
+        ],
+        "allocations": [
+            (one.ident, f"{ip_address(one.addr)}/{one.prefix_len}", one.is_container)
+            for one in ipam.allocations
+        ],
+        "attachments": [
+            msgspec.structs.astuple(msgspec.structs.replace(one, memo="")) for one in attachments
+        ],
+        "CNI attachments": [CniRecord.of(one) for one in attachments if one.memo],
+        "persistent": sorted(EntryStore(state).load().items()),
+        "exposed": list(ExposedStore(state).entries.items()),
+        "names": [
+            (
+                owner,
+                one.is_attached,
+                one.primary,
+                [f"{row.hostname} {ip_address(row.address)}" for row in sorted(one.rows)],
+            )
+            for owner, one in sorted(NameStore(state).load().items())
+        ],
+        "Docker networks": [(each, networks.get(each)) for (each,) in sorted(ids)],
+        "MAC history": history and msgspec.json.decode(history, type=mac_history._Stored),
+        # without the setting, the loader would write one
+        "allowed peers": state.setting("kube_peers") and node_gate._load(state),
+    }
+
+
+def load(directory: Path) -> dict[str, Any]:
+    """Return as JSON what the product's loaders find in a state directory."""
+    prefix = f"{directory}/weft-"
+    with StateStore.open(prefix) as state:
+        found = load_state_file(state)
+    records = AddressRecords(directory)
+    pending = anyio.run(PendingReleases(directory / "pending-del").entries)
+    if (learned := directory / "policy-domains.state").exists():  # valid for one boot only
+        learned.write_text(learned.read_text().replace(BOOT, boot_id()))
+    found |= {
+        "bridge": last_bridge(prefix),
+        "cluster": state_guard._load(prefix),
+        "CNI addresses": [*records.exposed.all(), *records.given.all(), *records.lent.all()],
+        "pending DELs": [
+            (one.request.personality, one.request.variables, json.loads(one.request.config))
+            for one in pending
+        ],
+        "policy": snapshot.load(directory / snapshot.FILE),
+        "domains": journal.Journal(directory).load(),
+        "annotations": cache._load(directory / cache.FILE),
+    }
+    return json.loads(json.dumps(msgspec.to_builtins(found, enc_hook=str)))
+
+
+@pytest.mark.parametrize("name", DIRECTORIES)
+def test_a_state_directory_loads_with_all_its_values(name: str, tmp_path: Path) -> None:
+    restore(name, tmp_path)
+    assert load(tmp_path) == json.loads((STORED / f"{name}.json").read_text())
+
+
+@pytest.mark.parametrize("name", DIRECTORIES)
+def test_every_file_and_row_has_a_loader(name: str, tmp_path: Path) -> None:
+    """Remove one after the other: each removal has to change what is loaded."""
+    restore(name, tmp_path)
+    database = tmp_path / "weft-data.db"
+    whole, content = load(tmp_path), database.read_bytes()
+
+    def execute(statement: str, *values: object) -> list[Any]:
+        with closing(sqlite3.connect(database, isolation_level=None)) as file:
+            return file.execute(statement, values).fetchall()
+
+    for path in [each for each in tmp_path.rglob("*") if each.is_file() and each != database]:
+        hidden = path.rename(tmp_path / ".hidden")
+        assert load(tmp_path) != whole, path
+        hidden.rename(path)
+    for (table,) in execute("SELECT name FROM sqlite_master WHERE type = 'table'"):
+        columns = ", ".join(each[1] for each in execute(f"PRAGMA table_info({table})")[:2])
+        for row in execute(f"SELECT {columns} FROM {table}"):
+            execute(f"DELETE FROM {table} WHERE ({columns}) = (?, ?)", *row)
+            assert row[0] in READ_BY_NODES or load(tmp_path) != whole, (table, row)
+            database.write_bytes(content)

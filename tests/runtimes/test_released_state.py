@@ -1,0 +1,147 @@
+"""Today's node on the state of release 133686b: after a reboot, and under running containers.
+
+tests/state/record.py has the commands that made this state.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from tests.netns.kube import Cluster
+from tests.netns.support import http_get
+from tests.releases import built
+from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, prepare_host
+from tests.state.record import run_release
+from tests.state.support import PASSWORD, PREFIX, restore
+from tests.waiting import until
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+
+pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
+
+ON_BRIDGES = {
+    "weave 10.32.0.1/12",
+    "weave fd00:32::a20:1/108",
+    "weave 10.32.3.254/24",
+    "weave fd00:32::a20:3fe/120",
+    "weave 10.2.1.1/24",
+    "weave fd00:99::1/64",
+    "br1 10.32.5.1/24",
+    "br1 fd00:32::a20:501/120",
+    "br2 10.60.1.3/24",
+}
+OF_BRIDGES = {"10.32.0.1/12", "10.32.3.254/24", "10.2.1.1/24", "10.32.5.1/24"}
+PERSISTENT = {"10.32.0.4/12", "10.60.1.77/24", "10.62.0.1/24"}
+#: Of the other containers, and the gateway that "blue" keeps.
+UNTIL_REBOOT = {
+    "10.32.0.3/12",
+    "10.32.3.7/24",
+    "10.32.4.1/24",
+    "10.32.5.2/24",
+    "10.32.6.2/24",
+    "10.32.6.1/24",
+    "10.60.1.2/24",  # from host-local; a node claims all attached addresses when it starts
+}
+
+
+async def on_bridges(host: Host) -> set[str]:
+    return {
+        f"{link['ifname']} {each['local']}/{each['prefixlen']}"
+        for link in json.loads((await host.run("ip", "-j", "address")).stdout)
+        for each in link["addr_info"]
+        if link["ifname"] in ("weave", "br1", "br2") and each["scope"] == "global"
+    }
+
+
+async def allocated(host: Host) -> set[str]:
+    owned = json.loads(await http_get(host, "/ip"))["owned"]
+    return {address for each in owned for address in each["addrs"]}
+
+
+async def names(host: Host) -> set[str]:
+    entries = (await host.report())["DNS"]["Entries"] or ()
+    return {each["Hostname"].partition(".")[0] for each in entries if not each["Tombstone"]}
+
+
+async def expect(host: Host, read: Callable[[Host], Awaitable[set[str]]], wanted: set[str]) -> None:
+    found: set[str] = set()
+
+    async def matches() -> bool:
+        nonlocal found
+        return (found := await read(host)) == wanted
+
+    try:
+        await until(matches, read.__name__)
+    finally:
+        assert found == wanted
+
+
+async def test_a_host_after_a_reboot() -> None:
+    """Docker has not started yet, so the fate of its persistent attachments is unknown."""
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        await prepare_host(host)
+        restore("133686b/host", host.run_path)
+        for bridge in ("br1", "br2"):
+            host.ip(f"link add {bridge} up type bridge")
+        await host.start_weft("--ipalloc-range6", PREFIX, peers=[], password=PASSWORD)
+        await expect(host, on_bridges, ON_BRIDGES)
+        await expect(host, allocated, OF_BRIDGES | PERSISTENT)
+        await expect(host, names, {"gate", "printer"})
+
+
+async def test_a_host_whose_containers_run_on(tmp_path: Path) -> None:
+    code = await built("133686b")
+    async with Lab(2, containers=0) as lab:
+        host, peer = lab.hosts
+        docker = await run_release(lab, code, tmp_path)
+        assert await on_bridges(host) == ON_BRIDGES
+        host.ip("address flush dev br2")
+        host.code = None
+        await host.start_weft(
+            "--ipalloc-range6", PREFIX, peers=[peer.address], password=PASSWORD, mtu=1380
+        )
+        await host.wait_established(1)
+        await expect(host, on_bridges, ON_BRIDGES)
+        await expect(host, allocated, OF_BRIDGES | PERSISTENT | UNTIL_REBOOT)
+        await expect(peer, names, {"gate", "printer", "db", "published", "blue", "shop", "web"})
+
+        async def follows_mtu() -> bool:
+            return "mtu 1380" in (await host.run("ip", "-n", "blue", "link")).stdout
+
+        async def is_attached() -> bool:
+            return "10.60.1.77/24" in await docker("exec", "job", "ip", "address")
+
+        await until(follows_mtu, "a container with the former default MTU gets the new one")
+        await docker("start", "job")
+        await until(is_attached, "the stopped container has its address again")
+        shown = await docker("run", "--rm", "--net=app", IMAGE, "sh", "-c", "ip link; ip route")
+        assert "mtu 1300" in shown
+        assert "default via 10.32.3.254" in shown
+
+
+async def test_a_pod_after_a_reboot_without_the_api_server(tmp_path: Path) -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        restore("133686b/pod", host.run_path)
+        with Cluster(lab, tmp_path) as cluster:
+            pass
+        cluster.start(host, IPALLOC_RANGE6=PREFIX)
+        await expect(host, on_bridges, {"weave 10.32.0.1/12", "weave fd00:32::a20:1/108"})
+        await expect(host, allocated, {"10.32.0.1/12"})
+        # each test's API server has a new CA, which differs from the stored one
+        warnings = {each["Code"] for each in (await host.report())["WarningDetails"]}
+        assert "state-unconfirmed" in warnings
+        for source, verdict in (
+            ("shop/web", "allowed"),
+            ("198.51.100.1", "allowed"),
+            ("198.51.100.129", "denied"),
+            ("2001:db8::1", "allowed"),
+            ("fd00:99::1", "denied"),
+        ):
+            query = f"/policy/explain?source={source}&destination=shop/db-0&port=5432"
+            assert (await http_get(host, query)).splitlines()[0].endswith(f": {verdict}")

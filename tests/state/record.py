@@ -1,0 +1,258 @@
+"""Run a release's nodes, and copy their state directories into ``stored/COMMIT/``. Needs root.
+
+    .venv/bin/python -m tests.state.record 133686b
+
+``host/`` is of a node with Docker, CNI networks and a peer, ``pod/`` of one in Kubernetes. Both are
+dual-stack. The state file becomes an SQL dump and the machine's boot id becomes ``BOOT``; nothing
+else is changed. Ids and times differ in each run, so a release is recorded once.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import sqlite3
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import anyio
+import dns.message
+
+from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, POLICIES
+from tests.cni.calls.runtime import Pod
+from tests.netns.kube import Cluster
+from tests.policy.domains.packets import response
+from tests.releases import built
+from tests.runtimes.docker import Docker, start_dockers
+from tests.runtimes.docker_driver import SERVER, until_named, until_network
+from tests.state.support import BOOT, PASSWORD, PREFIX, STORED
+from tests.waiting import until
+from weftnet.kube.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+from weftnet.linux.boot import boot_id
+from weftnet.linux.netns import Netns
+
+RESOLVER = "198.18.53.1"
+NETAVARK = {
+    "container_id": "published",
+    "container_name": "published",
+    "port_mappings": [{"host_port": 8080, "container_port": 80}],
+    "network": {
+        "name": "podman",
+        "driver": "weave",
+        "subnets": [{"subnet": "10.32.4.0/24"}],
+        "ipam_options": {"driver": "weave"},
+        "options": {"routerSocket": "/run/cni.sock"},
+    },
+    "network_options": {"interface_name": "eth0"},
+}
+POLICY = {
+    "metadata": {"namespace": "shop", "name": "db"},
+    "spec": {
+        "podSelector": {"matchLabels": {"app": "db-0"}},
+        "ingress": [
+            {
+                "from": [
+                    {"podSelector": {"matchLabels": {"app": "web"}}},
+                    {"ipBlock": {"cidr": "198.51.100.0/24", "except": ["198.51.100.128/25"]}},
+                    {"ipBlock": {"cidr": "2001:db8::/32"}},
+                ],
+                "ports": [{"port": 5432}],
+            }
+        ],
+    },
+}
+CLUSTER_POLICY = {
+    "metadata": {"name": "names"},
+    "spec": {
+        "tier": "Admin",
+        "priority": 7,
+        "subject": {"namespaces": {"matchLabels": {"team": "sales"}}},
+        "egress": [
+            {"action": "Accept", "to": [{"domainNames": ["*.a.example"]}]},
+            {"action": "Accept", "to": [{"nodes": {}}]},
+            {"action": "Deny", "to": [{"networks": ["203.0.113.0/24"]}]},
+        ],
+    },
+}
+
+
+async def record_host(code: Path, scratch: Path, target: Path) -> None:
+    async with Lab(2, containers=0) as lab:
+        await run_release(lab, code, scratch)
+        copy(lab.hosts[0], target)
+
+
+async def run_release(lab: Lab, code: Path, scratch: Path) -> Docker:
+    """Give the first of two nodes every kind of container and address, then stop that node."""
+    host, peer = lab.hosts
+    (docker,) = await start_dockers(host)
+    await host.run(sys.executable, str(code / "cni/stub/build.py"), str(scratch / "weave"))
+    for name in ("weave-net", "weave-ipam", "weft-host-local"):
+        (scratch / name).symlink_to("weave")
+    for each, other in ((host, peer), (peer, host)):
+        each.code = code
+        await each.start_weft(
+            "--ipalloc-range6", PREFIX, peers=[other.address], password=PASSWORD, attach=False
+        )
+    await host.wait_established(1)
+    await until_network(docker)
+    for bridge in ("br1", "br2"):
+        host.ip(f"link add {bridge} up type bridge")
+
+    async def weft(line: str) -> None:
+        await host.ask_weft(*line.split())
+
+    async def cni(command: str, name: str, plugin: str = "weave-net", **keys: Any) -> None:
+        if command == "ADD":
+            await host.run("ip", "netns", "add", name)
+        config = {"cniVersion": "1.0.0", "name": f"net-{name}", "type": plugin}
+        config |= {"routerSocket": "/run/cni.sock", "pendingDir": "/run/pending-del", **keys}
+        environment = {
+            "CNI_COMMAND": command,
+            "CNI_CONTAINERID": name,
+            "CNI_NETNS": f"/run/netns/{name}",
+            "CNI_IFNAME": "eth0",
+            "CNI_PATH": "/opt/cni/bin",
+            "PATH": "/usr/bin",
+        }
+        await host.run(str(scratch / plugin), stdin=json.dumps(config).encode(), env=environment)
+
+    await weft("expose -h gate")
+    await weft("expose --without-masquerade 10.32.3.254/24")
+    await weft("expose 10.2.1.1/24 fd00:99::1/64")
+    await weft("dns-add 192.0.2.7 2001:db8::7 -h printer")
+
+    app = "-d weave --ipam-driver=weave --ipv6 --subnet=10.32.3.0/24 --gateway=10.32.3.254"
+    app += " --subnet=fd00:32::a20:300/120 --gateway=fd00:32::a20:3fe"
+    app += " -o works.weave.multicast=false -o com.docker.network.driver.mtu=1300"
+    await docker("network", "create", *app.split(), "app")
+    await docker("run", "-d", "--net=app", "--name=db", "--ip=10.32.3.7", *SERVER)
+    await until_named(docker, "db", "10.32.3.7")
+
+    await host.run("ip", "netns", "add", "published")
+    await host.run(
+        str(scratch / "weave"), "setup", "/run/netns/published", stdin=json.dumps(NETAVARK).encode()
+    )
+    await cni("ADD", "ended")
+    await cni("ADD", "side", bridge="br1", ipam={"subnet": "10.32.5.0/24"})
+    ranges = [[{"subnet": "10.60.1.0/24"}], [{"subnet": "fd00:60::/64"}]]
+    local = {"type": "host-local", "ranges": ranges, "dataDir": "/run/h1/networks"}
+    await cni("ADD", "local", bridge="br2", ipam=local)
+    await cni(
+        "ADD", "lent", "weft-host-local", ipam=local | {"ranges": [[{"subnet": "10.61.1.0/24"}]]}
+    )
+    await cni("ADD", "foreign", "weave-ipam", ipam={"type": "weave-ipam"})
+
+    # `hide` keeps an address allocated while a container has it as its gateway
+    await weft("expose 10.32.6.1/24")
+    await host.run("ip", "netns", "add", "blue")
+    await weft("attach 10.32.6.2/24 blue")
+    await host.run("ip", "-n", "blue", "route", "add", "default", "via", "10.32.6.1")
+    await weft("hide 10.32.6.1/24")
+
+    for name in ("web", "job"):
+        await docker("run", "-d", "--net=none", f"--name={name}", *SERVER)
+    await weft("attach -h shop --rewrite-hosts --add-host mail:192.0.2.25 --mtu 1350 web")
+    await weft("attach --bridge br2 --without-dns 10.60.1.77/24 job")
+    await weft("attach --bridge br1 --name eth1 --without-dns 10.62.0.1/24 job")
+    await docker("stop", "job")
+
+    await host.stop_weft()
+    await cni("DEL", "ended")
+    return docker
+
+
+async def record_pod(code: Path, scratch: Path, target: Path) -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        host.code = code
+        with Cluster(lab, scratch) as cluster, ExitStack() as stack:
+            api = cluster.api.collections
+            shop = {"labels": {"team": "sales"}, "annotations": {SUBNET: "10.32.7.0/24"}}
+            api[NAMESPACES].put({"metadata": {"name": "shop", **shop}})
+            api[POLICIES].put(POLICY)
+            api[CLUSTER_POLICIES].put(CLUSTER_POLICY)
+            cluster.join(host)
+            cluster.start(host, IPALLOC_RANGE6=PREFIX, POLICY_RESOLVERS=RESOLVER)
+            await cluster.serving(host)
+            for name, labels, fixed in (
+                ("db-0", {STATEFUL_LABEL: "db-0"}, {IPS: "10.32.7.20-10.32.7.21"}),
+                ("web", {}, {}),
+            ):
+                meta = {"namespace": "shop", "name": name, "uid": f"uid-{name}"}
+                more = {"labels": {"app": name, **labels}, "annotations": fixed}
+                shape = {"metadata": meta | more, "spec": {"nodeName": host.name}}
+                api[PODS].put(shape)
+                pod = stack.enter_context(closing(Pod(name)))
+                args = f"K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};K8S_POD_UID=uid-{name}"
+                result = cluster.call(host, "ADD", pod, args=args).result
+                ips = [{"ip": each["address"].partition("/")[0]} for each in result["ips"]]
+                api[PODS].put(shape | {"status": {"podIP": ips[0]["ip"], "podIPs": ips}})
+            resolve(host, pod)
+
+            def saved() -> bool:
+                wanted = {
+                    "policy": b"shop/web",
+                    "annotations": b"shop/db-0",
+                    "policy-domains": b"203.0.113.9",
+                }
+                files = {each.stem: each.read_bytes() for each in host.run_path.glob("*.state")}
+                return all(text in files.get(name, b"") for name, text in wanted.items())
+
+            await until(saved, "the caches are saved")
+            await cluster.kill(host)
+            copy(host, target)
+
+
+def resolve(host: Host, pod: Pod) -> None:
+    """Let a pod resolve a name that the cluster policy allows."""
+    host.ip(f"address add {RESOLVER}/32 dev lo")
+    with (
+        Netns.open(pod.netns) as inside,
+        inside.run(lambda: socket.socket(type=socket.SOCK_DGRAM)) as client,
+        host.call(lambda: socket.socket(type=socket.SOCK_DGRAM)) as server,
+    ):
+        server.bind((RESOLVER, 53))
+        server.settimeout(10)
+        client.settimeout(10)
+        client.sendto(dns.message.make_query("www.a.example", "A").to_wire(), (RESOLVER, 53))
+        query, sender = server.recvfrom(512)
+        reply = response("www.a.example.", "www.a.example. 300 A 203.0.113.9").to_wire()
+        server.sendto(query[:2] + reply[2:], sender)
+        client.recv(512)
+
+
+def copy(host: Host, target: Path) -> None:
+    """Copy a node's files; in a lab they share their directory with those of /run."""
+    source = host.run_path
+    with TemporaryDirectory() as scratch:  # SQLite cannot open a path into the lab's mounts
+        for part in source.glob("weft-data.db*"):
+            Path(scratch, part.name).write_bytes(part.read_bytes())
+        with closing(sqlite3.connect(f"{scratch}/weft-data.db")) as file:
+            header = [
+                f"PRAGMA {name} = {file.execute(f'PRAGMA {name}').fetchone()[0]};"
+                for name in ("application_id", "user_version")
+            ]
+            files = {"weft-data.sql": "\n".join([*header, *file.iterdump(), ""]).encode()}
+    for pattern in ("weft-encrypted", "*.state", "cni/*", "pending-del/*"):
+        files |= {str(each.relative_to(source)): each.read_bytes() for each in source.glob(pattern)}
+    for name, content in files.items():
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        (target / name).write_bytes(content.replace(boot_id().encode(), BOOT.encode()))
+
+
+async def main(commit: str) -> None:
+    code = await built(commit)
+    for name, record in (("host", record_host), ("pod", record_pod)):
+        if not (STORED / commit / name).exists():
+            with TemporaryDirectory() as scratch:
+                await record(code, Path(scratch), STORED / commit / name)
+
+
+if __name__ == "__main__":
+    anyio.run(main, sys.argv[1])

@@ -1,0 +1,35 @@
+"""The state directories in ``stored/``, which :mod:`tests.state.record` has had a release write."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from weftnet.state.strict_tables import supports_strict
+
+STORED = Path(__file__).parent / "stored"
+BOOT = "00000000-0000-4000-8000-000000000000"
+PREFIX = "fd00:32::/56"
+PASSWORD = "only for the nodes of this lab"
+
+
+def restore_dump(dump: Path, directory: Path) -> None:
+    """Make the state file of an SQL dump in ``directory``."""
+    if not supports_strict():
+        pytest.skip("needs SQLite 3.37, to make such a file")
+    with TemporaryDirectory() as scratch:  # SQLite cannot open a path into a lab's mounts
+        with closing(sqlite3.connect(f"{scratch}/weft-data.db")) as file:
+            file.executescript(dump.read_text(encoding="utf-8"))
+        shutil.copy(f"{scratch}/weft-data.db", directory)
+
+
+def restore(name: str, directory: Path) -> None:
+    """Fill ``directory`` with a stored state directory, such as ``133686b/host``."""
+    dumps = shutil.ignore_patterns("*.sql")
+    shutil.copytree(STORED / name, directory, ignore=dumps, dirs_exist_ok=True)
+    restore_dump(STORED / name / "weft-data.sql", directory)
