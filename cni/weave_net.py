@@ -195,8 +195,7 @@ class WeaveNet:
         subnet, static = subnet_of(ipam, mapping), parse_static(ipam, mapping)
         specs: list[AddressSpec] = [FixedAddress(one) for one in static]
         if static:
-            # a gateway needs an address of the ring, whatever length the mapped address was asked
-            # with
+            # a gateway needs an address of the ring, whatever IPv6 prefix length was requested
             asked = mapping.of_all([mapping.number(one) or one for one in static])
             networks = [one.network for one in asked]
         else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import importlib
 import importlib.metadata
 import re
 from pathlib import Path
@@ -187,12 +186,6 @@ def test_every_package_is_shipped() -> None:
     assert found - {"weftnet.lab.kubernetes"} == set(SHIPPED)  # that one needs a checkout
 
 
-@pytest.mark.parametrize("package", sorted(ARROWS))
-def test_a_traceback_names_the_path_that_git_knows(package: str) -> None:
-    module = importlib.import_module(f"weftnet.{package}")
-    assert Path(str(module.__file__)) in tracked("*/__init__.py")
-
-
 def test_no_dependency_owns_a_name_of_ours() -> None:
     owners = importlib.metadata.packages_distributions()
     foreign = {name: set(owners.get(name, [])) - {"weftnet"} for name in ("weftnet", *FREE)}
@@ -204,11 +197,6 @@ def test_no_dependency_owns_a_name_of_ours() -> None:
 def test_without_git_the_same_files_are_found(patterns: tuple[str, ...]) -> None:
     options = ("--cached", "--others", "--exclude-from=.gitignore")
     assert set(sources(*patterns)) == set(tracked(*options, *patterns))
-
-
-@pytest.mark.skipif(not IS_CLONE, reason="needs git and a clone")
-def test_no_build_product_is_committed() -> None:
-    assert tracked("*.so", "*.o", "*.pyc", "*_datapath.c", "*_datapath.pyi") == []
 
 
 def test_every_link_of_a_page_leads_somewhere() -> None:

@@ -12,7 +12,7 @@ from itertools import count as numbers
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from bench.micro.test_stages import Stage, run
+from bench.micro.timing import Stage, run
 from bench.rig import BATCH_SIZES, FRAME_SIZES, OUR_MAC, OUR_NAME, Rig, mac_of, peer_name, udp_frame
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import set_key

@@ -5,44 +5,21 @@ A round is one batch. Only the C calls of one stage are timed, not the preparati
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
-
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
+from bench.micro.timing import Stage, run
 from bench.rig import (
     BATCH_SIZES,
     FRAME_SIZES,
     READ_BUDGET_BYTES,
-    ROUNDS,
-    WARM_UP_ROUNDS,
     PortPair,
     Rig,
     SleeveSockets,
     drain,
-    record_rates,
 )
 from weftnet.native import lib
 from weftnet.native.datapath import Batch
-
-
-@dataclass(slots=True, frozen=True)
-class Stage:
-    """One stage of the pipeline. ``work`` is timed; ``prepare`` fills the batch before, untimed."""
-
-    prepare: Callable[[], None]
-    work: Callable[[], object]
-
-
-def run(
-    benchmark: BenchmarkFixture, stage: Stage, *, size: int, count: int, rounds: int = ROUNDS
-) -> None:
-    """Time ``stage`` and record the rates."""
-    benchmark.pedantic(  # type: ignore[no-untyped-call]
-        stage.work, setup=stage.prepare, rounds=rounds, warmup_rounds=WARM_UP_ROUNDS, iterations=1
-    )
-    record_rates(benchmark, frames=count, frame_bytes=size)
 
 
 @pytest.fixture(params=FRAME_SIZES, ids=lambda size: f"{size}B")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -100,3 +102,35 @@ def _free_port() -> int:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
         return port
+
+
+_ASK = """
+import os, socket, sys
+where, uid, gid, *requests = sys.argv[1:]
+os.setgroups([]); os.setgid(int(gid)); os.setuid(int(uid))
+for request in requests:
+    path = where.startswith("/")
+    with socket.socket(socket.AF_UNIX if path else socket.AF_INET) as client:
+        host, _, port = where.partition(":")
+        client.connect(where if path else (host, int(port)))
+        head = [f"{request} HTTP/1.1", "Host: 127.0.0.1", "Connection: close", "", ""]
+        client.sendall("\\r\\n".join(head).encode())
+        print(ascii(client.makefile(newline="").read()))
+"""
+
+
+def answers(where: str, uid: int, gid: int, requests: list[str]) -> list[str]:
+    """Send requests as a user; return the responses."""
+    done = subprocess.run(
+        [sys.executable, "-c", _ASK, where, str(uid), str(gid), *requests],
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=True,
+    )
+    return done.stdout.splitlines()
+
+
+def ask(where: str, uid: int, gid: int, requests: list[str]) -> set[str]:
+    """Return the status codes that a user gets."""
+    return {answer.split()[1] for answer in answers(where, uid, gid, requests)}

@@ -11,63 +11,27 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tests.api.views import THEM, US, node, sample
-from weftnet.api.node_view import NodeView
+from tests.api.views import FRESH, RANGE, SEEDED, THEM, US, node, sample, seen
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
 from weftnet.base.console import literal_console
 from weftnet.base.names import PeerName
 from weftnet.cli.render import print_report
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PaxosStatus, PeerShare, State
-
-RANGE = Cidr.parse("10.32.0.0/16")
-FRESH = IpamStatus(
-    state=State.IDLE,
-    text="idle",
-    paxos=PaxosStatus(elector=True, known_nodes=0, quorum=0),
-    range=RANGE,
-    range_num_ips=65536,
-    active_ips=0,
-    default_subnet=RANGE,
-    entries=(),
-    shares=(),
-    pending_claims=(),
-    pending_allocates=(),
-)
-#: The two nodes of the vectors.
-READY = replace(
-    FRESH,
-    state=State.RUNNING,
-    text="ready",
-    paxos=None,
-    active_ips=1,
-    entries=(
-        EntryStatus(RANGE.addr, 32768, US, "host1", True, 1, 32767),
-        EntryStatus(RANGE.addr + 32768, 32768, THEM, "host2", True, 0, 32768),
-    ),
-    shares=(
-        PeerShare(US, "host1", 32768, True, True),
-        PeerShare(THEM, "host2", 32768, True, False),
-    ),
-)
-
-
-def seen(known: IpamStatus, **more: Any) -> NodeView:
-    return node(ipam=IpamView(known, more.pop("counters", {}), 7, 1, **more))
+from weftnet.ipam.status import IpamStatus, PaxosStatus, PeerShare, State
 
 
 def test_status_as_in_the_vectors() -> None:
     theirs = sample("/status")["body"]
-    ours = status.summary(seen(READY))
+    ours = status.summary(seen(SEEDED))
     part = theirs[theirs.index("        Service: ipam") : theirs.index("        Service: dns")]
     assert ours.endswith("\n\n" + part.rstrip("\n") + "\n")
-    assert status.ipam(seen(READY)) == sample("/status/ipam")["body"]
+    assert status.ipam(seen(SEEDED)) == sample("/status/ipam")["body"]
 
 
 def test_report_as_in_the_vectors() -> None:
     theirs = json.loads(sample("/report", accept="application/json")["body"])
-    ours = json.loads(json_text(report.build(seen(READY))))
+    ours = json.loads(json_text(report.build(seen(SEEDED))))
     assert json.dumps(ours["IPAM"]) == json.dumps(theirs["IPAM"])
     assert [key for key in ours if key in theirs] == [key for key in theirs if key in ours]
 
@@ -79,7 +43,7 @@ def test_metrics_have_the_names_of_the_original() -> None:
         for line in theirs.splitlines()
         if line.startswith(("# HELP weave_ip", "# HELP weave_max"))
     }
-    ours = metrics.exposition(seen(READY, counters={"odd message": 2})).decode()
+    ours = metrics.exposition(seen(SEEDED, counters={"odd message": 2})).decode()
     for line in names.values():
         assert line in ours.splitlines()
     assert 'weave_ips{state="local-used"} 1\n' in ours
@@ -103,7 +67,7 @@ def test_peers_that_are_gone() -> None:
         PeerShare(US, "host1", 65536 - 3000, True, True),
         PeerShare(THEM, "\x1b[31m", 3000, False, False),
     )
-    view = seen(replace(READY, shares=shares))
+    view = seen(replace(SEEDED, shares=shares))
     assert status.ipam(view) == (
         "ce:01:00:00:00:01(host1)                 62536 IPs (95.4% of total) (1 active)\n"
         "ce:02:00:00:00:02(\\x1b[31m)               3000 IPs (04.6% of total) - unreachable!\n"
@@ -115,11 +79,11 @@ def test_peers_that_are_gone() -> None:
 
 def test_every_node_has_a_line_and_lost_owners_have_a_remedy() -> None:
     alone = (PeerShare(US, "host1", 65536, True, True),)
-    page = status.ipam(seen(replace(READY, shares=alone)))
+    page = status.ipam(seen(replace(SEEDED, shares=alone)))
     assert page is not None
     assert "(host2)                     0 IPs (00.0% of total) \n" in page
     lost = tuple(PeerShare(PeerName(bytes(5) + bytes([n])), "", 9, False, False) for n in range(5))
-    found = report.build(seen(replace(READY, shares=(*alone, *lost))))["Warnings"]
+    found = report.build(seen(replace(SEEDED, shares=(*alone, *lost))))["Warnings"]
     assert all(f"run 'weft rmpeer {lost[n].peer}'" in found[n] for n in range(3))
     assert found[3] == "2 more owners of addresses are unreachable; see 'weft status ipam'"
 
@@ -140,11 +104,11 @@ def test_who_has_voted_and_who_has_not() -> None:
     ) in status.summary(view)
     assert report.summary(view)["IPAM"]["Votes"] == votes
     assert "Votes" not in status.summary(seen(FRESH))
-    assert report.summary(seen(READY))["IPAM"]["Votes"] is None
+    assert report.summary(seen(SEEDED))["IPAM"]["Votes"] is None
 
 
 def test_what_an_operator_should_read() -> None:
-    view = seen(replace(READY, conflicts=("10.32.0.5 is c1's",)), store_error="disk is full")
+    view = seen(replace(SEEDED, conflicts=("10.32.0.5 is c1's",)), store_error="disk is full")
     for line in ("addresses cannot be recorded: disk is full", "10.32.0.5 is c1's"):
         assert f"        Warning: {line} [" in status.summary(view)
         assert line in report.build(view)["Warnings"]
@@ -154,11 +118,11 @@ def test_what_an_operator_should_read() -> None:
     ("known", "ready"),
     [
         (FRESH, True),
-        (READY, True),
+        (SEEDED, True),
         (replace(FRESH, state=State.ELECTING), True),
         (replace(FRESH, state=State.ELECTING, pending_allocates=(("c", RANGE),)), False),
         (replace(FRESH, state=State.ELECTING, pending_claims=(("c", RANGE),)), False),
-        (replace(READY, state=State.WAITING, pending_allocates=(("c", RANGE),)), True),
+        (replace(SEEDED, state=State.WAITING, pending_allocates=(("c", RANGE),)), True),
     ],
 )
 def test_ready_unless_somebody_waits_for_a_vote(known: IpamStatus, ready: bool) -> None:
@@ -189,9 +153,9 @@ def test_an_election_shows_once_it_is_wanted() -> None:
 
 def test_the_report_for_people() -> None:
     text = StringIO()
-    entries = (*READY.entries, replace(READY.entries[1], is_known=False, nick="\x1b[0m"))
+    entries = (*SEEDED.entries, replace(SEEDED.entries[1], is_known=False, nick="\x1b[0m"))
     print_report(
-        report.build(seen(replace(READY, entries=entries))), literal_console(text, pipe_width=100)
+        report.build(seen(replace(SEEDED, entries=entries))), literal_console(text, pipe_width=100)
     )
     lines = [" ".join(line.split()) for line in text.getvalue().splitlines()]
     at = lines.index("Addresses of 10.32.0.0/16, 1 in use here")
@@ -205,7 +169,7 @@ def test_the_report_for_people() -> None:
 @given(st.text(max_size=20), st.binary(min_size=6, max_size=6), st.text(max_size=20))
 def test_any_text_of_others(nick: str, name: bytes, ident: str) -> None:
     shares = (PeerShare(PeerName(name), nick, 1, False, False),)
-    view = seen(replace(READY, shares=shares, pending_allocates=((ident, RANGE),)))
+    view = seen(replace(SEEDED, shares=shares, pending_allocates=((ident, RANGE),)))
     page = status.ipam(view)
     assert page is not None
     assert page.count("\n") == 1 + len(view.membership.peers)

@@ -10,8 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.api.served import Served
-from tests.api.test_ipam_pages import READY, seen
-from tests.api.views import THEM, US, forwarder, live, member, node, target
+from tests.api.views import SEEDED, THEM, US, forwarder, live, member, node, seen, target
 from tests.ui.network import container
 from weftnet.api.views.overview import counts, overview
 from weftnet.contract.ipc import FlowCacheReport, UnicastRoute
@@ -80,7 +79,7 @@ def test_picture(served: Served) -> None:
 
 def hosts(**changes: object) -> dict[str, Host]:
     """Return the hosts that a node sees, by name."""
-    view = replace(seen(READY), **changes)
+    view = replace(seen(SEEDED), **changes)
     return {host.name: host for host in overview(view, None, {}).hosts}
 
 
@@ -99,15 +98,15 @@ def test_states_of_hosts() -> None:
 
 def test_a_lost_host_is_there_once() -> None:
     unreachable = replace(
-        READY,
+        SEEDED,
         shares=(PeerShare(US, "host1", 1, True, True), PeerShare(THEM, "host2", 1, False, False)),
     )
     alone = member(peers=member().peers[:1], connections=(target("failed", "no route to host"),))
     address = alone.connections[0].address
-    found = hosts(ipam=replace(seen(READY).ipam, status=unreachable), membership=alone)  # type: ignore[type-var]
+    found = hosts(ipam=replace(seen(SEEDED).ipam, status=unreachable), membership=alone)  # type: ignore[type-var]
     assert [found["host2"].state, found[address].state] == [State.UNREACHABLE] * 2
     known = replace(alone, remembered={THEM: address})
-    found = hosts(ipam=replace(seen(READY).ipam, status=unreachable), membership=known)  # type: ignore[type-var]
+    found = hosts(ipam=replace(seen(SEEDED).ipam, status=unreachable), membership=known)  # type: ignore[type-var]
     assert found.keys() == {"host1", "host2"}
     assert found["host2"].address == address.removesuffix(":6783")
 
@@ -143,9 +142,9 @@ def test_traffic_of_hosts_and_containers() -> None:
 
 def test_owners_and_use_of_addresses() -> None:
     entries = tuple(
-        replace(entry, free=free) for entry, free in zip(READY.entries, (32767, 1), strict=True)
+        replace(entry, free=free) for entry, free in zip(SEEDED.entries, (32767, 1), strict=True)
     )
-    found = overview(seen(replace(READY, entries=entries)), None, {})
+    found = overview(seen(replace(SEEDED, entries=entries)), None, {})
     assert found.addresses is not None
     assert [(piece.owner, piece.used) for piece in found.addresses.pieces] == [
         (str(US), 1),

@@ -6,14 +6,12 @@ import grp
 import os
 import pwd
 import socket
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.api.served import Served
+from tests.api.served import Served, answers, ask
 from weftnet.api import loopback
 from weftnet.api.http_addr import parse_group
 from weftnet.api.loopback import find_owner
@@ -30,20 +28,6 @@ CHANGES = [
 ]
 READS = ["GET /status", "GET /report", "HEAD /status", "GET /metrics"]
 
-_ASK = """
-import os, socket, sys
-where, uid, gid, *requests = sys.argv[1:]
-os.setgroups([]); os.setgid(int(gid)); os.setuid(int(uid))
-for request in requests:
-    path = where.startswith("/")
-    with socket.socket(socket.AF_UNIX if path else socket.AF_INET) as client:
-        host, _, port = where.partition(":")
-        client.connect(where if path else (host, int(port)))
-        head = [f"{request} HTTP/1.1", "Host: 127.0.0.1", "Connection: close", "", ""]
-        client.sendall("\\r\\n".join(head).encode())
-        print(ascii(client.makefile(newline="").read()))
-"""
-
 
 @pytest.fixture
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
@@ -55,23 +39,6 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     api = Served(directory, group=MEMBER.pw_gid)
     with api.running():
         yield api
-
-
-def answers(where: str, uid: int, gid: int, requests: list[str]) -> list[str]:
-    """Send requests as a user; return the responses."""
-    done = subprocess.run(
-        [sys.executable, "-c", _ASK, where, str(uid), str(gid), *requests],
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=True,
-    )
-    return done.stdout.splitlines()
-
-
-def ask(where: str, uid: int, gid: int, requests: list[str]) -> set[str]:
-    """Return the status codes that a user gets."""
-    return {answer.split()[1] for answer in answers(where, uid, gid, requests)}
 
 
 def test_an_unprivileged_user_changes_nothing(served: Served) -> None:

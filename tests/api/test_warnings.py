@@ -6,8 +6,7 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
-from tests.api.test_ipam_pages import READY, seen
-from tests.api.views import member, node
+from tests.api.views import SEEDED, member, node, seen
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
 from weftnet.api.views.warnings import warnings
@@ -64,27 +63,27 @@ def test_in_a_pod_no_remedy_needs_a_command_line():
 
 def test_in_a_pod_a_blocked_allocation_names_no_command_of_a_host():
     waiting = tuple(Waiting("pod", "weft rmpeer, --name", reason) for reason in WaitReason)
-    found = warnings(replace(seen(replace(READY, waiting=waiting)), remedies=PodRemedies()))
+    found = warnings(replace(seen(replace(SEEDED, waiting=waiting)), remedies=PodRemedies()))
     assert len(found) == sum(each.stuck for each in waiting)
     assert not [each for each in found if "rmpeer" in each.line or "--" in each.line]
 
 
 def test_addresses_of_unreachable_peers_do_not_count_as_free():
-    ours, theirs = READY.entries
-    nearly_full = replace(READY, entries=(replace(ours, free=101), theirs))
+    ours, theirs = SEEDED.entries
+    nearly_full = replace(SEEDED, entries=(replace(ours, free=101), theirs))
     assert warnings(seen(nearly_full)) == []
-    shares = (READY.shares[0], replace(READY.shares[1], reachable=False))
+    shares = (SEEDED.shares[0], replace(SEEDED.shares[1], reachable=False))
     owner, low = warnings(seen(replace(nearly_full, shares=shares)))
     assert (owner.code, low.code) == ("owner-unreachable", "addresses-low")
     assert low.text.startswith("100 of 65536 addresses")
 
 
 def test_a_rejected_ring_and_an_address_conflict_have_different_codes():
-    known = replace(READY, refusals=("another range",), conflicts=("in use twice",))
+    known = replace(SEEDED, refusals=("another range",), conflicts=("in use twice",))
     assert [each.code for each in warnings(seen(known))] == ["ring-rejected", "address-conflict"]
 
 
 def test_a_ring_of_50000_tokens_is_large():
     for tokens, codes in ((49_999, []), (50_000, ["ring-large"])):
-        known = replace(READY, entries=READY.entries[:1] * tokens)
+        known = replace(SEEDED, entries=SEEDED.entries[:1] * tokens)
         assert [each.code for each in warnings(seen(known))] == codes

@@ -7,6 +7,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from tests.control.router_link.fake_router import READY
 from tests.control.router_link.fake_router import report as fake_report
 from weftnet.api.node_view import ConnectionView, LinkView, Membership, NodeView, PeerView
@@ -20,6 +22,8 @@ from weftnet.contract.ipc import (
     Snapshot,
     UnicastRoute,
 )
+from weftnet.ipam.address import Cidr
+from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PaxosStatus, PeerShare, State
 
 NOW_S = 1_700_000_030.9
 US = PeerName.parse("ce:01:00:00:00:01")
@@ -142,3 +146,39 @@ def node(
         "now_s": NOW_S,
     }
     return NodeView(**(values | changes))
+
+
+RANGE = Cidr.parse("10.32.0.0/16")
+FRESH = IpamStatus(
+    state=State.IDLE,
+    text="idle",
+    paxos=PaxosStatus(elector=True, known_nodes=0, quorum=0),
+    range=RANGE,
+    range_num_ips=65536,
+    active_ips=0,
+    default_subnet=RANGE,
+    entries=(),
+    shares=(),
+    pending_claims=(),
+    pending_allocates=(),
+)
+#: The two nodes of the vectors.
+SEEDED = replace(
+    FRESH,
+    state=State.RUNNING,
+    text="ready",
+    paxos=None,
+    active_ips=1,
+    entries=(
+        EntryStatus(RANGE.addr, 32768, US, "host1", True, 1, 32767),
+        EntryStatus(RANGE.addr + 32768, 32768, THEM, "host2", True, 0, 32768),
+    ),
+    shares=(
+        PeerShare(US, "host1", 32768, True, True),
+        PeerShare(THEM, "host2", 32768, True, False),
+    ),
+)
+
+
+def seen(known: IpamStatus, **more: Any) -> NodeView:
+    return node(ipam=IpamView(known, more.pop("counters", {}), 7, 1, **more))

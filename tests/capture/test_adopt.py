@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 from pyroute2 import IPRoute
 
-from tests.capture.test_bridge import PACKET, TAP, add, attributes, change, link, links
+from tests.capture.links import PACKET, TAP, add, attributes, change, link, links
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import CaptureError, NetlinkError
 from weftnet.capture.adopt import adopt

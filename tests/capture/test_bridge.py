@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from pyroute2 import IPRoute
 
+from tests.capture.links import PACKET, TAP, add, attributes, change, link, links
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import CaptureError, NetlinkError
 from weftnet.capture.bridge import (
@@ -22,41 +23,6 @@ from weftnet.capture.bridge import (
 )
 from weftnet.capture.tap import open_tap
 from weftnet.linux.devices import PACKET_END
-
-TAP = BridgeLayout("weave", "7a:9f:eb:b6:0c:6e", 1410, "tap")
-PACKET = BridgeLayout("weave", "7a:9f:eb:b6:0c:6e", 1410, "packet")
-
-
-def link(name: str) -> Any:
-    with IPRoute() as ip:
-        (found,) = ip.link("get", ifname=name)
-    return found
-
-
-def attributes(name: str) -> dict[str, Any]:
-    found = link(name)
-    return {
-        "mac": found.get_attr("IFLA_ADDRESS"),
-        "mtu": found.get_attr("IFLA_MTU"),
-        "master": found.get_attr("IFLA_MASTER"),
-        "up": bool(found["flags"] & 1),
-    }
-
-
-def change(name: str, **what: Any) -> None:
-    with IPRoute() as ip:
-        ip.link("set", index=ip.link_lookup(ifname=name)[0], **what)
-
-
-def add(name: str, **what: Any) -> None:
-    with IPRoute() as ip:
-        ip.link("add", ifname=name, **what)
-
-
-def links() -> set[str]:
-    with IPRoute() as ip:
-        return {found.get_attr("IFLA_IFNAME") for found in ip.get_links()}
-
 
 # ---- the bridge ----
 

@@ -11,7 +11,7 @@ import pytest
 from pyroute2 import IPRoute
 
 from tests.native.flows import Segment
-from tests.native.io.test_port import delivering
+from tests.native.io.batches import delivering
 from tests.native.namespace import KernelSide, in_new_netns, no_ip6, set_up
 from tests.native.world import World, captured_batch, frame_of, mac_of, split_datagram
 from weftnet.base.errors import CaptureError

@@ -16,7 +16,7 @@ import pytun
 from pyroute2 import IPRoute
 
 from tests.native.flows import Segment
-from tests.native.io.test_port import delivering
+from tests.native.io.batches import delivering
 from tests.native.namespace import KernelSide, in_new_netns, no_ip6, set_mtu, set_up
 from tests.native.world import (
     World,

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_attach import BRIDGE_ADDRESS, Daemon
-from tests.containers.test_attach_names import attach
+from tests.cli.daemon import BRIDGE_ADDRESS, Daemon, attach
 from tests.containers.wires import make_bridge, new_netns
 from tests.control.processes import ROOT
 from tests.native.namespace import in_new_netns

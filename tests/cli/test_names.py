@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_attach import ALLOCATE, BRIDGE_ADDRESS, Daemon, holder, weft
+from tests.cli.daemon import ALLOCATE, BRIDGE_ADDRESS, Daemon, holder, weft
 from tests.containers.wires import make_bridge, new_netns
 from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_attach import Daemon, weft
+from tests.cli.daemon import Daemon, weft
 from tests.containers.wires import make_bridge
 from tests.native.namespace import in_new_netns
 

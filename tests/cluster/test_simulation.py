@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from tests.cluster.test_planner import Map, nodes
+from tests.cluster.config_map import Map, nodes
 from weftnet.cluster.planner import Planner, SeedRing, Step, TakeOver, Write
 
 LIVES = int(os.environ.get("WEFT_CLUSTER_LIVES", "30"))

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from ipaddress import IPv4Address
 from pathlib import Path
+from typing import Any
 
 import anyio
 import pytest
@@ -17,6 +18,7 @@ import pytest
 from tests.containers.wires import make_bridge
 from tests.native.namespace import in_new_netns
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.base.errors import NetlinkError
 from weftnet.base.names import PeerName
 from weftnet.cni.leftovers import Leftovers
 from weftnet.cni.records import AddressRecords
@@ -174,3 +176,27 @@ async def running(
             await tasks.start(containers.run)
             yield Node(state, containers, service, records)
             tasks.cancel_scope.cancel()
+
+
+class Fault:
+    """Fails the call number ``at``, and only that."""
+
+    def __init__(self) -> None:
+        self.at = 0
+        self.calls = 0
+
+    def arm(self, at: int) -> None:
+        self.at, self.calls = at, 0
+
+    def around(self, function: Callable[..., Any], *, late: bool = False) -> Callable[..., Any]:
+        """``late``: it has its effect and fails all the same."""
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            self.calls += 1
+            failing = self.calls == self.at
+            result = None if failing and not late else function(*args, **kwargs)
+            if failing:
+                raise NetlinkError("test", "fault", f"injected at call {self.at}")
+            return result
+
+        return call

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_attach import ALLOCATE, Daemon, holder
+from tests.cli.daemon import ALLOCATE, Daemon, holder
 from tests.containers.wires import addresses_in, make_bridge, new_netns
 from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import errno
 import ipaddress
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
+from tests.containers.attached_node import Fault
 from tests.containers.wires import Wire, addresses_in, interface, links_here, links_in
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import NetlinkError
@@ -25,30 +24,6 @@ WANTED = DesiredInterface(
     multicast_route=True,
 )
 STEPS_MAX = 40
-
-
-class Fault:
-    """Fails the call number ``at``, and only that."""
-
-    def __init__(self) -> None:
-        self.at = 0
-        self.calls = 0
-
-    def arm(self, at: int) -> None:
-        self.at, self.calls = at, 0
-
-    def around(self, function: Callable[..., Any], *, late: bool = False) -> Callable[..., Any]:
-        """``late``: it has its effect and fails all the same."""
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            self.calls += 1
-            failing = self.calls == self.at
-            result = None if failing and not late else function(*args, **kwargs)
-            if failing:
-                raise NetlinkError("test", "fault", f"injected at call {self.at}")
-            return result
-
-        return call
 
 
 @in_new_netns

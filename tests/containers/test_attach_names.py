@@ -3,25 +3,15 @@
 from __future__ import annotations
 
 import json
-import os
 from pathlib import Path
 
 import pytest
 
-from tests.cli.test_attach import Daemon
-from tests.containers.runtimes.test_names import docker_at
+from tests.cli.daemon import Daemon, attach
+from tests.containers.runtimes.fake_docker import docker_at
 from tests.containers.wires import make_bridge, new_netns
 from tests.native.namespace import in_new_netns
 from weftnet.containers.runtimes import names as containers
-from weftnet.linux.netns import Netns
-
-
-def attach(node: Daemon, ident: str, netns: Netns, address: str, label: str) -> None:
-    path = f"/proc/{os.getpid()}/fd/{netns.fileno()}"
-    body = {"netns": path, "addresses": [address], "label": label}
-    with node.client() as client:
-        made = client.post(f"/attach/{ident}", json=body)
-        assert made.status_code == 200, made.text
 
 
 @in_new_netns

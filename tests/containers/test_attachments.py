@@ -9,8 +9,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from tests.containers.attached_node import on_a_host, running
-from tests.containers.test_attach_failures import Fault
+from tests.containers.attached_node import Fault, on_a_host, running
 from tests.containers.wires import (
     addresses_in,
     ip_json,

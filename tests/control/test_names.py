@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.containers.runtimes.test_names import docker_at
+from tests.containers.runtimes.fake_docker import docker_at
 from weftnet.base.errors import ConfigError
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from tests.native.crypto.test_seal import FORWARDER, NAMES, NOW_S, Node, some_frames
+from tests.native.crypto.nodes import FORWARDER, NAMES, NOW_S, Node, some_frames
 from weftnet.base.errors import CryptoError
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import SealedBox, backend, put_records, set_key

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.delivery.support import check_installation, head, run
-from tests.test_house import ARROWS
+from tests.tree import ROOT
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("wheel")]
 
@@ -30,7 +30,8 @@ def prefix(install: Callable[[Path], Path], wheel: Path) -> Path:
 def test_it_holds_the_product_and_nothing_else(names: list[str]) -> None:
     tops = {name.partition("/")[0] for name in names}
     assert {top for top in tops if not top.endswith(".dist-info")} == {"weftnet", "weftnet.libs"}
-    assert {name.split("/")[1] for name in names if name.count("/") > 1} >= set(ARROWS)
+    packages = {path.parent.name for path in ROOT.glob("weftnet/*/__init__.py")}
+    assert {name.split("/")[1] for name in names if name.count("/") > 1} >= packages
     assert [name for name in names if re.fullmatch(r"weftnet/native/_datapath\..*\.so", name)]
     assert "weftnet/native/_datapath.pyi" in names
     assert "weftnet/cni/stub/weft-cni" in names

@@ -2,37 +2,19 @@
 
 from __future__ import annotations
 
-import json
 from ipaddress import IPv4Interface
 
-import httpx
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.containers.fake_addresses import FakeAddresses
-from weftnet.docker.app import build_app
-from weftnet.docker.endpoints import Endpoints
+from tests.docker.driver import ID, Driver
 from weftnet.docker.networks import MTU, MULTICAST, Network, Networks
-from weftnet.docker.pools import Pools
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
 POOL = "weave-10.40.0.0/16-10.40.3.0/24"
-ID = "a" * 64
-
-
-class Driver:
-    def __init__(self, state, addresses):
-        self.state, self.addresses = state, addresses
-        self.pools = Pools(addresses, lambda: [*addresses.held.items()])
-        self.networks = Networks(state, self.pools)
-        self._app = build_app(self.pools, self.networks, Endpoints)
-
-    async def call(self, name, body):
-        content = body if isinstance(body, bytes) else json.dumps(body)
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(self._app)) as client:
-            return (await client.post(f"http://plugin/{name}", content=content)).json()
 
 
 @pytest.fixture

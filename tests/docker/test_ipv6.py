@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
-from tests.docker.test_calls import ID, Driver
+from tests.docker.driver import ID, Driver
 from weftnet.base.address_plan import parse_plan
 from weftnet.docker import pairing
 from weftnet.docker.engine import Ipam, NetworkInfo, Subnet

@@ -12,8 +12,8 @@ import anyio.to_thread
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
+from tests.host.exposing import BRIDGE, DEFAULT, Elsewhere, running
 from tests.host.netns_host import in_netns, rule_comments, ruleset, sh
-from tests.host.test_service import BRIDGE, DEFAULT, _Elsewhere, running
 from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import NetlinkError
@@ -190,7 +190,7 @@ async def test_a_lost_mapped_address_is_restored() -> None:
 @in_netns
 async def test_a_mapped_address_goes_with_a_number_that_a_peer_has_reallocated() -> None:
     sh(BRIDGE)
-    addresses = _Elsewhere()
+    addresses = Elsewhere()
     async with node(addresses) as host:
         await host.expose(DEFAULT)
         addresses.is_lost = True

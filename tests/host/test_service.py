@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from ipaddress import IPv4Interface, IPv4Network
 from typing import Any
 
@@ -14,6 +12,7 @@ import anyio.to_thread
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
+from tests.host.exposing import BRIDGE, DEFAULT, Elsewhere, running
 from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.host.netns_host import ruleset as text
 from tests.native.namespace import in_new_netns
@@ -21,27 +20,13 @@ from tests.waiting import until
 from weftnet.api.http_addr import loopback_ports
 from weftnet.base.errors import ConfigError, NetlinkError, RequestCancelledError
 from weftnet.host import bridge as bridges
-from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, parse_spec, parse_specs
+from weftnet.host.address_spec import FixedAddress, FromSubnet, parse_spec, parse_specs
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.addresses import EXPOSE_IDENT
-
-DEFAULT: list[AddressSpec] = [FromSubnet(None)]
-BRIDGE = "ip link add weave type bridge; ip link set weave up"
-
-
-@asynccontextmanager
-async def running(
-    addresses: FakeAddresses | None = None, state=None, **settings: Any
-) -> AsyncIterator[HostService]:
-    host = HostService(HostSettings(**settings), addresses, state=state)
-    async with anyio.create_task_group() as tasks:
-        await tasks.start(host.run)
-        yield host
-        tasks.cancel_scope.cancel()
 
 
 def on_bridge() -> list[str]:
@@ -123,23 +108,10 @@ async def test_hidden_while_it_is_being_exposed() -> None:
         assert on_bridge() == ["10.32.0.1/12"]
 
 
-class _Elsewhere(FakeAddresses):
-    """A peer has given the first address to somebody."""
-
-    is_lost = False
-
-    def refused(self, ident: str) -> list[IPv4Interface]:
-        lost = IPv4Interface("10.32.0.1/12")
-        if not self.is_lost:
-            return []
-        self.held["peer"] = [lost]
-        return [lost] if lost in self.held[ident] else []
-
-
 @in_netns
 async def test_an_address_that_a_peer_has_reallocated_is_replaced() -> None:
     sh(BRIDGE)
-    addresses = _Elsewhere()
+    addresses = Elsewhere()
     async with running(addresses) as host:
         await host.expose(DEFAULT, masquerade=False)
         addresses.is_lost = True
@@ -152,7 +124,7 @@ async def test_an_address_that_a_peer_has_reallocated_is_replaced() -> None:
 @in_netns
 async def test_expose_never_returns_a_reallocated_address() -> None:
     sh(BRIDGE)
-    addresses = _Elsewhere()
+    addresses = Elsewhere()
     async with running(addresses) as host:
         await host.expose(DEFAULT)
         addresses.is_lost = True

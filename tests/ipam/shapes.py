@@ -6,6 +6,7 @@ from typing import Any
 
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, parse_address
+from weftnet.ipam.ring.paxos import Claims, NodeId, ProposalId
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import Entry
 
@@ -35,3 +36,23 @@ def ring_of(item: dict[str, Any]) -> Ring:
 
 def state(ring: Ring) -> tuple[object, ...]:
     return ring.universe, ring.entries, ring.seeds
+
+
+def proposal(item: dict[str, Any]) -> ProposalId:
+    return ProposalId(item["round"], NodeId(peer(item["proposer_name"]), int(item["proposer_uid"])))
+
+
+def claims_map(items: list[dict[str, Any]]) -> dict[NodeId, Claims]:
+    return {
+        NodeId(peer(item["node_name"]), int(item["node_uid"])): Claims(
+            proposal(item["promise"]),
+            proposal(item["accepted"]),
+            tuple(sorted(map(peer, item["accepted_value"] or []))),
+            proposal(item["accepted_value_origin"]),
+        )
+        for item in items
+    }
+
+
+def sorted_values(known: dict[NodeId, Claims]) -> dict[NodeId, Claims]:
+    return {node: one._replace(value=tuple(sorted(one.value))) for node, one in known.items()}

@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from tests.golden import load
-from tests.ipam.ring.test_paxos_vectors import claims_map, sorted_values
-from tests.ipam.shapes import entries_of, peer, range_of, seeds_of
+from tests.ipam.shapes import claims_map, entries_of, peer, range_of, seeds_of, sorted_values
 from weftnet.base.go import gob
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range

@@ -9,7 +9,7 @@ from ipaddress import IPv4Network, IPv6Network
 import pytest
 from msgspec.structs import replace
 
-from tests.api.test_ipam_pages import READY
+from tests.api.views import SEEDED
 from weftnet.base.address_plan import parse_plan
 from weftnet.cluster.nodes import ClusterNode, read_node
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -104,10 +104,10 @@ def test_routes_into_the_range(
     route = HostRoute(IPv4Network(network), device)
     (found,) = find_overlaps(RANGE, [route, route], [])
     assert remedy in found.warning.remedy
-    free = tuple(replace(each, free=each.size) for each in READY.entries)
+    free = tuple(replace(each, free=each.size) for each in SEEDED.entries)
     used = (*free[:-1], replace(free[-1], free=free[-1].size - 1))
     states = [
-        replace(READY, entries=entries, active_ips=active)
+        replace(SEEDED, entries=entries, active_ips=active)
         for entries, active in ((free, 0), (used, 0), (used, 1))
     ]
     assert [found.holds_back(each) for each in states] == holds_back

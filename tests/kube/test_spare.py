@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.launch.test_supervisor import Supervised, scripted
+from tests.cli.launch.supervised import Supervised, scripted
 from tests.control.processes import Running, weft
 from tests.waiting import until_sync
 from weftnet.cli.main import main

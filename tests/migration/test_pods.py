@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cni.calls.test_pods import Watched, call
+from tests.cni.calls.watched import Watched, call
 from tests.migration.bolt_file import CONTAINER, VALUES, owned
-from tests.migration.shapes import leave
-from tests.migration.test_take_over import wanted
+from tests.migration.shapes import leave, wanted
 from weftnet.base.errors import ConfigError
 from weftnet.cni.orphans import GRACE_S, PODS_DIRECTORY
 from weftnet.host.files import HostFiles

@@ -8,33 +8,18 @@ import pytest
 
 from tests.control.processes import weft
 from tests.migration.bolt_file import CONTAINER, VALUES
-from tests.migration.shapes import leave, names
-from tests.migration.test_weave_state import decoded
+from tests.migration.shapes import OTHER, RANGE, decoded, leave, names, wanted
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.host.files import HostFiles
-from weftnet.ipam.address import Cidr, Range
+from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.store import Allocation, Change, Identity
 from weftnet.migration import take_over
-from weftnet.migration.take_over import Adoption, open_state
+from weftnet.migration.take_over import open_state
 from weftnet.state.store import StateStore, remove_state, state_path
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
-OTHER = PeerName.parse("ce:09:00:00:00:09")
-RANGE = Cidr.parse("10.40.0.0/16").range
-
-
-def wanted(
-    files: HostFiles,
-    given: str | None = None,
-    *,
-    name: PeerName | None = None,
-    universe: Range | None = RANGE,
-    has_pods: bool = False,
-) -> Adoption:
-    """``name``: of a node that has one anyhow, by ``--name`` or its bridge."""
-    return Adoption(files, given, lambda left: name or left or OTHER, universe, has_pods)
 
 
 def assert_ours(store: StateStore) -> None:

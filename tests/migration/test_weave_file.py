@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.migration.bolt_file import VALUES
-from tests.migration.shapes import leave, names
-from tests.migration.test_weave_state import decoded
+from tests.migration.shapes import decoded, leave, names
 from weftnet.base.errors import ConfigError
 from weftnet.host.files import HostFiles
 from weftnet.migration.weave_file import WeaveStateFile, find, is_weave_state

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.migration.bolt_file import CONTAINER, VALUES, VECTOR, bolt_file, owned
+from tests.migration.bolt_file import CONTAINER, VECTOR, bolt_file, owned
+from tests.migration.shapes import decoded
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
@@ -16,12 +17,6 @@ from weftnet.migration.weave_state import WeaveState
 def held(cidr: str, ident: str, *, is_container: bool = False) -> Allocation:
     addr, prefix_len = Cidr.parse(cidr)
     return Allocation(addr, prefix_len, ident, is_container)
-
-
-def decoded(**changed: bytes | None) -> WeaveState:
-    values = VALUES | {key.encode(): value for key, value in changed.items() if value is not None}
-    gone = {key.encode() for key, value in changed.items() if value is None}
-    return WeaveState.decode(bolt_file({k: v for k, v in values.items() if k not in gone}))
 
 
 def test_all_that_weave_net_stored() -> None:

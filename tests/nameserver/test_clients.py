@@ -8,7 +8,7 @@ import dns.message
 import dns.rcode
 import pytest
 
-from tests.nameserver.test_responder import responder
+from tests.nameserver.responders import responder
 from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync
 from weftnet.base.address_plan import parse_plan

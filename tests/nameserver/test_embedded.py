@@ -15,7 +15,7 @@ import dns.rcode
 import pytest
 
 from tests.containers.wires import new_netns
-from tests.nameserver.test_responder import DOMAIN, scoped, tables
+from tests.nameserver.responders import DOMAIN, scoped, tables
 from weftnet.base.errors import PlatformError
 from weftnet.linux import link_requests as req
 from weftnet.linux.rtnetlink import RouteSocket

@@ -11,7 +11,7 @@ import dns.rcode
 import msgspec
 import pytest
 
-from tests.nameserver.test_responder import DOMAIN, addresses, ask, responder, scoped, tables
+from tests.nameserver.responders import DOMAIN, addresses, ask, responder, scoped, tables
 from tests.nameserver.world import NOW, ONE, TWO, US, Clock, Router
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import NEW, Name, State, parse_address

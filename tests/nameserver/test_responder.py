@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from ipaddress import IPv4Address, ip_address, ip_network
+from ipaddress import IPv4Address, ip_network
 from typing import Any
 
 import dns.flags
@@ -17,59 +17,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.golden import load
-from tests.nameserver.world import NOW, ONE, US
-from weftnet.base.ip import Family
-from weftnet.mesh.gossip.dns_wire import Name, State
+from tests.nameserver.responders import ADDRESSES, DOMAIN, addresses, ask, responder, scoped, tables
+from tests.nameserver.world import NOW, ONE
 from weftnet.nameserver.responder import (
     DATAGRAM_LEN_MAX,
     Responder,
-    ScopedResponder,
     error_response,
 )
-from weftnet.nameserver.table import NameTable
 
-DOMAIN = dns.name.from_text("weave.local.")
 VECTORS = load("dns_queries")
-ADDRESSES = {
-    "web": ["10.32.0.1"],
-    "Mixed": ["10.32.0.1"],
-    "chk": ["10.32.0.1"],
-    "form": ["10.32.0.9"],
-    "multi": ["10.32.0.20", "10.32.0.21", "10.32.0.22"],
-    "many": [f"10.32.1.{number}" for number in range(60)],
-}
-
-
-def tables(names: dict[str, list[str]], origin: int = int(ONE)) -> list[NameTable]:
-    """Return the tables of both families; each keeps only the entries of its own."""
-    entries = [
-        (Name(f"{name}.weave.local.", origin, "c", int(ip_address(each))), State(0, 0))
-        for name, addresses in names.items()
-        for each in addresses
-    ]
-    found = [NameTable(int(US), family) for family in Family]
-    for table in found:
-        table.merge(entries, NOW)
-    return found
-
-
-def responder(names: dict[str, list[str]] = ADDRESSES, *, prefer_local: bool = False) -> Responder:
-    return Responder(tables(names), DOMAIN, 1, random.Random(1), prefer_local=prefer_local)
-
-
-def ask(
-    ours: Responder, name: str, kind: str = "A", *, tcp: bool = False, **options: Any
-) -> dns.message.Message:
-    query = dns.message.make_query(name, kind, **options)
-    response = ours.respond(query.to_wire(), tcp=tcp)
-    assert response, f"{name} is left to others"
-    found = dns.message.from_wire(response)
-    assert query.is_response(found)
-    return found
-
-
-def addresses(response: dns.message.Message) -> list[str]:
-    return [each.address for rrset in response.answer for each in rrset]
 
 
 @pytest.mark.parametrize("vector", VECTORS["queries"], ids=lambda vector: vector["name"])
@@ -259,14 +215,6 @@ def test_reverse_queries_for_unused_addresses_of_the_range_stay_here():
     ours = Responder(tables({}), DOMAIN, 1, random.Random(1), networks=networks)
     assert ask(ours, "255.255.47.10.in-addr.arpa.", "PTR").rcode() == dns.rcode.NXDOMAIN
     assert ours.respond(dns.message.make_query("0.0.48.10.in-addr.arpa.", "PTR").to_wire()) is None
-
-
-def scoped(*subnets: str) -> ScopedResponder:
-    names = {"db": ["10.40.1.2", "10.40.2.2"], "db.shop": ["10.40.1.2"], "far": ["10.40.2.3"]}
-    names["db"] += ["fd00:32::a28:102", "fd00:32::a28:202"]
-    made = ScopedResponder(tables(names), DOMAIN, 1, random.Random(1))
-    made.set_subnets([*map(ip_network, subnets)])
-    return made
 
 
 @pytest.mark.parametrize("name", ["db", "DB", "db.shop"])

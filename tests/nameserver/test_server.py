@@ -13,7 +13,7 @@ import dns.message
 import dns.rcode
 import pytest
 
-from tests.nameserver.test_responder import ADDRESSES, addresses, responder
+from tests.nameserver.responders import ADDRESSES, addresses, responder
 from tests.nameserver.upstream import PORT, upstream
 from weftnet.nameserver import server as module
 from weftnet.nameserver.clients import Clients

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from tests.host.netns_host import in_netns, ruleset, sh
-from tests.policy.test_ethernet import tables
+from tests.policy.kernel import tables
 from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.linux.packet_filter import nft

@@ -11,34 +11,14 @@ from scapy.layers.l2 import Ether
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from tests.policy.test_kernel import attached, transact
+from tests.policy.kernel import tables, transact
 from tests.policy.wire import Probe, Station, Wire, packet
-from tests.policy.world import World, policy
-from weftnet.base.ip import Family
-from weftnet.policy.kernel.layout import Tables
-from weftnet.policy.knowledge.api_cache import ApiChanges
-from weftnet.policy.rounds import HostState, Rounds
-from weftnet.policy.rules.model import Pod
-from weftnet.policy.rules.modes import Modes
-from weftnet.policy.rules.objects import KnownPod
 from weftnet.router.floods.querier import igmp_query
 
 PORTS = ("vethwepl0", "vethwepl1", "vethwepl2")
 MACS = [bytes([0x0A, 0, 0, 0, 1, number]) for number in range(3)]
 GROUP = "239.1.2.3"
 ALL = b"\xff" * 6
-
-
-def tables(spec: str, *, filtered: bool = True, audit: bool = False) -> Tables:
-    """Return the rules for pods p0, p1 and p2 of the namespace x, each with its name as a label."""
-    pods = {
-        f"x/p{at}": Pod("x", f"p{at}", {"pod": f"p{at}"}, addresses=(f"10.32.0.{at + 1}",))
-        for at in range(3)
-    }
-    policies = {str(each): each for each in World(policy(spec)).read.policies} if spec else {}
-    api = ApiChanges({key: KnownPod(pod) for key, pod in pods.items()}, {"x": {}}, policies)
-    host = HostState(attached(pods), filtered=tuple(Family) if filtered else ())
-    return Rounds(Modes(audit=audit)).run(api, {}, host)
 
 
 def group_frame(source: int, port: int = 5353, target: str = GROUP) -> tuple[str, bytes]:

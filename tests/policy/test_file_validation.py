@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.policy.test_files import GOOD, as_json, read, refusal
+from tests.policy.files import GOOD, as_json, read, refusal
 from tests.policy.world import cluster_policy, policy
 from weftnet.policy.files.records import Service, ServicePort
 from weftnet.policy.rules.model import Direction, Rule

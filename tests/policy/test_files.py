@@ -11,40 +11,18 @@ from typing import Any
 import pytest
 import yaml
 
+from tests.policy.files import GOOD, as_json, read, refusal
 from tests.policy.world import policy
 from weftnet.base.errors import ConfigError
 from weftnet.policy.files.json_reader import read_documents
 from weftnet.policy.files.manifests import ManifestReader, read_manifests
-from weftnet.policy.files.records import Manifests, Service, ServicePort
+from weftnet.policy.files.records import Service, ServicePort
 
-GOOD = policy("podSelector: {}", "good")
 POD = "kind: Pod\nmetadata:\n  name: a\n"
-
-
-def as_json(name: str, **annotations: str) -> dict[str, Any]:
-    """Return a NetworkPolicy as JSON's values."""
-    meta = {"name": name, "annotations": annotations}
-    return {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": meta}
-
-
-def read(text: str, **more: Any) -> Manifests:
-    """Read one file."""
-    return read_manifests({"f.yaml": text.encode()}, **more)
 
 
 def names(text: str) -> list[str]:
     return [each.name for each in read(text).policies]
-
-
-def refusal(content: str | bytes) -> str:
-    """Return the reason why a file is refused, without the name of the file."""
-    raw = content if isinstance(content, bytes) else content.encode()
-    with pytest.raises(ConfigError) as caught:
-        read_manifests({"f.yaml": raw})
-    text = str(caught.value)
-    assert text.startswith("f.yaml")
-    assert "\n" not in text
-    return text.removeprefix("f.yaml").lstrip(":, ")
 
 
 @pytest.mark.parametrize(

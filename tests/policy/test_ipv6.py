@@ -13,7 +13,7 @@ import pytest
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import both, mapped
-from tests.policy.test_kernel import DUAL, V4, V6, attached, station, transact
+from tests.policy.kernel import DUAL, V4, V6, attached, station, transact
 from tests.policy.wire import HOST_MAC, ICMPV6, IPV6, Probe, Wire, ident_of, packet, packet6
 from tests.policy.world import World, cluster_policy, policy
 from weftnet.base.ip import Family

@@ -17,46 +17,32 @@ import pytest
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import ALIASES6, OUTSIDE, OWN, PORTS, Chance, both, mapped
+from tests.policy.kernel import (
+    CLUSTERS,
+    LOCAL,
+    NODE,
+    PODS,
+    ROUTER,
+    STEPS,
+    Control,
+    station,
+    transact,
+)
 from tests.policy.wire import HOST, WORLD, Probe, Station, Wire
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.nft import Command
 from weftnet.policy.kernel import matches
 from weftnet.policy.kernel.chains import LOGGED_SET
-from weftnet.policy.kernel.layout import BRIDGED, NAME, ROUTED, Tables
-from weftnet.policy.knowledge.api_cache import ApiChanges
-from weftnet.policy.knowledge.pod_addresses import Attached
-from weftnet.policy.rounds import HostState, Rounds
+from weftnet.policy.kernel.layout import BRIDGED, NAME, ROUTED
 from weftnet.policy.rules.addresses import families_of, of_family, preferred
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
 from weftnet.policy.rules.model import PROTOCOLS, Pod
 from weftnet.policy.rules.modes import Modes
-from weftnet.policy.rules.objects import KnownPod
 
 ROUNDS = int(os.environ.get("WEFT_POLICY_ROUNDS", "64"))
 SEED = int(os.environ.get("WEFT_POLICY_SEED", "1"))
-PODS = 8
-#: Pods of this host; the others are beyond the port of the router.
-LOCAL = 6
-ROUTER = "router"
-#: So many steps from one set of policies to the next before all begins anew.
-STEPS = 8
 #: The step at which a new process takes over the tables.
 RESTART = 3
-V4, V6, DUAL = (Family.IPV4,), (Family.IPV6,), tuple(Family)
-#: The families that pods may have, for one cluster after the other. The last has got IPv6 late.
-CLUSTERS = ([DUAL], [V4], [DUAL], [V6], [DUAL, DUAL, V4, V6])
-NODE = both(OWN[0])
-
-
-def transact(commands: list[Command]) -> None:
-    """Run a transaction in the namespace of this thread."""
-    if commands:
-        text = json.dumps({"nftables": commands})
-        done = subprocess.run(
-            ["nft", "-j", "-f", "-"], input=text, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == 0, f"{done.stderr[:2000]}\n{text[:4000]}"
 
 
 def listing(family: str) -> tuple[list[str], dict[str, list[str]]]:
@@ -74,51 +60,11 @@ def listing(family: str) -> tuple[list[str], dict[str, list[str]]]:
     return sorted(json.dumps(each) for each in found if "rule" not in each), rules
 
 
-def station(pod: Pod, address: str = "") -> Station:
-    """Return where a pod is, by default with its first address."""
-    number = int(pod.name[1:])
-    port = f"vethwepl{number}" if number < LOCAL else ROUTER
-    return Station(address or pod.addresses[0], port, bytes([0x0A, 0, 0, 0, 1, number]))
-
-
 def host(number: int, address: str) -> Station:
     """Return where an address without a pod is."""
     if address in ALIASES6:
         return Station(address, ROUTER, bytes([0x0A, 0, 0, 0, 2, number]))
     return Station(address, WORLD)
-
-
-def attached(pods: dict[str, Pod]) -> tuple[Attached, ...]:
-    """Return the interfaces of this host."""
-    found = ((key, pod, station(pod).port) for key, pod in pods.items())
-    return tuple(Attached(port, pod.addresses, key) for key, pod, port in found if port != ROUTER)
-
-
-class Control:
-    """The rounds of one process, which get only what has changed."""
-
-    def __init__(self, modes: Modes) -> None:
-        self._rounds = Rounds(modes)
-        self._objects: list[dict[str, object]] = [{}, {}, {}, {}]
-        self.tables: Tables | None = None
-
-    def apply(self, chance: Chance) -> None:
-        """Bring the kernel's tables to the state of the cluster."""
-        objects = [
-            {key: KnownPod(pod) for key, pod in chance.pods.items()},
-            dict(chance.namespaces),
-            {str(each): each for each in chance.policies},
-            {each.addresses[0]: each for each in chance.nodes},
-        ]
-        changes = (
-            {key: new.get(key) for key in old | new if old.get(key) != new.get(key)}
-            for old, new in zip(self._objects, objects, strict=True)
-        )
-        state = HostState(attached(chance.pods), ALIASES6, NODE)
-        tables = self._rounds.run(ApiChanges(*changes), {}, state)
-        transact(tables.replace() if self.tables is None else tables.changes(self.tables))
-        tables.commit()
-        self._objects, self.tables = objects, tables
 
 
 class Round:

@@ -15,7 +15,7 @@ from tests.cni.calls.runtime import Pod as Sandbox
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import both, mapped
-from tests.policy.test_kernel import transact
+from tests.policy.kernel import transact
 from tests.policy.wire import Probe, Station, Wire, packet
 from tests.policy.world import World, cluster_policy, policy
 from weftnet.base.ip import Family

@@ -12,7 +12,7 @@ import anyio
 import anyio.abc
 import pytest
 
-from tests.native.io.test_udp import free_port
+from tests.native.io.batches import free_port
 from tests.waiting import until
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import RemoteProtocolError

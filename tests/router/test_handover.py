@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from tests.router.fakes import apply
-from tests.router.test_peer_table import P1, SNAPSHOT, US, connection
+from tests.router.tables import P1, SNAPSHOT, US, connection
 from weftnet.base.ip import Family
 from weftnet.contract.ipc import Snapshot
 from weftnet.crypto.ciphers import Cipher

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.native.world import BROADCAST
-from tests.router.test_peer_table import (
+from tests.router.tables import (
     P1,
     P2,
     P3,

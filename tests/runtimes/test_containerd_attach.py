@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_attach import BRIDGE_ADDRESS, Daemon
+from tests.cli.daemon import BRIDGE_ADDRESS, Daemon
 from tests.cni.calls.runtime import REFERENCE, inside
 from tests.containers.wires import make_bridge
 from tests.native.namespace import in_new_netns

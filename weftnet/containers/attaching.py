@@ -289,8 +289,7 @@ class Attaching:
         timeout_s = self._request.timeout_s
         found = await allocator.allocate(self.ident, spec.pool or subnet, timeout_s=timeout_s)
         given = self._with_mapped(IPv4Interface((found.ip, (subnet or found.network).prefixlen)))
-        # a mapped address that was fixed with a wider subnet stays so; the kernel allows only one
-        # length
+        # a mapped address fixed with a wider subnet stays so; the kernel allows only one length
         there = {each.ip: each for each in (self._known or _NOTHING).addresses}
         self.obtained += [there.get(each.ip, each) if each.version == 6 else each for each in given]
 

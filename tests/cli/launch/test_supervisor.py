@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import signal
 import socket
 import sys
@@ -14,70 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.processes import PEERS, Running
+from tests.cli.launch.supervised import CONTROL, ROUTER, Supervised, python_argv, scripted
+from tests.control.processes import PEERS
 from tests.waiting import until_sync
-
-#: A control that says it is ready, that the router is, and notes each SIGHUP and its end.
-CONTROL = """
-import pathlib, signal, sys, time
-from weftnet.base.sdnotify import Notifier
-notes = pathlib.Path(sys.argv[1])
-def note(text):
-    with notes.open("a") as out: out.write(text + "\\n")
-def hup(*_):
-    note("control hup"); Notifier().ready("reread")
-def term(*_):
-    note("control stop"); sys.exit(0)
-signal.signal(signal.SIGHUP, hup); signal.signal(signal.SIGTERM, term)
-time.sleep(float(sys.argv[2]))
-note("control start")
-Notifier().ready("listening"); Notifier().send(X_WEFT_ROUTER="ready")
-while True: time.sleep(60)
-"""
-
-#: A router that notes its start and end.
-ROUTER = """
-import pathlib, signal, sys, time
-notes = pathlib.Path(sys.argv[1])
-def note(text):
-    with notes.open("a") as out: out.write(text + "\\n")
-def term(*_):
-    time.sleep(float(sys.argv[2])); note("router stop"); sys.exit(0)
-signal.signal(signal.SIGTERM, term)
-note("router start")
-while True: time.sleep(60)
-"""
-
-
-class Supervised(Running):
-    """A supervisor over two commands, and what these noted."""
-
-    def __init__(
-        self, directory: Path, control: list[str], router: list[str], **environ: str
-    ) -> None:
-        self.notes_path = directory / "notes"
-        self.notes_path.touch()
-        argv = ["-m", "tests.cli.launch.supervise", json.dumps(control), json.dumps(router)]
-        super().__init__(directory, argv, **environ)
-
-    @property
-    def notes(self) -> list[str]:
-        return self.notes_path.read_text().splitlines()
-
-    def child(self, name: str) -> int:
-        """Pid of the child started last under this name."""
-        return int(re.findall(rf"child started child={name} pid=(\d+)", self.stderr)[-1])
-
-
-def _python(code: str, *arguments: object) -> list[str]:
-    return [sys.executable, "-c", code, *map(str, arguments)]
-
-
-def scripted(directory: Path, *, slow_s: float = 0, stop_s: float = 0, **env: str) -> Supervised:
-    notes = directory / "notes"
-    return Supervised(
-        directory, _python(CONTROL, notes, slow_s), _python(ROUTER, notes, stop_s), **env
-    )
 
 
 def _started_again(weft: Supervised, starts: int) -> bool:
@@ -142,12 +79,12 @@ def test_sighup_goes_to_control_even_before_it_listens(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("who", ["control", "router"])
 def test_a_startup_error_stops_the_node_with_one_line(tmp_path: Path, who: str) -> None:
-    refuse = _python("import sys; sys.exit('weft: --port: 6783 is in use; choose another')")
+    refuse = python_argv("import sys; sys.exit('weft: --port: 6783 is in use; choose another')")
     notes = tmp_path / "notes"
     control = (
-        refuse if who == "control" else _python(CONTROL.replace(".send(X", ".send(Y"), notes, 0)
+        refuse if who == "control" else python_argv(CONTROL.replace(".send(X", ".send(Y"), notes, 0)
     )
-    router = _python(ROUTER, notes, 0) if who == "control" else refuse
+    router = python_argv(ROUTER, notes, 0) if who == "control" else refuse
     with Supervised(tmp_path, control, router) as weft:
         assert weft.wait() == 1
         lines = [line for line in weft.stderr.splitlines() if " DEBUG " not in line]
@@ -164,7 +101,7 @@ def test_exit_status_one_after_readiness_causes_a_restart(tmp_path: Path) -> Non
         "time.sleep(1) if len(notes.read_text().split('router start')) < 3 else time.sleep(60)\n"
         "sys.exit(1)",
     )
-    with Supervised(tmp_path, _python(CONTROL, notes, 0), _python(once, notes, 0)) as weft:
+    with Supervised(tmp_path, python_argv(CONTROL, notes, 0), python_argv(once, notes, 0)) as weft:
         until_sync(lambda: weft.notes.count("router start") == 2, "router started again")
         assert weft.process.poll() is None
 
@@ -182,7 +119,9 @@ def test_children_do_not_survive_a_killed_supervisor(tmp_path: Path) -> None:
 def test_a_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     stubborn = ROUTER.replace("signal.SIGTERM, term", "signal.SIGTERM, signal.SIG_IGN")
-    with Supervised(tmp_path, _python(CONTROL, notes, 0), _python(stubborn, notes, 0)) as weft:
+    with Supervised(
+        tmp_path, python_argv(CONTROL, notes, 0), python_argv(stubborn, notes, 0)
+    ) as weft:
         until_sync(lambda: "router start" in weft.notes, "router started")
         weft.signal(signal.SIGTERM)
         assert weft.wait() == 0
@@ -194,8 +133,8 @@ def test_keep_alives_go_on_while_control_refuses_to_start(tmp_path: Path) -> Non
     """As with a mistake in the peers file. The router forwards, so the node has to stay."""
     broken = tmp_path / "broken"
     refusing = f"import pathlib, sys\nif pathlib.Path({str(broken)!r}).exists(): sys.exit(1)\n"
-    control = _python(refusing + CONTROL, tmp_path / "notes", 0)
-    router = _python(ROUTER, tmp_path / "notes", 0)
+    control = python_argv(refusing + CONTROL, tmp_path / "notes", 0)
+    router = python_argv(ROUTER, tmp_path / "notes", 0)
     with Supervised(tmp_path, control, router, WATCHDOG_USEC="200000") as weft:
         weft.until_notified("READY=1")
         until_sync(lambda: "router start" in weft.notes, "router started")
@@ -210,7 +149,7 @@ def test_keep_alives_go_on_while_control_refuses_to_start(tmp_path: Path) -> Non
 
 
 def test_a_router_that_cannot_be_executed_is_tried_again(tmp_path: Path) -> None:
-    control = _python(CONTROL, tmp_path / "notes", 0)
+    control = python_argv(CONTROL, tmp_path / "notes", 0)
     with Supervised(tmp_path, control, ["/nonexistent"]) as weft:
         until_sync(lambda: weft.stderr.count("cannot start child") == 4, "several attempts")
 
@@ -222,7 +161,7 @@ def test_notifications_from_other_processes_are_ignored(tmp_path: Path) -> None:
         + ROUTER
     )
     control = CONTROL.replace('; Notifier().send(X_WEFT_ROUTER="ready")', "")
-    with Supervised(tmp_path, _python(control, notes, 0), _python(liar, notes, 0)) as weft:
+    with Supervised(tmp_path, python_argv(control, notes, 0), python_argv(liar, notes, 0)) as weft:
         until_sync(lambda: "router start" in weft.notes, "router started")
         time.sleep(0.3)
         assert weft.notified("READY=1") == 0

@@ -9,44 +9,11 @@ import anyio
 import pytest
 
 from tests.cni.calls.runtime import Node, Pod
+from tests.cni.calls.watched import POD, Watched, call
 from tests.containers.runtimes.cri.served import FakeRuntime, hosted
 from tests.waiting import until_sync
-from weftnet.cni.orphans import GRACE_S, SandboxWatch, query_sandboxes
-from weftnet.cni.releases import PendingReleases
-from weftnet.cni.request import Request
+from weftnet.cni.orphans import GRACE_S, query_sandboxes
 from weftnet.containers.runtimes.names import CRI_VARIABLE
-
-POD = "IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=web;K8S_POD_UID=1-2-3"
-
-
-def call(container: str, arguments: str = POD) -> Request:
-    variables = {
-        "CNI_COMMAND": "ADD",
-        "CNI_CONTAINERID": container,
-        "CNI_IFNAME": "eth0",
-        "CNI_ARGS": arguments,
-    }
-    return Request("weave-net", variables, b'{"name": "weave"}')
-
-
-class Watched:
-    """A node's pods, and the sandboxes that its runtimes report."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self.sandboxes: set[str] | None = set()
-        (directory / "pending").mkdir(exist_ok=True)
-        self.calls = SandboxWatch(directory / "pods", directory / "pending", self._list)
-
-    async def _list(self) -> set[str] | None:
-        return self.sandboxes
-
-    def poll(self, now: float) -> list[str]:
-        """Poll, and return the containers with pending releases."""
-        anyio.run(self.calls.poll, now)
-        entries = anyio.run(PendingReleases(self._directory / "pending").entries)
-        assert {entry.request.variables["CNI_COMMAND"] for entry in entries} <= {"DEL"}
-        return sorted(entry.request.variables["CNI_CONTAINERID"] for entry in entries)
 
 
 def test_a_sandbox_missing_in_two_polls_is_released(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import anyio
 
-from tests.containers.runtimes.test_names import docker_at
+from tests.containers.runtimes.fake_docker import docker_at
 from weftnet.containers.runtimes.unmanaged import UnmanagedContainers
 
 RUNS, STOPPED, GONE, OURS = (digit * 64 for digit in "1234")

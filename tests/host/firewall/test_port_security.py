@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Interface
 
 from tests.native.namespace import in_new_netns
-from tests.policy.test_kernel import transact
+from tests.policy.kernel import transact
 from tests.policy.wire import Probe, Station, Wire, packet
 from weftnet.host.firewall.bridge_table import replace_table
 from weftnet.host.firewall.ports import Port

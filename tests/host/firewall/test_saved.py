@@ -13,7 +13,7 @@ import pytest
 
 from tests.host.netns_host import in_netns, sh
 from tests.policy.chance import Chance, both
-from tests.policy.test_kernel import CLUSTERS, PODS, STEPS, Control
+from tests.policy.kernel import CLUSTERS, PODS, STEPS, Control
 from weftnet.base.ip import Family
 from weftnet.control import reset
 from weftnet.host.firewall.firewall import Firewall

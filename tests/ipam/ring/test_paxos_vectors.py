@@ -7,30 +7,10 @@ from typing import Any
 import pytest
 
 from tests.golden import load
-from tests.ipam.shapes import peer
-from weftnet.ipam.ring.paxos import Claims, NodeId, Paxos, ProposalId
+from tests.ipam.shapes import claims_map, peer, proposal, sorted_values
+from weftnet.ipam.ring.paxos import NodeId, Paxos
 
 VECTORS = load("ipam_paxos")
-
-
-def proposal(item: dict[str, Any]) -> ProposalId:
-    return ProposalId(item["round"], NodeId(peer(item["proposer_name"]), int(item["proposer_uid"])))
-
-
-def claims_map(items: list[dict[str, Any]]) -> dict[NodeId, Claims]:
-    return {
-        NodeId(peer(item["node_name"]), int(item["node_uid"])): Claims(
-            proposal(item["promise"]),
-            proposal(item["accepted"]),
-            tuple(sorted(map(peer, item["accepted_value"] or []))),
-            proposal(item["accepted_value_origin"]),
-        )
-        for item in items
-    }
-
-
-def sorted_values(known: dict[NodeId, Claims]) -> dict[NodeId, Claims]:
-    return {node: one._replace(value=tuple(sorted(one.value))) for node, one in known.items()}
 
 
 @pytest.mark.parametrize("run", VECTORS["runs"], ids=lambda run: run["name"])

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.native.crypto.test_secretbox import NAME, fields, keys, open_, seal
+from tests.native.crypto.datagrams import NAME, fields, keys, open_, seal
 from weftnet.native import ffi, lib
 
 pytestmark = pytest.mark.native

@@ -19,84 +19,27 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bench.rig import udp_frame
+from tests.native.crypto.nodes import (
+    CIPHERS,
+    FORWARDER,
+    MACS,
+    NAMES,
+    NOW_S,
+    Node,
+    as_gso_batches,
+    some_frames,
+)
 from tests.native.world import only_socket
-from weftnet.contract.counters import COUNTER_NAMES, Counter
+from weftnet.contract.counters import Counter
 from weftnet.native import ffi, lib
-from weftnet.native.datapath import Batch, Datapath, Tables
+from weftnet.native.datapath import Batch, Tables
 
 pytestmark = pytest.mark.native
 
 VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parents[2] / "vectors" / "sleeve_replay.json").read_text(encoding="utf-8")
 )
-NAMES = (b"\xce\x01\x00\x00\x00\x01", b"\xce\x02\x00\x00\x00\x02", b"\xce\x03\x00\x00\x00\x03")
-MACS = (b"\x02\x01\x00\x00\x00\x01", b"\x02\x02\x00\x00\x00\x02", b"\x02\x03\x00\x00\x00\x03")
-CIPHERS = (lib.WN_CIPHER_SECRETBOX, lib.WN_CIPHER_GCM)
-NOW_S = 1000
 PEER = 1
-FORWARDER = 7
-
-
-class Node:
-    """The data path of peer ``ourself``; its neighbour, the other node, has forwarder 7."""
-
-    def __init__(self, ourself: int, mtu: int = 1414) -> None:
-        self.other = 1 - ourself
-        self.datapath = Datapath()
-        self.batch = Batch()
-        self.datapath.set_forwarder(FORWARDER, self.other, NAMES[self.other], "127.0.0.1", 6783)
-        self.datapath.set_mtu(FORWARDER, mtu, lib.WN_OVERHEAD_ENCRYPTED)
-        tables = Tables(3, ourself, 4)
-        for peer, name in enumerate(NAMES):
-            tables.set_peer(peer, name)
-        tables.set_neighbour(self.other, FORWARDER)
-        tables.set_unicast(self.other, FORWARDER)
-        tables.set_broadcast(ourself, [FORWARDER])
-        self.datapath.swap(tables)
-        self.datapath.fill_fdb([(MACS[self.other], self.other)], NOW_S)
-
-    def set_key(self, key: bytes | None, cipher: int, *, outbound: bool) -> int:
-        handle = self.datapath.c
-        return int(lib.wn_forwarder_set_key(handle, FORWARDER, cipher, key or ffi.NULL, outbound))
-
-    def egress(self, frames: list[bytes]) -> list[tuple[bool, tuple[bytes, ...]]]:
-        """Return the sealed messages for captured frames: (DF channel, datagrams) of each."""
-        self.batch.reset()
-        for frame in frames:
-            assert self.batch.put_captured(frame) == lib.WN_OK
-        lib.wn_lookup(self.datapath.c, self.batch.c, NOW_S)
-        out = []
-        more = lib.WN_MORE
-        while more:
-            more = lib.wn_encap(self.datapath.c, self.batch.c, NOW_S) & lib.WN_MORE
-            left = lib.wn_seal(self.datapath.c, self.batch.c)
-            messages = self.batch.messages()
-            assert len(messages) == left
-            out += [(message.df, message.datagrams) for message in messages]
-        return out
-
-    def ingress(self, gso_batches: list[tuple[bytes, int]], *, opening: bool = True) -> list[bytes]:
-        """Return the frames for the bridge from received (GRO batch, datagram size or 0)."""
-        self.batch.reset()
-        for data, gso_size in gso_batches:
-            assert self.batch.put_datagram(data, gso_size=gso_size) == lib.WN_OK
-        if opening:
-            lib.wn_open(self.datapath.c, self.batch.c)
-        out = []
-        more = lib.WN_MORE
-        while more:
-            more = lib.wn_decap(self.datapath.c, self.batch.c, NOW_S) & lib.WN_MORE
-            lib.wn_coalesce(self.datapath.c, self.batch.c, 0)
-            out += [frame for _, frame in self.batch.injects()]
-        return out
-
-    def count(self, counter: Counter) -> int:
-        return self.datapath.counters()[COUNTER_NAMES.index(counter)]
-
-    def session(self) -> Any:
-        out = ffi.new("wn_session_info *")
-        assert lib.wn_forwarder_get_session(self.datapath.c, FORWARDER, out) == lib.WN_OK
-        return out
 
 
 def pair(cipher: int, key: bytes | None = None, mtu: int = 1414) -> tuple[Node, Node]:
@@ -106,20 +49,6 @@ def pair(cipher: int, key: bytes | None = None, mtu: int = 1414) -> tuple[Node, 
     assert dialler.set_key(key, cipher, outbound=True) == lib.WN_OK
     assert acceptor.set_key(key, cipher, outbound=False) == lib.WN_OK
     return dialler, acceptor
-
-
-def some_frames(count: int, size: int, src: int = 0) -> list[bytes]:
-    return [
-        udp_frame(size, dst_mac=MACS[1 - src], src_mac=MACS[src], seed=seed)
-        for seed in range(count)
-    ]
-
-
-def as_gso_batches(messages: list[tuple[bool, tuple[bytes, ...]]]) -> list[tuple[bytes, int]]:
-    return [
-        (b"".join(datagrams), len(datagrams[0]) if len(datagrams) > 1 else 0)
-        for _, datagrams in messages
-    ]
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from bench.rig import PortPair
-from tests.native.crypto.test_seal import CIPHERS, FORWARDER, NAMES, NOW_S, Node, some_frames
+from tests.native.crypto.nodes import CIPHERS, FORWARDER, NAMES, NOW_S, Node, some_frames
 from tests.native.world import only_socket
 from weftnet.native import lib
 

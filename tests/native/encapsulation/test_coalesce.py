@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.native import wire
+from tests.native.encapsulation.frames import NO_VNET, Inject, cut_again, plain
 from tests.native.flows import ACK, CWR, ECE, FIN, PSH, RST, SYN, TIMESTAMPS, URG, Segment
 from tests.native.world import (
     BROADCAST,
@@ -25,8 +26,6 @@ from tests.native.world import (
 
 pytestmark = pytest.mark.native
 
-Inject = tuple[bytes, bytes]
-NO_VNET = bytes(10)
 PAYLOAD = bytes((11 * n + n // 256) & 0xFF for n in range(70_000))
 
 
@@ -56,22 +55,6 @@ def joined(frames: list[bytes], *, join: bool = True) -> list[Inject]:
     count = world.counted().get("coalesced_frames", 0)
     assert count == len(frames) - sum(header == NO_VNET for header, _ in outcome.injects)
     return outcome.injects
-
-
-def cut_again(inject: Inject) -> list[bytes]:
-    """Split a super-frame as the kernel would.
-
-    This uses our own segmentation, which test_segment.py compares with other programs.
-    """
-    header, frame = inject
-    if header == NO_VNET:
-        return [frame]
-    world = World(2, mtu=65_000)
-    world.datapath.fill_fdb([(frame[:6], 1)], world.now_s)
-    world.counted()
-    pieces = [sent.frame for sent in world.capture((header, frame)).sent]
-    assert world.drops() == {}
-    return pieces
 
 
 def series(segment: Segment, *lengths: int) -> list[Segment]:
@@ -397,21 +380,6 @@ def test_hundreds_of_flows_in_one_batch() -> None:
 
 
 # ---- any traffic: segmenting gives back every frame, in order within its flow ----
-
-
-def plain(frame: bytes) -> bytes:
-    """Return the frame without the identification and checksum of an IPv4 header with DF.
-
-    Splitting numbers these packets anew, in the kernel as well. No receiver may look at the numbers
-    (RFC 6864, section 4.1).
-    """
-    at = 14
-    while frame[at - 2 : at] == b"\x81\0":
-        at += 4
-    if frame[at - 2 : at] != b"\x08\0" or not frame[at + 6] & 0x40:
-        return frame
-    assert wire.ones_sum(frame[at : at + (frame[at] & 15) * 4]) == 0xFFFF
-    return frame[: at + 4] + b"\0\0" + frame[at + 6 : at + 10] + b"\0\0" + frame[at + 12 :]
 
 
 def in_order(

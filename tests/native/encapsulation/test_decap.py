@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.native.packets.test_sleeve import vector_frame
+from tests.native.packets.records import vector_frame
 from tests.native.world import (
     BROADCAST,
     PORT,

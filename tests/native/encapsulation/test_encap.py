@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.native import wire
+from tests.native.encapsulation.frames import OURS, THEIRS, frame_between, ip4_frame, world_of
 from tests.native.flows import Segment
 from tests.native.fragments import rebuilt
 from tests.native.world import (
@@ -40,31 +41,12 @@ VECTORS: dict[str, list[dict[str, Any]]] = json.loads(
     )
 )
 
-OURS, THEIRS = 1, 11
 FITS = MTU + 14
 LONGEST = 65507 - 6 - 14
 
 
-def world_of(mtu: int = MTU, *, stack_frag: bool = False) -> World:
-    """Make a world with the neighbours 1 and 2; the MAC address THEIRS is at neighbour 1."""
-    world = World(3, mtu=mtu, stack_frag=stack_frag)
-    world.learn(1, THEIRS)
-    return world
-
-
-def ip4_frame(size: int, *, df: bool, dst: int | bytes = THEIRS, **fields: Any) -> bytes:
-    """Return an IPv4 frame of exactly ``size`` bytes."""
-    packet = wire.ip4(wire.udp(bytes(size - 42)), flags=wire.DF if df else 0, **fields)
-    return frame_between(packet, 0x0800, dst)
-
-
 def ip6_frame(size: int, *, dst: int | bytes = THEIRS) -> bytes:
     return frame_between(wire.ip6(wire.udp(bytes(size - 62))), 0x86DD, dst)
-
-
-def frame_between(packet: bytes, ethertype: int, dst: int | bytes) -> bytes:
-    to = dst if isinstance(dst, bytes) else mac_of(dst)
-    return wire.eth(packet, ethertype, mac_of(OURS), to)
 
 
 def tagged(frame: bytes) -> bytes:

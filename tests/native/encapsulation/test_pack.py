@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.native import wire
-from tests.native.encapsulation.test_encap import THEIRS, ip4_frame, world_of
-from tests.native.packets.test_sleeve import vector_frame
+from tests.native.encapsulation.frames import THEIRS, ip4_frame, world_of
+from tests.native.packets.records import vector_frame
 from tests.native.world import (
     MTU,
     World,

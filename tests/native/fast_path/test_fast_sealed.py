@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 
-from tests.native.fast_path.test_fast import (
+from tests.native.fast_path.host import (
     HERE,
     LOOPBACK,
     MTU,

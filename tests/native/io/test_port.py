@@ -13,14 +13,13 @@ from contextlib import suppress
 import pytest
 
 from tests.native.flows import Segment
+from tests.native.io.batches import delivering
 from tests.native.world import (
     World,
     captured_batch,
-    datagram,
     frame_infos,
     frame_of,
     mac_of,
-    record,
     vnet,
 )
 from weftnet.native import lib
@@ -50,16 +49,6 @@ def ends() -> Iterator[Ends]:
 
 def read(batch: Batch, port: socket.socket, most: int = MOST) -> int:
     return int(lib.wn_port_read(Datapath().c, batch.c, port.fileno(), lib.WN_PORT_TAP, most))
-
-
-def delivering(world: World, *frames: bytes) -> Batch:
-    """Return a batch whose frames are ready to be written to the port."""
-    batch = Batch()
-    assert batch.put_datagram(datagram(1, *(record(1, 0, frame) for frame in frames))) == lib.WN_OK
-    lib.wn_decap(world.datapath.c, batch.c, world.now_s)
-    lib.wn_coalesce(world.datapath.c, batch.c, lib.WN_JOIN_ALL)
-    world.counted()
-    return batch
 
 
 def write(world: World, batch: Batch, port: socket.socket) -> int:

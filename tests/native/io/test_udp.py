@@ -11,18 +11,16 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 from pyroute2 import IPRoute
 
-from tests.native.encapsulation.test_encap import ip4_frame
+from tests.native.encapsulation.frames import ip4_frame
+from tests.native.io.batches import BUFFER, LOOPBACK, THEIRS, Pair, free_port, prepared, towards
 from tests.native.namespace import in_new_netns, set_mtu
 from tests.native.world import (
     World,
-    captured_batch,
     datagram,
     forwarder_of,
     frame_of,
@@ -34,28 +32,9 @@ from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import set_key
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath, addr_to_c
-from weftnet.native.sockets import FAMILIES, SocketPair, sockets_to_c
+from weftnet.native.sockets import FAMILIES
 
 pytestmark = pytest.mark.native
-
-LOOPBACK = "127.0.0.1"
-THEIRS = 11
-BUFFER = 4 << 20
-
-
-@dataclass(slots=True)
-class Pair:
-    """The two descriptors of one sleeve port."""
-
-    df: int
-    frag: int
-    port: int
-    family: Family = Family.IPV4
-
-    @property
-    def c(self) -> Any:
-        """The pair as the only one of a ``wn_sockets``."""
-        return sockets_to_c({self.family: SocketPair(self.df, self.frag)})
 
 
 def udp_open(host: str, port: int, buffer_bytes: int = BUFFER) -> tuple[int, Pair, int]:
@@ -69,12 +48,6 @@ def udp_open(host: str, port: int, buffer_bytes: int = BUFFER) -> tuple[int, Pai
 def open_descriptors() -> set[str]:
     """Return the numbers of this process's open descriptors."""
     return {path.name for path in Path("/proc/self/fd").iterdir() if path.exists()}
-
-
-def free_port() -> int:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind((LOOPBACK, 0))
-        return int(probe.getsockname()[1])
 
 
 @contextmanager
@@ -104,24 +77,8 @@ def receive_all(pair: Pair, world: World) -> list[bytes]:
     return frames
 
 
-def prepared(world: World, *frames: bytes) -> Batch:
-    """Return a batch whose messages are ready to be sent."""
-    batch = captured_batch(*frames)
-    world.lookup(batch)
-    assert not lib.wn_encap(world.datapath.c, batch.c, world.now_s) & lib.WN_MORE
-    return batch
-
-
 def send(world: World, batch: Batch, pair: Pair) -> int:
     return int(lib.wn_udp_send(world.datapath.c, batch.c, pair.c))
-
-
-def towards(pair: Pair, host: str = LOOPBACK, mtu: int = 1438) -> World:
-    """Make a world with peer 1 at the other port; the MAC address THEIRS is there."""
-    world = World(2, mtu=mtu)
-    world.datapath.set_forwarder(forwarder_of(1), 1, name_of(1), host, pair.port)
-    world.learn(1, THEIRS)
-    return world
 
 
 # ---- opening ----

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.native.packets.records import Record, encode, vector_frame
 from weftnet.native import ffi, lib
 
 pytestmark = pytest.mark.native
@@ -19,18 +20,7 @@ VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parents[2] / "vectors" / "sleeve_udp.json").read_text(encoding="utf-8")
 )
 
-Record = tuple[bytes, bytes, bytes]
 names = st.binary(min_size=6, max_size=6)
-
-
-def encode(records: list[Record]) -> bytes:
-    """Return the records as the C code writes them."""
-    out = b""
-    header = ffi.new("uint8_t[]", lib.WN_RECORD_LEN)
-    for src, dst, frame in records:
-        lib.wn_sleeve_put_record(header, src, dst, len(frame))
-        out += bytes(ffi.buffer(header)) + frame
-    return out
 
 
 def decode(data: bytes) -> tuple[list[Record], int]:
@@ -50,18 +40,6 @@ def decode(data: bytes) -> tuple[list[Record], int]:
         )
         at += record.next
     return records, code
-
-
-def vector_frame(item: dict[str, Any]) -> bytes:
-    """Return the frame of a vector, which has its bytes or a description of them."""
-    if "frame" in item:
-        frame = bytes.fromhex(item["frame"])
-    else:
-        assert item["frame_all_zero"]
-        frame = bytes(item["frame_length"])
-        assert hashlib.sha256(frame).hexdigest() == item["frame_sha256"]
-    assert len(frame) == item["frame_length"]
-    return frame
 
 
 @pytest.mark.parametrize("case", VECTORS["plain"], ids=lambda case: case["name"])

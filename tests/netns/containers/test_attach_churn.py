@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.cli.test_attach import BRIDGE_ADDRESS, Daemon
+from tests.cli.daemon import BRIDGE_ADDRESS, Daemon
 from tests.containers.wires import addresses_in, links_here, links_in, make_bridge, new_netns
 from tests.native.namespace import in_new_netns
 from weftnet.linux.netns import Netns

@@ -3,47 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import anyio
 import pytest
 
-from tests.cni.calls.runtime import STUB, Outcome, Pod
-from weftnet.lab.host import Host
+from tests.cni.calls.runtime import STUB, Pod
+from tests.netns.containers.cni_calls import call
 from weftnet.lab.lab import Lab
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
-
-
-def call(plugin: Path, host: Host, command: str, pod: Pod, **keys: Any) -> Outcome:
-    config = {
-        "cniVersion": "1.1.0",
-        "name": "weave",
-        "type": "weave-net",
-        "routerSocket": str(host.run_path / "cni.sock"),
-        "pendingDir": str(host.run_path / "pending-del"),
-        **keys,
-    }
-    environment = {
-        "PATH": os.environ["PATH"],
-        "CNI_COMMAND": command,
-        "CNI_CONTAINERID": pod.container,
-        "CNI_NETNS": pod.netns,
-        "CNI_IFNAME": "eth0",
-        "CNI_PATH": str(plugin.parent),
-    }
-    done = subprocess.run(
-        [plugin],
-        input=json.dumps(config).encode(),
-        env=environment,
-        capture_output=True,
-        check=False,
-        timeout=60,
-    )
-    return Outcome(done.returncode, done.stdout, done.stderr.decode())
 
 
 @pytest.mark.anyio

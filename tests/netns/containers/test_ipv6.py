@@ -15,7 +15,7 @@ import pytest
 
 from tests.cni.calls.runtime import STUB, Outcome, Pod
 from tests.netns.addresses import ask, clean, owned, seeds, status
-from tests.netns.containers.test_cni_limits import call
+from tests.netns.containers.cni_calls import call
 from tests.netns.support import netns
 from tests.releases import OLD_ROUTER, built
 from tests.waiting import until

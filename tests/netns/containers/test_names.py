@@ -17,12 +17,20 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.containers.runtimes.test_names import docker_at
+from tests.containers.runtimes.fake_docker import docker_at
 from tests.migration.bolt_file import CONTAINER, VALUES, bolt_file
-from tests.netns.node.test_adopt import RANGE, start, weave_net_was_here
-from tests.netns.support import TOOLS, http_get, netns
+from tests.netns.containers.names import (
+    FOREIGN,
+    UPSTREAM,
+    dig,
+    names_of,
+    new_container,
+    resolv_conf,
+    start_upstream,
+)
+from tests.netns.node.successors import RANGE, start, weave_net_was_here
+from tests.netns.support import TOOLS, netns
 from tests.waiting import until
-from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
@@ -31,9 +39,6 @@ from weftnet.lab.process import Process
 pytestmark = netns()
 
 PACKAGES = Path(__file__).resolve().parents[3] / "build" / "packages"
-#: A server on each host that knows all names of example.org, as the host's own resolver would be.
-UPSTREAM = "127.0.0.3"
-FOREIGN = "192.0.2.7"
 #: Ubuntu has it installed. On Debian the set-up of the tests unpacks it.
 RESOLVED = shutil.which(
     "systemd-resolved",
@@ -41,25 +46,6 @@ RESOLVED = shutil.which(
     f":{PACKAGES}/systemd-resolved/usr/lib/systemd",
 )
 STUB = "/run/systemd/resolve/stub-resolv.conf"
-
-
-def write(directory: Path, name: str, text: str) -> None:
-    (directory / name).write_text(text)
-
-
-def resolv_conf(host: Host, upstream: str = UPSTREAM) -> str:
-    """Make the host's resolver file, as its node sees it."""
-    write(host.run_path, "resolv.conf", f"nameserver {upstream}\n")
-    return f"/run/{host.name}/resolv.conf"
-
-
-def start_upstream(host: Host, upstream: str = UPSTREAM) -> None:
-    host.spawn(
-        *("dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--pid-file=", "--user=root"),
-        *(f"--listen-address={upstream}", "--bind-interfaces", "--no-resolv", "--no-hosts"),
-        f"--host-record=www.example.org,{FOREIGN}",
-        "--local=/example.org/",
-    )
 
 
 async def start_names(host: Host, *options: str, peers: Sequence[str] = ()) -> None:
@@ -79,32 +65,6 @@ async def named_hosts(count: int) -> AsyncIterator[Lab]:
             await host.wait_established(count - 1, 60.0)
             await host.expose()
         yield lab
-
-
-async def follow(client: Node, host: Host) -> None:
-    """Give a container the resolver settings that ``weft dns-args`` prints."""
-    words = (await host.ask_weft("dns-args")).split()
-    search = [word.partition("=")[2] for word in words if word.startswith("--dns-search=")]
-    servers = [word.partition("=")[2] for word in words if word.startswith("--dns=")]
-    text = "".join(f"nameserver {each}\n" for each in servers) + f"search {' '.join(search)}\n"
-    script = "cat > /run/$0.conf && mount --bind /run/$0.conf /etc/resolv.conf"
-    await client.run("sh", "-c", script, client.name, stdin=text.encode())
-
-
-async def new_container(lab: Lab, host: Host, name: str, *words: str) -> Guest:
-    guest = lab.new_guest(host, name)
-    await guest.attach(*words)
-    await follow(guest, host)
-    return guest
-
-
-async def names_of(host: Host) -> set[str]:
-    return {line.split()[0] for line in (await http_get(host, "/status/dns")).splitlines()}
-
-
-async def dig(client: Node, *words: str) -> list[str]:
-    done = await client.run("dig", "+short", "+search", "+time=3", "+tries=1", *words, check=False)
-    return done.stdout.split()
 
 
 async def until_found(client: Node, name: str, addresses: Sequence[str]) -> None:

@@ -5,7 +5,7 @@ Source of truth: docs/guides/dns.md#ipv6, docs/protocol/dns.md#ipv6.
 
 from __future__ import annotations
 
-from tests.netns.containers.test_names import (
+from tests.netns.containers.names import (
     FOREIGN,
     dig,
     follow,

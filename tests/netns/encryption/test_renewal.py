@@ -10,8 +10,8 @@ import signal
 import anyio
 import pytest
 
-from tests.netns.mesh.test_direct_paths import drop, until_route
-from tests.netns.node.test_handover import ENDED_S, stand_by
+from tests.netns.mesh.routes import drop, until_route
+from tests.netns.node.successors import ENDED_S, stand_by
 from tests.netns.support import PASSWORD, Pinging, counters, grown, http_get, netns
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until

@@ -26,7 +26,7 @@ from tests.netns.flow_cache.network import (
     UDP6_OVER_6,
 )
 from tests.netns.flow_cache.pair import FOLLOWS_S, MESSAGES, NetworkPair, find_broken
-from tests.netns.node.test_handover import stand_by
+from tests.netns.node.successors import stand_by
 from tests.netns.support import netns
 from weftnet.base.ip import Family
 

@@ -22,7 +22,10 @@ import anyio
 from anyio.abc import TaskGroup
 from anyio.from_thread import BlockingPortal
 
-from weftnet.base.ip import Family
+from tests.containers.fake_addresses import FakeAddresses
+from weftnet.base.address_plan import parse_plan
+from weftnet.base.ip import Family, Interface
+from weftnet.host.address_spec import parse_specs
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.addresses import Addresses
 from weftnet.lab.namespaces import Namespace, Namespaces
@@ -209,3 +212,23 @@ class Served:
             self._portal.call(self._portal.stop)
         self._done.result(timeout=PATIENCE_S)
         self._pool.shutdown()
+
+
+def serve(world: World, prefix: str = "fd00:32::/56", **settings: Any) -> Served:
+    addresses = FakeAddresses()
+    addresses.plan = parse_plan(prefix)
+    return world.serve(addresses, HostSettings(plan=addresses.plan, **settings))
+
+
+def expose(served: Served, *specs: str, masquerade: bool = True) -> list[str]:
+    async def run() -> list[Interface]:
+        return await served.service.expose(parse_specs(list(specs)), masquerade=masquerade)
+
+    return [str(each) for each in served.call(run)]
+
+
+def hide(served: Served, *specs: str) -> list[str]:
+    async def run() -> list[Interface]:
+        return await served.service.hide(parse_specs(list(specs)))
+
+    return [str(each) for each in served.call(run)]

@@ -12,9 +12,7 @@ import pytest
 
 from tests.netns import firewalld, ufw
 from tests.netns.host.firewalld_checks import check_denies_hold
-from tests.netns.host.hosted import SILENCE_S, Served, World
-from tests.netns.host.test_ipv6 import serve
-from tests.netns.host.test_traffic import expose
+from tests.netns.host.hosted import SILENCE_S, Served, World, expose, serve
 from tests.waiting import until_sync
 from weftnet.contract.warnings import WarningCode
 

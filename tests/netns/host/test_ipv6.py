@@ -6,20 +6,15 @@ import socket
 import sys
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address, IPv6Interface
-from typing import Any
 
 import pytest
 
 from tests.advertisement import advertise
-from tests.containers.fake_addresses import FakeAddresses
-from tests.netns.host.hosted import SILENCE_S, Served, World
-from tests.netns.host.test_traffic import expose, hide
+from tests.netns.host.hosted import SILENCE_S, World, expose, hide, serve
 from tests.waiting import until_sync
-from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.needed_settings import warnings_of
-from weftnet.host.service import HostSettings
 from weftnet.lab.namespaces import Namespace
 from weftnet.linux.packet_filter.conntrack import delete_address_flows
 from weftnet.linux.settings.forwarding import enable_forwarding
@@ -51,12 +46,6 @@ def container(world: World, number: int, address: str, gateway: str = GATEWAY) -
     made = world.container(number, f"{address}/108 nodad", f"fe80::c{number}/64 nodad")
     world.sh(f"ip route add default via {gateway} dev eth0", made)
     return made
-
-
-def serve(world: World, prefix: str = "fd00:32::/56", **settings: Any) -> Served:
-    addresses = FakeAddresses()
-    addresses.plan = parse_plan(prefix)
-    return world.serve(addresses, HostSettings(plan=addresses.plan, **settings))
 
 
 @pytest.mark.parametrize("tool", ["", "ip6tables-nft", "ip6tables-legacy"])

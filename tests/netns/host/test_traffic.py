@@ -13,10 +13,16 @@ from typing import Any
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
-from tests.netns.host.hosted import HOST, OUTSIDE, PATIENCE_S, SILENCE_S, Served, World
+from tests.netns.host.hosted import (
+    HOST,
+    OUTSIDE,
+    PATIENCE_S,
+    SILENCE_S,
+    World,
+    expose,
+    hide,
+)
 from tests.waiting import until_sync
-from weftnet.base.ip import Interface
-from weftnet.host.address_spec import parse_specs
 from weftnet.host.firewall.ports import Port
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostSettings
@@ -36,20 +42,6 @@ POD = "10.32.0.10"
 def world() -> Iterator[World]:
     with World() as made:
         yield made
-
-
-def expose(served: Served, *specs: str, masquerade: bool = True) -> list[str]:
-    async def run() -> list[Interface]:
-        return await served.service.expose(parse_specs(list(specs)), masquerade=masquerade)
-
-    return [str(each) for each in served.call(run)]
-
-
-def hide(served: Served, *specs: str) -> list[str]:
-    async def run() -> list[Interface]:
-        return await served.service.hide(parse_specs(list(specs)))
-
-    return [str(each) for each in served.call(run)]
 
 
 def timeout_for(is_open: bool) -> float:

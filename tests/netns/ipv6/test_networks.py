@@ -11,7 +11,7 @@ from ipaddress import ip_address
 import anyio
 import pytest
 
-from tests.netns.containers.test_names import dig, new_container, resolv_conf, start_upstream
+from tests.netns.containers.names import dig, new_container, resolv_conf, start_upstream
 from tests.netns.ipv6.traffic import check_group, check_pairs, outside_server, transfer
 from tests.netns.support import PASSWORD, netns
 from tests.releases import OLD_ROUTER, built

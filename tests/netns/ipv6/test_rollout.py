@@ -10,7 +10,7 @@ import signal
 import pytest
 
 from tests.netns.ipv6.traffic import check_pairs
-from tests.netns.node.test_handover import ENDED_S, stand_by
+from tests.netns.node.successors import ENDED_S, stand_by
 from tests.netns.support import Pinging, netns
 from weftnet.base.ip import Family
 from weftnet.lab import plan

@@ -5,67 +5,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.cluster.server import NAMESPACES, PODS
-from tests.cni.calls.runtime import Outcome, Pod
+from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
+from tests.netns.kubernetes.workloads import Workload
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.cni.codes import Code
-from weftnet.kube.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
+from weftnet.kube.addressing.annotations import IPS, SUBNET
 from weftnet.kube.addressing.cache import FILE
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 pytestmark = netns()
-
-
-class Workload:
-    """A pod: its object in the API, and its sandbox on a host."""
-
-    def __init__(
-        self, cluster: Cluster, host: Host, sandbox: Pod, key: str, annotations: dict[str, str]
-    ) -> None:
-        self._cluster, self._host, self.sandbox, self.key = cluster, host, sandbox, key
-        namespace, name = key.split("/")
-        self.uid = uid = f"uid-{sandbox.container}"
-        self._args = f"K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_UID={uid}"
-        labels = {STATEFUL_LABEL: name} if name.startswith("db-") else {}
-        meta = {"namespace": namespace, "name": name, "uid": uid, "labels": labels}
-        self._shape = {
-            "metadata": meta | {"annotations": annotations},
-            "spec": {"nodeName": host.name},
-        }
-        cluster.api.collections[PODS].put(self._shape)
-
-    def call(self, command: str, **keys: Any) -> Outcome:
-        return self._cluster.call(self._host, command, self.sandbox, args=self._args, **keys)
-
-    def start(self, **keys: Any) -> str:
-        """Attach the pod, report its address as a kubelet does, and return it."""
-        result = self.call("ADD", **keys).result
-        self.call("CHECK", prevResult=result).nothing()
-        address: str = result["ips"][0]["address"].partition("/")[0]
-        self._cluster.api.collections[PODS].put(self._shape | {"status": {"podIP": address}})
-        return address
-
-    def refusal(self, code: Code) -> str:
-        """Check that the pod gets no address, and return its last Event."""
-        assert self.call("ADD").code == code
-        assert self.sandbox.links() == {"lo"}
-        *_, event = (e for e in self._cluster.api.events if e["involvedObject"]["uid"] == self.uid)
-        assert event["metadata"]["namespace"] == self.key.partition("/")[0]
-        return str(event["message"])
-
-    def delete(self) -> None:
-        self.call("DEL").nothing()
-        self._cluster.api.collections[PODS].remove(self.key)
-
-    def reaches(self, address: str) -> None:
-        self.sandbox.run("ping", "-c", "1", "-i", "0.2", "-w", "20", address)
 
 
 class Workloads:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from pathlib import Path
 
 import anyio
@@ -11,11 +10,10 @@ import pytest
 
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes import weave_net
-from tests.netns.kubernetes.test_nodes import event
+from tests.netns.kubernetes.nodes import connected, event, is_greeted
 from tests.netns.support import http_get, netns
 from tests.waiting import until
 from weftnet.base import timer_scale
-from weftnet.base.ip import Family
 from weftnet.kube.outside_peers import ANNOTATION
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -29,28 +27,6 @@ RANGE = ("--ipalloc-range", weave_net.RANGE)
 def shortest_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the nodes' timers, so that a deleted Node lingers for 12 s only."""
     monkeypatch.setenv(timer_scale.VARIABLE, "0.1")
-
-
-async def is_greeted(client: Host, node: Host, source: str = "") -> bool:
-    """Return whether the node begins its handshake with a client, once its port is open."""
-    with client.call(lambda: socket.socket(Family.of(node.address).af)) as raw:
-        raw.settimeout(30)
-        raw.bind((source or client.address, 0))
-        await until(lambda: raw.connect_ex((node.address, 6783)) == 0, "the port is open")
-        return bool(await anyio.to_thread.run_sync(raw.recv, 5))
-
-
-async def connected(host: Host, *others: Host) -> None:
-    """Wait until these are the host's neighbours."""
-
-    async def are_all() -> bool:
-        text = await http_get(host, "/status/connections")
-        lines = [line for line in text.splitlines() if " established " in line]
-        return len(lines) == len(others) and all(f"({each.name})" in str(lines) for each in others)
-
-    await until(
-        are_all, f"{host.name} has {[each.name for each in others]}", timeout_s=90, poll_s=0.2
-    )
 
 
 def second_address(host: Host) -> str:

@@ -7,9 +7,8 @@ from pathlib import Path
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
-from tests.netns.kubernetes.test_addressing import Workload
-from tests.netns.kubernetes.test_allowed_peers import connected, is_greeted
-from tests.netns.kubernetes.test_readiness import NodePod
+from tests.netns.kubernetes.nodes import NodePod, connected, is_greeted
+from tests.netns.kubernetes.workloads import Workload
 from tests.netns.support import netns
 from weftnet.cni.codes import Code
 from weftnet.kube.addressing.annotations import IPS

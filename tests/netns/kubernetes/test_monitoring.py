@@ -17,7 +17,7 @@ import yaml
 from tests.helm import needs_helm
 from tests.monitoring.programs import ALERTS, DASHBOARD, program, rendered
 from tests.netns.kube import Cluster
-from tests.netns.kubernetes.test_policy import Shop, reaches
+from tests.netns.kubernetes.workloads import Shop, reaches
 from tests.netns.support import netns
 from tests.tree import ROOT
 from tests.waiting import until

@@ -10,6 +10,7 @@ import pytest
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
+from tests.netns.kubernetes.nodes import event
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.cni.install import CONFLIST
@@ -140,19 +141,6 @@ async def test_pods_get_the_smallest_mtu_of_the_cluster(tmp_path: Path, pods: li
             assert first.mtu("weave") == 1438
             add(cluster, first, pods[0])
             assert "mtu 1338 " in pods[0].run("ip", "link", "show", "eth0")
-
-
-async def event(cluster: Cluster, host: Host, *words: str) -> None:
-    """Wait for an Event of the host's Node that has all these words."""
-
-    def is_sent() -> bool:
-        return any(
-            each["involvedObject"]["name"] == host.name
-            and all(word in each["message"] for word in words)
-            for each in cluster.api.events
-        )
-
-    await until(is_sent, f"an Event of {host.name}: {words}", timeout_s=90)
 
 
 @pytest.mark.usefixtures("short_timers")

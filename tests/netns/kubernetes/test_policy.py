@@ -6,26 +6,23 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import anyio
 import pytest
 
 from tests.cached_stream import CLIENT, SERVER, cached_packets
-from tests.cluster.server import NAMESPACES, PODS, POLICIES, SERVICES
+from tests.cluster.server import NAMESPACES, PODS, SERVICES
 from tests.cni.calls.runtime import Pod
 from tests.netns import firewalld
 from tests.netns.kube import Cluster
+from tests.netns.kubernetes.workloads import Shop, open_shop, reaches
 from tests.netns.support import http_get, netns
 from tests.waiting import until
 from weftnet.lab.host import Host
-from weftnet.lab.lab import Lab
 from weftnet.policy.knowledge.channel import CONFIRM_S
 from weftnet.policy.knowledge.snapshot import FILE
 from weftnet.policy.queries.cluster import decode_cluster
@@ -43,100 +40,6 @@ with socket.socket(type=socket.SOCK_DGRAM) as asker:
     asker.sendto(b"answered", (sys.argv[1], 7))
     print(asker.recv(99).decode())
 """
-
-
-class Shop:
-    """The namespace ``shop``: its pods, of which the API never tells the addresses."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._pods: list[Pod] = []
-        self._programs: list[subprocess.Popen[str]] = []
-        #: Each pod's first address, and its last.
-        self.addresses: dict[str, str] = {}
-        self.addresses6: dict[str, str] = {}
-        cluster.api.collections[NAMESPACES].put({"metadata": {"name": "shop"}})
-
-    def policy(self, name: str, **spec: object) -> None:
-        """Apply a NetworkPolicy."""
-        meta = {"name": name, "namespace": "shop"}
-        self._cluster.api.collections[POLICIES].put({"metadata": meta, "spec": spec})
-
-    def start(
-        self, host: Host, name: str, app: str, address: str = "", pod: Pod | None = None
-    ) -> Pod:
-        """Start a pod as kubelet and runtime do, up to the moment when its programs would start."""
-        uid = f"uid-of-{name}"
-        meta = {"name": name, "namespace": "shop", "uid": uid, "labels": {"app": app}}
-        self._cluster.api.collections[PODS].put(
-            {"metadata": meta, "spec": {"nodeName": host.name}, "status": {"phase": "Pending"}}
-        )
-        pod = pod or Pod(name)
-        self._pods.append(pod)
-        pod.run("ip", "link", "set", "lo", "up")
-        args = f"IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};K8S_POD_UID={uid}"
-        if address:
-            args += f";IP={address}"
-        found = self._cluster.call(host, "ADD", pod, args=args).result
-        self.addresses[name] = found["ips"][0]["address"].partition("/")[0]
-        self.addresses6[name] = found["ips"][-1]["address"].partition("/")[0]
-        return pod
-
-    def report(self, name: str) -> None:
-        """Tell the API a pod's address, as the kubelet does after some seconds."""
-        pods = self._cluster.api.collections[PODS]
-        status = {"phase": "Running", "podIPs": [{"ip": self.addresses[name]}]}
-        pods.put(pods.objects[f"shop/{name}"] | {"status": status})
-
-    def spawn(self, pod: Pod, *argv: str) -> subprocess.Popen[str]:
-        """Start a program in a pod; it ends with the shop."""
-        argv = ("nsenter", f"--net={pod.netns}", *argv)
-        self._programs.append(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True))
-        return self._programs[-1]
-
-    def close(self) -> None:
-        for program in self._programs:
-            with program:
-                program.kill()
-        for pod in self._pods:
-            pod.close()
-
-
-def reaches(pod: Pod, address: str) -> bool:
-    """Whether the response to one packet comes."""
-    return "1 received" in pod.run("ping", "-c", "1", "-W", "1", address, check=False)
-
-
-@asynccontextmanager
-async def open_shop(
-    tmp_path: Path, *, spare: int = 0, **environ: str
-) -> AsyncIterator[tuple[Cluster, Shop, Host, Host]]:
-    """Run two nodes. All pods are isolated, but those of "web" may reach those of "db".
-
-    The lab has ``spare`` further hosts, on which no node runs.
-    """
-    async with Lab(2 + spare) as lab:
-        first, second = lab.hosts[:2]
-        with Cluster(lab, tmp_path) as cluster:
-            shop = Shop(cluster)
-            shop.policy("closed", podSelector={}, policyTypes=["Ingress"])
-            web = {"podSelector": {"matchLabels": {"app": "web"}}}
-            shop.policy(
-                "db",
-                podSelector={"matchLabels": {"app": "db"}},
-                policyTypes=["Ingress"],
-                ingress=[{"from": [web]}],
-            )
-            for host in (first, second):
-                cluster.join(host)
-                cluster.start(host, **environ)
-            for host in (first, second):
-                await cluster.serving(host)
-                await host.wait_established(1)
-            try:
-                yield cluster, shop, first, second
-            finally:
-                shop.close()
 
 
 @pytest.mark.alone

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.cluster.server import CLUSTER_POLICIES
 from tests.cni.calls.runtime import Pod
-from tests.netns.kubernetes.test_policy import open_shop, reaches
+from tests.netns.kubernetes.workloads import open_shop, reaches
 from tests.netns.support import http_get, netns
 from tests.policy.domains.packets import resolved
 from tests.releases import OLD_ROUTER, built

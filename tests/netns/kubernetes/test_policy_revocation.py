@@ -12,7 +12,7 @@ import pytest
 
 from tests.cluster.server import PODS
 from tests.cni.calls.runtime import Pod
-from tests.netns.kubernetes.test_policy import open_shop
+from tests.netns.kubernetes.workloads import open_shop
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.host import Host

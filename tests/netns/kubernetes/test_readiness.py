@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -12,58 +10,14 @@ import pytest
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
+from tests.netns.kubernetes.nodes import NodePod
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.cni.codes import Code
 from weftnet.cni.install import CONFLIST
-from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 pytestmark = [*netns(400), pytest.mark.usefixtures("short_timers")]
-
-
-class NodePod:
-    """A pod of the DaemonSet; ``secret`` has the keys of its Secret."""
-
-    def __init__(
-        self, cluster: Cluster, host: Host, name: str, secret: dict[str, str], **environ: str
-    ) -> None:
-        self._path = host.run_path / name / "ready"
-        (host.run_path / name / "secret").mkdir(parents=True)
-        for key, value in secret.items():
-            (host.run_path / name / "secret" / key).write_text(value)
-        inside = f"/run/{host.name}/{name}"
-        environ["WEAVE_PASSWORD_DIR"] = f"{inside}/secret"
-        cluster.start(host, "--standby", f"--ready-file={inside}/ready", **environ)
-        assert host.weft is not None
-        self.process = host.weft
-
-    async def ready(self) -> None:
-        await self._until(self._path.exists, "ready")
-
-    async def unready(self, words: str) -> None:
-        reason = self._path.with_suffix(".reason")
-        await self._until(
-            lambda: not self._path.exists() and reason.exists() and words in reason.read_text(),
-            words,
-        )
-
-    async def fails(self, code: int = 1) -> str:
-        """Wait for the exit; return the last line of the log, which a kubelet shows."""
-        await self._until(lambda: self.process.returncode == code, "an exit")
-        assert not self._path.exists()
-        return self.process.stderr().splitlines()[-1]
-
-    async def delete(self) -> None:
-        self.process.kill(signal.SIGTERM)
-        await self._until(lambda: self.process.returncode is not None, "the end")
-        self.process.close()
-
-    async def _until(self, condition: Callable[[], bool], what: str) -> None:
-        try:
-            await until(condition, what, timeout_s=90.0)
-        except AssertionError as err:
-            raise AssertionError(f"{err}\n{self.process.stderr()[-3000:]}") from err
 
 
 def events(cluster: Cluster) -> str:

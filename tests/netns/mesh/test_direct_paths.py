@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.netns.node.test_handover import ENDED_S, GAP_S, stand_by
+from tests.netns.mesh.routes import drop, until_route
+from tests.netns.node.successors import ENDED_S, GAP_S, stand_by
 from tests.netns.support import PASSWORD, Pinging, TcpFlow, http_get, netns, send
 from tests.waiting import until
 from weftnet.lab.host import Host
@@ -28,21 +29,6 @@ async def start(lab: Lab, *options: str, password: str | None = None) -> None:
         await until_route(one, other, "idle", "direct", "relayed")
 
 
-async def until_route(one: Host, other: Host, *routes: str, overlay: str = "") -> dict:
-    """Wait until frames take one of the routes; return the record of the status."""
-    found = {}
-
-    async def takes_it() -> bool:
-        found.update(await one.path_to(other))
-        return found.get("Route") in routes and overlay in (
-            "",
-            (found["Path"] or {}).get("Overlay"),
-        )
-
-    await until(takes_it, f"{one.name} reaches {other.name} by {routes}")
-    return found
-
-
 def received_by(host: Host) -> int:
     return int(host.read(f"/sys/class/net/{host.uplink}/statistics/rx_bytes"))
 
@@ -51,11 +37,6 @@ async def check_stream_avoids(relay: Host, one: Host, other: Host, tool: Path) -
     before, (source,), (target,) = received_by(relay), one.containers, other.containers
     await send(tool, TcpFlow(source, target, target.ipv4, bytes_=STREAM_BYTES))
     assert received_by(relay) - before < STREAM_BYTES / 100
-
-
-async def drop(host: Host, rule: str) -> None:
-    chain = f"chain in {{ type filter hook input priority -10; {rule} drop; }}"
-    await host.run("nft", f"table ip test {{ {chain}; }}")
 
 
 @asynccontextmanager

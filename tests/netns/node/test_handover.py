@@ -12,19 +12,13 @@ import pytest
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
+from tests.netns.node.successors import ENDED_S, GAP_S, stand_by
 from tests.netns.support import PASSWORD, Pinging, TcpFlow, attachment, netns, received_bytes, send
 from tests.waiting import until
 from weftnet.cni.install import CONFLIST
-from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
-from weftnet.lab.process import Process
 
 pytestmark = netns()
-
-#: The old node waits for the new control, then ten seconds until nothing is kept for a while.
-ENDED_S = 60.0
-#: Reached are some hundredths; a machine that runs much else needs more.
-GAP_S = 1.0
 
 
 @pytest.fixture(params=[None, PASSWORD], ids=["clear", "encrypted"])
@@ -35,21 +29,6 @@ async def lab(request: pytest.FixtureRequest) -> AsyncIterator[Lab]:
         for host in built.hosts:
             await host.wait_established(1)
         yield built
-
-
-async def stand_by(lab: Lab, host: Host, *options: str) -> Process:
-    """Start a second node on a host; return once it is ready to take over."""
-    password = PASSWORD if (host.run_path / "password").exists() else None
-    peers = [other.address for other in lab.hosts if other is not host]
-    ready = host.run_path / "ready"
-    ready.unlink(missing_ok=True)
-    node = host.spawn(
-        *host.launch_argv(peers=peers, password=password),
-        *("--standby", "--ready-file", f"/run/{host.name}/ready", *options),
-        env=weft_environment(host.code),
-    )
-    await until(ready.exists, "the second node stands by")
-    return node
 
 
 @pytest.mark.alone

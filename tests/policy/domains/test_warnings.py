@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.cluster.server import CLUSTER_POLICIES, SLICES, SYSTEM_SERVICES
 from tests.host.netns_host import in_netns, ruleset, sh
-from tests.policy.test_service import running, serving
+from tests.policy.served import running, serving
 from tests.waiting import until
 from weftnet.contract.warnings import WarningCode
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket

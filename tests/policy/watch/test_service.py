@@ -14,7 +14,7 @@ import pytest
 from anyio.abc import Process
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from tests.api.test_users import ask
+from tests.api.served import ask
 from tests.http_clients import async_unix_transport
 from tests.policy.watch.nodes import Nodes, three_nodes
 from tests.policy.watch.samples import CLOSED, DB, SCANNER, WEB, denial, packet

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from tests.router.fakes import FakeSocket, apply
-from tests.router.test_peer_table import P1, US
+from tests.router.tables import P1, US
 from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.contract.ipc import Connection, OpenPath, OverlayFailed, Peer, Snapshot, ToControl
 from weftnet.crypto.renewal import EXPIRED, LIFETIME_S

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.native.crypto.test_seal import FORWARDER, NAMES, NOW_S, Node, as_gso_batches, some_frames
+from tests.native.crypto.nodes import FORWARDER, NAMES, NOW_S, Node, as_gso_batches, some_frames
 from weftnet.contract.counters import Counter
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.renewal import GRACE_S, INTERVAL_S, Renewal

@@ -8,7 +8,7 @@ from typing import cast
 import msgspec
 import pytest
 
-from tests.router.fast_path.test_fast_path import (
+from tests.router.fast_path.node import (
     ADDR,
     CLEAR,
     P1,

@@ -11,7 +11,7 @@ import pytest
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from tests.router.fast_path.test_fast_path import CLEAR
+from tests.router.fast_path.node import CLEAR
 from weftnet.capture.tap import open_tap
 from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath

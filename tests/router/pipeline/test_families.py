@@ -17,8 +17,8 @@ from pyroute2 import IPRoute
 from scapy.layers.inet import UDP
 from scapy.layers.inet6 import IPv6
 
-from tests.native.encapsulation.test_encap import ip4_frame
-from tests.native.io.test_udp import BUFFER, THEIRS, prepared
+from tests.native.encapsulation.frames import ip4_frame
+from tests.native.io.batches import BUFFER, THEIRS, prepared
 from tests.native.namespace import in_new_netns, set_mtu
 from tests.native.world import World, datagram, forwarder_of, frame_of, name_of, record
 from weftnet.base.errors import ConfigError

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.capture.fake_port import FakePort
-from tests.native.encapsulation.test_encap import ip4_frame
+from tests.native.encapsulation.frames import ip4_frame
 from tests.native.world import (
     BROADCAST,
     STP,

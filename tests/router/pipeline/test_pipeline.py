@@ -9,7 +9,7 @@ import anyio.lowlevel
 import pytest
 
 from tests.capture.fake_port import FakePort
-from tests.native.encapsulation.test_encap import ip4_frame
+from tests.native.encapsulation.frames import ip4_frame
 from tests.native.flows import Segment
 from tests.native.world import (
     BROADCAST,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import anyio
 import pytest
 
-from tests.native.io.test_udp import Pair, free_port, prepared, towards
+from tests.native.io.batches import Pair, free_port, prepared, towards
 from tests.native.world import World, datagram, frame_of, record
 from weftnet.base.ip import Family
 from weftnet.native import lib

@@ -273,3 +273,35 @@ class _Life:
         ring = RingState(self.net.universe.range, ghost, tuple(tokens), ())
         data = wire.encode_state(GossipState(0, {}, None, ring))
         node.receive(PHANTOM, "gossip", data)
+
+
+KINDS = {
+    "calm": {},
+    "bad_network": {"faults": Faults(loss=0.2, duplicate=0.2, delay_s=2.0)},
+    "partitions": {"partitions": True},
+    "crashes": {"faults": Faults(crash=0.1)},
+    "slow_disks": {"faults": Faults(crash=0.15, disk_full=0.15, disk_s=2.0)},
+    "full_disks": {"faults": Faults(disk_full=0.2)},
+    "jumps": {"jumps": True, "faults": Faults(loss=0.05)},
+    "takeover": {"takeover": True},
+    "wipes": {"wipes": True},
+    "seeds": {"mode": Mode.SEED, "partitions": True},
+    "restores": {"restores": True},
+    "twice": {"twice": True},
+    "steals": {"steals": True},
+    "lies": {"lies": True},
+    "weave": {"weave": 2, "partitions": True},
+    "weave_faults": {
+        "weave": 2,
+        "faults": Faults(loss=0.1, duplicate=0.1, delay_s=1.0, crash=0.05),
+    },
+    "weave_takeover": {"weave": 1, "takeover": True},
+    "weave_twice": {"weave": 1, "twice": True},
+    "weave_steals": {"weave": 1, "steals": True},
+    "all": {
+        "faults": Faults(loss=0.1, duplicate=0.1, delay_s=1.0, crash=0.05, disk_full=0.05),
+        "partitions": True,
+        "jumps": True,
+        "takeover": True,
+    },
+}

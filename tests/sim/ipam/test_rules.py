@@ -10,10 +10,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.sim.ipam.lives import Plan, live
+from tests.sim.ipam.lives import KINDS, Plan, live
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.operators import History, operate
-from tests.sim.ipam.test_lives import KINDS
 from tests.sim.ipam.weave_peer import WeaveNode
 from weftnet.base.errors import WeftError
 from weftnet.ipam.allocator.hold_down import HoldDown

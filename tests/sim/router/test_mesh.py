@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.native import wire
-from tests.native.encapsulation.test_coalesce import cut_again, plain
+from tests.native.encapsulation.frames import cut_again, plain
 from tests.native.flows import Segment
 from tests.native.world import BROADCAST, frame_of, mac_of
 from tests.router.fakes import apply

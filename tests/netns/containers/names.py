@@ -1,0 +1,60 @@
+"""Containers with names, their DNS clients, and an upstream server."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.netns.support import http_get
+from weftnet.lab.guest import Guest
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+from weftnet.lab.node import Node
+
+#: A server on each host that knows all names of example.org, as the host's own resolver would be.
+UPSTREAM = "127.0.0.3"
+FOREIGN = "192.0.2.7"
+
+
+def write(directory: Path, name: str, text: str) -> None:
+    (directory / name).write_text(text)
+
+
+def resolv_conf(host: Host, upstream: str = UPSTREAM) -> str:
+    """Make the host's resolver file, as its node sees it."""
+    write(host.run_path, "resolv.conf", f"nameserver {upstream}\n")
+    return f"/run/{host.name}/resolv.conf"
+
+
+def start_upstream(host: Host, upstream: str = UPSTREAM) -> None:
+    host.spawn(
+        *("dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--pid-file=", "--user=root"),
+        *(f"--listen-address={upstream}", "--bind-interfaces", "--no-resolv", "--no-hosts"),
+        f"--host-record=www.example.org,{FOREIGN}",
+        "--local=/example.org/",
+    )
+
+
+async def follow(client: Node, host: Host) -> None:
+    """Give a container the resolver settings that ``weft dns-args`` prints."""
+    words = (await host.ask_weft("dns-args")).split()
+    search = [word.partition("=")[2] for word in words if word.startswith("--dns-search=")]
+    servers = [word.partition("=")[2] for word in words if word.startswith("--dns=")]
+    text = "".join(f"nameserver {each}\n" for each in servers) + f"search {' '.join(search)}\n"
+    script = "cat > /run/$0.conf && mount --bind /run/$0.conf /etc/resolv.conf"
+    await client.run("sh", "-c", script, client.name, stdin=text.encode())
+
+
+async def new_container(lab: Lab, host: Host, name: str, *words: str) -> Guest:
+    guest = lab.new_guest(host, name)
+    await guest.attach(*words)
+    await follow(guest, host)
+    return guest
+
+
+async def names_of(host: Host) -> set[str]:
+    return {line.split()[0] for line in (await http_get(host, "/status/dns")).splitlines()}
+
+
+async def dig(client: Node, *words: str) -> list[str]:
+    done = await client.run("dig", "+short", "+search", "+time=3", "+tries=1", *words, check=False)
+    return done.stdout.split()

@@ -1,0 +1,79 @@
+"""The policy service with an API server and a real kernel, without a whole node."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import anyio
+
+from tests.cluster.server import NAMESPACES, PODS, POLICIES, ApiServer, listen
+from weftnet.base.names import PeerName
+from weftnet.cluster.api import Api, Server
+from weftnet.mesh.node import MeshNode
+from weftnet.mesh.options import MeshOptions
+from weftnet.policy.knowledge.announcements import encode
+from weftnet.policy.knowledge.channel import PodChannel
+from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.service import PolicyService, PolicySettings
+
+LOCAL = Attached("vethwepl1", ("10.32.0.1",), "x/a", "uid-a")
+
+
+@dataclass
+class Node:
+    """A node's enforcement, with the API server that it watches."""
+
+    api: ApiServer
+    service: PolicyService
+    mesh: MeshNode
+
+    def pod(self, name: str, *addresses: str, **labels: str) -> None:
+        """Add a pod to the API, or replace it."""
+        meta = {"name": name, "namespace": "x", "uid": f"uid-{name}", "labels": labels}
+        status = {"podIPs": [{"ip": each} for each in addresses]}
+        self.api.collections[PODS].put({"metadata": meta, "status": status})
+
+    def policy(self, name: str, **spec: Any) -> None:
+        """Apply a NetworkPolicy."""
+        meta = {"name": name, "namespace": "x"}
+        self.api.collections[POLICIES].put({"metadata": meta, "spec": spec})
+
+    def announce(self, pod: Attached, *hosts: str) -> None:
+        """Receive another node's announcement."""
+        for message in encode([pod], ("192.0.2.1",), hosts):
+            channel = self.service._channel
+            channel.on_broadcast(PeerName.from_int(2), message, self.mesh.now())
+
+
+@asynccontextmanager
+async def running(api: ApiServer, own=(("192.0.2.9",), ["10.32.0.9"])) -> AsyncIterator[Node]:
+    """Run the enforcement for the pod x/a."""
+    mesh = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1))
+    settings = PolicySettings(Api(Server.of(api.environ)), "weave", api.account.parent)
+    service = PolicyService(
+        settings,
+        lambda on_update: PodChannel(mesh, on_update),
+        SimpleNamespace(own_addresses=lambda: own, node_addresses=lambda: ()),
+    )
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(service.run)
+        service.set_attached([LOCAL])
+        yield Node(api, service, mesh)
+        tasks.cancel_scope.cancel()
+
+
+@contextmanager
+def serving() -> Iterator[ApiServer]:
+    """Run an API server with the namespace x, in a directory of its own."""
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        ApiServer(Path(directory) / "account", listen()) as api,
+    ):
+        api.collections[NAMESPACES].put({"metadata": {"name": "x"}})
+        yield api
