@@ -312,11 +312,13 @@ GOALS = (
     ),
     Goal("fdb_100k_pps_over_10", "packets/s, 100,000 ÷ 10 FDB entries", reach=0.8),
     Goal("peers_1000_pps_over_10", "packets/s, 1,000 ÷ 10 peers", reach=0.8),
-    Goal("tcp1_secretbox_over_plain", "TCP, 1 stream, secretbox ÷ in clear", reach=0.33, aim=0.55),
-    Goal("tcp1_gcm_over_plain", "TCP, 1 stream, AES-256-GCM ÷ in clear", reach=0.75, aim=0.9),
+    Goal(
+        "tcp1_secretbox_over_plain", "TCP, 1 stream, secretbox ÷ unencrypted", reach=0.33, aim=0.55
+    ),
+    Goal("tcp1_gcm_over_plain", "TCP, 1 stream, AES-256-GCM ÷ unencrypted", reach=0.75, aim=0.9),
     Goal(
         "udp64_gcm_over_plain",
-        "UDP, 64 bytes, received packets/s, AES-256-GCM ÷ in clear",
+        "UDP, 64 bytes, received packets/s, AES-256-GCM ÷ unencrypted",
         reach=0.7,
         aim=0.85,
     ),
@@ -360,6 +362,13 @@ GOALS = (
         unit="%",
     ),
     Goal(
+        "idle_300_kb_per_s",
+        "received by an idle node among 300 peers",
+        at_least=False,
+        unit="kB/s",
+        digits=0,
+    ),
+    Goal(
         "idle_1000_cpu_percent",
         "CPU of an idle control among 1,000 peers, of one core",
         reach=0.5,
@@ -390,6 +399,13 @@ GOALS = (
         digits=1,
     ),
     Goal(
+        "change_300_ms",
+        "CPU of control for one changed record among 300 peers",
+        at_least=False,
+        unit="ms",
+        digits=0,
+    ),
+    Goal(
         "change_1000_ms",
         "CPU of control for one changed record among 1,000 peers",
         reach=50,
@@ -404,6 +420,20 @@ GOALS = (
         aim=250,
         at_least=False,
         unit="ms",
+        digits=0,
+    ),
+    Goal(
+        "topology_300_mb",
+        "memory that control needs for 300 peers",
+        at_least=False,
+        unit="MB",
+        digits=0,
+    ),
+    Goal(
+        "topology_1000_mb",
+        "memory that control needs for 1,000 peers",
+        at_least=False,
+        unit="MB",
         digits=0,
     ),
     Goal(

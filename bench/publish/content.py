@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from bench.environment import BUSY_PERCENT, Run
-from bench.parts import PARTS
+from bench.figures import Figures
 from bench.publish import chart
 from bench.publish.chart import Series
 from bench.publish.selection import Selection
@@ -22,14 +23,14 @@ ENCRYPTED_CHART: Final = "benchmarks/encrypted.svg"
 _CLEAR: Final = {
     "raw": "bridges, no overlay",
     "vxlan": "kernel VXLAN",
-    "weft": "Weftnet, fast path (default)",
+    "weft": "Weftnet, default",
     "uncached": "Weftnet, no flow cache",
-    "sleeve": "Weftnet, C threads",
+    "sleeve": "Weftnet, workers",
     "pipeline": "Weftnet, anyio pipeline",
 }
 _LOCAL: Final = {"bridge": "plain bridge"} | {name: _CLEAR[name] for name in paths.CACHE_VARIANTS}
 _CIPHERS: Final = {
-    "plain": "Weftnet, C threads, in clear",
+    "plain": "Weftnet, workers, unencrypted",
     "gcm": "Weftnet, AES-256-GCM",
     "secretbox": "Weftnet, secretbox",
 }
@@ -40,9 +41,21 @@ _CRR: Final = "New connections/s"
 _REDIS: Final = "Redis, requests/s"
 _UDP: Final = f"UDP, {UDP_PAYLOAD_BYTES} bytes, packets/s"
 _UDP_REASON: Final = (
-    "Weftnet's UDP figure comes from its router, not from the kernel's fast path: it packs a flood"
-    " of small datagrams into few large ones."
+    "Weftnet's UDP figure comes from its router, not from the kernel's fast path: the router packs"
+    " a flood of small datagrams\ninto few large ones, while kernel VXLAN sends each one alone."
 )
+#: The parts with too many figures for one table: regions, and a pattern for the keys of each.
+#: The first match counts. All other figures stand in the region that has the part's name.
+_SUBJECTS: Final = {
+    "system": {
+        "latency": r"^rtt_|^loss",
+        "vxlan-ratios": r"_over_vxlan",
+        "cache-ratios": r"_over_un(cached|hooked)",
+        "local-ratios": r"^local_",
+    },
+    "ciphers": {"cipher-cost": r"_over_plain"},
+    "mesh": {"mesh-idle": r"^idle_|^control_cpu", "mesh-memory": r"_mb"},
+}
 #: The first series of a table are also in its chart.
 _PANELS: Final = 4
 
@@ -108,71 +121,62 @@ def _paths(picture: str, labels: Mapping[str, str], columns: Sequence[Series]) -
     return f"![Bar chart of the table below]({picture})\n\n{table}"
 
 
-def _next_to(other: str, measured: Iterable[Series]) -> list[list[str]]:
-    """Return a row for each series: the default's median, that of ``other``, and their ratio."""
-    rows = []
-    for series in measured:
-        ours, theirs = series.median("weft"), series.median(other)
-        rows.append([series.title, series.text(ours), series.text(theirs), f"{ours / theirs:.2f}"])
-    return rows
-
-
 def _cache(found: Selection) -> str:
     measured = (
-        Series("From container to container", found.system.rr_per_s),
         Series("From a container to a ClusterIP Service", found.system.service_rr_per_s),
         Series("From host to host, outside the overlay", found.system.host_rr_per_s),
     )
-    rows = _next_to("uncached", (series for series in measured if series.rounds))
-    return _table([_RR, "Default", "`--no-flow-cache`", "Ratio"], rows)
-
-
-def _figures(found: Selection) -> str:
-    rows = []
-    for goal in GOALS:
-        if (value := found.figures.values.get(goal.key)) is not None:
-            ends = found.figures.spread.get(goal.key, ())
-            spread = " to ".join(f"{end:,.{goal.digits}f}" for end in ends)
-            label = goal.label + _caveats(found).get(goal.key.partition("_over_")[2], "")
-            rows.append([label, goal.text(value), spread, f"`{goal.key}`"])
-    table = _table(["Figure", "Measured", "Single rounds", "Key in `summary.json`"], rows)
-    absent = ", ".join(f"`{name}`" for name in PARTS if name not in found.runs)
-    return f"{table}\n\nParts that are not in this run: {absent}." if absent else table
-
-
-def _commit(record: Run) -> str:
-    changed = " with uncommitted changes" if record.commit.endswith("+") else ""
-    return f"commit {record.commit.removesuffix('+')}{changed}"
-
-
-def _machine(found: Selection) -> str:
-    """Return a sentence on machine and date, and a warning if other work disturbed a part."""
-    record = found.run
-    text = (
-        f"Measured on {record.began:%Y-%m-%d} between network namespaces of one machine:"
-        f" {record.cpu}, {record.cores} cores, Linux {record.kernel}."
+    rows = (
+        [series.title, *(series.text(series.median(name)) for name in ("weft", "uncached"))]
+        for series in measured
+        if series.rounds
     )
-    if any(each.busy_before_percent > BUSY_PERCENT for each in found.runs.values()):
-        text += " **The machine was busy with other work, so the figures are doubtful.**"
-    return text
+    return _table([_RR, "Default", "`--no-flow-cache`"], rows)
 
 
-def _run(found: Selection) -> str:
-    record, settings = found.run, found.system.settings
+def _machine(record: Run) -> str:
+    return f"{record.cpu}, {record.cores} cores, Linux {record.kernel}"
+
+
+def _busy_warning(*records: Run) -> str:
+    if any(each.busy_before_percent > BUSY_PERCENT for each in records):
+        return " **The machine was busy with other work, so the figures are doubtful.**"
+    return ""
+
+
+def _part_regions(
+    part: str, figures: Figures, record: Run, caveats: Mapping[str, str]
+) -> dict[str, str]:
+    """Return a part's tables by region. The record of its run follows the last table."""
+    subjects = _SUBJECTS.get(part, {})
+    rows: dict[str, list[list[str]]] = {region: [] for region in (*subjects, part)}
+    for goal in GOALS:
+        if (value := figures.values.get(goal.key)) is not None:
+            ends = figures.spread.get(goal.key, ())
+            spread = " to ".join(f"{end:,.{goal.digits}f}" for end in ends)
+            label = goal.label + caveats.get(goal.key.partition("_over_")[2], "")
+            matching = (name for name, keys in subjects.items() if re.search(keys, goal.key))
+            rows[next(matching, part)].append([label, goal.text(value), spread, f"`{goal.key}`"])
+    head = ["Figure", "Measured", "Single rounds", "Key"]
+    regions = {region: _table(head, each) for region, each in rows.items()}
+    commit = record.commit.replace("+", " with uncommitted changes")
+    regions[part] += (
+        f"\n\n`python -m bench {part}` on {record.began:%Y-%m-%d}: {_machine(record)},"
+        f" {record.busy_before_percent:.0f} % busy before.\n"
+        f"Weftnet {record.version} (commit {commit}), Python {record.python}."
+        f"{_busy_warning(record)}"
+    )
+    return regions
+
+
+def _settings(found: Selection) -> str:
+    settings = found.system.settings
     rounds = len(found.system.tcp1_gbps["weft"]), len(found.ciphers.tcp1_gbps["gcm"])
     software = (
-        f"Weftnet {record.version} ({_commit(record)}) on Python {record.python}."
-        f" Rounds: {rounds[0]} in clear, {rounds[1]} encrypted."
+        f"Rounds: {rounds[0]} unencrypted, {rounds[1]} encrypted."
         f" MTU: {settings['container_mtu']} in the containers,"
         f" {settings['underlay_mtu']} on the underlay."
         f" Redis {settings['redis_version']}."
-    )
-    parts = _table(
-        ["Part", "Began (UTC)", "Machine busy before"],
-        (
-            [f"`{name}`", f"{each.began:%Y-%m-%d %H:%M}", f"{each.busy_before_percent:.0f} %"]
-            for name, each in found.runs.items()
-        ),
     )
     rivals = []
     for name, rival in found.ciphers.rivals.items():
@@ -182,31 +186,61 @@ def _run(found: Selection) -> str:
         )
         rivals.append([_RIVALS[name], f"`{rival.version}`", rival.go, ", ".join(lengths)])
     head = ["Program", "Go module", "Built with", "Offloads seen (mean bytes per packet)"]
-    return f"{software}\n\n{parts}\n\n{_table(head, rivals)}"
+    return f"{software}\n\n{_table(head, rivals)}"
 
 
 def page_regions(found: Selection) -> dict[str, str]:
-    """Return the text of each marked region of the performance page."""
-    return {
-        "machine": _machine(found),
+    """Return the text of those regions of the performance page whose part has a result."""
+    regions = {
         "clear": _paths(CLEAR_CHART, _CLEAR, _clear_series(found)) + f"\n\n{_UDP_REASON}",
         "local": _paths(LOCAL_CHART, _LOCAL, _local_series(found)),
         "cache": _cache(found),
         "encrypted": _paths(ENCRYPTED_CHART, _encrypted_labels(found), _encrypted_series(found)),
-        "figures": _figures(found),
-        "run": _run(found),
+        "settings": _settings(found),
     }
+    for part, record in found.runs.items():
+        regions |= _part_regions(part, found.figures[part], record, _caveats(found))
+    return regions
+
+
+def _headlines(
+    head: Sequence[str], ours: str, theirs: str, measured: Sequence[Series], titles: Sequence[str]
+) -> str:
+    """Return a table of two variants: the series with these titles, and always the weakest."""
+    ratios = {series.title: series.median(ours) / series.median(theirs) for series in measured}
+    weakest = min(ratios, key=ratios.__getitem__)
+    rows = (
+        [
+            series.title,
+            *(series.text(series.median(variant)) for variant in (ours, theirs)),
+            f"{ratios[series.title]:.2f}" + (", the weakest" if series.title == weakest else ""),
+        ]
+        for series in measured
+        if series.title in (*titles, weakest)
+    )
+    return _table([*head, "Ratio"], rows)
 
 
 def readme_regions(found: Selection) -> dict[str, str]:
-    """Return the README's rows next to kernel VXLAN."""
-    rows = _next_to("vxlan", _clear_series(found))
-    table = _table(["Between two containers, in clear", "Weftnet", "Kernel VXLAN", "Ratio"], rows)
-    link = "[All results, also encrypted and next to wireguard-go and Nebula](docs/benchmarks.md)."
-    notes = f"{_UDP_REASON}\nAll rows are for IPv4."
-    if (ipv6 := found.figures.values.get("tcp6_over_tcp4")) is not None:
-        notes += f" By IPv6, one TCP stream has {ipv6:.2f} of that throughput."
-    return {"results": f"{table}\n\n{notes}\n\n{_machine(found)}\n{link}"}
+    """Return the README's rows next to kernel VXLAN and wireguard-go, and its figure of IPv6."""
+    head = ["Between two containers, unencrypted", "Weftnet", "Kernel VXLAN"]
+    plain = _headlines(head, "weft", "vxlan", _clear_series(found), (_TCP1, _RR, _CRR, _UDP))
+    head = ["Encrypted", "Weftnet", _encrypted_labels(found)["wireguard_go"]]
+    encrypted = _headlines(head, "gcm", "wireguard_go", _encrypted_series(found), (_TCP1,))
+    record = found.runs["system"]
+    run = (
+        f"Measured with IPv4 on {record.began:%Y-%m-%d}, between network namespaces of one machine:"
+        f" {_machine(record)}.{_busy_warning(record, found.runs['ciphers'])}"
+    )
+    regions = {"results": f"{plain}\n\n{_UDP_REASON}\n\n{encrypted}\n\n{run}"}
+    if "families" in found.runs:
+        ratio = found.figures["families"].values["tcp6_over_tcp4"]
+        regions["ipv6"] = (
+            f"With IPv6, one unencrypted TCP stream has {ratio:.2f} of the throughput with IPv4"
+            f" ([measured separately](docs/benchmarks.md#ipv6))."
+            f"{_busy_warning(found.runs['families'])}"
+        )
+    return regions
 
 
 def charts(found: Selection) -> dict[str, str]:
@@ -214,7 +248,7 @@ def charts(found: Selection) -> dict[str, str]:
     clear, encrypted = _clear_series(found)[:_PANELS], _encrypted_series(found)[:_PANELS]
     labels = _encrypted_labels(found)
     return {
-        CLEAR_CHART: chart.bars("Paths in clear", _CLEAR, paths.MESHES, clear),
+        CLEAR_CHART: chart.bars("Unencrypted paths", _CLEAR, paths.MESHES, clear),
         LOCAL_CHART: chart.bars("On one host", _LOCAL, paths.MESHES, _local_series(found)),
         ENCRYPTED_CHART: chart.bars("Encrypted paths", labels, ciphers.VARIANTS, encrypted),
     }

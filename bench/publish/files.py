@@ -1,6 +1,7 @@
 """The writing of the published files. Of a page only the marked regions change.
 
-A region lies between a line ``<!-- NAME -->`` and a line ``<!-- /NAME -->``.
+A region lies between a line ``<!-- NAME -->`` and a line ``<!-- /NAME -->``. The regions of a part
+without a result stay as they are, with the date and the machine of their own run.
 """
 
 from __future__ import annotations
@@ -48,6 +49,6 @@ def publish(results: Path, root: Path) -> list[str]:
         except OSError as err:
             raise PublishError(f"cannot write {path}: {err.strerror}") from err
     return [
-        *(f"left out {name}: {reason}" for name, reason in found.left_out.items()),
+        *(f"left out {name}: its run was not recorded" for name in found.unrecorded),
         f"published {', '.join(found.runs)} in {', '.join(map(str, files))}",
     ]

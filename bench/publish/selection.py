@@ -1,7 +1,8 @@
-"""The choice of the kept results that may be published together.
+"""The choice of the kept results that may be published.
 
-``bench/results`` has the last result of each part, however old. Only those of the same commit on
-the same machine as the data path's belong on one page.
+``bench/results`` has the last result of each part, however old, so each is published with the
+record of its own run. ``system`` and ``ciphers`` share the README's table, and must be of one
+commit on one machine.
 """
 
 from __future__ import annotations
@@ -28,22 +29,18 @@ class PublishError(WeftError):
 
 @dataclass(slots=True, frozen=True)
 class Selection:
-    """The results to publish. ``runs`` and ``left_out`` (the reasons) are keyed by part."""
+    """The results to publish. ``figures`` and ``runs`` are keyed by part."""
 
     system: SystemResult
     ciphers: CipherResult
-    figures: Figures
+    figures: dict[str, Figures]
     runs: dict[str, Run]
-    left_out: dict[str, str]
-
-    @property
-    def run(self) -> Run:
-        """The run of the system part, whose code and machine all others share."""
-        return self.runs["system"]
+    #: The parts that have a result, but no record of its run.
+    unrecorded: list[str]
 
 
 def select(directory: Path) -> Selection:
-    """Read the results in ``directory`` that belong together.
+    """Read the results in ``directory`` whose run was recorded.
 
     Raises:
         PublishError: a required part has no result, or one of other code or another machine.
@@ -56,18 +53,12 @@ def select(directory: Path) -> Selection:
     }
     if missing := [name for name in REQUIRED if name not in runs]:
         raise PublishError(f"there is no result of {' and '.join(missing)}; {_REMEDY}")
-    left_out = {}
-    figures = Figures()
-    for name, result in results.items():
-        if result is None:
-            continue
-        if name not in runs:
-            left_out[name] = "its run was not recorded"
-        elif differences := runs[name].differences(runs["system"]):
-            left_out[name] = f"its run differs from that of system in {', '.join(differences)}"
-            del runs[name]
-        else:
-            PARTS[name].add(figures, result)
-    if "ciphers" in left_out:
-        raise PublishError(f"ciphers: {left_out['ciphers']}; {_REMEDY}")
-    return Selection(results["system"], results["ciphers"], figures, runs, left_out)
+    if differences := ", ".join(runs["ciphers"].differences(runs["system"])):
+        raise PublishError(
+            f"ciphers: its run differs from that of system in {differences}; {_REMEDY}"
+        )
+    figures = {name: Figures() for name in runs}
+    for name, each in figures.items():
+        PARTS[name].add(each, results[name])
+    unrecorded = [name for name in PARTS if results[name] is not None and name not in runs]
+    return Selection(results["system"], results["ciphers"], figures, runs, unrecorded)

@@ -26,6 +26,7 @@ from tests.bench.samples import cipher_result, system_result
 RUN = Run(datetime(2001, 2, 3, 4, 5, tzinfo=UTC), 1.0, "9.8.7", "abc123", "Z80", "6.1", 2, "3.11")
 CLUSTER = ClusterResult(60.0, 0.5, 85.0, 1.5)
 MARKS = "<!-- results -->\nold rows\n<!-- /results -->\n"
+IPV6_MARKS = "<!-- ipv6 -->\n<!-- /ipv6 -->\n"
 SVG = "{http://www.w3.org/2000/svg}"
 
 
@@ -46,6 +47,9 @@ class Tree:
         found = (path for path in self.root.rglob("*") if path.is_file())
         return {path.relative_to(self.root): path.read_text(encoding="utf-8") for path in found}
 
+    def region(self, name: str) -> str:
+        return self.files()[PAGE].split(f"<!-- {name} -->")[1].split(f"<!-- /{name} -->")[0]
+
     def refuses(self, message: str) -> None:
         before = self.files()
         with pytest.raises(PublishError, match=message):
@@ -59,25 +63,27 @@ def tree(tmp_path: Path) -> Tree:
     (made.root / PAGE).parent.mkdir(parents=True)
     made.results.mkdir()
     shutil.copy(ROOT / PAGE, made.root / PAGE)
-    (made.root / README).write_text(f"before\n{MARKS}after\n", encoding="utf-8")
+    (made.root / README).write_text(f"before\n{MARKS}{IPV6_MARKS}after\n", encoding="utf-8")
     made.keep("system", system_result())
     made.keep("ciphers", cipher_result())
     return made
 
 
-def test_the_readme_gets_rows_next_to_vxlan(tree: Tree) -> None:
+def test_the_readme_gets_headlines_and_the_weakest_rows(tree: Tree) -> None:
     tree.publish()
     text = tree.files()[README]
     assert text.startswith("before\n<!-- results -->\n")
-    assert text.endswith("\n<!-- /results -->\nafter\n")
+    assert text.endswith(f"\n<!-- /results -->\n{IPV6_MARKS}after\n")
     assert "old rows" not in text
     assert [line for line in text.splitlines() if line.startswith("| ")][1:] == [
         "| TCP, 1 stream, Gbit/s | 8.0 | 20.0 | 0.40 |",
         "| Requests/s | 20,000 | 25,000 | 0.80 |",
         "| New connections/s | 6,000 | 8,000 | 0.75 |",
-        "| Redis, requests/s | 60,000 | 50,000 | 1.20 |",
-        "| TCP, 4 streams, Gbit/s | 6.0 | 20.0 | 0.30 |",
+        "| TCP, 4 streams, Gbit/s | 6.0 | 20.0 | 0.30, the weakest |",
         "| UDP, 64 bytes, packets/s | 260,000 | 100,000 | 2.60 |",
+        "| Encrypted | Weftnet | wireguard-go | Ratio |",
+        "| TCP, 1 stream, Gbit/s | 8.0 | 4.0 | 2.00 |",
+        "| Requests/s | 800 | 500 | 1.60, the weakest |",
     ]
 
 
@@ -88,21 +94,23 @@ def test_the_readme_explains_udp_and_names_ipv6_if_it_was_measured(tree: Tree) -
     others = ("clear", "gcm", "gcm-tcp6", "underlay6", "underlay6-tcp6")
     tree.keep("families", FamilyResult({"clear-tcp6": [6.0]} | {name: [10.0] for name in others}))
     tree.publish()
-    assert "By IPv6, one TCP stream has 0.60 of" in tree.files()[README]
+    assert "With IPv6, one unencrypted TCP stream has 0.60 of" in tree.files()[README]
 
 
 def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:
     tree.publish()
     text = tree.files()[PAGE]
     for expected in (
-        "Measured on 2001-02-03",
+        "`python -m bench system` on 2001-02-03",
         "Z80, 2 cores, Linux 6.1",
         "Weftnet 9.8.7 (commit abc123)",
         "| Weftnet, anyio pipeline | 4.0 | 10,000 | 3,000 | 30,000 | 3.0 | 100,000 |",
         "| Weftnet, no flow cache | 6.4 | 16,000 |",
         "| plain bridge | 20.0 | 40,000 | 80,000 |",
-        "| From a container to a ClusterIP Service | 15,000 | 10,000 | 1.50 |",
-        "| From host to host, outside the overlay | 47,000 | 50,000 | 0.94 |",
+        "| From a container to a ClusterIP Service | 15,000 | 10,000 |",
+        "ClusterIP Service ÷ with --no-flow-cache | 1.50 |",
+        "| From host to host, outside the overlay | 47,000 | 50,000 |",
+        "on the uplink ÷ without | 0.94 |",
         "Redis 7.6.5.",
         "| wireguard-go | 4.0 | 500 | 100 | 1,000 | 40 |",
         "| Nebula without offloads | 2.0 |",
@@ -138,7 +146,7 @@ def test_another_part_of_the_same_commit_is_published_with_its_date(tree: Tree) 
     tree.publish()
     text = tree.files()[PAGE]
     assert "| 25.00 MB |  | `nodes_1000_rss_mb` |" in text
-    assert "| `cluster` | 2001-02-01 04:05 |" in text
+    assert "`python -m bench cluster` on 2001-02-01" in text
 
 
 def test_large_policies_and_exports_are_published(tree: Tree) -> None:
@@ -152,16 +160,43 @@ def test_large_policies_and_exports_are_published(tree: Tree) -> None:
 
 
 @pytest.mark.parametrize("other", ["commit", "cpu", "kernel"])
-def test_a_part_of_other_code_or_another_machine_is_left_out(tree: Tree, other: str) -> None:
-    tree.keep("cluster", CLUSTER, replace(RUN, **{other: "other"}))
-    assert tree.publish()[0] == f"left out cluster: its run differs from that of system in {other}"
-    assert "`nodes_1000_rss_mb` |" not in tree.files()[PAGE]
+def test_a_part_of_other_code_or_another_machine_names_its_own_run(tree: Tree, other: str) -> None:
+    tree.keep("cluster", CLUSTER, replace(RUN, **{other: "elsewhere"}))
+    tree.publish()
+    assert "elsewhere" in tree.region("cluster")
+    assert "elsewhere" not in tree.region("system")
+
+
+def test_a_part_without_a_result_keeps_what_was_published(tree: Tree) -> None:
+    tree.keep("cluster", CLUSTER)
+    tree.publish()
+    before = tree.files()
+    PARTS["cluster"].forget(tree.results)
+    tree.publish()
+    assert tree.files() == before
+
+
+def test_each_figure_stands_once_under_its_subject(tree: Tree) -> None:
+    tree.publish()
+    for key, region in (
+        ("rr_over_vxlan", "vxlan-ratios"),
+        ("rtt_over_vxlan_us", "latency"),
+        ("router_rss_mb", "system"),
+        ("tcp1_gcm_over_plain", "cipher-cost"),
+    ):
+        assert f"`{key}`" in tree.region(region)
+        assert tree.files()[PAGE].count(f"`{key}`") == 1
+
+
+def test_the_page_has_a_region_for_every_part(tree: Tree) -> None:
+    assert [name for name in PARTS if f"`python -m bench {name}`" not in tree.region(name)] == []
 
 
 def test_a_result_without_the_record_of_its_run_is_left_out(tree: Tree) -> None:
+    before = tree.region("cluster")
     (tree.results / "cluster.json").write_bytes(msgspec.json.encode(CLUSTER))
     assert tree.publish()[0] == "left out cluster: its run was not recorded"
-    assert "`nodes_1000_rss_mb` |" not in tree.files()[PAGE]
+    assert tree.region("cluster") == before
 
 
 def test_a_busy_machine_and_uncommitted_changes_are_named(tree: Tree) -> None:
