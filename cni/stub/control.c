@@ -4,6 +4,7 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <poll.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
@@ -15,12 +16,7 @@
 
 #include "stub.h"
 
-int64_t now_ms(void)
-{
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return (int64_t)now.tv_sec * 1000 + now.tv_nsec / 1000000;
-}
+static uint8_t response[RESPONSE_MAX];
 
 /* Wait until fd can be read or written, at most until the deadline. Return 0 or an errno. */
 static int await(const struct call *call, int fd, short events)
@@ -92,7 +88,7 @@ static int receive(const struct call *call, int fd, uint8_t *into, size_t len)
 }
 
 /* Return the length that four bytes hold, big endian. */
-size_t get_length(const uint8_t *from)
+static size_t get_length(const uint8_t *from)
 {
     return (size_t)from[0] << 24 | (size_t)from[1] << 16 | (size_t)from[2] << 8 | from[3];
 }
@@ -144,7 +140,7 @@ static int is_launched(const struct call *call)
  * updated, and after a failure a runtime reports that the whole host has no network. Control keeps
  * the time as that of a file next to its socket.
  */
-int has_served_lately(const struct call *call)
+static int has_served_lately(const struct call *call)
 {
     static const char suffix[] = ".served";
     char path[VALUE_MAX + sizeof suffix];
@@ -184,7 +180,7 @@ static int connect_with_retries(const struct call *call)
 /* Send the request to control and receive the response. Return 0 or an errno. After 0 the response
 has
    *response_len bytes, at least a whole header. */
-int call_control(const struct call *call, size_t *response_len)
+static int call_control(const struct call *call, size_t *response_len)
 {
     const int fd = connect_with_retries(call);
     if (fd < 0)
@@ -202,4 +198,58 @@ int call_control(const struct call *call, size_t *response_len)
     if (*response_len < RESPONSE_HEADER_LEN || *response_len > sizeof response)
         return EPROTO;
     return receive(call, fd, response, *response_len);
+}
+
+static int without_control(const struct call *call, int reason)
+{
+    static const char message[] = "the node service does not respond";
+    const char *help = call->is_netavark ? "start it with 'weft launch --detach', or see 'weft status'"
+                                         : "is the weave-net pod (DaemonSet weave-net in kube-system), or weft "
+                                           "launch, running on this node?";
+    const int is_status = strcmp(call->command, "STATUS") == 0;
+    const int code = is_status ? CODE_UNAVAILABLE : CODE_TRY_AGAIN;
+    if (is_status && has_served_lately(call))
+        return 0;
+    if (strcmp(call->command, "DEL") != 0)
+        return fail(call, code, message, "%s: %s; %s", call->socket, strerror(reason), help);
+    const char *id = getenv("CNI_CONTAINERID"), *ifname = getenv("CNI_IFNAME");
+    if (!is_name(id, ID_MAX, 0))
+        return fail(call, CODE_BAD_ENVIRONMENT, "environment variable CNI_CONTAINERID is missing or invalid",
+                    "needed for DEL");
+    if (!is_name(ifname, IFNAME_MAX, 1))
+        return fail(call, CODE_BAD_ENVIRONMENT, "environment variable CNI_IFNAME is missing or invalid",
+                    "needed for DEL");
+    const int failed = store_pending(call, id, ifname);
+    if (failed != 0)
+        return fail(call, CODE_TRY_AGAIN, message, "%s: %s; and the release cannot be written to %s: %s; %s",
+                    call->socket, strerror(reason), call->pending, strerror(failed), help);
+    fprintf(stderr, "%s: %s: %s; the release is pending in %s\n", call->name, call->socket, strerror(reason),
+            call->pending);
+    return 0;
+}
+
+/* Send the request to control, and print its response. Return the exit status. */
+int forward(const struct call *call)
+{
+    static const char netavark_error[] = "{\"error\"";
+    const size_t len = call->len - 4;
+    for (int at = 0; at < 4; at++)
+        request[at] = (uint8_t)(len >> (24 - 8 * at));
+    request[4] = PROTOCOL_VERSION;
+    size_t response_len = 0;
+    const int reason = call_control(call, &response_len);
+    if (reason != 0)
+        return without_control(call, reason);
+    const size_t errors_len = get_length(response + 1);
+    if (errors_len > response_len - RESPONSE_HEADER_LEN)
+        return without_control(call, EPROTO);
+    write_all(STDERR_FILENO, response + RESPONSE_HEADER_LEN, errors_len);
+    const uint8_t *output = response + RESPONSE_HEADER_LEN + errors_len;
+    const size_t output_len = response_len - RESPONSE_HEADER_LEN - errors_len;
+    /* a DEL fails in the form of CNI, and so does any call to a node of an earlier release */
+    if (call->is_netavark && response[0] != 0 &&
+        memmem(output, output_len, netavark_error, strlen(netavark_error)) != output)
+        return fail(call, 0, "the node refused the call; is it older than this plugin?", "%.*s", (int)output_len,
+                    (const char *)output);
+    return write_all(STDOUT_FILENO, output, output_len) == 0 ? response[0] : 1;
 }

@@ -1,10 +1,12 @@
 /* Declarations that the files of the stub share. The program serves a single call, so its buffers
-   are global. */
+   are global. Each file calls only those that are listed before it. */
 #ifndef WEFT_STUB_H
 #define WEFT_STUB_H
 
 #include <stddef.h>
 #include <stdint.h>
+
+#define NEWEST_VERSION "1.1.0"
 
 enum {
     CODE_BAD_ENVIRONMENT = 4,
@@ -33,10 +35,9 @@ enum {
     STATUS_GRACE_S = 60, /* STATUS succeeds for so long after the node last served containers */
 };
 
-/* The request is filled once, from the environment and standard input. Both buffers are too large
+/* The request is filled once, from the environment and standard input. It is too large
    for struct call, which is on the stack. */
 extern uint8_t request[HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX + CONFIG_MAX + 4];
-extern uint8_t response[RESPONSE_MAX];
 
 struct call {
     const char *name; /* the plugin's name, by which the runtime called this program */
@@ -58,20 +59,8 @@ const uint8_t *find_object(const uint8_t *text, size_t *len, const char *key);
 int find_value(const uint8_t *text, size_t len, const char *key, char *out, size_t out_len);
 size_t append_string(char *out, size_t out_len, size_t at, const char *text);
 
-/* control.c */
+/* call.c */
 int64_t now_ms(void);
-size_t get_length(const uint8_t *from);
-int call_control(const struct call *call, size_t *response_len);
-int has_served_lately(const struct call *call);
-
-/* pending.c */
-int is_name(const char *text, size_t max, int ifname);
-int store_pending(const struct call *call, const char *id, const char *ifname);
-
-/* netavark.c */
-int serve_netavark(struct call *call, int argc, char **argv);
-
-/* weft_cni.c */
 int write_all(int fd, const void *data, size_t len);
 __attribute__((format(printf, 4, 5))) int fail(const struct call *call, int code, const char *message,
                                                const char *format, ...);
@@ -79,6 +68,12 @@ int gather(struct call *call);
 int read_input(struct call *call);
 void scan_config(struct call *call, const uint8_t *text, size_t len);
 void set_timeout(struct call *call, double timeout_s);
+
+/* pending.c */
+int is_name(const char *text, size_t max, int ifname);
+int store_pending(const struct call *call, const char *id, const char *ifname);
+
+/* control.c */
 int forward(const struct call *call);
 
 #endif

@@ -4,7 +4,7 @@
  * packet may come out; the frames are not compared in this case, since they may be fragmented.
  * Input: operations, see add_record() */
 #include "packets/bytes.h"
-#include "datapath.h"
+#include "base/datapath.h"
 #include "node.h"
 
 #define COMPARE_MAX 300u

@@ -3,7 +3,7 @@
  * order and with correct checksums, or not at all.
  * Input: mtu and stack fragmentation (3) | operations, see put_frame() */
 #include "packets/bytes.h"
-#include "datapath.h"
+#include "base/datapath.h"
 #include "node.h"
 
 #define SENT_MAX 64u

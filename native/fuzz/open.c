@@ -2,7 +2,7 @@
  * Only unchanged datagrams may come out, each once.
  * Input: cipher, then operations, see LLVMFuzzerTestOneInput() */
 #include "packets/bytes.h"
-#include "datapath.h"
+#include "base/datapath.h"
 #include "node.h"
 
 #define RAW_MAX 2048u

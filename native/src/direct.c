@@ -9,7 +9,7 @@
  *
  * The threads do not spin to catch a reply without a wake-up: docs/design/datapath.md has what that gains and costs.
  */
-#include "datapath.h"
+#include "base/datapath.h"
 
 #include <errno.h>
 #include <signal.h>

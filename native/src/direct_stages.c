@@ -3,7 +3,7 @@
  * The threads of direct.c make these calls. A batch that needs more (a full socket, work left over, events for
  * Python) continues in the pipeline, at the stage that the return value names.
  */
-#include "datapath.h"
+#include "base/datapath.h"
 
 /* Encapsulate, seal and send; return the WN_DIRECT_ stage at which Python must continue. */
 static int transmit(wn_datapath *dp, wn_batch *batch, int port_fd, const wn_sockets *sockets, uint32_t now_s)

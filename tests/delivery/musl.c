@@ -1,6 +1,6 @@
 /* What differs with musl: the gate has to prefer its writer, and the direct threads need a larger stack.
  * Link it with --wrap=epoll_wait. It prints the stack size of a direct thread. */
-#include "datapath.h"
+#include "base/datapath.h"
 
 #include <stdio.h>
 #include <stdlib.h>

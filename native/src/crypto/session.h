@@ -2,7 +2,7 @@
 #ifndef WN_SESSION_H
 #define WN_SESSION_H
 
-#include "datapath.h"
+#include "base/datapath.h"
 
 void wn_session_free(wn_session *session);
 uint32_t wn_session_generation(const wn_session *session); /* 0: none */

@@ -9,7 +9,6 @@
  * Only those kinds of super-frames are made that the port accepts. Behind VLAN tags only TCP is joined.
  */
 #include "inject.h"
-#include "io/sockets.h"
 #include "packets/bytes.h"
 #include "stages.h"
 

@@ -3,7 +3,7 @@
 #ifndef WN_INJECT_H
 #define WN_INJECT_H
 
-#include "batch.h"
+#include "base/batch.h"
 
 static inline void wn_put_iov(wn_batch *batch, void *base, size_t len)
 {

@@ -2,7 +2,7 @@
 #ifndef WN_STAGES_H
 #define WN_STAGES_H
 
-#include "datapath.h"
+#include "base/datapath.h"
 
 /* segment.c: the plan by which a super-frame is split into pieces. */
 typedef struct wn_segments {

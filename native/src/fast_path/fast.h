@@ -1,8 +1,8 @@
-/* fast.h - types and functions that fast.c shares with the FDB and with upcalls.c. */
+/* fast.h - types and functions that fast.c shares with the FDB and with io/upcalls.c. */
 #ifndef WN_FAST_H
 #define WN_FAST_H
 
-#include "datapath.h"
+#include "base/datapath.h"
 #include "fast_load.h"
 
 struct wn_fast {

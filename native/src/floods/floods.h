@@ -2,7 +2,7 @@
 #ifndef WN_FLOODS_H
 #define WN_FLOODS_H
 
-#include "datapath.h"
+#include "base/datapath.h"
 
 #define WN_TYPE_ARP 0x0806u
 #define WN_TYPE_RARP 0x8035u

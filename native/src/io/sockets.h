@@ -2,21 +2,7 @@
 #ifndef WN_SOCKETS_H
 #define WN_SOCKETS_H
 
-#include "datapath.h"
-
-/* refusal.c. Return true if the offload may be tried now. */
-bool wn_refusal_over(const wn_refusal *refusal);
-/* Note a refusal; return true if the last result was not the same error. */
-bool wn_refusal_note(wn_refusal *refusal, int err);
-/* Note that the kernel accepted the offload. This is cheap enough for every call. */
-static inline void wn_refusal_clear(wn_refusal *refusal)
-{
-    if (__atomic_load_n(&refusal->err, __ATOMIC_RELAXED)) {
-        __atomic_store_n(&refusal->until_s, 0, __ATOMIC_RELAXED);
-        __atomic_store_n(&refusal->wait_s, 0, __ATOMIC_RELAXED);
-        __atomic_store_n(&refusal->err, 0, __ATOMIC_RELAXED);
-    }
-}
+#include "base/datapath.h"
 
 /* socket.c: open a socket on the sleeve port, for the DF channel or the other; -1 and errno if it fails. */
 int wn_udp_socket(const wn_endpoint *at, bool df, int buffer_bytes);

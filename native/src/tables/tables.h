@@ -2,7 +2,7 @@
 #ifndef WN_TABLES_H
 #define WN_TABLES_H
 
-#include "datapath.h"
+#include "base/datapath.h"
 
 /* With 100,000 MACs every FDB slot is a cache miss, so it is prefetched this many frames ahead. */
 #define WN_FDB_AHEAD 8u

@@ -6,8 +6,8 @@
 
 #include <pthread.h>
 
-#include "floods/state.h"
-#include "tables/gate.h"
+#include "flood_state.h"
+#include "gate.h"
 
 #define WN_USED_KEYS 4096u  /* fingerprints of session keys kept, so that none is used twice */
 #define WN_PEER_SOCKETS 16u /* neighbours with per-peer sockets, see io/peer_sockets.c */
@@ -40,6 +40,20 @@ typedef struct wn_refusal {
     uint32_t wait_s;
     int32_t err; /* errno of the last refusal, 0: accepted since */
 } wn_refusal;
+
+/* refusal.c. Return true if the offload may be tried now. */
+bool wn_refusal_over(const wn_refusal *refusal);
+/* Note a refusal; return true if the last result was not the same error. */
+bool wn_refusal_note(wn_refusal *refusal, int err);
+/* Note that the kernel accepted the offload. This is cheap enough for every call. */
+static inline void wn_refusal_clear(wn_refusal *refusal)
+{
+    if (__atomic_load_n(&refusal->err, __ATOMIC_RELAXED)) {
+        __atomic_store_n(&refusal->until_s, 0, __ATOMIC_RELAXED);
+        __atomic_store_n(&refusal->wait_s, 0, __ATOMIC_RELAXED);
+        __atomic_store_n(&refusal->err, 0, __ATOMIC_RELAXED);
+    }
+}
 
 /* Per-peer sockets for neighbours whose datagrams wait in the kernel; io/peer_sockets.c. */
 typedef struct wn_peer_sockets {

@@ -5,7 +5,7 @@
  */
 #include "floods/floods.h"
 #include "packets/bytes.h"
-#include "tables.h"
+#include "tables/tables.h"
 
 /* 01:80:c2:00:00:00, spanning tree: never leaves the host. */
 static const uint8_t stp_mac[WN_MAC_LEN] = {0x01, 0x80, 0xc2, 0, 0, 0};

@@ -9,8 +9,8 @@
 #include <unistd.h>
 
 #include "encapsulation/stages.h"
-#include "fast.h"
-#include "fast_maps.h"
+#include "fast_path/fast.h"
+#include "fast_path/fast_maps.h"
 #include "packets/bytes.h"
 #include "tables/tables.h"
 

@@ -1,6 +1,6 @@
-/* state.h - the part of the datapath's layout that belongs to this directory. */
-#ifndef WN_FLOODS_STATE_H
-#define WN_FLOODS_STATE_H
+/* flood_state.h - the part of the datapath's layout that belongs to floods/. */
+#ifndef WN_FLOOD_STATE_H
+#define WN_FLOOD_STATE_H
 
 #include "batch.h"
 

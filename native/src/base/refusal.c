@@ -6,7 +6,7 @@
  */
 #include <time.h>
 
-#include "sockets.h"
+#include "datapath.h"
 
 #define WAIT_FIRST_S 1u
 #define WAIT_MOST_S 64u

@@ -1,65 +1,6 @@
-/* batch.c - one batch: its memory, and the calls by which fakes, fuzzing and tests add input and copy results.
- *
- * The arena is mapped but not initialised: pages that no traffic has used cost no memory.
- */
-#include <stdlib.h>
-#include <sys/mman.h>
-
+/* batch.c - adds frames and events to a batch; fakes, fuzzing and tests also add input and copy results. */
 #include "batch.h"
-#include "crypto/session.h"
 #include "packets/bytes.h"
-
-static void *map(size_t bytes)
-{
-    void *p = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    return p == MAP_FAILED ? NULL : p;
-}
-
-static void unmap(void *p, size_t bytes)
-{
-    if (p)
-        munmap(p, bytes);
-}
-
-wn_batch *wn_batch_new(void)
-{
-    wn_batch *batch = calloc(1, sizeof *batch);
-    if (!batch)
-        return NULL;
-    batch->arena = map(WN_ARENA_BYTES);
-    batch->hdr = map(WN_HDR_BYTES);
-    batch->frames = map(WN_FRAMES * sizeof *batch->frames);
-    batch->targets = map(WN_FRAMES * WN_RECEIVERS_MAX * sizeof *batch->targets);
-    batch->recs = map(WN_RECS * sizeof *batch->recs);
-    batch->iovs = map(WN_IOVS * sizeof *batch->iovs);
-    batch->msgs = map(WN_MSGS * sizeof *batch->msgs);
-    batch->injects = map(WN_FRAMES * sizeof *batch->injects);
-    if (!batch->arena || !batch->hdr || !batch->frames || !batch->recs || !batch->iovs || !batch->msgs ||
-        !batch->injects || !batch->targets) {
-        wn_batch_free(batch);
-        return NULL;
-    }
-    batch->rx_vlen = WN_DGRAMS;
-    return batch;
-}
-
-void wn_batch_free(wn_batch *batch)
-{
-    if (!batch)
-        return;
-    unmap(batch->arena, WN_ARENA_BYTES);
-    unmap(batch->hdr, WN_HDR_BYTES);
-    unmap(batch->frames, WN_FRAMES * sizeof *batch->frames);
-    unmap(batch->targets, WN_FRAMES * WN_RECEIVERS_MAX * sizeof *batch->targets);
-    unmap(batch->recs, WN_RECS * sizeof *batch->recs);
-    unmap(batch->iovs, WN_IOVS * sizeof *batch->iovs);
-    unmap(batch->msgs, WN_MSGS * sizeof *batch->msgs);
-    unmap(batch->injects, WN_FRAMES * sizeof *batch->injects);
-    unmap(batch->seal, WN_SEAL_BYTES);
-    free(batch->opened);
-    wn_scratch_free(batch->scratch);
-    free(batch);
-}
 
 void wn_batch_reset(wn_batch *batch)
 {
