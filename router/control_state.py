@@ -17,7 +17,7 @@ from weftnet.crypto.sealed import Progress
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_link import ControlLink
-from weftnet.router.direct_paths.paths import Paths
+from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
@@ -42,7 +42,7 @@ class ControlState:
         connections: SleeveConnections,
         fast: FastPath | NoFastPath,
         packets: PacketLog | None,
-        paths: Paths | None = None,
+        paths: DirectPaths | None = None,
     ) -> None:
         self._table = table
         self._static_links = static_links
@@ -104,7 +104,7 @@ class ControlState:
             if waiting.cancelled_caught:
                 self._apply([self._table.plan_expiry(time.monotonic())])
 
-    async def drop_unpinned(self, paths: Paths) -> None:
+    async def drop_unpinned(self, paths: DirectPaths) -> None:
         """Remove each peer that only its direct path has kept, once that has ended."""
         while True:
             await paths.unpinned.wait(debounce_s=1.0)

@@ -55,11 +55,11 @@ from weftnet.router.connections.underlay import overlay_mtu, uplinks
 from weftnet.router.control_link import ControlLink
 from weftnet.router.control_state import ControlState
 from weftnet.router.datapath_events import DatapathEvents
-from weftnet.router.direct_paths.paths import Paths
+from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath
-from weftnet.router.floods.service import Floods
+from weftnet.router.floods import Floods
 from weftnet.router.flow_cache.cache import FlowCache
 from weftnet.router.handover import (
     Handover,
@@ -126,7 +126,7 @@ class Router:
         )
         self._esp_manager = EspManager(settings.port + VXLAN_PORT_STEP)
         starting = NoFastPath("the router is starting", self._table, self._esp_manager)
-        self._paths = Paths(
+        self._paths = DirectPaths(
             self._datapath,
             self._table,
             self._udp,

@@ -10,7 +10,7 @@ from weftnet.native.datapath import Batch, Event
 from weftnet.native.paths import is_path
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.static_links import StaticLinks
-from weftnet.router.direct_paths.paths import Paths
+from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath
 from weftnet.router.peer_table import PeerTable
 
@@ -25,7 +25,7 @@ class DatapathEvents:
         table: PeerTable,
         static_links: StaticLinks,
         connections: SleeveConnections,
-        paths: Paths,
+        paths: DirectPaths,
     ) -> None:
         self._table = table
         self._static_links = static_links

@@ -17,7 +17,7 @@ from weftnet.native.datapath import Datapath, ForwarderStats
 from weftnet.native.fast import FastCounts
 from weftnet.router.connections.connections import SleeveConnection, SleeveConnections
 from weftnet.router.connections.keys import ForwarderKeys
-from weftnet.router.direct_paths.paths import Paths
+from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.flow_cache.cache import FlowCache
 from weftnet.router.peer_table import PeerTable
@@ -96,7 +96,7 @@ def forwarder_reports(
 
 
 def path_reports(
-    datapath: Datapath, table: PeerTable, paths: Paths, cache: FlowCache | None
+    datapath: Datapath, table: PeerTable, paths: DirectPaths, cache: FlowCache | None
 ) -> tuple[ForwarderReport, ...]:
     """Return the report on each direct path that frames take."""
     now = time.monotonic()

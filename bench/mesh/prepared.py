@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from weftnet.base.names import PeerName
-from weftnet.control.direct_paths.wire import CHANNEL as PATHS
+from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.settings import DEFAULT_RANGE
@@ -24,7 +24,7 @@ from weftnet.mesh.gossip.peer_info import PeerInfo, Record
 from weftnet.mesh.thin.orders import ROUNDS, positions
 from weftnet.mesh.thin.surplus import CHANNEL as THIN
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
-from weftnet.mesh.topology.short_ids import SHORT_IDS
+from weftnet.mesh.topology.peers import SHORT_IDS
 
 PORT: Final = 6783
 #: Ranges that each peer owns in the ring, after some donations.

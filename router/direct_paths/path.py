@@ -10,13 +10,16 @@ answerer follows, as in ICE (RFC 8445). An end sends frames only after a respons
 are accepted, and after the MTU is known. Until then they are relayed, so none is lost.
 
 Callers pass in events with the time, send :meth:`Path.take_messages`, apply :attr:`Path.status`,
-and call :meth:`Path.timeout` at the deadline. Source of truth: docs/protocol/paths.md.
+and call :meth:`Path.timeout` at the deadline.
+
+Source of truth: docs/protocol/paths.md#messages, docs/protocol/paths.md.
 """
 
 from __future__ import annotations
 
 import enum
 import math
+import struct
 from collections.abc import Callable, Iterable
 from ipaddress import ip_address
 from typing import Final, NamedTuple
@@ -26,7 +29,10 @@ from weftnet.contract.ipc import Candidate
 from weftnet.native import lib
 from weftnet.native.paths import Use
 from weftnet.router.connections.path_mtu import PathMtu
-from weftnet.router.direct_paths.messages import Flag, Kind, Message
+
+#: The zeros of every special frame, then UID, kind, flags and value.
+_FRAME: Final = struct.Struct("!14xQBBH")
+FRAME_LEN: Final = _FRAME.size
 
 #: The first requests pass our own NAT and end behind it. If they reached the peer's NAT before its
 #: own datagrams have left, a NAT that accepts strangers would give these another port.
@@ -49,6 +55,45 @@ CANDIDATES_MAX: Final = 16
 
 Endpoint = tuple[str, int]
 NOWHERE: Final[Endpoint] = ("", 0)
+
+
+class Kind(enum.IntEnum):
+    """The kinds of messages. A response repeats its request's value; an MTU ack has the MTU."""
+
+    REQUEST = 1
+    RESPONSE = 2
+    MTU_TEST = 3
+    MTU_ACK = 4
+    CLOSE = 5
+
+
+class Flag(enum.IntFlag):
+    """What the sender of a message says about its end of the path."""
+
+    #: It accepts frames from the address to which it sends the message.
+    USE = 1
+    #: Its kernel could forward the frames by VXLAN.
+    VXLAN = 2
+    #: VXLAN heartbeats arrive there.
+    HEARD = 4
+
+
+class Message(NamedTuple):
+    """A message without its UID. Only an MTU test has another ``length``."""
+
+    kind: int
+    flags: int = 0
+    value: int = 0
+    length: int = FRAME_LEN
+
+    @classmethod
+    def of_body(cls, body: int, length: int) -> Message:
+        """Make the message of a frame from the four bytes after its UID."""
+        return cls(body >> 24, body >> 16 & 0xFF, body & 0xFFFF, length)
+
+    def encode(self, uid: int) -> bytes:
+        """Return the frame."""
+        return _FRAME.pack(uid, self.kind, self.flags, self.value).ljust(self.length, b"\0")
 
 
 class State(enum.Enum):

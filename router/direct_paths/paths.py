@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import anyio
 import msgspec
@@ -44,14 +44,26 @@ from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.native.paths import PathTable, forwarder_of
 from weftnet.router.connections.keys import ForwarderKeys, HandedKeys
 from weftnet.router.connections.path_mtu import overhead
-from weftnet.router.direct_paths.failures import Failures
-from weftnet.router.direct_paths.messages import FRAME_LEN, Message
-from weftnet.router.direct_paths.path import NOWHERE, Endpoint, Path, State, Status
+from weftnet.router.direct_paths.path import (
+    FRAME_LEN,
+    NOWHERE,
+    Endpoint,
+    Message,
+    Path,
+    State,
+    Status,
+)
 from weftnet.router.direct_paths.vxlan import PathVxlan
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.stages import Box
 from weftnet.router.pipeline.udp import SleeveSocket, path_mtu
+
+#: The first pause after a failure, and the longest; each is twice the one before.
+RETRY_FIRST_S: Final = 5.0
+RETRY_MAX_S: Final = 300.0
+#: A failure is forgotten when no frame has caused another attempt for so long after its pause.
+_KEPT_S: Final = 120.0
 
 #: The interval at which paths are checked for frames.
 POLL_S: Final = 0.5
@@ -61,6 +73,48 @@ _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
 _EXPIRED: Final = COUNTER_NAMES.index(Counter.KEYS_EXPIRED)
 
 log = logging.getLogger(__name__)
+
+
+class _Failure(NamedTuple):
+    reason: str
+    attempts: int
+    retry_at: float
+
+
+class Failures:
+    """The last failure of each peer."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[bytes, _Failure] = {}
+        self._swept_at = 0.0
+
+    def add(self, name: bytes, reason: str, now: float) -> float:
+        """Record a failure; return the time of the next attempt."""
+        self._sweep(now)
+        before = self.count(name)
+        retry_at = now + min(RETRY_FIRST_S * 2 ** min(before, 16), RETRY_MAX_S)
+        self._by_name[name] = _Failure(reason, before + 1, retry_at)
+        return retry_at
+
+    def forget(self, name: bytes) -> None:
+        """Forget the failures of a peer whose path works."""
+        self._by_name.pop(name, None)
+
+    def count(self, name: bytes) -> int:
+        """Return the number of a peer's failures in a row."""
+        failure = self._by_name.get(name)
+        return 0 if failure is None else failure.attempts
+
+    def reasons(self, now: float) -> dict[bytes, str]:
+        """Return the reason of each peer's last failure."""
+        self._sweep(now)
+        return {name: each.reason for name, each in self._by_name.items()}
+
+    def _sweep(self, now: float) -> None:
+        if now >= self._swept_at + RETRY_FIRST_S:
+            self._swept_at = now
+            kept = self._by_name.items()
+            self._by_name = {name: each for name, each in kept if now < each.retry_at + _KEPT_S}
 
 
 class HandedPath(msgspec.Struct, frozen=True):
@@ -92,7 +146,7 @@ class OpenedPath:
         return forwarder_of(self.peer)
 
 
-class Paths:
+class DirectPaths:
     """The paths by peer name, all on one event loop.
 
     ``host`` is the only address of this router, "" for any. ``fast`` is replaced once, when the

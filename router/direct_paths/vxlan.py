@@ -12,8 +12,7 @@ from weftnet.contract.ipc import OpenPath
 from weftnet.contract.overlays import FAST_ACK, VXLAN_PORT_STEP
 from weftnet.linux.xfrm import Direction
 from weftnet.native.fast import FastCounts, Vnis
-from weftnet.router.direct_paths.messages import Flag
-from weftnet.router.direct_paths.path import Path
+from weftnet.router.direct_paths.path import Flag, Path
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.fast_path.link import FastLink, FastState, SendMessage
 

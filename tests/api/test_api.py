@@ -15,7 +15,7 @@ from weftnet.api.views import status
 from weftnet.api.views.printable import json_text
 from weftnet.contract.ipc import PathMtuChanged
 from weftnet.control.membership.peers_file import parse, snapshot_of
-from weftnet.control.membership.static_membership import membership
+from weftnet.control.static_control import membership
 
 LINE = (
     PEERS + PEER_3 + '[[link]]\nbetween = ["host1", "host2"]\n'

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from tests.api.served import Served
 from tests.api.views import member, node, sample, samples
-from weftnet.api.forms import FormError, parse_peers
 from weftnet.api.guard import BODY_LEN_MAX, is_local_host, refusal, tcp_refusal
+from weftnet.api.routing import FormError, parse_peers
 
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 

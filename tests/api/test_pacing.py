@@ -8,7 +8,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from weftnet.api.pacing import PacedPage
+from weftnet.api.app import PacedResponse
 
 
 @pytest.mark.anyio
@@ -23,7 +23,7 @@ async def test_waiting_requests_share_a_page_and_none_gets_an_old_one() -> None:
     async def request() -> None:
         got.append(await page.get())
 
-    page = PacedPage(make)
+    page = PacedResponse(make)
     await request()
     async with anyio.create_task_group() as tasks:
         for _ in range(50):

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tests.api.views import THEM, forwarder, member, node, pair
 from weftnet.api.node_view import FloodsView, PeerView
-from weftnet.api.views import metrics, paths, status
+from weftnet.api.views import connections, metrics, status
 from weftnet.api.views.overview import overview
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import UnicastRoute
@@ -43,7 +43,7 @@ def test_status_has_a_line_for_each_peer():
 
 
 def test_a_node_without_paths_says_so():
-    record = paths.records(network(has_paths=False))[3]
+    record = connections.path_records(network(has_paths=False))[3]
     assert (record["Route"], record["Via"]) == ("relayed", str(THEM))
     assert record["Reason"] == "direct paths are turned off on this node"
 

@@ -10,7 +10,7 @@ import pytest
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from weftnet.api import connections
+from weftnet.api import server as api_server
 from weftnet.api.server import ApiServer
 
 
@@ -38,10 +38,10 @@ async def test_a_connection_without_a_request_ends(
     monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     async def slow(scope: Scope, receive: Receive, send: Send) -> None:
-        await anyio.sleep(2 * connections.HEAD_TIMEOUT_S)
+        await anyio.sleep(2 * api_server.HEAD_TIMEOUT_S)
         await Response()(scope, receive, send)
 
-    monkeypatch.setattr(connections, "HEAD_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(api_server, "HEAD_TIMEOUT_S", 0.2)
     server = ApiServer(slow)
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.api.served import Served, answers, ask
-from weftnet.api import loopback
+from weftnet.api import caller
+from weftnet.api.caller import find_owner
 from weftnet.api.http_addr import parse_group
-from weftnet.api.loopback import find_owner
 from weftnet.base.errors import ConfigError
 
 pytestmark = pytest.mark.root
@@ -73,7 +73,7 @@ def test_owner_of_a_connection(
         def refuse(*_: object) -> None:
             raise OSError
 
-        monkeypatch.setattr(loopback, "_ask", refuse)
+        monkeypatch.setattr(caller, "_query_sock_diag", refuse)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server((host, 0), family=family) as server:
         client = socket.create_connection(server.getsockname()[:2])

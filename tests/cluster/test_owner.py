@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from tests.cluster.server import CLUSTER_POLICIES, ApiServer, listen
 from weftnet.cluster.api import Api, Server
-from weftnet.cluster.definitions import is_defined
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.owner import Owner, check_owner, read_authorities
+from weftnet.cluster.watching import is_defined
 
 pytestmark = pytest.mark.anyio
 

@@ -31,7 +31,7 @@ from weftnet.linux.packet_filter.per_packet.rules import (
     condense,
 )
 from weftnet.linux.packet_filter.per_packet.watch import UNREADABLE
-from weftnet.migration import weave_rules
+from weftnet.migration import leftovers
 
 OVERLAY = Overlay("weave", (ip_network("10.32.0.0/12"),), uplinks=("eth0",))
 TRAFFICS = [cached_traffic("weave", 6784, family) for family in Family]
@@ -104,8 +104,8 @@ def listings(data: bytes) -> None:
             direct_access.shielded(rule, "weave")
     for each in listing:
         reverse_path.is_filter(each.get("rule", {}).get("expr", []))
-    weave_rules.plan_nft(listing, "weave")
-    weave_rules.plan(text, "weave")
+    leftovers.plan_nft(listing, "weave")
+    leftovers.plan(text, "weave")
     nft.fingerprint(listing)
     nft.holds(listing, [])
     nft.networks(listing, "s")

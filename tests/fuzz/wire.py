@@ -16,8 +16,13 @@ from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.contract import ipc
-from weftnet.control.direct_paths import wire as path_wire
-from weftnet.control.floods.wire import decode_groups, decode_unused, encode_groups, encode_unused
+from weftnet.control import direct_paths
+from weftnet.control.floods import (
+    decode_groups,
+    decode_unused,
+    encode_groups,
+    encode_unused,
+)
 from weftnet.crypto.ciphers import Cipher, choose
 from weftnet.crypto.handshake import KeyPair, session_key
 from weftnet.crypto.renewal import LIFETIME_S, Renewal
@@ -348,11 +353,11 @@ def peer_info(data: bytes) -> None:
 
 def path_offers(data: bytes) -> None:
     """Read a message of the channel WeftPaths; datagrams can be sent to each endpoint in it."""
-    message = path_wire.decode(data)
+    message = direct_paths.decode(data)
     if message is not None:
-        assert path_wire.decode(path_wire.encode(message)) == message
-    if isinstance(message, path_wire.Terms):
-        for ip, port in filter(None, map(path_wire.unpack_endpoint, message.own + message.seen)):
+        assert direct_paths.decode(direct_paths.encode(message)) == message
+    if isinstance(message, direct_paths.Terms):
+        for ip, port in filter(None, map(direct_paths.unpack_endpoint, message.own + message.seen)):
             assert 0 < port < 1 << 16
             assert not ip_address(ip).is_loopback
 

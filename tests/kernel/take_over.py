@@ -16,7 +16,7 @@ from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
 from weftnet.control import reset
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import index_of
-from weftnet.migration import weave_ipsec
+from weftnet.migration import leftovers
 from weftnet.migration.hand_back import fit_containers, make_datapath
 from weftnet.router.fast_path.check import refusal
 
@@ -32,7 +32,7 @@ def default_mode() -> None:
     adopt(LAYOUT)
     check_name_conflicts(LAYOUT)
     assert refusal(6784) == ""
-    anyio.run(weave_ipsec.remove, "weave")
+    anyio.run(leftovers.remove_ipsec, "weave")
     assert run("ip", "xfrm", "state") == run("ip", "xfrm", "policy") == ""
 
 

@@ -12,16 +12,20 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CniError
 from weftnet.cluster.reflector import Reflector
 from weftnet.ipam.address import Cidr, format_address, parse_address
-from weftnet.kube.addressing import leases
 from weftnet.kube.addressing.annotations import (
+    EXCLUSIVE_S,
     IPS,
+    RESERVED_S,
     STATEFUL_LABEL,
+    VACANT_MAX,
     Annotations,
+    Lease,
     Pod,
+    Rules,
     read_fixed_pod,
+    renew,
+    reserved_by,
 )
-from weftnet.kube.addressing.leases import Lease, renew
-from weftnet.kube.addressing.rules import Rules, reserved_by
 
 RANGE = Cidr.parse("10.32.0.0/12")
 NAMESPACES = {
@@ -141,9 +145,9 @@ def test_a_lease_begins_with_the_address_and_outlasts_the_pod() -> None:
     vacant = renew(held, {}, 100)
     assert vacant[addr].excludes("a/rival", 101)
     assert not vacant[addr].excludes("a/db-1", 101)
-    assert not vacant[addr].excludes("a/rival", 100 + leases.EXCLUSIVE_S)
-    assert renew(vacant, {}, 99 + leases.RESERVED_S) == vacant
-    assert renew(vacant, {}, 100 + leases.RESERVED_S) == {}
+    assert not vacant[addr].excludes("a/rival", 100 + EXCLUSIVE_S)
+    assert renew(vacant, {}, 99 + RESERVED_S) == vacant
+    assert renew(vacant, {}, 100 + RESERVED_S) == {}
     assert renew(vacant, pending, 200) == held
     assert renew(held, {"a/db-1": Pod("new", Annotations("10.34.0.1-10.34.0.2"), 1)}, 0) == {}
 
@@ -151,7 +155,7 @@ def test_a_lease_begins_with_the_address_and_outlasts_the_pod() -> None:
 def test_a_namespace_keeps_only_its_newest_vacant_leases() -> None:
     many = {number: Lease(f"a/db-{number}", number) for number in range(1, 1000)}
     kept = renew(many | {0: Lease("b/db-0", 0)}, {}, 1000)
-    assert kept.keys() == {0, *range(1000 - leases.VACANT_MAX, 1000)}
+    assert kept.keys() == {0, *range(1000 - VACANT_MAX, 1000)}
 
 
 def test_pods_without_a_fixed_address_are_not_kept() -> None:

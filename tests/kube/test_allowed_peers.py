@@ -11,7 +11,7 @@ import pytest
 from weftnet.base.errors import ConfigError
 from weftnet.cluster.events import REPEAT_S
 from weftnet.cluster.nodes import read_node
-from weftnet.control.membership.recent_warnings import WARNING_S
+from weftnet.control.membership.mesh_warnings import WARNING_S
 from weftnet.kube.allowed_peers import (
     FORMER_S,
     KEPT_MAX,
@@ -20,7 +20,7 @@ from weftnet.kube.allowed_peers import (
     Known,
     parse_allowed,
 )
-from weftnet.kube.refusals import NAMED_MAX, Refusals
+from weftnet.kube.node_gate import NAMED_MAX, Refusals
 
 NODE, DELETED, OUTSIDE, STRANGER = (f"192.0.2.{number}" for number in (1, 2, 3, 4))
 ALL = (NODE, DELETED, OUTSIDE, STRANGER)

@@ -14,9 +14,8 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.cluster.nodes import ClusterNode, read_node
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute
-from weftnet.kube.event_filter import EventFilter
-from weftnet.kube.node_checks import other_pod_ranges, unusable_address
-from weftnet.kube.range_check import find_overlaps
+from weftnet.kube.checks import find_overlaps, other_pod_ranges, unusable_address
+from weftnet.kube.service import EventFilter
 from weftnet.options.variables import SETTINGS, in_pod_terms
 
 RANGE = IPv4Network("10.32.0.0/12")

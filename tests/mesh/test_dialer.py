@@ -22,9 +22,8 @@ from weftnet.mesh.dialer import (
     DialerConnection,
     parse_peer_text,
 )
-from weftnet.mesh.discovery import DISCOVERED_MAX
 from weftnet.mesh.endpoints import split_addr
-from weftnet.mesh.target import INTERVAL_UNREACHED_S, TargetState
+from weftnet.mesh.targets import DISCOVERED_MAX, INTERVAL_UNREACHED_S, TargetState
 from weftnet.mesh.timers import RateLimits
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 

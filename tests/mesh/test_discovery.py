@@ -7,7 +7,7 @@ import random
 import pytest
 
 from weftnet.base.names import PeerName
-from weftnet.mesh.discovery import Discovery
+from weftnet.mesh.targets import Discovery
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 
 US, *OTHERS = (PeerName.from_int(number) for number in range(1, 10))

@@ -23,8 +23,7 @@ from weftnet.mesh.gossip.topology_gossip import PART_RECORDS, TopologyData
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.peers import Peers
-from weftnet.mesh.topology.route_table import RouteTable
-from weftnet.mesh.topology.routes import Graph, Link, broadcast_routes, unicast_routes
+from weftnet.mesh.topology.routes import Graph, Link, RouteTable, broadcast_routes, unicast_routes
 from weftnet.mesh.topology.topology import decode_update, encode_update
 
 VECTORS = load("fnv_and_unknown_channels")

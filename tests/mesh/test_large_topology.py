@@ -12,8 +12,7 @@ from weftnet.base.ip import Family
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.mesh import events
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData
-from weftnet.mesh.gossip.gossip_router import ROUND_BYTES
-from weftnet.mesh.gossip.loops import COPIES_MAX
+from weftnet.mesh.gossip.gossip_router import COPIES_MAX, ROUND_BYTES
 from weftnet.mesh.topology import peers
 from weftnet.mesh.topology.changes import PAUSE_FACTOR, PAUSE_MAX_S
 

@@ -14,8 +14,7 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.mesh.topology import peers as peers_module
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
-from weftnet.mesh.topology.peers import VERSION_END, Peers
-from weftnet.mesh.topology.short_ids import SHORT_IDS, ShortIDs
+from weftnet.mesh.topology.peers import SHORT_IDS, VERSION_END, Peers, ShortIDs
 from weftnet.mesh.topology.topology import PeerRecord, decode_update, encode_update
 
 VECTORS = load("topology_gossip")

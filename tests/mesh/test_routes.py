@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from weftnet.base.names import UNKNOWN_PEER, PeerName
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
-from weftnet.mesh.topology.route_table import RouteTable
 from weftnet.mesh.topology.routes import (
     Graph,
     Link,
+    RouteTable,
     broadcast_parents,
     broadcast_routes,
     unicast_routes,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.sim.mesh.net import Net, ip_of, name_of
-from weftnet.mesh.status import connection_statuses, target_statuses
+from weftnet.mesh.interface import connection_statuses, target_statuses
 
 
 def test_connections_and_targets() -> None:

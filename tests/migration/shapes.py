@@ -10,7 +10,7 @@ from weftnet.base.names import PeerName
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr, Range
 from weftnet.migration.take_over import Adoption
-from weftnet.migration.weave_state import WeaveState
+from weftnet.migration.weave_file import WeaveState
 
 
 def leave(path: Path, values: Mapping[bytes, bytes] = VALUES) -> Path:

@@ -13,7 +13,7 @@ from tests.waiting import until
 from weftnet.base.errors import NftError
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import HostRules
-from weftnet.migration.clean_up import clean_up
+from weftnet.migration.leftovers import clean_up
 
 
 @in_netns

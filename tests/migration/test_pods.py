@@ -13,8 +13,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.cni.orphans import GRACE_S, PODS_DIRECTORY
 from weftnet.host.files import HostFiles
 from weftnet.ipam.store import Allocation
-from weftnet.migration.pods import record_pods
-from weftnet.migration.take_over import open_state
+from weftnet.migration.take_over import open_state, record_pods
 
 GONE, LIVES, ENDED = ("a" * 64, "b" * 64, "c" * 64)
 

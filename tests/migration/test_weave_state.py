@@ -11,7 +11,7 @@ from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.store import Allocation, Entry
 from weftnet.migration.bolt import BoltError
-from weftnet.migration.weave_state import WeaveState
+from weftnet.migration.weave_file import WeaveState
 
 
 def held(cidr: str, ident: str, *, is_container: bool = False) -> Allocation:

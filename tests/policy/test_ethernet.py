@@ -13,7 +13,7 @@ from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.kernel import tables, transact
 from tests.policy.wire import Probe, Station, Wire, packet
-from weftnet.router.floods.querier import igmp_query
+from weftnet.router.floods import igmp_query
 
 PORTS = ("vethwepl0", "vethwepl1", "vethwepl2")
 MACS = [bytes([0x0A, 0, 0, 0, 1, number]) for number in range(3)]

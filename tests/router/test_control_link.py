@@ -35,9 +35,8 @@ from weftnet.contract.ipc import (
     encode,
 )
 from weftnet.router import control_link
-from weftnet.router.control_link import ControlLink
+from weftnet.router.control_link import BACKLOG_MAX, ControlLink
 from weftnet.router.daemon import Router
-from weftnet.router.event_queue import BACKLOG_MAX
 from weftnet.router.settings import parse
 
 pytestmark = pytest.mark.anyio

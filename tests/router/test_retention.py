@@ -273,7 +273,7 @@ def test_the_applied_state_stays_consistent_whatever_is_lost(
 
 
 def test_deltas_name_aborted_connections() -> None:
-    from weftnet.control.router_link.diff import diff
+    from weftnet.control.router_link.link_core import diff
 
     after = msgspec.structs.replace(
         SNAPSHOT, connections=SNAPSHOT.connections[1:], cut=(P1, P4), young=True

@@ -25,7 +25,7 @@ from weftnet.cni.records import AddressRecords
 from weftnet.cni.releases import PendingReleases
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.records import AttachmentStore
-from weftnet.control.floods import mac_history
+from weftnet.control import mac_history
 from weftnet.docker.networks import Networks
 from weftnet.host.exposed_store import ExposedStore
 from weftnet.ipam.address import Cidr

@@ -1,19 +1,23 @@
 """The HTTP API as a Starlette application.
 
-Source of truth: docs/protocol/node.md#http-api, vectors.
 Errors are one line of plain text; nothing that a client sends makes a traceback. The rights of
 callers are in :mod:`weftnet.api.guard`.
+
+Source of truth: docs/protocol/node.md#http-api, vectors.
 """
 
 from __future__ import annotations
 
+import math
 import posixpath
 import re
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from html import escape
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import quote
 
+import anyio
 import anyio.to_thread
 import msgspec
 from starlette.applications import Starlette
@@ -22,30 +26,24 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from weftnet.api import absent, denials, policy_queries, ui
 from weftnet.api import attach as attach_routes
 from weftnet.api import host as host_routes
 from weftnet.api import ipam as ipam_routes
 from weftnet.api import names as names_routes
 from weftnet.api import policy as policy_routes
-from weftnet.api.commands import Commands
-from weftnet.api.denials import DenialAccess
-from weftnet.api.forms import PeersForm, parse_peers
+from weftnet.api import ui
 from weftnet.api.guard import Guard, read_body
 from weftnet.api.node_view import NodeView, Observe
-from weftnet.api.pacing import PacedPage
-from weftnet.api.routing import ERROR_HANDLERS, Endpoint, route
-from weftnet.api.views import metrics, paths, report, status
+from weftnet.api.policy import DenialAccess
+from weftnet.api.routing import ERROR_HANDLERS, Endpoint, PeersForm, parse_peers, route
+from weftnet.api.views import metrics, report, status
+from weftnet.api.views.connections import path_records
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.api.views.template import RenderError, Template
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
 from weftnet.nameserver.service import NameService
-
-if TYPE_CHECKING:
-    from weftnet.policy.queries.live import LiveQueries
-    from weftnet.policy.service import PolicyService
 
 MACS_MAX: Final = 100_000
 _JSON: Final = "application/json"
@@ -59,6 +57,38 @@ _NOT_DOCKER: Final = (
 
 Text = Callable[[NodeView], str | None]
 Records = Callable[[NodeView], Any]
+
+_NO_CONTAINERS: Final = (
+    "this node has a peers file (--static), so it has no containers and no addresses for the host; "
+    "remove --static from its options for those\n"
+)
+_CHANGES: Final = ("/attach/{id}", "/expose", "/expose/{ip}/{length}")
+
+#: The pause after making a paced response, as a multiple of the CPU time that it took.
+_PAUSE_FACTOR: Final = 9
+_PAUSE_MAX_S: Final = 3.0
+
+
+class Commands(Protocol):
+    """Changes to a node, which are durable before the methods return."""
+
+    async def connect(self, peers: list[str], *, replace: bool) -> list[str]:
+        """Keep connected to ``peers`` (``host[:port]``), with ``replace`` to no others.
+
+        Returns a sentence for each peer that was refused; the others are taken.
+        """
+
+    async def forget(self, peers: list[str]) -> None:
+        """Stop connecting to these peers; existing connections stay.
+
+        Raises:
+            ConfigError: the change could not be stored.
+        """
+
+
+if TYPE_CHECKING:
+    from weftnet.policy.queries.live import LiveQueries
+    from weftnet.policy.service import PolicyService
 
 
 class Services(msgspec.Struct, frozen=True):
@@ -98,10 +128,8 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
             *attach_routes.routes(services.containers),
             *host_routes.routes(services.host),
             *names_routes.routes(services.names),
-            *policy_routes.routes(services.policy),
-            *denials.routes(services.denials),
-            *policy_queries.routes(services.policy_queries),
-            *(absent.routes() if commands is None and services.containers is None else ()),
+            *policy_routes.routes(services.policy, services.denials, services.policy_queries),
+            *(_absent_routes() if commands is None and services.containers is None else ()),
             *_status_routes(observe),
             *ui.routes(observe, services.containers, services.denials),
             route("/metrics", _metrics_handler(observe)),
@@ -125,10 +153,10 @@ def build_metrics_app(observe: Observe) -> Starlette:
     async def make() -> bytes:
         return metrics.exposition(await observe(0))
 
-    page = PacedPage(make)
+    paced = PacedResponse(make)
 
     async def handle(_: Request) -> Response:
-        return Response(await page.get(), headers={"Content-Type": metrics.CONTENT_TYPE})
+        return Response(await paced.get(), headers={"Content-Type": metrics.CONTENT_TYPE})
 
     return _application([route("/metrics", handle)])
 
@@ -146,7 +174,7 @@ def _status_routes(observe: Observe) -> list[Route]:
     endpoints: list[tuple[str, Text, Records]] = [
         ("/status", status.summary, report.summary),
         ("/status/connections", status.connections, report.connections),
-        ("/status/paths", status.paths, paths.records),
+        ("/status/paths", status.paths, path_records),
         ("/status/peers", status.peers, report.peers),
         ("/status/targets", status.targets, report.targets),
         ("/status/ipam", status.ipam, report.ipam_shares),
@@ -285,3 +313,40 @@ def _cleaned(path: str) -> str:
 
 async def _not_allowed(_: Request, __: Exception) -> Response:
     return Response(status_code=405)  # one route knows only its own method, so no Allow
+
+
+def _absent_routes() -> list[Route]:
+    """Return the routes about containers for a node with a peers file, which has none."""
+    return [
+        *(route(path, _absent, method) for path in _CHANGES for method in ("POST", "DELETE")),
+        *(route(path, _absent) for path in ("/attach", "/audit", "/expose")),
+    ]
+
+
+async def _absent(_: Request) -> Response:
+    return PlainTextResponse(_NO_CONTAINERS, status_code=404)
+
+
+class PacedResponse:
+    """A response that takes at most a tenth of the CPU time, and is never older than its request.
+
+    All requests that arrive during a pause get the same body.
+    """
+
+    def __init__(self, make: Callable[[], Awaitable[bytes]]) -> None:
+        self._make = make
+        self._lock = anyio.Lock()
+        self._body = b""
+        self._begun_at = self._next_at = -math.inf
+
+    async def get(self) -> bytes:
+        """Return the body."""
+        asked_at = time.monotonic()
+        async with self._lock:
+            if self._begun_at <= asked_at:
+                await anyio.sleep(max(0.0, self._next_at - time.monotonic()))
+                begun_at, cpu_s = time.monotonic(), time.thread_time()
+                self._body = await self._make()
+                pause_s = min(_PAUSE_FACTOR * (time.thread_time() - cpu_s), _PAUSE_MAX_S)
+                self._begun_at, self._next_at = begun_at, time.monotonic() + pause_s
+            return self._body

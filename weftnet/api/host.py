@@ -29,9 +29,8 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from weftnet.api.caller import caller_of
-from weftnet.api.forms import FIELDS_MAX, FormError
 from weftnet.api.guard import read_body
-from weftnet.api.routing import route
+from weftnet.api.routing import FIELDS_MAX, FormError, route
 from weftnet.api.views.printable import json_bytes
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool

@@ -30,9 +30,8 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from weftnet.api.caller import caller_of
-from weftnet.api.forms import FormError, fields_of
 from weftnet.api.guard import may_change, read_body
-from weftnet.api.routing import Endpoint, route
+from weftnet.api.routing import Endpoint, FormError, fields_of, route
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import (

@@ -23,10 +23,9 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from weftnet.api.forms import fields_of
 from weftnet.api.guard import read_body
 from weftnet.api.node_view import NodeView
-from weftnet.api.routing import route
+from weftnet.api.routing import fields_of, route
 from weftnet.api.views.printable import NIL, json_text, printable
 from weftnet.base.address_plan import FAMILIES
 from weftnet.base.ip import Family

@@ -1,29 +1,49 @@
-"""Network policy over HTTP: ``/policy``.
+"""Network policy over HTTP: policies, queries, denied connections, and metrics.
 
-    GET /policy            JSON list of the policies, with the connections that they decided here
+    GET  /policy                  the policies, with the connections that they decided here
+    GET  /policy/explain          source=END destination=END port=PORT namespace=NAME
+    GET  /policy/state            policies, pods, namespaces and Nodes, for ``weft policy matrix``
+    GET  /policy/denied           after=NUMBER   this node's denials; waits for one if needed
+    GET  /policy/denied/cluster   after=CURSOR   all nodes' denials, and the nodes that are missing
+    POST /policy/denied/token     a token that stands for the Unix socket over TCP
 
-400: this node does not enforce policies.
+For END and PORT see :mod:`weftnet.policy.queries.explain`. An explanation is text, or JSON for
+clients that accept it. 400: the query is invalid, or this node does not enforce policies.
 
-Source of truth: docs/reference/policy.md.
+Denials show who talks to whom in every namespace. Over TCP, a pod on the host's network and a
+port-forward both look like root, so the cluster's denials need the Unix socket, which only this pod
+and the host have. Root may read this node's denials over TCP too, as it may change the node.
+
+Source of truth: docs/reference/policy.md, docs/reference/http-api.md,
+docs/operate/security.md#who-sees-denied-connections.
 """
 
 from __future__ import annotations
 
+import hmac
+import secrets
+import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from weftnet.api.routing import route
+from weftnet.api.caller import caller_of
+from weftnet.api.guard import RefusedError, may_change
+from weftnet.api.routing import FormError, route
+from weftnet.api.views.printable import json_bytes, printable
 from weftnet.base.errors import ConfigError
 from weftnet.policy.status import DomainCounts, PolicyView
 
 if TYPE_CHECKING:
+    from weftnet.policy.denials import Denials
+    from weftnet.policy.queries.live import LiveQueries
     from weftnet.policy.service import PolicyService
+    from weftnet.policy.watch.service import ClusterWatch
 
 _Part = TypeVar("_Part")
 
@@ -32,12 +52,38 @@ _ABSENT: Final = (
     "this node does not enforce network policy: it is not a pod of Kubernetes, or it was started "
     "with --expect-npc; 'weft policy explain --file FILE' needs no node"
 )
+_FOR_ROOT: Final = "only root and the group of --http-group may read all pods and policies"
+
+TOKEN_S: Final = 8 * 3600
+#: How long a request for this node's denials waits for one.
+_WAIT_S: Final = 25.0
+_AFTER_LEN_MAX: Final = 18
+_CLIENT_GONE: Final = 499
+_REFUSAL: Final = (
+    "the cluster's denials need the Unix socket, and this node's need root; run this in its pod"
+)
 
 
-def routes(policy: PolicyService | None) -> list[Route]:
-    """Return the routes; without ``policy`` each responds with the reason."""
-    handlers = _Handlers(policy)
-    return [route("/policy", handlers.policies)]
+def routes(
+    policy: PolicyService | None, denials: DenialAccess | None, queries: LiveQueries | None
+) -> list[Route]:
+    """Return the routes; on a node that enforces no policy each responds with that reason."""
+
+    async def policies(_: Request) -> Response:
+        view = await enforcing(policy).view()
+        records = [
+            {
+                "Policy": str(each.policy),
+                "Accepted": each.accepted,
+                "Denied": each.denied,
+                "Problem": each.policy.problem,
+                "Audited": each.audited,
+            }
+            for each in view.policies
+        ]
+        return Response(msgspec.json.format(msgspec.json.encode(records)), media_type=_JSON)
+
+    return [route("/policy", policies), *_denial_routes(denials), *_query_routes(queries)]
 
 
 def enforcing(policy: _Part | None) -> _Part:
@@ -45,6 +91,94 @@ def enforcing(policy: _Part | None) -> _Part:
     if policy is None:
         raise ConfigError(_ABSENT)
     return policy
+
+
+def _query_routes(queries: LiveQueries | None) -> list[Route]:
+    async def explain(request: Request) -> Response:
+        query = request.query_params
+        if not query.get("source"):
+            raise FormError("source: it is missing; name a pod, as in source=shop/web")
+        names = ("source", "destination", "port", "namespace")
+        result = await enforcing(queries).explain(*(query.get(name, "") for name in names))
+        if _JSON in request.headers.get("accept", ""):
+            return Response(json_bytes(result, indent=2), media_type=_JSON)
+        return PlainTextResponse("".join(f"{printable(line)}\n" for line in result.lines()))
+
+    async def state(request: Request) -> Response:
+        if not await may_change(request):
+            raise RefusedError(403, _FOR_ROOT)
+        return StreamingResponse(await enforcing(queries).state(), media_type="application/jsonl")
+
+    return [route("/policy/explain", explain), route("/policy/state", state)]
+
+
+class DenialAccess:
+    """This node's denials and the cluster's, with the tokens for them; these end with the process.
+
+    A token is its expiry and a MAC of that, so none is stored.
+    """
+
+    def __init__(self, own: Denials, cluster: ClusterWatch) -> None:
+        self.own = own
+        self.cluster = cluster
+        self._secret = secrets.token_bytes(32)
+
+    def token(self) -> str:
+        """Make a token."""
+        return self._signed(str(int(time.time()) + TOKEN_S))
+
+    def admits(self, request: Request) -> bool:
+        """Return whether the client may see the denials of all nodes."""
+        if _is_on_socket(request):
+            return True
+        token = request.headers.get("authorization", "").removeprefix("Bearer ")
+        expiry = token.partition(".")[0]
+        is_ours = hmac.compare_digest(token.encode(), self._signed(expiry).encode())
+        return is_ours and time.time() < int(expiry)
+
+    def _signed(self, expiry: str) -> str:
+        return f"{expiry}.{hmac.digest(self._secret, expiry.encode(), 'sha256')[:16].hex()}"
+
+
+def _is_on_socket(request: Request) -> bool:
+    caller = caller_of(request)
+    return caller.is_unix and caller.trusted
+
+
+def _denial_routes(access: DenialAccess | None) -> list[Route]:
+    async def own(request: Request) -> Response:
+        after = request.query_params.get("after", "0")
+        if not after.isdecimal() or len(after) > _AFTER_LEN_MAX:
+            raise FormError(f"after: {after[:32]!r} is not a number")
+        found, caller = enforcing(access), caller_of(request)
+        if not found.admits(request) and (caller.uid is None or not await may_change(request)):
+            raise RefusedError(403, _REFUSAL)
+        with caller.while_present():
+            return _json(await found.own.after(int(after), _WAIT_S), indent=2)
+        return Response(status_code=_CLIENT_GONE)
+
+    async def cluster(request: Request) -> Response:
+        found = enforcing(access)
+        if not found.admits(request):
+            raise RefusedError(403, _REFUSAL)
+        return _json(await found.cluster.after(request.query_params.get("after", "")[:32]))
+
+    async def token(request: Request) -> Response:
+        found = enforcing(access)
+        if not _is_on_socket(request):  # or a token could renew itself
+            raise RefusedError(403, _REFUSAL)
+        return _json({"Token": found.token()})
+
+    return [
+        route("/policy/denied", own),
+        route("/policy/denied/cluster", cluster),
+        route("/policy/denied/token", token, "POST"),
+    ]
+
+
+def _json(found: object, indent: int = 0) -> Response:
+    headers = {"Cache-Control": "no-store"}
+    return Response(json_bytes(found, indent), headers=headers, media_type="application/json")
 
 
 def metrics(view: PolicyView) -> Iterator[Metric]:
@@ -99,34 +233,3 @@ def _domain_metrics(counts: DomainCounts) -> Iterator[Metric]:
     for result in ("read", "over_limit", "late"):
         packets.add_metric((result,), getattr(counts, result))
     yield packets
-
-
-class _Handlers:
-    """The handlers of the routes, one method each."""
-
-    def __init__(self, policy: PolicyService | None) -> None:
-        self._policy = policy
-
-    @property
-    def _service(self) -> PolicyService:
-        return enforcing(self._policy)
-
-    async def policies(self, _: Request) -> Response:
-        """Return all policies with their counters."""
-        view = await self._service.view()
-        return _json(
-            [
-                {
-                    "Policy": str(each.policy),
-                    "Accepted": each.accepted,
-                    "Denied": each.denied,
-                    "Problem": each.policy.problem,
-                    "Audited": each.audited,
-                }
-                for each in view.policies
-            ]
-        )
-
-
-def _json(found: Any) -> Response:
-    return Response(msgspec.json.format(msgspec.json.encode(found)), media_type=_JSON)

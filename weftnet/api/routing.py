@@ -1,4 +1,6 @@
-"""Routes that accept one method each, as in Weave Net, and the responses to errors.
+"""What all endpoints share: forms, routes that accept one method each, and responses.
+
+Forms are as Weave Net's clients send them: ``peer=a&peer=b&replace=true`` as body or query.
 
 A handler raises its errors. :func:`error_response` turns each of them into one line of plain text,
 and :data:`_STATUSES` has the HTTP status.
@@ -6,14 +8,16 @@ and :data:`_STATUSES` has the HTTP status.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
+from urllib.parse import parse_qsl
 
+import msgspec
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from weftnet.api.forms import FormError
 from weftnet.api.guard import RefusedError
 from weftnet.api.views.printable import printable
 from weftnet.api.views.template import RenderError, TemplateError
@@ -28,10 +32,63 @@ from weftnet.base.errors import (
 )
 from weftnet.linux.errors import InterfaceExistsError
 
+FIELDS_MAX: Final = 1000
+
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 #: The endpoints that have a column of their own in the table, by the first word of their path.
 _COLUMNS: Final = {"attach": 1, "audit": 1, "expose": 2}
+
+
+class FormError(ValueError):
+    """The refusal of a form; one sentence."""
+
+
+class PeersForm(msgspec.Struct, frozen=True):
+    """The form of ``/connect`` and ``/forget``.
+
+    ``peers`` are in the order given, each once; ``replace`` is True only for "true", as in Weave
+    Net.
+    """
+
+    peers: list[str]
+    replace: bool
+
+
+def parse_peers(body: bytes, query: str = "") -> PeersForm:
+    """Parse the form of ``/connect`` and ``/forget``: URL-encoded bytes, fields of the body first.
+
+    Raises:
+        FormError: more than FIELDS_MAX fields, an unknown field, or a peer that is not plain text.
+    """
+    fields = fields_of(body, query)
+    peers: dict[str, None] = {}
+    replace: str | None = None
+    for name, value in fields:
+        if name == "peer":
+            text = value.strip()
+            if not text or not text.isprintable() or "\ufffd" in text:
+                raise FormError(f"invalid peer name {json.dumps(value)}, should be host[:port]")
+            peers[text] = None
+        elif name == "replace":
+            replace = value if replace is None else replace
+        else:
+            raise FormError(f"unknown field {name!r}; known here: peer, replace")
+    return PeersForm(list(peers), replace == "true")
+
+
+def fields_of(body: bytes, query: str) -> list[tuple[str, str]]:
+    """Return names and values, those of the body first. Raises FormError for too many."""
+    return _fields(body.decode("utf-8", "replace")) + _fields(query)
+
+
+def _fields(text: str) -> list[tuple[str, str]]:
+    try:
+        return parse_qsl(text, keep_blank_values=True, max_num_fields=FIELDS_MAX)
+    except ValueError as err:
+        raise FormError(f"more than {FIELDS_MAX} fields") from err
+
+
 #: Error → HTTP status. A class that is missing has the status of its base. With None the error is a
 #: bug: the server logs it and responds with 500.
 _STATUSES: Final[Mapping[type[Exception], tuple[int | None, int, int]]] = {

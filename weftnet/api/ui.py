@@ -19,11 +19,10 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from weftnet.api.attach import ContainerHost
-from weftnet.api.denials import DenialAccess
 from weftnet.api.node_view import Observe
+from weftnet.api.policy import DenialAccess
 from weftnet.api.routing import route
-from weftnet.api.views.denials import denial_list
-from weftnet.api.views.overview import counts, overview
+from weftnet.api.views.overview import counts, denial_list, overview
 from weftnet.linux.traffic import read_bytes
 from weftnet.ui.findings import changes
 from weftnet.ui.meter import LEAST_S, Meter

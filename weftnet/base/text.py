@@ -1,4 +1,4 @@
-"""Decoding of text files that users write, from bytes to text. Sans-IO.
+"""Text from and for users: decoding of their files, and lists in messages. Sans-IO.
 
 Editors and shells of Windows put a byte order mark before the text, end lines with CR LF, or write
 UTF-16. The first two are accepted; the last gets an error that says what to do.
@@ -7,6 +7,7 @@ UTF-16. The first two are accepted; the last gets an error that says what to do.
 from __future__ import annotations
 
 import codecs
+from collections.abc import Sequence
 from typing import Final
 
 #: UTF-32 comes first, since one of its marks begins with a mark of UTF-16.
@@ -50,3 +51,9 @@ def decode_text(content: bytes) -> str:
         line = 1 + plain.count(b"\n", 0, err.start)
         raise EncodingError(f"line {line} is not UTF-8 text; save the file as UTF-8") from err
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def list_some(texts: Sequence[str], most: int = 3, separator: str = ", ") -> str:
+    """List the first of ``texts`` and count the others: ``a, b, c and 2 more``."""
+    more = f" and {len(texts) - most} more" if len(texts) > most else ""
+    return separator.join(texts[:most]) + more

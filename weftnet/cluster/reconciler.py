@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Awaitable, Mapping
+from typing import Final, Protocol
 
 import anyio
 import msgspec
@@ -16,10 +16,10 @@ from weftnet.base.log import kv
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import BACKOFF_S, NOT_FOUND, ApiError
 from weftnet.cluster.events import NodeEvents
-from weftnet.cluster.local import LocalNode
 from weftnet.cluster.node_cache import NodeCache
 from weftnet.cluster.peer_list import NAME, ListedPeer, PeerList, created
 from weftnet.cluster.planner import Planner, SeedRing, TakeOver, Write
+from weftnet.contract.warnings import NodeWarning
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +31,50 @@ _STARTING_S: Final = 3.0
 #: Maximum number of consecutive steps; more would mean that another program reverts them.
 _STEPS_MAX: Final = 100
 _CONFLICT: Final = 409
+
+
+class LocalNode(Protocol):
+    """This host's peer and its addresses."""
+
+    @property
+    def peer(self) -> str:
+        """The name of this host's peer in the mesh."""
+
+    @property
+    def mtu(self) -> int:
+        """The MTU of this host's bridge; 0 while it is unknown."""
+
+    def has_ring(self) -> bool:
+        """Return whether this peer has an IPAM ring."""
+
+    def seed_ring(self) -> None:
+        """Initialise the ring with this peer as the owner of the whole range."""
+
+    def is_thin_with(self, nodes: int) -> bool:
+        """Return whether the mesh is thin, or will be with so many nodes."""
+
+    def failing_peers(self) -> frozenset[str]:
+        """Return the IP addresses whose last connection attempt has failed."""
+
+    async def connect(self, peers: list[str]) -> None:
+        """Replace the targets with these peers.
+
+        Waits, with a timeout, for the first connection attempt to each peer.
+
+        Raises:
+            WeftError: the peers cannot be changed now.
+        """
+
+    async def take_over(self, peer: str) -> int:
+        """Take over the addresses of a removed peer; return their number.
+
+        Raises:
+            TakeOverRefusedError: the peer is reachable.
+            AllocationError: the addresses cannot be taken over now.
+        """
+
+    def warnings(self) -> Awaitable[list[NodeWarning]]:
+        """Return the warnings that are worth an Event."""
 
 
 class PeerListReconciler:

@@ -27,11 +27,10 @@ from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import BACKOFF_S, ApiError
 from weftnet.cluster.events import NodeEvents, timestamp
-from weftnet.cluster.local import LocalNode
 from weftnet.cluster.node_cache import NodeCache
 from weftnet.cluster.nodes import PATH, UNAVAILABLE, ClusterNode, contacts_of, peers_of
 from weftnet.cluster.peer_list import ANNOTATIONS_LEN_MAX, NAME, ListedPeer
-from weftnet.cluster.reconciler import PeerListReconciler
+from weftnet.cluster.reconciler import LocalNode, PeerListReconciler
 from weftnet.contract.warnings import NodeWarning, WarningCode
 
 log = logging.getLogger(__name__)

@@ -25,8 +25,7 @@ from weftnet.api.app import build_app, build_metrics_app, build_status_app
 from weftnet.api.http_addr import listen_all, parse_group
 from weftnet.api.metrics_port import MetricsPorts
 from weftnet.api.node_view import NodeView
-from weftnet.api.server import ApiServer
-from weftnet.api.shares import api_shares, monitoring_shares
+from weftnet.api.server import ApiServer, api_shares, monitoring_shares
 from weftnet.base.errors import WeftError
 from weftnet.base.sdnotify import Notifier
 from weftnet.control.control import Control, Part

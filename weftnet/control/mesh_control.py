@@ -55,8 +55,7 @@ from weftnet.containers.runtimes.unmanaged import UnmanagedContainers, sockets_o
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
-from weftnet.control.floods.mac_history import HistoryKeeper
-from weftnet.control.floods.service import FloodOptions, FloodService
+from weftnet.control.floods import FloodOptions, FloodService
 from weftnet.control.identity import (
     assign_name,
     bridge_mac,
@@ -65,6 +64,7 @@ from weftnet.control.identity import (
     random_name,
     weave_name,
 )
+from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import (
     MeshService,
     MeshSettings,
@@ -89,8 +89,8 @@ from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
 from weftnet.ipam.store import Allocation
-from weftnet.migration.clean_up import clean_up
 from weftnet.migration.conflicts import refuse_running
+from weftnet.migration.leftovers import clean_up
 from weftnet.migration.take_over import Adoption, open_state
 from weftnet.options.node import ControlOptions
 from weftnet.state.own_bridge import save_bridge

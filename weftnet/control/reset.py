@@ -30,7 +30,7 @@ from weftnet.linux.guards import Guards
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.iproute import find_link, kind_of, netlink, remove_link
 from weftnet.linux.xfrm import Ipsec
-from weftnet.migration import weave_ipsec, weave_rules
+from weftnet.migration import leftovers
 
 #: Prefix of the names of all links that a node creates, at both ends of a pair.
 PREFIX: Final = "vethwe"
@@ -71,7 +71,7 @@ async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
         partial(remove_rules, bridge, keep_zone=Keep.ZONE in keep),
     ]
     if bridge == DEFAULT_BRIDGE and Keep.WEAVE_NET not in keep:  # its rules do not name a bridge
-        steps += [partial(weave_ipsec.remove, bridge), partial(weave_rules.remove, bridge)]
+        steps += [partial(leftovers.remove_ipsec, bridge), partial(leftovers.remove_rules, bridge)]
     removed: list[str] = []
     errors: list[PlatformError] = []
     for step in steps:

@@ -45,7 +45,7 @@ from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
-from weftnet.migration import weave_rules
+from weftnet.migration import leftovers
 
 DEFAULT_RANGE: Final = "10.32.0.0/12"
 _REACHABLE_MS: Final = "5000"
@@ -409,7 +409,7 @@ async def _iptables(options: DoctorOptions) -> list[Check]:
 
 
 async def _weave_net(_: DoctorOptions) -> list[Check]:
-    found = await weave_rules.leftovers()
+    found = await leftovers.find_rules()
     if not found:
         return [Check("Weave Net", OK, "nothing of it is left here")]
     remedy = "if it does not run here any more: weft launch --adopt, once, removes it"

@@ -1,8 +1,15 @@
 """The gate that keeps strangers out of a cluster's network while it has no password.
 
-It applies :mod:`weftnet.kube.allowed_peers` to the mesh's TCP connections, in both
-directions. The router takes datagrams only from connected neighbours, so that covers them too.
-Without the API server, the Nodes that it listed last are admitted, and no others.
+It applies :mod:`weftnet.kube.allowed_peers` to the mesh's TCP connections, in both directions. The
+router takes datagrams only from connected neighbours, so that covers them too. Without the API
+server, the Nodes that it listed last are admitted, and no others.
+
+Strangers cause the refusals, and each new text of a warning is an Event, of which a node may send
+only a few. So few addresses are named in an hour, and one warning stands for all others.
+
+The outside peers that a cluster keeps are shared in the ConfigMap, so that new Nodes admit them
+too. The annotation ``weft/outside-peers`` has their addresses, separated by commas. Earlier
+releases skip those of IPv6.
 """
 
 from __future__ import annotations
@@ -11,7 +18,7 @@ import logging
 import math
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -24,20 +31,29 @@ from weftnet.api.node_view import Membership
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, split_host_port
 from weftnet.base.log import kv
+from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import ApiError
+from weftnet.cluster.errors import NOT_FOUND, ApiError
+from weftnet.cluster.events import REPEAT_S
 from weftnet.cluster.node_cache import NodeCache
 from weftnet.cluster.nodes import host_addresses
+from weftnet.cluster.peer_list import NAME
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control.membership.mesh_warnings import WARNING_S
 from weftnet.kube.allowed_peers import VARIABLE, AllowedPeers, Known
-from weftnet.kube.outside_peers import share_kept
-from weftnet.kube.refusals import Refusals
 from weftnet.kube.settings import KubeSettings
 from weftnet.mesh.node import MeshNode
 from weftnet.migration.take_over import has_taken_over
+from weftnet.options.variables import SETTINGS
 from weftnet.state.store import SET_SETTING, StateStore
+
+NAMED_MAX: Final = 3
+_REMEDY: Final = (
+    f"to admit a host, list it in {VARIABLE} in the ConfigMap {SETTINGS}, with all other outside "
+    "peers, and restart the DaemonSet"
+)
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +72,37 @@ _UNENCRYPTED: Final = NodeWarning(
     WarningCode.NO_PASSWORD,
     "no password: traffic between hosts is not encrypted, and peers are admitted by their address",
 )
+
+ANNOTATION: Final = "weft/outside-peers"
+
+
+class Refusals:
+    """The recent refusals."""
+
+    def __init__(self) -> None:
+        self._named: dict[str, float] = {}
+        self._other = ("", -math.inf)
+
+    def add(self, ip: str, now: float) -> bool:
+        """Note a refusal; return True if it is the first of an address that is named."""
+        self._named = {each: at for each, at in self._named.items() if now - at < REPEAT_S}
+        is_new = ip not in self._named
+        if is_new and len(self._named) >= NAMED_MAX:
+            self._other = ip, now
+            return False
+        self._named[ip] = now
+        return is_new
+
+    def warnings(self, now: float, admits: Callable[[str], bool]) -> Iterator[NodeWarning]:
+        """Yield warnings about the addresses that are still not admitted."""
+        for ip, at in self._named.items():
+            if now - at < WARNING_S and not admits(ip):
+                text = f"{ip} was refused as a peer, since no Node has that address"
+                yield NodeWarning(WarningCode.PEER_NOT_ALLOWED, text, _REMEDY, ip)
+        ip, at = self._other
+        if now - at < WARNING_S and not admits(ip):
+            text = "further addresses that no Node has were refused as peers"
+            yield NodeWarning(WarningCode.PEER_NOT_ALLOWED, text, _REMEDY)
 
 
 class NodeGate:
@@ -128,11 +175,10 @@ class NodeGate:
     def _warnings(self) -> Iterator[NodeWarning]:
         yield from self._refusals.warnings(self._mesh.now(), self.admits)
         if kept := sorted(self._rule.kept):
-            more = f" and {len(kept) - _SHOWN_MAX} more" if len(kept) > _SHOWN_MAX else ""
             yield NodeWarning(
                 WarningCode.OUTSIDE_PEERS_KEPT,
                 "these peers are no Nodes, and may join since they did before the update: "
-                f"{','.join(kept[:_SHOWN_MAX])}{more}",
+                f"{list_some(kept, _SHOWN_MAX, ',')}",
                 f"list those that you need in {VARIABLE}, or set it to none",
             )
 
@@ -218,3 +264,36 @@ def _load(store: StateStore) -> Known:
 def _write(store: StateStore, known: Known) -> None:
     with store.change() as connection:
         connection.execute(SET_SETTING, (_SETTING, msgspec.json.encode(known).decode()))
+
+
+class _Meta(msgspec.Struct, rename="camel"):
+    resource_version: str = ""
+    annotations: dict[str, str] | None = None
+
+
+class _ConfigMap(msgspec.Struct):
+    metadata: _Meta
+
+
+async def share_kept(api: Api, namespace: str, rule: AllowedPeers) -> frozenset[str]:
+    """Add the cluster's outside peers to those of ``rule``, and the reverse; return them all.
+
+    Raises:
+        ApiError: a request failed, as when another node has written in between.
+    """
+    path = f"/api/v1/namespaces/{namespace}/configmaps/{NAME}"
+    try:
+        meta = msgspec.json.decode(await api.request("GET", path), type=_ConfigMap).metadata
+    except msgspec.DecodeError as err:
+        raise ApiError(f"the ConfigMap {NAME} cannot be parsed: {err}") from err
+    except ApiError as err:
+        if err.status != NOT_FOUND:
+            raise
+        return frozenset()  # a new cluster
+    listed = set(host_addresses((meta.annotations or {}).get(ANNOTATION, "").split(",")))
+    rule.keep(listed)
+    if (kept := rule.kept) != listed:
+        changes = {ANNOTATION: ",".join(sorted(kept)) or None}
+        body = {"metadata": {"resourceVersion": meta.resource_version, "annotations": changes}}
+        await api.request("PATCH", path, body=body, content_type="application/merge-patch+json")
+    return kept

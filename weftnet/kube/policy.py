@@ -10,7 +10,7 @@ import anyio.to_thread
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
-from weftnet.api.denials import DenialAccess
+from weftnet.api.policy import DenialAccess
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CniError, NftError
 from weftnet.base.names import format_peer

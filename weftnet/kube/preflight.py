@@ -23,8 +23,7 @@ from weftnet.cluster.api import Api
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.events import NodeEvents
 from weftnet.cluster.owner import check_owner
-from weftnet.cluster.rights import check_rights
-from weftnet.cluster.rollout import Hold, find_hold
+from weftnet.cluster.rollout import Hold, check_rights, find_hold
 from weftnet.cni.install import plugin_directory
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.identity import parse_name
@@ -34,8 +33,8 @@ from weftnet.control.password import check_password, take_password
 from weftnet.doctor.kubernetes import service_overlap
 from weftnet.host.overlap import parse_allowed
 from weftnet.ipam.settings import DEFAULT_RANGE, parse_ipam
+from weftnet.kube.checks import RangeCheck
 from weftnet.kube.cni_files import CniFiles
-from weftnet.kube.range_check import RangeCheck
 from weftnet.kube.running_node import Report, read_report
 from weftnet.kube.settings import KubeSettings
 from weftnet.mesh.dialer import parse_peer_text

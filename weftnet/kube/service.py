@@ -1,9 +1,16 @@
-"""The service with all tasks that a node has only in a pod of Kubernetes."""
+"""The tasks that a node has only in a pod of Kubernetes, with the pod's readiness and Events.
+
+Control reports the readiness to the supervisor. The API server and a peer have to be reached once,
+which proves the pod's settings. Their later absence is not this pod's fault, and leaves it ready.
+
+Source of truth: docs/design/cluster.md#readiness.
+"""
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from ipaddress import IPv4Network
 from typing import Final
 
@@ -13,13 +20,19 @@ import anyio.to_thread
 from weftnet.api.node_view import Observe
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import AddressPlan
+from weftnet.base.backoff import Backoff
+from weftnet.base.errors import ConfigError
+from weftnet.base.log import kv
+from weftnet.base.sdnotify import Notifier
+from weftnet.base.standby import report_unready
+from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
 from weftnet.cluster.nodes import ClusterNode
 from weftnet.cluster.service import ClusterService
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
-from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.doctor.kubernetes import first_network, policy_controller, service_overlap
 from weftnet.host.address_spec import parse_specs
@@ -27,18 +40,32 @@ from weftnet.host.overlap import parse_allowed
 from weftnet.host.service import HostService
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.service import IpamService
+from weftnet.kube.checks import RangeCheck, other_pod_ranges, unusable_address
 from weftnet.kube.cni_files import CniFiles
-from weftnet.kube.event_filter import EventFilter
-from weftnet.kube.local import ClusterMember
-from weftnet.kube.node_checks import other_pod_ranges, unusable_address
 from weftnet.kube.pod_network import PodNetworkSetup
-from weftnet.kube.range_check import RangeCheck
-from weftnet.kube.readiness import PodReadiness
 from weftnet.kube.settings import KubeSettings
+from weftnet.mesh.endpoints import host_of
+from weftnet.mesh.interface import Mesh
 from weftnet.options.node import ControlOptions
 
-#: Polling interval for the host's CNI files and routes.
+#: Polling interval for the host's CNI files and routes, and for the readiness of a ready pod.
 _POLL_S: Final = scaled(5.0)
+
+#: Time for neighbours to gossip the ring, before the API server is consulted.
+_RING_WAIT_S: Final = 0.5
+_RING_POLL_S: Final = 0.02
+
+log = logging.getLogger(__name__)
+_UNREADY_POLL_S: Final = (0.05, 1.0)
+
+#: No Events: the cluster knows of a dead Node, which all others would report, or cannot be reached.
+_NO_EVENT: Final = (
+    WarningCode.OWNER_UNREACHABLE,
+    WarningCode.API_UNREACHABLE,
+    WarningCode.POLICY_STALE,
+)
+#: These also appear for a moment while a peer's pod starts or is replaced.
+_TRANSIENT: Final = (WarningCode.UDP_BLOCKED, WarningCode.PEER_UNREACHABLE)
 
 
 class KubeService:
@@ -213,3 +240,141 @@ class KubeService:
 
 def _network(universe: Cidr) -> IPv4Network:
     return IPv4Network((universe.addr, universe.prefix_len), strict=False)
+
+
+class ClusterMember:
+    """This node as a :class:`weftnet.cluster.reconciler.LocalNode`.
+
+    ``ipam`` is None if addresses are not allocated.
+    """
+
+    def __init__(
+        self,
+        mesh: MeshService,
+        ipam: IpamService | None,
+        warnings: Callable[[], Awaitable[list[NodeWarning]]],
+        mtu: Callable[[], int],
+    ) -> None:
+        self._mtu = mtu
+        self._mesh = mesh
+        self._ipam = ipam
+        self._warnings = warnings
+        self.peer = str(mesh.node.options.name)
+
+    @property
+    def mtu(self) -> int:
+        """The bridge's MTU, 0 while there is no router."""
+        return self._mtu()
+
+    async def warnings(self) -> list[NodeWarning]:
+        """Return the warnings that are worth an Event."""
+        return await self._warnings()
+
+    def has_ring(self) -> bool:
+        """Return whether the node has a ring, or needs none."""
+        return self._ipam is None or self._ipam.allocator.has_ring
+
+    def seed_ring(self) -> None:
+        """Initialise the ring with this peer as the owner of the whole range."""
+        if self._ipam is not None:
+            self._ipam.seed_ring()
+
+    def is_thin_with(self, nodes: int) -> bool:
+        """Return whether the mesh is thin, or will be with so many nodes."""
+        mesh = self._mesh.node
+        return mesh.is_thin or (mesh.options.may_be_thin and nodes > mesh.options.full_mesh_limit)
+
+    def failing_peers(self) -> frozenset[str]:
+        """Return the IP addresses whose last connection attempt has failed."""
+        targets = self._mesh.node.targets()
+        return frozenset(host_of(each.addr) for each in targets if each.last_error)
+
+    async def connect(self, peers: list[str]) -> None:
+        """Connect to these peers instead of others, and wait briefly for each first attempt.
+
+        Then wait a moment more for neighbours to gossip the ring.
+        """
+        errors = await self._mesh.connect(peers, replace=True)
+        if errors:
+            raise ConfigError(errors[0])
+        await self._mesh.wait_for_first_attempts()
+        with anyio.move_on_after(_RING_WAIT_S):
+            while True:
+                await anyio.sleep(_RING_POLL_S)
+                if not self._mesh.node.connection_count or self.has_ring():
+                    return
+
+    async def take_over(self, peer: str) -> int:
+        """Take over the addresses of a removed peer; return their number."""
+        return 0 if self._ipam is None else await self._ipam.take_over(peer)
+
+
+class PodReadiness:
+    """The readiness of one control process. ``local_fault`` returns why no pod can start here."""
+
+    def __init__(
+        self,
+        cluster: ClusterService,
+        mesh: Mesh,
+        local_fault: Callable[[], str],
+    ) -> None:
+        self._cluster = cluster
+        self._mesh = mesh
+        self._local_fault = local_fault
+        self._has_joined = False
+        #: Set when the pod is ready for the first time.
+        self.reached = anyio.Event()
+
+    async def run(self) -> None:
+        """Report each change of the readiness until cancelled."""
+        notifier, backoff = Notifier(), Backoff(*_UNREADY_POLL_S)
+        reported = None
+        while True:
+            reason = self._local_fault() or self._cluster.access_problem() or self._isolation()
+            if reason != reported and report_unready(notifier, reason):
+                if reason and self.reached.is_set():
+                    log.warning("the pod is not ready", extra=kv(reason=reason))
+                reported = reason
+            if not reason:
+                self.reached.set()
+            await anyio.sleep(backoff.next_delay() if reason else _POLL_S)
+
+    def _isolation(self) -> str:
+        """Return which nodes should have been reached, if none has been since the start."""
+        if self._has_joined:
+            return ""
+        mesh = self._mesh
+        # our own dials count too: in a thin mesh nobody dials a node that has never joined
+        is_refused = mesh.password_mismatches > 0
+        # a first or a new password splits the network until the update has reached all nodes
+        self._has_joined = (is_refused and mesh.options.password is not None) or any(
+            each.state == "established" for each in mesh.connections()
+        )
+        if self._has_joined:
+            return ""
+        if (others := self._cluster.other_routers()) is None:
+            return self._cluster.problem() or "the list of peers has not been read yet"
+        if not others:
+            return ""
+        remedy = "see 'weft status connections'"
+        if is_refused:
+            remedy = "put their password into the Secret weave-passwd, and delete this pod"
+        return f"none of the other nodes is connected ({list_some(sorted(others))}); {remedy}"
+
+
+class EventFilter:
+    """A filter for the node's warnings, which are polled at a fixed interval."""
+
+    def __init__(self) -> None:
+        self._previous: set[tuple[WarningCode, str]] = set()
+
+    def select(self, found: Sequence[NodeWarning]) -> list[NodeWarning]:
+        """Return the warnings that are worth an Event; transient ones from their second poll on."""
+        previous, self._previous = self._previous, {(each.code, each.subject) for each in found}
+        return [
+            each
+            for each in found
+            if each.code.severity is not Severity.INFO
+            and each.code not in _NO_EVENT
+            and (each.code not in _TRANSIENT or (each.code, each.subject) in previous)
+        ]

@@ -30,10 +30,21 @@ from weftnet.base.ip import Family, join_host_port
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.address_cache import AddressCache
-from weftnet.mesh.connection.admission import GUEST_S, PROBE_TIMEOUT_S, Admission, longest_waiting
-from weftnet.mesh.connection.close_notice import CHANNEL as CLOSE_NOTICES
-from weftnet.mesh.connection.close_notice import CloseNotice, CloseNotices
-from weftnet.mesh.connection.close_reason import CloseReason, Closure, Redial
+from weftnet.mesh.connection.admission import (
+    GUEST_S,
+    PROBE_TIMEOUT_S,
+    Admission,
+    Strangers,
+    longest_waiting,
+)
+from weftnet.mesh.connection.close_reason import CHANNEL as CLOSE_NOTICES
+from weftnet.mesh.connection.close_reason import (
+    CloseNotice,
+    CloseNotices,
+    CloseReason,
+    Closure,
+    Redial,
+)
 from weftnet.mesh.connection.connection import Connection, ConnectionState, Message
 from weftnet.mesh.connection.factory import ConnectionFactory
 from weftnet.mesh.connection.features import IPV6, SHORT_ID_BITS, Features
@@ -42,13 +53,12 @@ from weftnet.mesh.connection.protocol import GOSSIP_TAGS, OVERLAY_TAGS, Tag
 from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer
 from weftnet.mesh.duplicate_names import DuplicateNames
 from weftnet.mesh.endpoints import host_of
-from weftnet.mesh.family_choice import SILENT_S
 from weftnet.mesh.gossip.directory import Directory
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.outgoing import OutgoingConnections
-from weftnet.mesh.strangers import Strangers
+from weftnet.mesh.targets import SILENT_S
 from weftnet.mesh.thin.surplus import CHANNEL as NEEDS
 from weftnet.mesh.thin.thin_mesh import ThinMesh
 from weftnet.mesh.timers import CoreTimers, Due
@@ -56,7 +66,7 @@ from weftnet.mesh.topology.changes import TopologyChanges
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
-from weftnet.mesh.topology.route_table import RouteTable
+from weftnet.mesh.topology.routes import RouteTable
 from weftnet.mesh.topology.topology import CHANNEL
 
 

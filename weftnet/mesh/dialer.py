@@ -15,8 +15,8 @@ up to six seconds if the dial failed, the passwords differ, or the connection wa
 
 At the connection limit only cached addresses of unreachable peers are dialled, which heals a
 partition. All other addresses are held back, without a timer, until there is room again. So is the
-address of a peer that is at its own limit (:mod:`weftnet.mesh.full_peers`). Of a peer with
-both families, :mod:`weftnet.mesh.family_choice` says which address is dialled when.
+address of a peer that is at its own limit (:mod:`weftnet.mesh.targets`). Of a peer with
+both families, :mod:`weftnet.mesh.targets` says which address is dialled when.
 
 In a thin mesh, :mod:`weftnet.mesh.thin.thin_mesh` chooses the targets instead of discovery.
 
@@ -38,18 +38,20 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import Redial
-from weftnet.mesh.discovery import DISCOVERED_MAX, Discovery
 from weftnet.mesh.endpoints import PORT, family_of, host_of, split_addr
-from weftnet.mesh.family_choice import FamilyChoice, rivals_of
-from weftnet.mesh.full_peers import FullPeers
 from weftnet.mesh.gossip.peer_info import Record
 from weftnet.mesh.options import DIALS_MAX
-from weftnet.mesh.target import (
+from weftnet.mesh.targets import (
+    DISCOVERED_MAX,
     INTERVAL_INITIAL_S,
     INTERVAL_UNREACHED_S,
+    Discovery,
+    FamilyChoice,
+    FullPeers,
     Progress,
     Target,
     TargetState,
+    rivals_of,
 )
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.peers import Peers

@@ -22,7 +22,7 @@ from weftnet.mesh.thin.thin_mesh import ThinMesh
 from weftnet.mesh.timers import CoreTimers, Due
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
-from weftnet.mesh.topology.route_table import DEFERRAL_S
+from weftnet.mesh.topology.routes import DEFERRAL_S
 
 #: Interval between lookups of a name that has no usable address yet.
 LOOK_UP_AGAIN_S: Final = 5.0

@@ -15,6 +15,11 @@ later start, Weave Net has served the node in between, and its state is newer th
 A take-over that is interrupted continues at the next start. The file is locked, as Weave Net locks
 it, from before it is read until it is renamed.
 
+Weave Net keeps the address of every pod whose DEL was lost, and of all pods of a host that was
+restarted: after some months these are a good part of its range. So each pod with an address from
+Weave Net is recorded as if this node had attached it. :mod:`weftnet.cni.releases` then asks the
+container runtime which sandboxes exist, and releases the addresses of all other pods.
+
 Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/protocol/node.md#names
 (names of files).
 """
@@ -23,8 +28,9 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -34,11 +40,13 @@ import msgspec
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.cni.orphans import PODS_DIRECTORY
+from weftnet.cni.releases import store_as_del
+from weftnet.cni.request import Request
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Range
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.store import Change, Identity
-from weftnet.migration.pods import record_pods
+from weftnet.ipam.store import Allocation, Change, Identity
 from weftnet.migration.weave_file import (
     OPTION,
     WeaveStateFile,
@@ -54,6 +62,12 @@ _ADOPTED: Final = ".adopted"
 #: Settings with the path of the file that was taken over; the second until it is renamed.
 _TAKEN: Final = "adopted"
 _TO_RENAME: Final = "adopting"
+
+#: The id of a sandbox in containerd, CRI-O and Docker. Weave Net's own idents do not match.
+_SANDBOX: Final = re.compile("[0-9a-f]{64}")
+#: Weave Net's networks and ours have the same name; every runtime has the same interface.
+_CONFIG: Final = b'{"cniVersion":"0.3.1","name":"weave","type":"weave-net"}'
+_INTERFACE: Final = "eth0"
 
 
 def adopted_path(path: Path) -> Path:
@@ -254,3 +268,21 @@ def _not_renamed(path: Path, reason: str) -> ConfigError:
         f"cannot rename {path} ({reason}), and Weave Net must not start with it again; "
         "remove the cause, or move the file away",
     )
+
+
+def record_pods(state: Path, allocations: Iterable[Allocation]) -> None:
+    """Record the pods that hold these addresses; ``state`` is the directory of this node's state.
+
+    Raises:
+        ConfigError: the records cannot be written.
+    """
+    pods = {
+        one.ident for one in allocations if _SANDBOX.fullmatch(one.ident) and not one.is_container
+    }
+    try:
+        for ident in sorted(pods):
+            variables = {"CNI_CONTAINERID": ident, "CNI_IFNAME": _INTERFACE}
+            store_as_del(state / PODS_DIRECTORY, Request("weave-net", variables, _CONFIG))
+    except OSError as err:
+        raise ConfigError(f"--db-prefix: cannot write to {state}: {err.strerror}") from err
+    log.info("pods with addresses from Weave Net recorded", extra=kv(count=len(pods)))

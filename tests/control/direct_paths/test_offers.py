@@ -9,8 +9,8 @@ import pytest
 from tests.sim.mesh.net import PORT, Net, ip_of, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.ipc import Candidate, OpenPath, PathRefused, PathWanted
-from weftnet.control.direct_paths import offers, wire
-from weftnet.control.direct_paths.offers import PathOffers
+from weftnet.control import direct_paths
+from weftnet.control.direct_paths import PathOffers
 
 BOTH = "aes-256-gcm secretbox"
 
@@ -25,7 +25,7 @@ class Line:
         self.net.add(2, discovery=False, **(middle or first or {}))
         for number, options in ((1, first), (3, first if last is None else last)):
             host = self.net.add(number, families=[Family.IPV4], discovery=False, **(options or {}))
-            host.mesh.describe(features=(wire.CHANNEL,))
+            host.mesh.describe(features=(direct_paths.CHANNEL,))
             self.offers[number] = PathOffers(host.mesh, ciphers, self._router_of(number))
             host.connect(2)
         self.net.run(25.0)
@@ -75,7 +75,10 @@ def test_ends_without_a_common_password_get_no_path():
     )
     line.want(1, 3)
     line.net.run(1.0)
-    assert line.to_router == {1: [PathRefused(name_of(3).octets, offers.OTHER_PASSWORD)], 3: []}
+    assert line.to_router == {
+        1: [PathRefused(name_of(3).octets, direct_paths.OTHER_PASSWORD)],
+        3: [],
+    }
 
 
 def test_only_trust_on_both_sides_leaves_it_unencrypted():
@@ -102,23 +105,26 @@ def test_peers_that_cannot_have_a_path_are_named():
     line.want(1, 2)
     line.want(1, 4)
     line.want(1, 3)
-    assert [each.reason for each in line.to_router[1]] == [offers.OLD_ROUTER, offers.TURNED_OFF]
+    assert [each.reason for each in line.to_router[1]] == [
+        direct_paths.OLD_ROUTER,
+        direct_paths.TURNED_OFF,
+    ]
 
 
 def test_a_node_without_a_router_does_not_answer():
     line = Line()
-    for _ in range(2 * offers.OFFERS_MAX + 1):
+    for _ in range(2 * direct_paths.OFFERS_MAX + 1):
         line.has_router = True
         line.want(1, 3)
         line.has_router = False
         line.net.run(1.01)
-    assert line.to_router == {1: [PathRefused(name_of(3).octets, offers.NO_ANSWER)], 3: []}
+    assert line.to_router == {1: [PathRefused(name_of(3).octets, direct_paths.NO_ANSWER)], 3: []}
 
 
 def test_only_a_neighbour_says_how_it_sees_us():
     line = Line()
     for source, ip in ((2, "11.0.0.3"), (1, "11.0.0.9"), (2, "127.0.0.1")):
-        seen = wire.encode(wire.Seen(wire.pack_endpoint(ip, 40000)))
+        seen = direct_paths.encode(direct_paths.Seen(direct_paths.pack_endpoint(ip, 40000)))
         line.offers[3].on_unicast(name_of(source), seen, line.net.now)
     assert set(line.agree()[0].candidates) == {
         Candidate(ip_of(3), PORT, own=True),
@@ -127,7 +133,7 @@ def test_only_a_neighbour_says_how_it_sees_us():
 
 
 def test_one_peer_cannot_keep_control_busy():
-    line, offer = Line(), wire.encode(wire.Offer(bytes(8), 1))
+    line, offer = Line(), direct_paths.encode(direct_paths.Offer(bytes(8), 1))
     for _ in range(100):
         line.offers[3].on_unicast(name_of(1), offer, line.net.now)
     assert len(line.to_router[3]) == 5

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from weftnet.control.floods.own_groups import BURST, NARROWING_S, OwnGroups
+from weftnet.control.floods import BURST, NARROWING_S, OwnGroups
 
 
 def test_joins_are_published_at_once_and_leaves_later() -> None:

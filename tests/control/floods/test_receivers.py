@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from weftnet.base.names import PeerName
 from weftnet.contract.floods import Receives
-from weftnet.control.floods.receivers import Receivers
-from weftnet.control.floods.wire import CHANNEL, encode_groups
+from weftnet.control.floods import CHANNEL, Receivers, encode_groups
 from weftnet.ipam.store import Change, Entry
 from weftnet.mesh.gossip.peer_info import PeerInfo
 

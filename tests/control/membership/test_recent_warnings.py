@@ -1,7 +1,7 @@
 """Warnings about events come, stay for a while, and never grow without limit."""
 
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.control.membership.recent_warnings import (
+from weftnet.control.membership.mesh_warnings import (
     REFUSED_MAX,
     SAME_PASSWORD,
     WARNING_S,

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
-from weftnet.control.router_link.diff import diff
+from weftnet.control.router_link.link_core import diff
 
 _NAMES = st.sampled_from([bytes([0, 0, 0, 0, 0, n]) for n in range(1, 6)])
 _PEERS = st.dictionaries(_NAMES, st.sampled_from(["a", "b"])).map(

@@ -17,7 +17,7 @@ from weftnet.control import reset
 from weftnet.doctor import examination as doctor
 from weftnet.doctor.check import WARN
 from weftnet.doctor.examination import DoctorOptions
-from weftnet.migration import weave_rules
+from weftnet.migration import leftovers
 
 #: Somebody else's.
 OTHERS = """
@@ -53,7 +53,7 @@ def test_its_rules_go_and_others_stay(tool: str) -> None:
 
 
 def state(tool: str) -> list[str]:
-    return [sh(f"{tool} -t {table} -S") for table in weave_rules.TABLES]
+    return [sh(f"{tool} -t {table} -S") for table in leftovers.TABLES]
 
 
 @in_new_netns
@@ -70,7 +70,7 @@ def test_sets() -> None:
     with IPSet() as ipset:
         for name in ("weaver-no-masq-local", "weave-k?Z;25^M}|1s7P3|H9i;*;MhG", "mine", "weaver"):
             ipset.create(name, stype="hash:net")
-    assert anyio.run(weave_rules.leftovers) == [
+    assert anyio.run(leftovers.find_rules) == [
         "ipset weaver-no-masq-local",
         "ipset weave-k?Z;25^M}|1s7P3|H9i;*;MhG",
     ]
@@ -78,15 +78,15 @@ def test_sets() -> None:
     (check,) = (check for check in checks if check.name == "Weave Net")
     assert check.state == WARN
     reset.clean("another")
-    assert len(anyio.run(weave_rules.leftovers)) == 2
+    assert len(anyio.run(leftovers.find_rules)) == 2
     reset.clean("weave")
     with IPSet() as ipset:
         assert {each.get_attr("IPSET_ATTR_SETNAME") for each in ipset.list()} == {"mine", "weaver"}
 
 
 def test_any_text_is_planned() -> None:
-    assert weave_rules.plan("", "weave") == []
-    assert weave_rules.plan('-N WEAVE\n-A FORWARD -j\n-A "\n-A X !\n-A FORWARD', "weave") == [
+    assert leftovers.plan("", "weave") == []
+    assert leftovers.plan('-N WEAVE\n-A FORWARD -j\n-A "\n-A X !\n-A FORWARD', "weave") == [
         ["-F", "WEAVE"],
         ["-X", "WEAVE"],
     ]
@@ -115,7 +115,7 @@ def test_rules_that_were_moved_to_nft() -> None:
     before = sh("nft list ruleset")
     sh("nft flush ruleset")
     load(f":KUBE-FORWARD - [0:0]\n:WEAVE-NPC-EGRESS - [0:0]\n{weaves}{theirs}")
-    assert anyio.run(weave_rules.leftovers) == ["rules in table ip filter, by nft"]
+    assert anyio.run(leftovers.find_rules) == ["rules in table ip filter, by nft"]
     assert reset.clean("weave") == ["rules of Weave Net in table ip filter"]
     assert sh("nft list ruleset") == before
     assert reset.clean("weave") == []

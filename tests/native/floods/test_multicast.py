@@ -22,7 +22,7 @@ from tests.native.world import datagram, mac_of, record
 from weftnet.contract.floods import Receives
 from weftnet.native import lib
 from weftnet.native.floods import Membership
-from weftnet.router.floods.querier import igmp_query, mld_query
+from weftnet.router.floods import igmp_query, mld_query
 
 pytestmark = pytest.mark.native
 both_families = pytest.mark.parametrize("group", ["239.1.2.3", "ff05::1:3"])

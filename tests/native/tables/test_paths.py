@@ -19,7 +19,7 @@ from tests.native.world import (
 )
 from weftnet.native import paths
 from weftnet.native.paths import PathTable, Use
-from weftnet.router.direct_paths.messages import Kind, Message
+from weftnet.router.direct_paths.path import Kind, Message
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.devices import PORT
 from weftnet.linux.gratuitous_arp import announcement
-from weftnet.router.floods.querier import igmp_query
+from weftnet.router.floods import igmp_query
 
 pytestmark = netns()
 

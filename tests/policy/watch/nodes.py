@@ -19,9 +19,9 @@ from tests.mesh.loopback import HOST, Recorder, free_port
 from tests.policy.watch.samples import Shop
 from tests.waiting import until
 from weftnet.api.app import Services, build_app, build_metrics_app, build_status_app
-from weftnet.api.denials import DenialAccess
 from weftnet.api.http_addr import listen_all
 from weftnet.api.node_view import NodeView
+from weftnet.api.policy import DenialAccess
 from weftnet.api.server import ApiServer
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.node_cache import NodeCache

@@ -20,7 +20,7 @@ from tests.policy.watch.nodes import Nodes, three_nodes
 from tests.policy.watch.samples import CLOSED, DB, SCANNER, WEB, denial, packet
 from tests.ui.browser import browser, missing
 from tests.waiting import until
-from weftnet.api import denials as routes
+from weftnet.api import policy as routes
 from weftnet.cluster.nodes import DENIALS_KEY
 from weftnet.kube.uninstall import remove_annotation
 from weftnet.lab.host import weft_argv

@@ -10,9 +10,17 @@ import pytest
 
 from weftnet.contract.ipc import Candidate
 from weftnet.native.paths import Use
-from weftnet.router.direct_paths.failures import Failures
-from weftnet.router.direct_paths.messages import FRAME_LEN, Kind, Message
-from weftnet.router.direct_paths.path import CANDIDATES_MAX, IDLE_S, PUNCH_TTL, Path, State
+from weftnet.router.direct_paths.path import (
+    CANDIDATES_MAX,
+    FRAME_LEN,
+    IDLE_S,
+    PUNCH_TTL,
+    Kind,
+    Message,
+    Path,
+    State,
+)
+from weftnet.router.direct_paths.paths import Failures
 
 PORT = 6783
 PRIVATE, PUBLIC = ("192.168.0.1", "192.168.0.2"), ("11.0.0.1", "11.0.0.2")

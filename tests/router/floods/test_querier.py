@@ -9,7 +9,7 @@ from scapy.layers.inet6 import ICMPv6MLQuery2, IPv6
 from scapy.layers.l2 import Ether
 
 from weftnet.lab.frames import bad_checksums, checksum
-from weftnet.router.floods.querier import Querier, Step, igmp_query, mld_query
+from weftnet.router.floods import Querier, Step, igmp_query, mld_query
 
 
 def steps(querier: Querier, until: float) -> list[tuple[float, Step | None]]:

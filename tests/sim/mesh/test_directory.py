@@ -12,7 +12,7 @@ import pytest
 from tests.sim.mesh.net import Host, Net, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.warnings import WarningCode
-from weftnet.control.membership.family_warnings import other_prefixes
+from weftnet.control.membership.mesh_warnings import other_prefixes
 from weftnet.mesh.connection.protocol import decode_envelope
 from weftnet.mesh.gossip.directory import BROADCASTS_S, EARLY_MAX, LAST_CALL_S, PATIENCE_S
 from weftnet.mesh.gossip.gossip_router import GossipRouter

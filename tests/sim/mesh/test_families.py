@@ -10,16 +10,16 @@ import pytest
 from tests.sim.mesh.net import Host, Net, ip_of
 from weftnet.base.ip import Family
 from weftnet.contract.warnings import WarningCode
-from weftnet.control.membership.family_warnings import no_relay
 from weftnet.control.membership.mesh_service import parse_subnets
 from weftnet.control.membership.mesh_view import PeerViews
+from weftnet.control.membership.mesh_warnings import no_relay
 from weftnet.mesh import events
 from weftnet.mesh.connection import factory
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import family_of
-from weftnet.mesh.family_choice import HEAD_START_S, SILENT_S
 from weftnet.mesh.options import HANDSHAKES_MAX
+from weftnet.mesh.targets import HEAD_START_S, SILENT_S
 
 V4, V6 = Family
 BOTH = (V4, V6)

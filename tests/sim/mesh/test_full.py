@@ -8,7 +8,7 @@ from tests.sim.mesh.net import Host, Net, ip_of
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import POLICIES, ClosePolicy, CloseReason
 from weftnet.mesh.dialer import UNREACHABLE_AFTER_S, Dialer
-from weftnet.mesh.target import INTERVAL_UNREACHED_S
+from weftnet.mesh.targets import INTERVAL_UNREACHED_S
 
 pytestmark = pytest.mark.sim
 

@@ -12,7 +12,7 @@ from weftnet.contract.overlays import MTU_ACK
 from weftnet.mesh import events
 from weftnet.mesh.connection.connection import HEARTBEAT_S
 from weftnet.mesh.connection.protocol import Tag
-from weftnet.mesh.target import TargetState
+from weftnet.mesh.targets import TargetState
 
 pytestmark = pytest.mark.sim
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.mesh.net import Net, ip_of, name_of
-from weftnet.mesh.status import target_statuses
+from weftnet.mesh.interface import target_statuses
 
 pytestmark = pytest.mark.sim
 

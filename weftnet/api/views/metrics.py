@@ -25,8 +25,7 @@ from prometheus_client.registry import Collector
 
 from weftnet.api import host, names, policy
 from weftnet.api.node_view import NodeView
-from weftnet.api.views.connections import of_path, own_connections
-from weftnet.api.views.paths import Route, count_routes, peer_paths
+from weftnet.api.views.connections import Route, count_routes, of_path, own_connections, peer_paths
 from weftnet.api.views.printable import printable
 from weftnet.api.views.warnings import warnings
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import IPv4Network
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
 
 from weftnet.api.node_view import NodeView, PeerView
-from weftnet.api.views.connections import OwnConnection, of_path, own_connections
-from weftnet.api.views.paths import PeerPath, Route, peer_paths
+from weftnet.api.views.connections import (
+    OwnConnection,
+    PeerPath,
+    Route,
+    of_path,
+    own_connections,
+    peer_paths,
+)
 from weftnet.api.views.printable import printable
-from weftnet.api.views.ranges import in_use
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.ip import split_host_port
@@ -20,11 +28,15 @@ from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.contract import flow_cache
 from weftnet.ipam.status import IpamStatus
+from weftnet.policy.watch.fair_log import fair_selection
+from weftnet.policy.watch.records import ClusterDenials, Denial
 from weftnet.ui.formatting import short_id
 from weftnet.ui.layout import DETAILED_MAX
 from weftnet.ui.overview import (
     Addresses,
     Container,
+    DenialList,
+    DenialRow,
     Host,
     Overview,
     Piece,
@@ -33,6 +45,7 @@ from weftnet.ui.overview import (
     Traffic,
     slow_from,
 )
+from weftnet.ui.page import Query
 
 _OVERLAYS: Final = {"fastdp": "the kernel (fastdp)", "sleeve": "the router (sleeve)"}
 _STATES: Final = {Route.RELAYED: State.RELAYED, Route.IDLE: State.IDLE}
@@ -41,6 +54,8 @@ _GAPS_PEERS_MAX: Final = 64
 _RECORDS_MAX: Final = 50
 
 _Pairs = frozenset[tuple[str, str]]
+
+_DENIALS_MAX: Final = 50
 
 
 def overview(
@@ -255,7 +270,7 @@ def _addresses(known: IpamStatus, plan: AddressPlan) -> Addresses:
         for entry in sorted(known.entries, key=lambda entry: entry.token)
     ]
     return Addresses(
-        in_use(known, plan),
+        " and ".join(map(str, plan.networks(IPv4Network(tuple(known.range))))),
         known.range_num_ips,
         known.text,
         tuple(pieces),
@@ -271,4 +286,34 @@ def _container(each: Attachment, traffic: Mapping[str, Traffic]) -> Container:
         interface=each.ifname,
         addresses=tuple(map(str, each.addresses)),
         traffic=traffic.get(each.host_ifname),
+    )
+
+
+# Denials ----------------------------------------------------------------------------------------
+
+
+def denial_list(found: ClusterDenials, query: Query) -> DenialList:
+    """Return the last denials of each tenant that match the search, the newest first."""
+    matching = [
+        each
+        for each in reversed(found.denials)
+        if query.matches(each.node, *each.ends, each.service, each.verdict, each.reason)
+    ]
+    shown = sorted(fair_selection(matching, _DENIALS_MAX), key=attrgetter("time_s"), reverse=True)
+    return DenialList(
+        tuple(map(_denial_row, shown)),
+        len(found.denials),
+        found.nodes - len(found.missing),
+        tuple(found.gaps()),
+    )
+
+
+def _denial_row(denial: Denial) -> DenialRow:
+    source, destination = denial.ends
+    return DenialRow(
+        denial.number,
+        time.strftime("%H:%M:%S", time.gmtime(denial.time_s)),
+        *(denial.node, source, destination, denial.service, denial.verdict),
+        printable(denial.reason),
+        denial.audited,
     )

@@ -1,19 +1,21 @@
 """The JSON report: Weave Net's keys in its order, then those that this router adds.
 
-A list without elements is null in JSON, as in Weave Net (Targets, Connections, MACs, Via and
-those of IPAM); the endpoints below ``/status``, which take their records from here too, keep
-``[]``.
+A list without elements is null in JSON, as in Weave Net (Targets, Connections, MACs, Via and those
+of IPAM); the endpoints below ``/status``, which take their records from here too, keep ``[]``.
 
 Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
 BridgeRepairs, Sequence, Counters, Forwarders; in Router: MACsTotal; in each connection: Name to
-RetryAt. Without a router these are empty or null. Source of truth: docs/protocol/node.md#report;
-where its keys and the vectors differ (``Dest``, null for ``Targets``), the vectors win.
+RetryAt. Without a router these are empty or null.
+
+Source of truth: docs/protocol/node.md#report; where its keys and the vectors differ (``Dest``, null
+for ``Targets``), the vectors win.
 """
 
 from __future__ import annotations
 
 import functools
 from collections import Counter
+from ipaddress import IPv4Network
 from typing import Any, Final
 
 from weftnet.api import names
@@ -26,10 +28,9 @@ from weftnet.api.views.connections import (
     rfc3339,
 )
 from weftnet.api.views.printable import ABSENT, NIL
-from weftnet.api.views.ranges import ipv6_fields
 from weftnet.api.views.template import OpenMap, Partial, Titled
 from weftnet.api.views.warnings import warnings
-from weftnet.base.address_plan import AddressPlan
+from weftnet.base.address_plan import FAMILIES, AddressPlan
 from weftnet.contract import flow_cache
 from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.contract.offloads import degradation
@@ -330,3 +331,15 @@ def _macs(view: NodeView) -> list[dict[str, Any]]:
         }
         for each in (view.report.macs if view.report else ())
     ]
+
+
+def ipv6_fields(known: IpamStatus, plan: AddressPlan) -> dict[str, str]:
+    """Return what status and report add for a network with a prefix; nothing without one."""
+    if plan.prefix is None:
+        return {}
+    return {
+        "Prefix6": str(plan.prefix),
+        "Range6": str(plan.mapped(IPv4Network(tuple(known.range)))),
+        "DefaultSubnet6": str(plan.mapped(IPv4Network(tuple(known.default_subnet)))),
+        "IPFamilies": next(name for name, each in FAMILIES.items() if each == plan.families),
+    }

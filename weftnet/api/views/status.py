@@ -12,14 +12,17 @@ from collections.abc import Iterator
 from weftnet.api.node_view import NodeView, PeerView
 from weftnet.api.views.connections import (
     OwnConnection,
+    PeerPath,
+    Route,
+    count_routes,
     count_states,
     of_path,
     own_connections,
+    peer_paths,
     peer_states,
 )
-from weftnet.api.views.paths import PeerPath, Route, count_routes, peer_paths
 from weftnet.api.views.printable import printable
-from weftnet.api.views.ranges import ipv6_fields
+from weftnet.api.views.report import ipv6_fields
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.names import PeerName, format_peer

@@ -43,19 +43,21 @@ from weftnet.contract.ipc import (
 )
 from weftnet.contract.overlays import FAST
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.control.direct_paths.service import PathService
-from weftnet.control.direct_paths.wire import CHANNEL as PATHS
-from weftnet.control.membership.family_warnings import no_relay, other_prefixes
+from weftnet.control.direct_paths import CHANNEL as PATHS
+from weftnet.control.direct_paths import DirectPathService
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.control.membership.mesh_warnings import (
+    SAME_PASSWORD,
+    RecentWarnings,
     SilentNeighbours,
+    no_relay,
     old_password,
     old_routers,
+    other_prefixes,
     unreached,
 )
 from weftnet.control.membership.own_addresses import OwnAddresses
-from weftnet.control.membership.recent_warnings import SAME_PASSWORD, RecentWarnings
 from weftnet.control.password import Password
 from weftnet.control.router_link.fast_path import FastPathCheck
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
@@ -75,7 +77,7 @@ from weftnet.mesh.lookup import TemporaryLookupError, resolve_all
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import CONN_LIMIT, FULL_MESH_LIMIT, MeshOptions
 from weftnet.mesh.thin.surplus import CHANNEL as THIN
-from weftnet.mesh.topology.short_ids import SHORT_IDS
+from weftnet.mesh.topology.peers import SHORT_IDS
 from weftnet.state.store import StateStore
 
 #: Longest time that the start waits for the first peers: enough to learn that the name is
@@ -138,7 +140,7 @@ class MeshSignals:
 class MeshService:
     """The membership of one node in the mesh, from start to stop.
 
-    ``to_router`` is for direct paths; see :class:`~weftnet.control.direct_paths.offers.PathOffers`.
+    ``to_router`` is for direct paths; see :class:`~weftnet.control.direct_paths.PathOffers`.
     """
 
     def __init__(
@@ -207,9 +209,9 @@ class MeshService:
         self._fast_check = None if self._not_fast else FastPathCheck(settings.port, sealed=sealed)
         clear = not sealed or bool(settings.trusted_subnets)
         #: None if the node opens no direct paths.
-        self.paths: PathService | None = None
+        self.paths: DirectPathService | None = None
         if to_router is not None and settings.discovery and settings.direct_paths:
-            self.paths = PathService(self.node, settings.ciphers, to_router)
+            self.paths = DirectPathService(self.node, settings.ciphers, to_router)
         self._links = MeshLinks(
             self.node, settings.ciphers, self._not_fast, clear=clear, paths=bool(self.paths)
         )

@@ -1,19 +1,34 @@
-"""Warnings about peers: unreachable ones, blocked UDP, old routers, the old password."""
+"""Warnings about peers: unreachable ones, blocked UDP, old routers, passwords, IPv6. Sans-IO.
+
+A warning about an event is shown for a while after the last such event. Other hosts cause these
+events, so the number of warnings is limited. All peers that are rejected for their password share
+one, so that many of them cannot hide the others.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
-from weftnet.base.ip import split_host_port
+from weftnet.base.ip import Family, split_host_port
 from weftnet.base.names import PeerName, format_peer
+from weftnet.base.text import list_some
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.mesh import events
+from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
 
-#: Most warnings of one kind; each is about one peer.
+#: Time for which a warning is shown after its last event.
+WARNING_S: Final = 600.0
+WARNINGS_MAX: Final = 16
+REFUSED_MAX: Final = 8
+SAME_PASSWORD: Final = "give all nodes the same password"
+
+_Key = TypeVar("_Key")
+
+#: Most warnings of one kind; each is about one peer or prefix.
 _EACH_MAX: Final = 3
 #: A connection that works is established in less time.
 ESTABLISHED_WITHIN_S: Final = 5.0
@@ -21,6 +36,61 @@ ESTABLISHED_WITHIN_S: Final = 5.0
 _EXPIRY_S: Final = 30.0
 #: Most peers that an old router bears, since it connects to all.
 OLD_ROUTER_PEERS_MAX: Final = 200
+
+_PREFIX_OPTION: Final = "--ipalloc-range6"
+
+
+class RecentWarnings:
+    """The warnings about the events of the last :data:`WARNING_S` seconds."""
+
+    def __init__(self) -> None:
+        self._added: dict[NodeWarning, float] = {}
+        self._refused: dict[str, float] = {}
+        self._others_at: float | None = None
+        self._limited: dict[str, float] = {}
+
+    def add(self, warning: NodeWarning, now: float) -> None:
+        """Show a warning from now on, or for longer."""
+        self._added = _fresh(self._added, now)
+        if warning in self._added or len(self._added) < WARNINGS_MAX:
+            self._added[warning] = now
+
+    def refused(self, address: str, now: float) -> bool:
+        """Note a peer at ``address`` without our password; return True if it was not listed yet."""
+        self._refused = _fresh(self._refused, now)
+        is_new = address not in self._refused
+        if is_new and len(self._refused) >= REFUSED_MAX:
+            self._others_at = now
+            return False
+        self._refused[address] = now
+        return is_new
+
+    def limited(self, address: str, now: float) -> None:
+        """Note an address that has opened too many connections; only the last one is named."""
+        self._limited = {address: now}
+
+    def current(self, now: float) -> list[NodeWarning]:
+        """Return the warnings that have not expired."""
+        found = list(_fresh(self._added, now))
+        if refused := sorted(_fresh(self._refused, now)):
+            others = self._others_at is not None and now - self._others_at < WARNING_S
+            where = ", ".join(refused) + (" and others" if others else "")
+            text = f"refused for another password, or for none: {where}"
+            found.append(NodeWarning(WarningCode.PASSWORD_MISMATCH, text, SAME_PASSWORD))
+        found += (
+            NodeWarning(
+                WarningCode.MESH_CLIENT_LIMITED,
+                f"{address} opened too many connections to the mesh port, so some were closed",
+                "if it is no node of yours, close the port to it",
+                address,
+            )
+            for address in _fresh(self._limited, now)
+        )
+        return found
+
+
+def _fresh(times: dict[_Key, float], now: float) -> dict[_Key, float]:
+    return {key: at for key, at in times.items() if now - at < WARNING_S}
 
 
 class _Silent(msgspec.Struct):
@@ -76,7 +146,7 @@ class SilentNeighbours:
 
 
 def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
-    """Yield warnings about given peers that were never reached, or not for a long time."""
+    """Yield warnings about configured peers that were never reached, or not for a long time."""
     found = mesh.unreachable_peers()
     for each in found[:_EACH_MAX]:
         what = "is unreachable" if each.was_reached else "was never reached"
@@ -102,7 +172,7 @@ def old_routers(mesh: Mesh) -> Iterator[NodeWarning]:
         yield NodeWarning(
             WarningCode.OLD_ROUTERS,
             f"the network has {len(mesh.peers)} peers, but Weave Net and Weftnet 0.2 bear only "
-            f"{OLD_ROUTER_PEERS_MAX}; these run one of them: {_some(old)}",
+            f"{OLD_ROUTER_PEERS_MAX}; these run one of them: {list_some(sorted(old))}",
             "update those nodes",
         )
 
@@ -115,7 +185,7 @@ def old_password(mesh: Mesh) -> Iterator[NodeWarning]:
         format_peer(each.peer, each.nick) for each in mesh.connections() if each.has_old_password
     ]
     if behind:
-        text = f"these neighbours have only the old password: {_some(behind)}"
+        text = f"these neighbours have only the old password: {list_some(sorted(behind))}"
         yield NodeWarning(WarningCode.OLD_PASSWORD, text, "give them the new one")
     else:
         yield NodeWarning(
@@ -125,6 +195,42 @@ def old_password(mesh: Mesh) -> Iterator[NodeWarning]:
         )
 
 
-def _some(peers: list[str]) -> str:
-    more = f" and {len(peers) - _EACH_MAX} more" if len(peers) > _EACH_MAX else ""
-    return ", ".join(sorted(peers)[:_EACH_MAX]) + more
+def other_prefixes(mesh: Mesh) -> Iterator[NodeWarning]:
+    """Yield a warning for each prefix of peers that is not ours, the most common ones first."""
+    if (own := mesh.own_info()) is None:
+        return
+    by_prefix: dict[str, list[PeerName]] = {}
+    for name, info in sorted(mesh.peer_infos().items()):
+        if info.prefix != own.prefix:
+            by_prefix.setdefault(info.prefix, []).append(name)
+    for prefix, names in sorted(by_prefix.items(), key=lambda each: -len(each[1]))[:_EACH_MAX]:
+        nicks = (getattr(mesh.peers.get(name), "nick", "") for name in names)
+        who = list_some(list(map(format_peer, names, nicks)))
+        who += " has" if len(names) == 1 else " have"
+        if not prefix:
+            code = WarningCode.IPV6_PREFIX_MISSING
+            text = f"{who} no IPv6 prefix yet, so containers there get no IPv6 address"
+            remedy = f"add {_PREFIX_OPTION} {own.prefix} on every node"
+        elif not own.prefix:
+            code = WarningCode.IPV6_PREFIX_MISSING
+            text = f"{who} the IPv6 prefix {prefix}, and this host has none yet"
+            remedy = f"add {_PREFIX_OPTION} {prefix} on every node"
+        else:
+            code = WarningCode.IPV6_PREFIX_MISMATCH
+            text = f"{who} the IPv6 prefix {prefix}, but this host has {own.prefix}"
+            remedy = f"give every node the same {_PREFIX_OPTION}"
+        yield NodeWarning(code, text, remedy, prefix)
+
+
+def no_relay(mesh: Mesh) -> Iterator[NodeWarning]:
+    """Yield a warning if this host lacks IPv4, peers need it, and no peer has both families."""
+    own = mesh.own_info()
+    if own is None or own.families != {Family.IPV6}:
+        return
+    hosts = list(dict.fromkeys(map(host_of, mesh.needing_other_family())))
+    if hosts and not any(info.families == set(Family) for info in mesh.peer_infos().values()):
+        yield NodeWarning(
+            WarningCode.NO_IPV4_RELAY,
+            f"this host has only IPv6, and no host with both families relays to {list_some(hosts)}",
+            "run 'weft connect' with the IPv6 address of an updated host that has IPv4, too",
+        )

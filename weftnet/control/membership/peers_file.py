@@ -21,8 +21,9 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import itertools
+import re
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,9 +32,8 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, join_host_port, split_host_port
 from weftnet.base.names import UNKNOWN_PEER, PeerName, parse_nickname
-from weftnet.base.text import EncodingError, decode_text
+from weftnet.base.text import EncodingError, decode_text, list_some
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot, UnicastRoute
-from weftnet.control.membership.toml_lines import LineIndex
 from weftnet.mesh.endpoints import PORT
 from weftnet.mesh.topology.routes import Graph, Link, broadcast_routes, unicast_routes
 
@@ -45,6 +45,10 @@ PEERS_MAX: Final = 65000  # the data path numbers peers in 16 bits
 _TOP_KEYS: Final = ("peer", "link", "mtu")
 _PEER_KEYS: Final = ("name", "nickname", "address")
 _LINK_KEYS: Final = ("between", "mtu")
+
+_HEADER: Final = re.compile(r'\s*(\[\[?)\s*["\']?([A-Za-z0-9_-]+)["\']?\s*\]\]?')
+_KEY: Final = re.compile(r'\s*["\']?([^\s"\'=.]+)["\']?\s*[=.]')
+_MULTILINE: Final = re.compile(r'"""|\'\'\'')
 
 
 class StaticPeer(msgspec.Struct, frozen=True):
@@ -365,14 +369,8 @@ def identify(table: StaticPeers, file: str, name: str | None, nick: str) -> Stat
             return peer
     raise ConfigError(
         f'--nickname: {file} has no peer with nickname "{nick}"; select an entry with '
-        f"--name or --nickname (known: {_some(peer.nick for peer in table.peers)})"
+        f"--name or --nickname (known: {list_some([peer.nick for peer in table.peers], 5)})"
     )
-
-
-def _some(idents: Iterator[str], most: int = 5) -> str:
-    known = list(idents)
-    more = f" and {len(known) - most} more" if len(known) > most else ""
-    return ", ".join(known[:most]) + more
 
 
 def connection_uid(one: PeerName, other: PeerName) -> int:
@@ -436,3 +434,46 @@ def snapshot_of(table: StaticPeers, ourself: StaticPeer, seq: int = 1) -> Snapsh
             for source, via in sorted(broadcast.items())
         ),
     )
+
+
+class LineIndex:
+    """The lines of a TOML document's tables and keys, from 1 on, which tomllib does not report.
+
+    A light scan, good for messages only: it follows table headers and ``key =`` lines outside
+    multi-line strings. A value in an inline table gets the line of the enclosing value.
+    """
+
+    def __init__(self, text: str) -> None:
+        self._found: dict[tuple[str | int, ...], int] = {}
+        self._scan(text)
+
+    def _scan(self, text: str) -> None:
+        table: tuple[str | int, ...] = ()
+        counts: dict[str, int] = {}
+        inside: str | None = None
+        for number, line in enumerate(text.splitlines(), start=1):
+            if inside is None:
+                if header := _HEADER.match(line):
+                    name = header[2]
+                    table = (name,)
+                    self._found.setdefault(table, number)
+                    if header[1] == "[[":
+                        index = counts.get(name, 0)
+                        counts[name] = index + 1
+                        table = (name, index)
+                        self._found[table] = number
+                elif key := _KEY.match(line):
+                    self._found.setdefault((*table, key[1]), number)
+            for mark in _MULTILINE.findall(line):
+                if inside is None:
+                    inside = mark
+                elif inside == mark:
+                    inside = None
+
+    def at(self, *path: str | int) -> int:
+        """Return the line of ``path``, as in ``at("peer", 2, "name")``, or of what encloses it."""
+        for length in range(len(path), 0, -1):
+            line = self._found.get(path[:length])
+            if line is not None:
+                return line
+        return 1

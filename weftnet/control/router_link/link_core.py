@@ -6,8 +6,10 @@ connection of the old process ends. The router gets a snapshot, then one delta p
 without a gap. While no router is connected, or it is slow (:meth:`LinkCore.hold`), changes are
 merged into one. Requests for reports are matched to responses by id.
 
-Bytes and commands go in, actions come out in the order in which they must be run. Nothing
-here uses sockets, tasks or time. Source of truth: weftnet/contract/ipc.py.
+Bytes and commands go in, actions come out in the order in which they must be run. Nothing here uses
+sockets, tasks or time.
+
+Source of truth: weftnet/contract/ipc.py.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from weftnet.contract.ipc import (
     AddressesClaimed,
     BridgeRepaired,
     BroadcastRoute,
+    Delta,
     FloodUpdate,
     Listeners,
     MessageReader,
@@ -41,7 +44,6 @@ from weftnet.contract.ipc import (
     decode_for_control,
     encode,
 )
-from weftnet.control.router_link.diff import diff
 
 
 class Send(msgspec.Struct, frozen=True):
@@ -338,3 +340,36 @@ def without_keys(state: Snapshot) -> Snapshot:
             for route in state.broadcast
         ),
     )
+
+
+def diff(old: Snapshot, new: Snapshot) -> Delta | None:
+    """Return the delta that turns ``old`` into ``new``; None when they say the same.
+
+    The delta's ``seq`` is ``old.seq + 1``, whatever that of ``new`` is. Both states must be of the
+    same router: name and nickname cannot travel in a delta.
+
+    Raises:
+        ValueError: name or nickname differ.
+    """
+    if (old.name, old.nick) != (new.name, new.nick):
+        raise ValueError("a delta cannot change the router's name or nickname")
+    same_peers = old.peers == new.peers  # thousands, which most changes leave alone
+    old_peers = {} if same_peers else {peer.name: peer for peer in old.peers}
+    new_peers = {} if same_peers else {peer.name: peer for peer in new.peers}
+    old_connections = {connection.peer: connection for connection in old.connections}
+    new_connections = {connection.peer: connection for connection in new.connections}
+    delta = Delta(
+        seq=old.seq + 1,
+        peers=tuple(peer for name, peer in new_peers.items() if old_peers.get(name) != peer),
+        peers_gone=tuple(name for name in old_peers if name not in new_peers),
+        connections=tuple(
+            connection
+            for name, connection in new_connections.items()
+            if old_connections.get(name) != connection
+        ),
+        connections_gone=tuple(name for name in old_connections if name not in new_connections),
+        cut=tuple(name for name in old_connections if name in new.cut),
+        unicast=None if old.unicast == new.unicast else new.unicast,
+        broadcast=None if old.broadcast == new.broadcast else new.broadcast,
+    )
+    return None if delta == Delta(seq=delta.seq) else delta

@@ -1,11 +1,20 @@
-"""The annotations of Pods and Namespaces that choose addresses, and their values. Sans-IO.
+"""The annotations that choose pods' addresses: their values, their rules, and leases. Sans-IO.
 
 An address and its mapped IPv6 address are two spellings of one number of the ring.
+
+A namespace's annotations are the administrator's: they confine its pods, and keep all others out. A
+pod's annotations are the tenant's: they only choose among what the namespace may use.
+
+A *lease* keeps the fixed address of a StatefulSet's pod while the pod moves. A lease begins when
+the API shows a pod with the address that it asks for. So an annotation alone reserves nothing, and
+a lease proves that the address is no bridge's or host's. The lease lasts while a pod of that name
+asks for the address, and for some time afterwards.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final
@@ -30,6 +39,15 @@ _SHOWN_LEN: Final = 80
 #: The UID of a static pod for its kubelet; the object in the API has another one.
 _STATIC_UID: Final = "kubernetes.io/config.hash"
 _ENDED: Final = ("Succeeded", "Failed")
+
+_POD: Final = "the pod"
+
+#: For this long after its pod has gone, no other pod gets the address by asking for it.
+EXCLUSIVE_S: Final = 60.0
+#: For this long it is not allocated.
+RESERVED_S: Final = 3600.0
+#: The limit of leases without a pod in one namespace, since no quota counts these.
+VACANT_MAX: Final = 256
 
 
 class Annotations(msgspec.Struct, frozen=True):
@@ -190,3 +208,170 @@ def spellings(number: int, plan: AddressPlan) -> list[str]:
 def addresses_of(ranges: tuple[Range, ...]) -> list[int]:
     """List the addresses of a parsed list."""
     return [addr for one in ranges for addr in range(*one)]
+
+
+def reserved_by(
+    namespaces: Mapping[str, Annotations], plan: AddressPlan = IPV4_ONLY
+) -> list[tuple[Range, str]]:
+    """List the ranges of all namespaces, each with its namespace; invalid values reserve none."""
+    found: list[tuple[Range, str]] = []
+    for name, values in namespaces.items():
+        try:
+            if values.subnet:
+                found.append((parse_subnet(values.subnet, name, plan).range, name))
+            if values.ips:
+                found += [(one, name) for one in parse_ips(values.ips, name, plan)]
+        except CniError:
+            continue  # its pods get the Event
+    return found
+
+
+class Rules(msgspec.Struct, frozen=True):
+    """The rules for the pods of ``namespace``, which has ``annotations``.
+
+    ``network`` is the subnet of all pods, ``universe`` the allocation range, and ``reserved`` the
+    result of :func:`reserved_by`.
+    """
+
+    network: Cidr
+    universe: Cidr
+    namespace: str
+    annotations: Annotations
+    reserved: Sequence[tuple[Range, str]]
+    plan: AddressPlan = IPV4_ONLY
+
+    def choose(self, pod: Pod) -> Cidr | list[int]:
+        """Return the subnet to allocate from, or the addresses to try in order.
+
+        Either the pod or its namespace has an annotation.
+
+        Raises:
+            CniError: an annotation is invalid, or asks for what the pod may not have.
+        """
+        whose = f"the namespace {self.namespace}"
+        subnet, ips = self._parse(self.annotations, whose)
+        own = [*ips, *([] if subnet is None else [subnet.range])]
+        pod_subnet, pod_ips = self._parse(pod.annotations, _POD)
+        if pod_ips:
+            addresses = _by_ordinal(addresses_of(pod_ips), pod.ordinal)
+            asked = [Range(addr, addr + 1) for addr in addresses]
+        elif pod_subnet is not None:
+            asked = [pod_subnet.range]
+        elif ips:
+            return addresses_of(ips)
+        else:
+            assert subnet is not None
+            return subnet
+        allowed = ips or own
+        for one in asked:
+            if allowed and not any(each.covers(one) for each in allowed):
+                key = IPS if ips else SUBNET
+                value = self.annotations.ips[:100] or self.annotations.subnet
+                raise invalid(
+                    f"{self._text(one)} is outside the addresses of {whose}",
+                    f"its annotation {key} allows {value}",
+                )
+            self._refuse_foreign(one, own)
+        return pod_subnet if pod_subnet and not pod_ips else [one.start for one in asked]
+
+    def _parse(self, found: Annotations, whose: str) -> tuple[Cidr | None, tuple[Range, ...]]:
+        """Parse the annotations of one object, and check them against the pod network."""
+        subnet = parse_subnet(found.subnet, whose, self.plan) if found.subnet else None
+        ips = parse_ips(found.ips, whose, self.plan) if found.ips else ()
+        usable = min(self.network, self.universe, key=lambda one: one.size)
+        if subnet is not None and not usable.range.covers(subnet.range):
+            raise invalid(
+                f"{self._text(subnet.range)} in the annotation {SUBNET} of {whose} is outside the "
+                "pod network",
+                f"choose a part of {self._text(usable.range)}",
+            )
+        for one in ips:
+            where = f"{self._text(one)} in the annotation {IPS} of {whose}"
+            if not (usable.range.covers(one) and self.network.host_range.covers(one)):
+                raise invalid(
+                    f"{where} is outside the pod network",
+                    f"choose host addresses of {self._text(usable.range)}",
+                )
+            if subnet is not None and not subnet.range.covers(one):
+                raise invalid(f"{where} is outside its {SUBNET}, {self._text(subnet.range)}")
+        return subnet, ips
+
+    def _refuse_foreign(self, asked: Range, own: list[Range]) -> None:
+        """Refuse what lies in another namespace's range, unless one of its own is as narrow."""
+        ours = [one for one in own if one.covers(asked)]
+        for theirs, name in self.reserved:
+            if (
+                theirs.covers(asked)
+                and name != self.namespace
+                and not theirs.covers(self.network.range)
+                and not any(theirs.covers(one) for one in ours)
+            ):
+                raise invalid(
+                    f"{self._text(asked)} is reserved for the namespace {name}",
+                    f"choose addresses outside {self._text(theirs)}",
+                )
+
+    def _text(self, one: Range) -> str:
+        """Return an address, a subnet or a range in the first family that pods get."""
+        first, last = (spellings(each, self.plan)[0] for each in (one.start, one.end - 1))
+        if one.size == 1:
+            return first
+        if one.size.bit_count() > 1 or one.start % one.size:
+            return f"{first}-{last}"
+        return str(self.plan.networks(IPv4Network(one.as_cidr_text()))[0])
+
+
+def _by_ordinal(addresses: list[int], ordinal: int | None) -> list[int]:
+    if ordinal is None:
+        return addresses
+    if ordinal >= len(addresses):
+        raise invalid(
+            f"the annotation {IPS} of {_POD} has no address for the ordinal {ordinal}",
+            f"it lists {len(addresses)}; list one for each replica of the StatefulSet",
+        )
+    return [addresses[ordinal]]
+
+
+class Lease(msgspec.Struct, frozen=True):
+    """The lease of ``pod``, as namespace/name. ``vacant_since`` is Unix time, None with a pod."""
+
+    pod: str
+    vacant_since: float | None = None
+
+    def excludes(self, pod: str, now: float) -> bool:
+        """Return whether ``pod`` may not have the address."""
+        since = self.vacant_since
+        return pod != self.pod and (since is None or now - since < EXCLUSIVE_S)
+
+
+def renew(
+    leases: Mapping[int, Lease], pods: Mapping[str, Pod], now: float, plan: AddressPlan = IPV4_ONLY
+) -> dict[int, Lease]:
+    """Return the leases by address, given all pods of StatefulSets that ask for an address."""
+    asked = {key: _asked(pod, plan) for key, pod in pods.items()}
+    renewed: dict[int, Lease] = {}
+    vacant: list[tuple[float, int, str]] = []
+    for addr, lease in leases.items():
+        if lease.pod not in asked:
+            since = now if lease.vacant_since is None else lease.vacant_since
+            vacant.append((since, addr, lease.pod))
+        elif asked[lease.pod] == addr:
+            renewed[addr] = Lease(lease.pod)
+    counts: Counter[str] = Counter()
+    for since, addr, key in sorted(vacant, reverse=True):
+        counts[namespace := key.partition("/")[0]] += 1
+        if now - since < RESERVED_S and counts[namespace] <= VACANT_MAX:
+            renewed[addr] = Lease(key, since)
+    for key, wanted in asked.items():
+        if wanted is not None and pods[key].address in spellings(wanted, plan):
+            renewed[wanted] = Lease(key)
+    return renewed
+
+
+def _asked(pod: Pod, plan: AddressPlan) -> int | None:
+    try:
+        addresses = addresses_of(parse_ips(pod.annotations.ips, "", plan))
+    except CniError:
+        return None
+    ordinal = pod.ordinal or 0
+    return addresses[ordinal] if ordinal < len(addresses) else None

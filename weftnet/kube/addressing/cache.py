@@ -32,13 +32,14 @@ from weftnet.kube.addressing.annotations import (
     NONE,
     STATEFUL_LABEL,
     Annotations,
+    Lease,
     Pod,
     read_fixed_pod,
     read_namespace,
     read_pod,
+    renew,
+    reserved_by,
 )
-from weftnet.kube.addressing.leases import Lease, renew
-from weftnet.kube.addressing.rules import reserved_by
 from weftnet.policy.knowledge.snapshot import replace_file
 from weftnet.policy.rules.objects import NAMESPACES, PODS
 

@@ -34,9 +34,8 @@ from weftnet.containers.records import Attachment
 from weftnet.host.address_spec import FixedAddress, FromSubnet
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.service import IpamService
-from weftnet.kube.addressing.annotations import IPS, SUBNET, Annotations, Pod, spellings
+from weftnet.kube.addressing.annotations import IPS, SUBNET, Annotations, Pod, Rules, spellings
 from weftnet.kube.addressing.cache import AnnotationCache
-from weftnet.kube.addressing.rules import Rules
 
 log = logging.getLogger(__name__)
 

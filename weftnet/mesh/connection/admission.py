@@ -6,24 +6,31 @@ connection that we still have, or was restarted, or is another router with the s
 a new connection is refused, the old one has to respond to a heartbeat. The response is the kernel's
 acknowledgement, which every peer gives. If none comes in time, the new connection stays.
 
-The limit. At the limit, a new peer first learns which other peers it can connect to: it is
-a guest for a short time and gets the topology, while its own messages are ignored. If it comes back
-and no other peer has admitted it, we close a connection to a peer that others connect us to.
+The limit. At the limit, a new peer first learns which other peers it can connect to: it is a guest
+for a short time and gets the topology, while its own messages are ignored. If it comes back and no
+other peer has admitted it, we close a connection to a peer that others connect us to.
+
+Counting of inbound connections. One host can use every address of a /64, so unknown IPv6 addresses
+count by their /64. A peer's own address counts alone: hundreds of peers may share a subnet, with
+each other and with a stranger.
 
 Source of truth: docs/protocol/mesh.md#duplicate-connections,
-docs/protocol/mesh.md#connection-limit.
+docs/protocol/mesh.md#connection-limit, docs/protocol/mesh.md#transport.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
+from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.spanning_tree import Weight, is_outside_tree, rank
+from weftnet.mesh.endpoints import host_of, subscriber_of
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 
@@ -36,6 +43,9 @@ GUEST_S: Final = 5.0
 #: Time after which a guest is forgotten.
 _GUEST_EXPIRY_S: Final = 15 * 60.0
 _GUESTS_MAX: Final = 64
+
+#: Time for which the list of known addresses is kept, so that a flood does not rebuild it.
+_KEEP_S: Final = 1.0
 
 
 class Decision(NamedTuple):
@@ -118,8 +128,26 @@ class Admission:
 def longest_waiting(units: Mapping[int, str]) -> tuple[int, int]:
     """Return the oldest connection from the host that has the most of them, and their number.
 
-    ``units`` has the host of each connection (:mod:`weftnet.mesh.strangers`).
+    ``units`` has the host of each connection (:mod:`weftnet.mesh.connection.admission`).
     """
     counts = Counter(units.values())
     busiest = max(counts.values())
     return min(ident for ident, unit in units.items() if counts[unit] == busiest), busiest
+
+
+class Strangers:
+    """The distinction of peers from strangers; ``known`` yields the ``IP:port`` of all peers."""
+
+    def __init__(self, known: Callable[[], Iterable[str]]) -> None:
+        self._list_known = known
+        self._known: frozenset[str] = frozenset()
+        self._listed_at = -math.inf
+
+    def unit_of(self, addr: str, now: float) -> str:
+        """Return the address or the subnet that a connection from ``IP:port`` counts against."""
+        ip = host_of(addr)
+        if Family.of(ip) is Family.IPV4:
+            return ip
+        if now >= self._listed_at + _KEEP_S:
+            self._known, self._listed_at = frozenset(map(host_of, self._list_known())), now
+        return ip if ip in self._known else subscriber_of(ip)

@@ -33,8 +33,7 @@ from weftnet.base.timers import last_tick
 from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
 from weftnet.crypto.renewal import Renewal
 from weftnet.crypto.tcp import TAG_LEN, TcpOpener, TcpSealer
-from weftnet.mesh.connection.close_notice import CloseNotice
-from weftnet.mesh.connection.close_reason import CloseReason, Closure
+from weftnet.mesh.connection.close_reason import CloseNotice, CloseReason, Closure
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import BODY_LEN_MAX
 from weftnet.mesh.connection.intro import OTHER_PASSWORD, Intro, IntroDone, IntroState

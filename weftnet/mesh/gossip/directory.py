@@ -33,7 +33,7 @@ from weftnet.mesh.gossip.peer_info import (
 )
 from weftnet.mesh.timers import CoreTimers, Due, RateLimits
 from weftnet.mesh.topology.peers import Peers
-from weftnet.mesh.topology.route_table import DEFERRAL_S, RouteTable
+from weftnet.mesh.topology.routes import DEFERRAL_S, RouteTable
 
 #: Times after a change at which our record is broadcast. The last is after the read time-out of
 #: any connection that may have swallowed the others.

@@ -19,7 +19,7 @@ import msgspec
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.connection import Connection, ConnectionState
 from weftnet.mesh.dialer import Dialer
-from weftnet.mesh.family_choice import SILENT_S
+from weftnet.mesh.targets import SILENT_S
 from weftnet.mesh.thin.orders import ROUNDS, Orders, ahead
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peer import Peer

@@ -1,12 +1,15 @@
 """The decision whether the mesh is thin, and which connections this node then opens and closes.
 
     peers ─▶ Orders ─▶ Successors ─▶ targets for the dialer
-                            └─ with GivenPeers ─▶ our need of each connection ─▶ Surplus
+                            └─ with ConfiguredPeers ─▶ our need of each connection ─▶ Surplus
 
 Peers that are never thin, by their release or their options, take no part in the orders. They dial
 everybody, and none of their connections is closed.
 
-Source of truth: docs/protocol/mesh.md#thin-mesh.
+A thousand nodes may have the same configured peer, or each of them all others. Such a peer is
+*relayed*: it counts as connected while it is in the topology, and is dialled otherwise.
+
+Source of truth: docs/protocol/mesh.md#direct-peers-in-a-thin-mesh, docs/protocol/mesh.md#thin-mesh.
 """
 
 from __future__ import annotations
@@ -23,20 +26,100 @@ from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
 from weftnet.mesh.connection.connection import Connection, ConnectionState
 from weftnet.mesh.connection.spanning_tree import Weight, checksum
-from weftnet.mesh.dialer import RESET_AFTER_S, Dialer, ThinTargets
+from weftnet.mesh.dialer import RESET_AFTER_S, ConfiguredPeer, Dialer, ThinTargets
+from weftnet.mesh.endpoints import host_of, to_topology
 from weftnet.mesh.gossip.directory import Directory
 from weftnet.mesh.options import MeshOptions
-from weftnet.mesh.thin.given import GivenPeers
 from weftnet.mesh.thin.orders import ROUNDS, Orders, distance
 from weftnet.mesh.thin.successors import Choice, Successors
-from weftnet.mesh.thin.surplus import CHANNEL, Need, Surplus
+from weftnet.mesh.thin.surplus import CHANNEL, GIVEN_MAX, Need, Surplus
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
+
+#: The successors and predecessors of a node, and the connections that it keeps for users.
+NEIGHBOURS_MAX: Final = 2 * ROUNDS + GIVEN_MAX
 
 #: The share of the limit below which the mesh becomes full again.
 FULL_AGAIN: Final = 0.75
 #: Peers of each order whose addresses are cached, to find the mesh again after a partition.
 CACHED_PER_ORDER: Final = 8
+
+
+class ConfiguredPeers:
+    """The configured peers by their texts. Of more than ``limit``, none has to be a neighbour."""
+
+    def __init__(self, peers: Peers, local: LocalPeer, dialer: Dialer, limit: int) -> None:
+        #: The configured peers that are not to be dialled.
+        self.relayed: dict[str, PeerName] = {}
+        self._peers = peers
+        self._local = local
+        self._dialer = dialer
+        self._limit = limit
+        self._neighbours: dict[str, PeerName] = {}
+        #: The peers at the addresses of the others; None for those that the topology lacks.
+        self._located: dict[str, PeerName | None] = {}
+
+    def released(self, name: PeerName) -> None:
+        """Record that the connection to a peer was given up."""
+        self.relayed |= {text: name for text, each in self._neighbours.items() if each == name}
+
+    def added(self, texts: Iterable[str]) -> None:
+        """Have these configured peers dialled again, since the user has just given them."""
+        for text in texts:
+            self.relayed.pop(text, None)
+
+    def update(self, not_thin: AbstractSet[PeerName], *, peers_changed: bool) -> set[PeerName]:
+        """Bring :attr:`relayed` up to date; return the neighbours to keep as configured peers."""
+        configured = self._dialer.configured
+        self._neighbours = self._find_neighbours()
+        absent = configured.keys() - self._neighbours.keys()
+        self.relayed = {
+            text: name
+            for text, name in self.relayed.items()
+            if text in absent and name in self._peers and name not in not_thin
+        }
+        absent -= self.relayed.keys()
+        if peers_changed or not absent <= self._located.keys():
+            self._located = self._locate([configured[text] for text in absent])
+        are_many = len(configured) > self._limit
+        for text in absent:
+            name = self._located[text]
+            peer = None if name is None or name in not_thin else self._peers.get(name)
+            if peer and (are_many or len(peer.neighbours - not_thin) >= NEIGHBOURS_MAX):
+                self.relayed[text] = peer.name
+        return set() if are_many else set(self._neighbours.values())
+
+    def _find_neighbours(self) -> dict[str, PeerName]:
+        """Return the configured peers that are neighbours, whichever end has dialled."""
+        at = {
+            each.addr if each.outbound else host_of(each.addr): each.peer.name
+            for each in self._local
+            if each.peer is not None
+        }
+        for addr, target in self._dialer.targets.items():
+            if target.peer is not None and self._local.get(target.peer) is not None:
+                at.setdefault(addr, target.peer)
+        return {
+            text: at[place]
+            for text, peer in self._dialer.configured.items()
+            for place in (*(peer.ips if peer.port is None else ()), *self._dialer.addrs(peer))
+            if place in at
+        }
+
+    def _locate(self, sought: list[ConfiguredPeer]) -> dict[str, PeerName | None]:
+        """Search the topology for the peers that others have dialled at these addresses."""
+        found: dict[str, PeerName | None] = {peer.text: None for peer in sought}
+        texts = {
+            to_topology(addr): peer.text for peer in sought for addr in self._dialer.addrs(peer)
+        }
+        ourself = self._peers.ourself.name
+        for peer in self._peers:
+            if not texts:
+                break
+            for record in peer.connections.values():
+                if record.addr in texts and record.remote != ourself:
+                    found[texts.pop(record.addr)] = record.remote
+        return found
 
 
 class ThinMesh:
@@ -63,7 +146,7 @@ class ThinMesh:
         self._addrs_of = functools.partial(dialer.addrs_of, peers=peers)
         self._orders = Orders(options.name)
         self._successors = Successors(peers, local, dialer, self._orders, self._addrs_of)
-        self._given = GivenPeers(peers, local, dialer, self.limit)
+        self._given = ConfiguredPeers(peers, local, dialer, self.limit)
         self._choice = Choice()
         #: The cached address of each of the next peers, by name and UID.
         self._reserve: dict[tuple[PeerName, int], str] = {}

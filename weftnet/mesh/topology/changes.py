@@ -16,7 +16,7 @@ from weftnet.mesh import events
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.timers import CoreTimers, Due
 from weftnet.mesh.topology.peers import Peers
-from weftnet.mesh.topology.route_table import DEFERRAL_S, RouteTable
+from weftnet.mesh.topology.routes import DEFERRAL_S, RouteTable
 
 UPDATE_DEFERRAL_S: Final = 1.0
 COLLECT_DELAY_S: Final = 1.0

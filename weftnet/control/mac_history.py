@@ -21,7 +21,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.containers.derived_macs import DerivedMacs, History
 from weftnet.containers.records import Attachment
-from weftnet.control.floods.wire import CHANNEL, decode_unused, encode_unused
+from weftnet.control.floods import CHANNEL, decode_unused, encode_unused
 from weftnet.ipam.address import Range
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring

@@ -1,4 +1,6 @@
-"""The check of the pods' ranges against the host's routes and the Nodes' addresses.
+"""Checks of this host's Node, and of the pods' ranges against routes and the Nodes' addresses.
+
+Each node reports only its own Node, so that a fault is one Event and not one for each node.
 
 An overlap keeps a cluster from starting to use a range. It never stops one that uses the range
 already: its nodes, new ones too, serve pods and warn. Only what another pod network has left on a
@@ -13,7 +15,7 @@ import logging
 import math
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import IPv4Network, ip_address, ip_network
 from pathlib import Path
 from typing import Final
 
@@ -21,15 +23,16 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
+from weftnet.base.text import list_some
 from weftnet.cluster.nodes import ClusterNode
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute, free_ranges, is_allowed
 from weftnet.host.third_party_routes import third_party_routes
 from weftnet.ipam.status import IpamStatus
-from weftnet.kube.node_checks import list_names
 from weftnet.options.variables import RANGES
 
 log = logging.getLogger(__name__)
@@ -44,6 +47,51 @@ _RELIST_S: Final = 600.0
 _ROUTES_MAX: Final = 3
 #: Devices of flannel, Calico, Cilium and kube-router.
 _LEFTOVERS: Final = ("cni0", "flannel", "vxlan.calico", "cali", "tunl0", "cilium_", "kube-bridge")
+
+
+def unusable_address(own: ClusterNode, nodes: Collection[ClusterNode]) -> NodeWarning | None:
+    """Return a warning if there are other nodes, and they cannot dial this one."""
+    alike = sorted(one.name for one in nodes if one.address == own.address)
+    remedy = "give each kubelet its host's own address with '--node-ip'"
+    if not own.address and len(nodes) > 1:
+        text = f"Nodes without an IP address cannot be dialled: {list_some(alike)}"
+    elif len(alike) > 1:
+        text = f"Nodes that share the address {own.address} cannot be dialled: {list_some(alike)}"
+        remedy += ", or delete the Node whose host is gone"
+    else:
+        return None
+    return NodeWarning(WarningCode.NODE_ADDRESS_UNUSABLE, text, remedy, own.address)
+
+
+def other_pod_ranges(
+    own: ClusterNode, range_: IPv4Network, plan: AddressPlan = IPV4_ONLY
+) -> Iterator[NodeWarning]:
+    """Yield a warning for each family in which the cluster expects this Node's pods elsewhere."""
+    expected = {Family.of(each): ip_network(each) for each in own.pod_cidrs}
+    if expected and expected.keys().isdisjoint(plan.families):
+        family, cidr = next(iter(expected.items()))
+        yield NodeWarning(
+            WarningCode.POD_CIDR_MISMATCH,
+            f"the Node's podCIDR {cidr} is {family}, but pods get no such address, so they "
+            "probably reach no Service",
+            f"set {RANGES[family]} to the cluster's pod range, and IP_FAMILIES to "
+            f"{str(family).lower()}",
+            str(cidr),
+        )
+    for ours in plan.ranges(range_):
+        if (family := Family.of(ours)) not in expected or is_allowed(
+            cidr := expected[family], [ours]
+        ):
+            continue
+        yield NodeWarning(
+            WarningCode.POD_CIDR_MISMATCH,
+            f"the Node's podCIDR {cidr} is outside the pods' range {ours}, so kube-proxy "
+            "probably masquerades connections to Services, and network policies deny allowed "
+            "clients",
+            f"set {RANGES[family]} to the cluster's pod range; or set kube-proxy's clusterCIDR to "
+            f"{ours}, and CHECK_POD_CIDR to 0",
+            str(cidr),
+        )
 
 
 class Overlap(msgspec.Struct, frozen=True):
@@ -130,7 +178,7 @@ def find_overlaps(
         and not any(address in each for each in allowed)
     ]
     if inside:
-        text = f"the pods' range {range_} contains addresses of Nodes: {list_names(inside)}"
+        text = f"the pods' range {range_} contains addresses of Nodes: {list_some(sorted(inside))}"
         remedy = _remedy(range_, routes, "NETWORK")
         yield Overlap(NodeWarning(WarningCode.RANGE_OVERLAP, text, remedy))
 

@@ -1,28 +1,40 @@
-"""Removal of the iptables rules and ipsets that Weave Net 2.x leaves when it is only stopped.
+"""Removal of the iptables rules, ipsets and IPsec state that a stopped Weave Net 2.x leaves.
 
-Where a node replaces Weave Net, the old rules stay, and those of its policy controller drop packets
-to the bridge. ``weft reset`` removes them, and so does a start with ``--adopt``. Only tables with
-Weave Net's own chains are changed. Its rules in other chains are recognised by their conditions and
-targets; comments do not count.
+The rules of its policy controller drop packets to the bridge. ``weft reset`` removes the leftovers,
+and so does a start with ``--adopt``, in an order that exposes nothing:
 
-Source of truth: docs/protocol/node.md#rules-of-weave-net, #start-and-stop
-(names of sets).
+1. Weave Net's port and datapath, by the router. Until then the kernel forwards frames by Weave
+   Net's flows, and encrypts them only because of its rules.
+2. The rules for IPsec, then the associations and policies. They would stop this node's VXLAN.
+3. The other rules, once the node's own masquerade and network policy are applied.
+
+Only tables with Weave Net's own chains are changed. Its rules in other chains are recognised by
+their conditions and targets; comments do not count.
+
+Weave Net's IPsec policies select UDP by a mark, and name no request ID. Its associations have no
+distinguishing mark, so they are found by the pairs of hosts in those policies and in its rules.
+
+Source of truth: docs/protocol/node.md#rules-of-weave-net, #start-and-stop (names of sets).
 """
 
 from __future__ import annotations
 
+import errno
 import itertools
+import logging
 import re
 import socket
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
+from contextlib import closing, suppress
 from typing import Any, Final
 
+import anyio
 import anyio.to_thread
 from pyroute2 import IPSet
 from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
-from weftnet.base.errors import NetlinkError, NftError
+from weftnet.base.errors import NetlinkError, NftError, PlatformError
+from weftnet.base.log import kv
 from weftnet.host.firewall.expressions import match, payload
 from weftnet.host.firewall.ruleset import LOCAL_SET
 from weftnet.linux.iproute import map_refusals
@@ -34,7 +46,9 @@ from weftnet.linux.packet_filter.iptables import (
     split_words,
 )
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.linux.xfrm import MARK
+from weftnet.linux.xfrm import MARK, Direction, Ipsec, Policy
+
+log = logging.getLogger(__name__)
 
 TABLES: Final = ("filter", "nat", "mangle")
 _FAMILY: Final = "ip"
@@ -55,7 +69,35 @@ _UNPROTECTED: Final = frozenset(
 _IPSEC_PAIR: Final = re.compile(rf"^-A {IPSEC_PREFIX}\S* -s (\S+)/32 -d (\S+)/32 ", re.MULTILINE)
 
 
-# Pure --------------------------------------------------------------------------------------------
+async def clean_up(
+    bridge: str,
+    router_ready: anyio.Event,
+    replacements: Sequence[Callable[[], Awaitable[None]]] | None,
+    *,
+    filters: bool,
+) -> None:
+    """Remove what Weave Net has left, and log it.
+
+    Each of ``replacements`` waits for some of the node's own rules; with None, Weave Net's stay.
+    ``filters``: the node may change the packet filter.
+    """
+    await router_ready.wait()
+    await _logged(remove_ipsec(bridge, with_rules=filters))
+    if replacements is not None:
+        for applied in replacements:
+            await applied()
+        await _logged(remove_rules(bridge))
+
+
+async def _logged(removal: Awaitable[list[str]]) -> None:
+    try:
+        for what in await removal:
+            log.warning("leftover of Weave Net removed", extra=kv(what=what))
+    except PlatformError as err:
+        log.warning("leftovers of Weave Net not removed", extra=kv(err=str(err)))
+
+
+# Rules: pure -------------------------------------------------------------------------------------
 
 
 def plan(listing: str, bridge: str, prefix: str = CHAIN_PREFIX) -> list[list[str]]:
@@ -180,7 +222,7 @@ def _is_weaves_nft(expression: list[Command], bridge: str, prefix: str) -> bool:
         return _operand(plain[0], "right") in ("esp", socket.IPPROTO_ESP)
     if prefix != CHAIN_PREFIX:
         return False
-    into, state = _place("oifname", bridge), {"ct": {"key": "state"}}
+    into, state = _interface("oifname", bridge), {"ct": {"key": "state"}}
     if len(plain) == 3 and _operand(plain[1], "left") == state:
         return [plain[0], plain[2]] == [into, {"accept": None}]
     to_dns = [match(payload(each, "dport"), _DNS) for each in _PROTOCOLS]
@@ -188,8 +230,8 @@ def _is_weaves_nft(expression: list[Command], bridge: str, prefix: str) -> bool:
         return plain[2] == {"accept": None} and "iifname" in str(plain[0])
     return plain in (
         [into, {"drop": None}],
-        [_place("iifname", bridge), into, {"accept": None}],
-        [_place("iifname", bridge), _place("oifname", bridge, "!="), {"accept": None}],
+        [_interface("iifname", bridge), into, {"accept": None}],
+        [_interface("iifname", bridge), _interface("oifname", bridge, "!="), {"accept": None}],
     )
 
 
@@ -198,7 +240,7 @@ def _operand(statement: Command, side: str) -> Any:
     return found.get(side) if isinstance(found, dict) else None
 
 
-def _place(key: str, bridge: str, op: str = "==") -> Command:
+def _interface(key: str, bridge: str, op: str = "==") -> Command:
     return match({"meta": {"key": key}}, bridge, op)
 
 
@@ -207,10 +249,10 @@ def is_set(name: str) -> bool:
     return name == LOCAL_SET or name.startswith(SET_PREFIX)
 
 
-# Shell -------------------------------------------------------------------------------------------
+# Rules: shell ------------------------------------------------------------------------------------
 
 
-async def leftovers() -> list[str]:
+async def find_rules() -> list[str]:
     """Describe the rules and ipsets that Weave Net has left; change nothing.
 
     Raises:
@@ -221,14 +263,14 @@ async def leftovers() -> list[str]:
     return found + [f"ipset {name}" for name in await anyio.to_thread.run_sync(_sets)]
 
 
-async def remove(bridge: str) -> list[str]:
-    """Remove Weave Net's rules and ipsets; describe them. Raises as :func:`leftovers`."""
-    removed = await remove_rules(bridge, CHAIN_PREFIX)
+async def remove_rules(bridge: str) -> list[str]:
+    """Remove Weave Net's rules and ipsets; describe them. Raises as :func:`find_rules`."""
+    removed = await _remove_chains(bridge, CHAIN_PREFIX)
     return removed + [f"ipset {name}" for name in await anyio.to_thread.run_sync(_remove_sets)]
 
 
-async def remove_rules(bridge: str, prefix: str) -> list[str]:
-    """Remove the chains with a prefix, and their rules elsewhere. Raises as :func:`leftovers`."""
+async def _remove_chains(bridge: str, prefix: str) -> list[str]:
+    """Remove the chains with a prefix, and their rules elsewhere. Raises as :func:`find_rules`."""
     what = "IPsec rules" if prefix == IPSEC_PREFIX else "rules"
     removed: list[str] = []
     for tool, listings in await _tools_with_rules():
@@ -248,7 +290,7 @@ async def remove_rules(bridge: str, prefix: str) -> list[str]:
     return removed
 
 
-async def ipsec_pairs() -> set[frozenset[str]]:
+async def _ipsec_pairs() -> set[frozenset[str]]:
     """Return the pairs of hosts that Weave Net's rules for IPsec name."""
     listings = [each for _, found in await _tools_with_rules() for each in found.values()]
     return {frozenset(pair) for listing in listings for pair in _IPSEC_PAIR.findall(listing)}
@@ -317,3 +359,43 @@ def _remove_sets() -> list[str]:
 
 def _name(described: Any) -> str:
     return str(described.get_attr("IPSET_ATTR_SETNAME"))
+
+
+# IPsec -------------------------------------------------------------------------------------------
+
+
+async def remove_ipsec(bridge: str, *, with_rules: bool = True) -> list[str]:
+    """Remove and describe Weave Net's IPsec state. Its router's port and datapath must be gone.
+
+    Raises:
+        PlatformError: a tool or the kernel refused.
+    """
+    pairs = await _ipsec_pairs() if with_rules else set()
+    removed = await _remove_chains(bridge, IPSEC_PREFIX) if with_rules else []
+    return removed + await anyio.to_thread.run_sync(_remove_state, pairs)
+
+
+def _remove_state(pairs: Set[frozenset[str]]) -> list[str]:
+    try:
+        ipsec = Ipsec(0)
+    except NetlinkError as err:
+        if err.errno == errno.EPROTONOSUPPORT:  # a kernel without IPsec has none to remove
+            return []
+        raise
+    with closing(ipsec):
+        pairs |= {_ends(each.direction) for each in ipsec.policies() if _is_weaves_policy(each)}
+        # keys first: after a failure, the next attempt finds them by the policies
+        keys = ipsec.remove_associations(
+            lambda each: each.transport and not each.reqid and _ends(each.direction) in pairs
+        )
+        policies = ipsec.remove_policies(_is_weaves_policy)
+    found = f"IPsec of Weave Net (associations: {keys}, policies: {policies})"
+    return [found] if keys or policies else []
+
+
+def _is_weaves_policy(policy: Policy) -> bool:
+    return (policy.mark, policy.protocol, policy.reqid) == ((MARK, MARK), socket.IPPROTO_UDP, 0)
+
+
+def _ends(direction: Direction) -> frozenset[str]:
+    return frozenset((direction.source, direction.target))

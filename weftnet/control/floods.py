@@ -1,14 +1,27 @@
-"""The task that decides whether floods are limited, and keeps router and record up to date.
+"""Control's part of limited floods: this peer's groups, and the router's table of receivers.
 
-Source of truth: docs/protocol/floods.md.
+A peer's record lists the groups that its host listens to. Every change is broadcast, and any
+container can cause one. So the record may list more than the host listens to, up to all groups, but
+never less.
+
+The table of receivers is made from the ring, the address lists and the peers' records. The router
+gets only the entries that have changed. Most changes of the ring are of free counts, and cost
+nothing here.
+
+The channel ``WeftFloods`` has one message, a unicast from the donor of a range to its new owner. It
+lists the parts that nobody has ever used, each as its first and last address of 32 bits,
+big-endian.
+
+Source of truth: docs/protocol/floods.md#messages, docs/protocol/floods.md.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
-from typing import Final
+import struct
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, TypeVar
 
 import anyio
 import msgspec
@@ -16,15 +29,36 @@ import msgspec
 from weftnet.api.node_view import FloodsView
 from weftnet.base.address_plan import PREFIX_BITS, AddressPlan
 from weftnet.base.log import kv
+from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.base.trigger import Trigger
 from weftnet.containers.derived_macs import DerivedMacs
+from weftnet.contract.floods import GROUPS_MAX, Receives
 from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners
-from weftnet.control.floods.own_groups import OwnGroups
-from weftnet.control.floods.receivers import Receivers
-from weftnet.control.floods.wire import CHANNEL, encode_groups
+from weftnet.ipam.address import Range
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.store import Change
+from weftnet.ipam.store import Change, Entry
+from weftnet.mesh.gossip.peer_info import PeerInfo
 from weftnet.mesh.interface import Mesh
+
+#: The name of the channel, and of the feature: the peer's router takes directed frames.
+CHANNEL: Final = "WeftFloods"
+RANGES_MAX: Final = 512
+_GROUP: Final = struct.Struct("!I")
+_RANGE: Final = struct.Struct("!II")
+
+#: So many joins are published at once, and one more after each interval.
+BURST: Final = 8
+INTERVAL_S: Final = 10.0
+#: Shortest time between two changes that take groups away.
+NARROWING_S: Final = 30.0
+
+#: None stands for all groups.
+Groups = frozenset[int] | None
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+#: Addresses that peers use but do not own, by the peer's number and the form of its list.
+Lists = Mapping[tuple[int, int], frozenset[int]]
 
 #: Flooded requests per second of all nodes together, and the least that one node may flood.
 FLOODS_PER_S: Final = 4000
@@ -35,6 +69,132 @@ _NO_SNOOPING: Final = "--no-multicast-snooping is set"
 _STARTING: Final = Listeners(None, "the router is starting")
 
 log = logging.getLogger(__name__)
+
+
+def encode_groups(groups: Iterable[int]) -> bytes:
+    """Encode the groups for a record."""
+    return b"".join(map(_GROUP.pack, sorted(groups)))
+
+
+def decode_groups(data: bytes | None) -> set[int] | None:
+    """Decode the groups of a record; None stands for all, also if the list is malformed."""
+    if data is None or len(data) % _GROUP.size or len(data) > GROUPS_MAX * _GROUP.size:
+        return None
+    return {group for (group,) in _GROUP.iter_unpack(data)}
+
+
+def encode_unused(ranges: Sequence[Range]) -> bytes:
+    """Encode ranges of unused addresses; if there are too many, only the first ones."""
+    return b"".join(_RANGE.pack(start, end - 1) for start, end in ranges[:RANGES_MAX])
+
+
+def decode_unused(data: bytes) -> list[Range]:
+    """Decode ranges of unused addresses; a malformed message has none."""
+    if len(data) % _RANGE.size or len(data) > RANGES_MAX * _RANGE.size:
+        return []
+    return [Range(first, last + 1) for first, last in _RANGE.iter_unpack(data) if first <= last]
+
+
+class OwnGroups:
+    """The groups to publish. Call :meth:`update` again at ``deadline``."""
+
+    def __init__(self) -> None:
+        self.published: Groups = None
+        self.deadline = math.inf
+        self._narrow_at = -math.inf
+        #: The time at which the whole burst is available again.
+        self._rested_at = -math.inf
+
+    def update(self, wanted: Groups, now: float) -> None:
+        """Follow the groups that the host listens to, as closely as the rate allows."""
+        if wanted is None:
+            self.published = None
+        elif self.published is not None and not wanted <= self.published:
+            self._widen(wanted, now)
+        elif wanted != self.published and now >= self._narrow_at:
+            self.published, self._narrow_at = wanted, now + NARROWING_S
+        self.deadline = math.inf if wanted == self.published else self._narrow_at
+
+    def _widen(self, wanted: frozenset[int], now: float) -> None:
+        rested_at = max(self._rested_at, now) + INTERVAL_S
+        if rested_at - now <= BURST * INTERVAL_S:
+            self.published, self._rested_at = wanted, rested_at
+        else:
+            self.published, self._narrow_at = None, now + NARROWING_S
+
+
+class Receivers:
+    """The sources of the table as the router has them, and the changes that it lacks."""
+
+    def __init__(self, ring: Iterable[Entry]) -> None:
+        self._owners: dict[int, int] = {}
+        self._peers: Mapping[PeerName, PeerInfo] = {}
+        self._lists: Lists = {}
+        #: Entry → True if it was added, False if it was removed.
+        self._changes: dict[bytes, bool] = {}
+        for entry in ring:
+            self._set_owner(entry.token, entry.peer)
+
+    @property
+    def has_changes(self) -> bool:
+        """True if :meth:`take_changes` has something to return."""
+        return bool(self._changes)
+
+    def take_changes(self) -> tuple[bytes, bytes]:
+        """Return the entries that were removed since the last call, and those that were added."""
+        changes, self._changes = sorted(self._changes.items()), {}
+        removed = b"".join(entry for entry, is_added in changes if not is_added)
+        return removed, b"".join(entry for entry, is_added in changes if is_added)
+
+    def apply(self, change: Change) -> None:
+        """Follow a change of the ring."""
+        for token in list(self._owners) if change.reset else change.tokens_gone:
+            self._set_owner(token, None)
+        for entry in change.entries:
+            self._set_owner(entry.token, entry.peer)
+
+    def set_peers(self, peers: Mapping[PeerName, PeerInfo]) -> None:
+        """Follow the records of the other peers; the caller gives the mapping up."""
+        self._compare(self._peers, peers, _of_peer)
+        self._peers = peers
+
+    def set_lists(self, lists: Lists) -> None:
+        """Follow the lists of the channel ``WeftOutside``; the caller gives the mapping up."""
+        self._compare(self._lists, lists, _of_list)
+        self._lists = lists
+
+    def _set_owner(self, token: int, peer: int | None) -> None:
+        before = self._owners.get(token)
+        if before == peer:
+            return
+        if before is not None:
+            del self._owners[token]
+            self._changes[Receives.TOKEN.entry(before.to_bytes(NAME_LEN), token)] = False
+        if peer is not None:
+            self._owners[token] = peer
+            self._changes[Receives.TOKEN.entry(peer.to_bytes(NAME_LEN), token)] = True
+
+    def _compare(
+        self, old: Mapping[_K, _V], new: Mapping[_K, _V], entries: Callable[[_K, _V], set[bytes]]
+    ) -> None:
+        changed = [key for key, value in new.items() if old.get(key) is not value]
+        for key in (*changed, *(old.keys() - new.keys())):
+            before, after = (entries(key, of[key]) if key in of else set() for of in (old, new))
+            self._changes |= {entry: entry in after for entry in before ^ after}
+
+
+def _of_peer(name: PeerName, info: PeerInfo) -> set[bytes]:
+    if CHANNEL not in info.features:
+        return set()
+    groups = None if info.lan else decode_groups(info.groups)
+    kinds = {Receives.PEER: True, Receives.LAN: info.lan, Receives.ALL: groups is None}
+    found = {kind.entry(name.octets) for kind, applies in kinds.items() if applies}
+    return found | {Receives.GROUP.entry(name.octets, group) for group in groups or ()}
+
+
+def _of_list(key: tuple[int, int], addresses: frozenset[int]) -> set[bytes]:
+    peer = key[0].to_bytes(NAME_LEN)
+    return {Receives.ADDRESS.entry(peer, address) for address in addresses}
 
 
 class FloodOptions(msgspec.Struct, frozen=True):

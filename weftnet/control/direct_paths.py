@@ -1,0 +1,461 @@
+"""Control's part of direct paths: their negotiation on the channel ``WeftPaths``. Sans-IO.
+
+Messages are MessagePack maps whose unknown keys are ignored. Control keeps only offers that wait
+for their answer; an agreed path is the router's. Nothing here has a timer, since the router repeats
+its request every second while frames are relayed.
+
+Behind a NAT, neighbours see this node under *reflexive* addresses. Each neighbour plays the part of
+a STUN server (RFC 8489). An old router reports no address, but its record has that of our TCP
+connection, and most NATs keep a free port.
+
+Source of truth: docs/protocol/paths.md#offer-and-answer, docs/protocol/paths.md#candidates.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import secrets
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import asdict
+
+from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.ip import pack, unpack
+from weftnet.base.names import PeerName
+from weftnet.base.signals import Signal
+from weftnet.contract.ipc import (
+    Candidate,
+    OpenPath,
+    PathAddress,
+    PathRefused,
+    PathWanted,
+    RemoteAddress,
+    is_trusted,
+)
+from weftnet.crypto.ciphers import Cipher, choose, datagram_key, transcript
+from weftnet.crypto.handshake import KeyPair, session_key
+from weftnet.mesh import events
+from weftnet.mesh.endpoints import from_topology, split_addr
+from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.gossip.peer_info import is_remote
+from weftnet.mesh.interface import GossipChannel, Mesh
+from weftnet.mesh.timers import RateLimits
+
+#: The name of the channel, and of the feature in a peer's record.
+CHANNEL: Final = "WeftPaths"
+ADDRESSES_MAX: Final = 4
+MESSAGE_LEN_MAX: Final = 2048
+VNIS: Final = range(1, 1 << 24)
+
+_Uid = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+_Addresses = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=ADDRESSES_MAX)]
+
+#: The time for which an answer is awaited, and the number of offers before the router is notified.
+ANSWER_WAIT_S: Final = 2.0
+OFFERS_MAX: Final = 3
+#: The time after an agreement in which a request of the router may still be from before it.
+_CROSSING_S: Final = 0.5
+_PEERS_MAX: Final = 16_384
+_PROOF_LEN: Final = 8
+
+OLD_ROUTER: Final = "it runs Weave Net or a release without direct paths"
+TURNED_OFF: Final = "direct paths are turned off there"
+NO_ANSWER: Final = "it does not answer offers of a direct path"
+OTHER_PASSWORD: Final = "the two nodes have no password in common"
+
+
+class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One end's part of a path.
+
+    ``own`` are its addresses, ``seen`` those under which neighbours see it; each is packed with its
+    port. ``passwords`` has a proof for each password that it may use. ``clear``: it trusts the
+    other end's subnet. ``renews``: it renews keys.
+    """
+
+    uid: _Uid
+    vni: Annotated[int, msgspec.Meta(ge=VNIS.start, lt=VNIS.stop)]
+    own: _Addresses = ()
+    seen: _Addresses = ()
+    public: bytes = b""
+    ciphers: Annotated[str, msgspec.Meta(max_length=256)] = ""
+    passwords: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=2)] = ()
+    clear: bool = False
+    renews: bool = False
+
+
+class Offer(Terms, frozen=True, tag="offer"):
+    """The request for a path. It replaces any earlier path between the two peers."""
+
+
+class Answer(Terms, frozen=True, tag="answer"):
+    """The response to the offer with the UID ``offer``."""
+
+    offer: bytes = b""
+
+
+class Refusal(msgspec.Struct, frozen=True, tag="refusal"):
+    """The response to an offer that the peer cannot accept."""
+
+    offer: bytes
+    reason: Annotated[str, msgspec.Meta(max_length=200)]
+
+
+class Seen(msgspec.Struct, frozen=True, tag="seen"):
+    """A neighbour's notification of the address from which our datagrams come."""
+
+    address: bytes
+
+
+Message = Offer | Answer | Refusal | Seen
+_DECODER: Final = msgspec.msgpack.Decoder(Message)
+
+
+def encode(message: Message) -> bytes:
+    """Encode a message."""
+    return msgspec.msgpack.encode(message)
+
+
+def decode(data: bytes) -> Message | None:
+    """Decode a message; return None if it is damaged, too long, or of an unknown kind."""
+    if len(data) > MESSAGE_LEN_MAX:
+        return None
+    try:
+        message: Message = _DECODER.decode(data)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None
+    return message
+
+
+def pack_endpoint(ip: str, port: int) -> bytes:
+    """Return an address and a port in their form on the wire."""
+    return pack(ip) + port.to_bytes(2, "big")
+
+
+def unpack_endpoint(data: bytes) -> tuple[str, int] | None:
+    """Undo :func:`pack_endpoint`; return None for what cannot be another host's endpoint."""
+    port = int.from_bytes(data[-2:], "big")
+    return (unpack(data[:-2]), port) if port and is_remote(data[:-2]) else None
+
+
+class ReflexiveAddresses:
+    """The addresses that neighbours have reported, and the reports that this node owes them."""
+
+    def __init__(self, mesh: Mesh, channel: GossipChannel) -> None:
+        self._mesh = mesh
+        self._channel = channel
+        self._seen_by: dict[PeerName, bytes] = {}
+        self._unsent: dict[PeerName, bytes] = {}
+
+    def note(self, neighbour: PeerName, address: bytes) -> None:
+        """Keep the address that a neighbour sees; other peers cannot know it."""
+        if neighbour in self._mesh.peers.ourself.neighbours and unpack_endpoint(address):
+            self._seen_by[neighbour] = address
+
+    def notify(self, neighbour: PeerName, ip: str, port: int) -> None:
+        """Notify a neighbour of the address from which its datagrams come."""
+        self._unsent[neighbour] = encode(Seen(pack_endpoint(ip, port)))
+        self.send_pending()
+
+    def send_pending(self) -> None:
+        """Send the notifications that had no route yet."""
+        pending, self._unsent = self._unsent, {}
+        for neighbour, data in pending.items():
+            if not self._channel.send(neighbour, data):
+                self._unsent.setdefault(neighbour, data)
+
+    def forget(self, neighbour: PeerName) -> None:
+        """Remove what belongs to a connection that has ended."""
+        self._seen_by.pop(neighbour, None)
+        self._unsent.pop(neighbour, None)
+
+    def addresses(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+        """Return this node's own endpoints, and the others that most neighbours see."""
+        info = self._mesh.own_info()
+        own = [] if info is None else [pack_endpoint(ip, info.port) for ip in info.ips]
+        seen = Counter(each for each in self._seen() if each not in own)
+        most = (each for each, _ in seen.most_common(ADDRESSES_MAX))
+        return tuple(own[:ADDRESSES_MAX]), tuple(most)
+
+    def _seen(self) -> Iterator[bytes]:
+        peers = self._mesh.peers
+        for name in peers.ourself.neighbours:
+            peer = peers.get(name)
+            record = None if peer is None else peer.connections.get(peers.ourself.name)
+            if name in self._seen_by:
+                yield self._seen_by[name]
+            elif record is not None and (split := split_addr(from_topology(record.addr))):
+                port = split[1] if record.outbound else self._mesh.options.port
+                yield pack_endpoint(split[0], port)
+
+
+class _Sent(NamedTuple):
+    """An offer that waits for its answer, and its number in a row."""
+
+    offer: Offer
+    encoded: bytes
+    keys: KeyPair
+    at: float
+    number: int
+
+
+class PathOffers:
+    """This node's offers and answers.
+
+    ``ciphers`` is its list of ciphers. ``to_router`` passes a message on, and returns False if no
+    router can take it.
+    """
+
+    def __init__(
+        self, mesh: Mesh, ciphers: str, to_router: Callable[[OpenPath | PathRefused], bool]
+    ) -> None:
+        options = mesh.options
+        self._mesh = mesh
+        self._ciphers = ciphers
+        self._to_router = to_router
+        self._passwords = [each for each in (options.password, options.old_password) if each]
+        self._trusted = tuple(map(str, options.trusted_subnets)) if options.password else ()
+        self._channel = mesh.channel(CHANNEL, self)
+        self.reflexive = ReflexiveAddresses(mesh, self._channel)
+        self._sent: dict[PeerName, _Sent] = {}
+        self._agreed_at: dict[PeerName, float] = {}
+        self._limits = RateLimits(burst=5, interval_s=1.0, sources_max=_PEERS_MAX)
+
+    def wanted(self, request: PathWanted) -> None:
+        """Offer a path to a peer, unless an offer is under way or the peer cannot have one."""
+        peer, now = PeerName(request.peer), self._mesh.now()
+        if peer in self._mesh.peers.ourself.neighbours:
+            return  # its first heartbeat has overtaken the router's new state
+        sent = self._sent.get(peer)
+        if sent is not None and now < sent.at + ANSWER_WAIT_S:
+            return
+        if now < self._agreed_at.get(peer, now - _CROSSING_S) + _CROSSING_S:
+            return
+        self._sent.pop(peer, None)
+        number = sent.number + 1 if sent and now < sent.at + 2 * ANSWER_WAIT_S else 1
+        if (info := self._mesh.peer_info(peer)) is None:
+            if peer in self._mesh.old_routers():
+                self._to_router(PathRefused(request.peer, OLD_ROUTER))
+        elif CHANNEL not in info.features:
+            self._to_router(PathRefused(request.peer, TURNED_OFF))
+        elif number > OFFERS_MAX:
+            self._to_router(PathRefused(request.peer, NO_ANSWER))
+        else:
+            # two sites may use the same trusted subnet, so every other attempt is encrypted
+            clear = not request.failures % 2 and any(map(self._trusts, info.ips))
+            self._offer(peer, number, now, clear=clear)
+
+    def forget(self, peers: tuple[PeerName, ...]) -> None:
+        """Remove what is kept about peers that have left."""
+        for peer in peers:
+            self._sent.pop(peer, None)
+            self._agreed_at.pop(peer, None)
+
+    # --- the channel -----------------------------------------------------------------------------
+
+    def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
+        """Handle a message. Damaged data is ignored: the neighbour may only have forwarded it."""
+        message = decode(data) if source in self._mesh.peers else None
+        if isinstance(message, Seen):
+            self.reflexive.note(source, message.address)
+        elif isinstance(message, Offer):
+            self._handle_offer(source, message, data, now)
+        elif message is not None:
+            sent = self._sent.get(source)
+            if sent is not None and sent.offer.uid == message.offer:
+                del self._sent[source]
+                self._handle_response(source, sent, message, data, now)
+
+    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
+        """Ignore broadcasts, which the channel does not use."""
+        return None
+
+    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
+        """Ignore neighbours' gossip, which the channel does not use."""
+        return None
+
+    def complete(self) -> GossipData | None:
+        """Return None, since the channel has no state to gossip."""
+        return None
+
+    # --- inside ----------------------------------------------------------------------------------
+
+    def _trusts(self, ip: str) -> bool:
+        return bool(self._trusted) and is_trusted(ip, self._trusted)
+
+    def _terms(self, keys: KeyPair, passwords: list[bytes], *, clear: bool) -> Terms:
+        own, seen = self.reflexive.addresses()
+        return Terms(
+            secrets.token_bytes(8),
+            secrets.choice(VNIS),
+            own,
+            seen,
+            keys.public,
+            self._ciphers,
+            tuple(_proof(each, keys.public) for each in passwords),
+            clear,
+            renews=bool(passwords),
+        )
+
+    def _offer(self, peer: PeerName, number: int, now: float, *, clear: bool) -> None:
+        keys = KeyPair.generate()
+        offer = Offer(**asdict(self._terms(keys, self._passwords, clear=clear)))
+        encoded = encode(offer)
+        self._sent[peer] = _Sent(offer, encoded, keys, now, number)
+        if not self._channel.send(peer, encoded):
+            self._sent.pop(peer, None)
+
+    def _handle_offer(self, peer: PeerName, offer: Offer, data: bytes, now: float) -> None:
+        sent = self._sent.get(peer)
+        is_ours_first = self._mesh.options.name < peer
+        if sent is not None and is_ours_first and now < sent.at + ANSWER_WAIT_S:
+            return
+        if not self._limits.allow(str(peer), now):
+            return
+        self._sent.pop(peer, None)
+        keys = KeyPair.generate()
+        try:
+            password = self._common_password(offer)
+            ips = (each.addr for each in _candidates(offer) if each.own)
+            clear = offer.clear and any(map(self._trusts, ips))
+            terms = self._terms(keys, [password] if password else [], clear=clear)
+            answer = Answer(**asdict(terms), offer=offer.uid)
+            encoded = encode(answer)
+            path = self._agree(peer, keys, (offer, data), (answer, encoded), password)
+        except RemoteProtocolError as err:
+            self._channel.send(peer, encode(Refusal(offer.uid, str(err))))
+            return
+        if self._to_router(path):
+            self._agreed_at[peer] = now
+            self._channel.send(peer, encoded)
+
+    def _handle_response(
+        self,
+        peer: PeerName,
+        sent: _Sent,
+        response: Answer | Refusal,
+        data: bytes,
+        now: float,
+    ) -> None:
+        if isinstance(response, Refusal):
+            self._to_router(PathRefused(peer.octets, response.reason))
+            return
+        try:
+            password = self._common_password(response)
+            offer = (sent.offer, sent.encoded)
+            path = self._agree(peer, sent.keys, offer, (response, data), password)
+        except RemoteProtocolError as err:
+            self._to_router(PathRefused(peer.octets, str(err)))
+        else:
+            self._agreed_at[peer] = now
+            self._to_router(path)
+
+    def _common_password(self, theirs: Terms) -> bytes:
+        """Return the password for a path; b"" if neither end has one.
+
+        Raises:
+            RemoteProtocolError: the ends have different ones.
+        """
+        for each in self._passwords:
+            if _proof(each, theirs.public) in theirs.passwords:
+                return each
+        if self._passwords or theirs.passwords:
+            raise RemoteProtocolError(OTHER_PASSWORD)
+        return b""
+
+    def _agree(
+        self,
+        peer: PeerName,
+        keys: KeyPair,
+        offered: tuple[Offer, bytes],
+        answered: tuple[Answer, bytes],
+        password: bytes,
+    ) -> OpenPath:
+        """Return the path of an offer and its answer, each with its bytes.
+
+        Raises:
+            RemoteProtocolError: the peer's public key is invalid.
+        """
+        (offer, offer_data), (answer, answer_data) = offered, answered
+        outbound = offer.public == keys.public
+        ours, theirs = (offer, answer) if outbound else (answer, offer)
+        uid = int.from_bytes(offer.uid, "big") ^ int.from_bytes(answer.uid, "big")
+        cipher, key = Cipher.NONE, b""
+        trusted = self._trusted if offer.clear and answer.clear else ()
+        if password and not trusted:
+            cipher = choose(offer.ciphers, answer.ciphers)
+            digest = transcript(offer.public, answer.public, offer_data, answer_data)
+            # secretbox takes its key as it is, so the transcript goes in beforehand
+            shared = session_key(keys.private, theirs.public, password)
+            key = datagram_key(cipher, hmac.digest(digest, shared, hashlib.sha256), digest)
+        candidates = _candidates(theirs)
+        return OpenPath(
+            peer.octets,
+            uid,
+            outbound,
+            candidates,
+            ours.vni,
+            theirs.vni,
+            trusted,
+            cipher.label,
+            key,
+            theirs.renews,
+        )
+
+
+def _proof(password: bytes, public: bytes) -> bytes:
+    return hmac.digest(password, CHANNEL.encode() + public, hashlib.sha256)[:_PROOF_LEN]
+
+
+def _candidates(terms: Terms) -> tuple[Candidate, ...]:
+    is_own = dict.fromkeys(terms.seen, False) | dict.fromkeys(terms.own, True)
+    endpoints = ((unpack_endpoint(data), own) for data, own in is_own.items())
+    return tuple(Candidate(*endpoint, own) for endpoint, own in endpoints if endpoint is not None)
+
+
+class DirectPathService:
+    """The link between the events of mesh and router, and the negotiation of paths."""
+
+    def __init__(
+        self, mesh: Mesh, ciphers: str, to_router: Callable[[OpenPath | PathRefused], bool]
+    ) -> None:
+        self._offers = PathOffers(mesh, ciphers, to_router)
+        self._port = mesh.options.port
+        #: The paths to another port than ours, which the packet filter has to know.
+        self.other_ports: dict[bytes, tuple[str, int]] = {}
+        self.other_ports_changed = Signal[[]]()
+
+    def handle_mesh_event(self, event: events.Event) -> None:
+        """Follow connections, routes and peers."""
+        match event:
+            case events.ConnectionGone(peer=peer):
+                self._offers.reflexive.forget(peer)
+            case events.RoutesChanged():
+                self._offers.reflexive.send_pending()
+            case events.PeersGone(names):
+                self._offers.forget(names)
+            case _:
+                pass
+
+    def handle_router_event(self, event: object) -> None:
+        """Follow the router's requests, and the addresses that it learns."""
+        match event:
+            case PathWanted():
+                self._offers.wanted(event)
+            case RemoteAddress(peer=peer, addr=addr, port=port) if addr:
+                self._offers.reflexive.notify(PeerName(peer), addr, port)
+            case PathAddress(peer=peer, addr=addr, port=port):
+                before = self.other_ports.pop(peer, None)
+                if addr and port != self._port:
+                    self.other_ports[peer] = (addr, port)
+                if self.other_ports.get(peer) != before:
+                    self.other_ports_changed.emit()
+            case _:
+                pass
+
+    def router_restarted(self) -> None:
+        """Forget the paths of a router that has ended."""
+        self.other_ports.clear()

@@ -1,1 +1,0 @@
-"""Control's part of direct paths: offers and answers by gossip."""

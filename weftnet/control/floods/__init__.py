@@ -1,1 +1,0 @@
-"""Frames for groups that go only to the hosts concerned: control's part."""
