@@ -48,6 +48,7 @@ from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import SealedBox
 from weftnet.linux.devices import PORT, index_of
 from weftnet.native.datapath import Datapath
+from weftnet.options.node import NO_THREADS, RouterOptions
 from weftnet.router.bridge_repair import open_port
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.static_links import StaticLinks
@@ -80,7 +81,7 @@ from weftnet.router.reports import (
 )
 from weftnet.router.retention import Retention
 from weftnet.router.running import Running
-from weftnet.router.settings import NO_THREADS, RouterSettings, parse
+from weftnet.router.settings import parse
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +92,7 @@ class Router:
     ``handover`` is what the previous router has handed over (:mod:`weftnet.router.handover`).
     """
 
-    def __init__(self, settings: RouterSettings, handover: Handover | None = None) -> None:
+    def __init__(self, settings: RouterOptions, handover: Handover | None = None) -> None:
         self._settings = settings
         self._handover = handover
         self._datapath = Datapath()
@@ -99,7 +100,7 @@ class Router:
         # the port outlives its router, so it shows that this is a restart
         retention = Retention(time.monotonic()) if index_of(PORT) else None
         self._table = PeerTable(self._datapath, retention)
-        self._packets = PacketLog() if settings.packet_debug else None
+        self._packets = PacketLog() if settings.pkt_debug else None
         self._udp = SleeveSocket(
             settings.host,
             settings.port,
@@ -107,7 +108,7 @@ class Router:
             None if handover is None else handover.sockets,
         )
         self._link = ControlLink(
-            settings.control_socket,
+            str(settings.control_socket),
             self._handle,
             None if handover is None else handover.data.instance,
         )
@@ -209,7 +210,9 @@ class Router:
         self._state.fast = self._paths.fast = fast
         if isinstance(fast, FastPath):
             fast.mtu_hinted.connect(self._paths.reprobe)
-        not_cached = self._router_only() if self._settings.flow_cache else "--no-flow-cache is set"
+        not_cached = (
+            "--no-flow-cache is set" if self._settings.no_flow_cache else self._router_only()
+        )
         return Running(
             self._settings,
             layout,
@@ -339,8 +342,8 @@ class Router:
         return BridgeLayout(self._settings.bridge, mac, mtu, self._settings.capture)
 
     def _mtu(self) -> int:
-        if self._settings.mtu:
-            return self._settings.mtu
+        if mtu := self._settings.parse_mtu():
+            return mtu
         paths = self._static_links.paths() or uplinks(self._settings.host, self._settings.bridge)
         cipher = Cipher.SECRETBOX if self._table.sealed else Cipher.NONE
         return overlay_mtu(paths, cipher)
@@ -351,7 +354,7 @@ def _bridge_mac(name: bytes) -> str:
     return ":".join(f"{octet:02x}" for octet in (name[0] & 0xFE, *name[1:]))
 
 
-async def _serve(settings: RouterSettings, *, succeeds: bool) -> None:
+async def _serve(settings: RouterOptions, *, succeeds: bool) -> None:
     handover = await take_over(settings) if succeeds else None
     router = Router(settings, handover)
     async with anyio.create_task_group() as tasks:

@@ -44,12 +44,12 @@ from weftnet.crypto.sealed import Progress, progress
 from weftnet.native.datapath import Datapath
 from weftnet.native.floods import FloodTable, Membership
 from weftnet.native.sockets import SocketPair
+from weftnet.options.node import RouterOptions
 from weftnet.router.connections.connections import SleeveConnection, SleeveConnections
 from weftnet.router.connections.forwarder import State
 from weftnet.router.connections.keys import HandedKeys
 from weftnet.router.direct_paths.paths import HandedPath
 from weftnet.router.peer_table import PeerTable
-from weftnet.router.settings import RouterSettings
 
 SOCKET_NAME: Final = "handover.sock"
 #: Version of the format of :class:`HandoverData`. A new field with a default needs no new one.
@@ -78,11 +78,11 @@ class HandoverRequest(msgspec.Struct, frozen=True):
     ipv6: bool = False
 
     @classmethod
-    def of(cls, settings: RouterSettings) -> Self:
+    def of(cls, settings: RouterOptions) -> Self:
         """Return the request of a router with these settings."""
         return cls(settings.host, settings.port, settings.bridge, settings.capture, ipv6=True)
 
-    def matches(self, settings: RouterSettings) -> bool:
+    def matches(self, settings: RouterOptions) -> bool:
         """Return whether a router with these settings can hand over to the one that asks."""
         return msgspec.structs.replace(self, ipv6=True) == self.of(settings)
 
@@ -187,7 +187,7 @@ class Handover(msgspec.Struct):
         await self.stream.aclose()
 
 
-async def take_over(settings: RouterSettings) -> Handover | None:
+async def take_over(settings: RouterOptions) -> Handover | None:
     """Take over from the router that runs on this host; return None if none runs or can hand over.
 
     Waits until the old router is ready, or has ended.
@@ -268,7 +268,7 @@ def _without_ipv6(state: Snapshot) -> Snapshot:
 
 
 async def wait_for_successor(
-    settings: RouterSettings, converged: Callable[[], Awaitable[None]]
+    settings: RouterOptions, converged: Callable[[], Awaitable[None]]
 ) -> Successor:
     """Return the next router that asks to replace this one, after awaiting ``converged``."""
     path = _path(settings)
@@ -310,5 +310,5 @@ async def _request(stream: UNIXSocketStream) -> HandoverRequest | None:
         return HandoverRequest("", 0, "", "")
 
 
-def _path(settings: RouterSettings) -> str:
-    return str(Path(settings.control_socket).with_name(SOCKET_NAME))
+def _path(settings: RouterOptions) -> str:
+    return str(settings.control_socket.with_name(SOCKET_NAME))

@@ -20,6 +20,7 @@ from weftnet.capture.bridge import BridgeLayout
 from weftnet.capture.device import FramePort
 from weftnet.contract.ipc import BridgeRepaired, RouterReady, ToControl
 from weftnet.native.datapath import Datapath
+from weftnet.options.node import NO_THREADS, RouterOptions
 from weftnet.router.bridge_repair import BridgeRepair
 from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
@@ -33,7 +34,6 @@ from weftnet.router.pipeline.socket_repair import SocketRepair
 from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, UpcallSource
 from weftnet.router.pipeline.stages import Box, PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
-from weftnet.router.settings import NO_THREADS, RouterSettings
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ class Running:
 
     def __init__(
         self,
-        settings: RouterSettings,
+        settings: RouterOptions,
         layout: BridgeLayout,
         port: FramePort,
         fast: FastPath | NoFastPath,
@@ -162,7 +162,7 @@ class Running:
     def announce(self) -> None:
         """Notify control and systemd that the router forwards."""
         layout = self.bridge.layout
-        caches = self._settings.flow_cache
+        caches = not self._settings.no_flow_cache
         self._emit(RouterReady(layout.bridge, layout.port, self._udp.port, layout.mtu, caches))
         log.info(
             "forwarding",

@@ -1,4 +1,6 @@
-"""Write the generated pages of the manual: ``python tools/reference.py DIRECTORY``.
+"""Write the generated parts of manual and Helm chart: ``python tools/reference.py DIRECTORY``.
+
+DIRECTORY takes the pages of docs/, and ``deploy`` next to it takes the chart's files.
 
 Commands, counters and warnings are read from the imported code. Metrics exist only while a running
 node is scraped, so their declarations are read from the source.
@@ -8,21 +10,31 @@ from __future__ import annotations
 
 import ast
 import importlib
+import json
 import re
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import chart
 from manual import default_of, leaves, options_of, spellings, synopsis, visible_commands
 
 from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.contract.warnings import WarningCode
+from weftnet.options.declaration import Option
+from weftnet.options.variables import DECLARED
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
 _NOTICE: Final = "<!-- Generated from the code by `make reference`. Do not edit. -->"
 #: Commands that take options of ``weft launch``, which are described only there.
 _PARTS_OF_LAUNCH: Final = ("control", "router")
+_CHART: Final = "../deploy/helm/weftnet"
+#: A generated part of a file that is otherwise edited.
+_PART: Final = re.compile(
+    r"(?m)^(?P<begin>(?P<indent> *).*Begin (?P<part>\w+), generated.*\n)"
+    r"(?:.*\n)*?(?=.*End of generated)"
+)
 _METRIC_NAME: Final = re.compile(r"""f?['"](weft|weave)_""")
 
 
@@ -112,6 +124,53 @@ def _option(option: Any) -> tuple[str, str]:
     if option.envvar:
         meaning += f" Variable: `{option.envvar}`."
     return ", ".join(map(_code, spellings(option))), meaning
+
+
+# ---- variables and the chart's values ------------------------------------------------------------
+
+
+def _variables(*, pod: bool) -> list[str]:
+    """Return the table of the variables that only pods read, or of those that all nodes read."""
+    rows = (_variable(each) for each in DECLARED if bool(each.pod) == pod)
+    return ["", _table(("Variable", "Option", "Meaning", "Default"), rows), ""]
+
+
+def _variable(option: Option) -> tuple[str, ...]:
+    meaning, words = option.help.partition(". ")[0].rstrip("."), option.name
+    default = option.default if option.pod_default is None else option.pod_default
+    shown = option.pod_show_default or (option.show_default if default == option.default else "")
+    # an empty variable counts as not set
+    meaning = re.sub(r'; "" .*', "", meaning)
+    if option.if_set:
+        (words,), shown = option.words(option.if_set[1]), "not set"
+        meaning += ". Any value counts, even 0, as in Weave Net"
+    elif option.kind is bool:
+        meaning, default = f"`1`: {meaning}", int(default)
+    elif option.choices:
+        meaning += f": {', '.join(map(_code, option.choices))}"
+    shown = _prose(shown) or ("none" if default in ("", None) else _code(str(default)))
+    return _code(option.variable), words and _code(words), f"{_prose(meaning)}.", shown
+
+
+def _values() -> list[str]:
+    rows = (
+        (_code(v.path), _code(v.option.variable), _prose(v.help), _code(json.dumps(v.default)))
+        for v in chart.VALUES
+    )
+    return ["", _table(("Value", "Variable", "Meaning", "Default"), rows), ""]
+
+
+def _filled(name: str, parts: dict[str, list[str]]) -> str:
+    """Return a file of the repository, with new lines between the comments around each part."""
+
+    def fill(found: re.Match[str]) -> str:
+        lines = (f"{found['indent']}{line}\n" for line in parts.pop(found["part"], ()))
+        return found["begin"] + "".join(lines)
+
+    text = _PART.sub(fill, (_ROOT / "docs" / name).read_text(encoding="utf-8"))
+    if parts:
+        sys.exit(f"{name}: add the comments 'Begin {min(parts)}, generated' and 'End of generated'")
+    return text
 
 
 # ---- metrics -------------------------------------------------------------------------------------
@@ -262,11 +321,22 @@ PAGES: Final = {
 
 
 def main(directory: Path) -> None:
-    """Write all pages below ``directory``."""
+    """Write all files, by their paths from ``directory``."""
+    parts = {
+        "reference/variables.md": {"hosts": _variables(pod=False), "pods": _variables(pod=True)},
+        "operate/helm.md": {"values": _values()},
+        f"{_CHART}/values.yaml": chart.defaults(),
+        f"{_CHART}/templates/_helpers.tpl": {"variables": list(chart.variables())},
+    }
+    files = {name: _filled(name, each) for name, each in parts.items()}
+    schema = f"{_CHART}/values.schema.json"
+    files[schema] = chart.schema((_ROOT / "docs" / schema).read_text(encoding="utf-8"))
     for name, paragraphs in PAGES.items():
         title, *rest = paragraphs()
+        files[name] = "\n\n".join([title, _NOTICE, *rest]) + "\n"
+    for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text("\n\n".join([title, _NOTICE, *rest]) + "\n", encoding="utf-8")
+        (directory / name).write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

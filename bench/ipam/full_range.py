@@ -21,7 +21,8 @@ from weftnet.base.errors import NoAddressError
 from weftnet.base.names import PeerName
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.settings import DEFAULT_RANGE, parse_ipam
+from weftnet.ipam.settings import parse_ipam
+from weftnet.options.common import DEFAULT_RANGE
 from weftnet.state.store import StateStore
 
 CALLERS: Final = 256

@@ -16,7 +16,6 @@ from weftnet.base.names import PeerName
 from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
-from weftnet.ipam.settings import DEFAULT_RANGE
 from weftnet.ipam.store import Entry
 from weftnet.mesh.connection.features import IPV6
 from weftnet.mesh.gossip import dns_wire
@@ -25,6 +24,7 @@ from weftnet.mesh.thin.orders import ROUNDS, positions
 from weftnet.mesh.thin.surplus import CHANNEL as THIN
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.peers import SHORT_IDS
+from weftnet.options.common import DEFAULT_RANGE
 
 PORT: Final = 6783
 #: Ranges that each peer owns in the ring, after some donations.

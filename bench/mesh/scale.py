@@ -38,9 +38,10 @@ from weftnet.mesh.core import MeshCore
 from weftnet.mesh.gossip.directory import BROADCASTS_S
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, Surrogate
 from weftnet.mesh.gossip.topology_gossip import PART_RECORDS
-from weftnet.mesh.options import FULL_MESH_LIMIT, MeshOptions
+from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.topology import CHANNEL, encode_update
+from weftnet.options.node import MeshSettings
 
 PASSWORD: Final = b"a benchmark's password"
 PEERS: Final = 300
@@ -89,7 +90,9 @@ def thin_mesh(count: int) -> Net:
     """
     net, numbers = Net(1), range(1, count + 1)
     for number in numbers:
-        host = thin.start(net, number, full_mesh_limit=FULL_MESH_LIMIT, short_id=number)
+        host = thin.start(
+            net, number, full_mesh_limit=MeshSettings.full_mesh_limit, short_id=number
+        )
         host.core.register(CHANNEL, _Deaf())
     for one, other in sorted(map(sorted, thin.ring_links(numbers))):
         dialler, acceptor = (one, other) if (one + other) % 2 else (other, one)
@@ -129,7 +132,7 @@ def joins_and_losses(count: int) -> tuple[list[float], list[float]]:
     joins, losses = [], []
     for turn in range(1, TURNS + 1):
         hosts = net.alive()
-        thin.start(net, count + turn, turn, full_mesh_limit=FULL_MESH_LIMIT)
+        thin.start(net, count + turn, turn, full_mesh_limit=MeshSettings.full_mesh_limit)
         joins.append(_received_kb(net, hosts) - idle_kb)
         if not thin.is_settled(net):
             raise WeftError(f"{count} simulated routers do not agree after a join")

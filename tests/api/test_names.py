@@ -29,6 +29,7 @@ from weftnet.nameserver.local import Attached
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
+from weftnet.options.node import NameOptions
 from weftnet.state.store import StateStore
 
 #: The rows of the vectors that are about names, in the order in which they were made at host 1.
@@ -86,7 +87,7 @@ async def served(
         return
     mesh = MeshNode(MeshOptions(US, "host1", 1))
     containers = Containers()
-    wanted = NameSettings(Domain(), listen)
+    wanted = NameSettings(NameOptions(), Domain(), listen, ("weave", "docker0"), 4.0)
     resolvers = directory / "resolv.conf"
     resolvers.write_text("nameserver 127.0.0.2\n")
     with StateStore.open(f"{directory}/") as state:

@@ -15,6 +15,7 @@ from weftnet.base.version import described
 from weftnet.cli.processes import router_argv
 from weftnet.control.run_lock import RunLock
 from weftnet.options.node import RouterOptions
+from weftnet.router.settings import parse
 
 
 @pytest.mark.parametrize(
@@ -137,10 +138,11 @@ def test_router_command_line() -> None:
     assert "--adopt" not in argv
     assert "--adopt" in router_argv(replace(options, adopt=True))
     assert argv[:4] == [sys.executable, "-P", "-m", "weftnet.router"]
-    assert sorted(argv[4:]) == [
+    assert set(argv[4:]) >= {
         *("--control-socket=/r", "--host=", "--log-format=kv", "--log-level=info", "--mtu=-5"),
         *("--port=6783", "--weave-bridge=weave"),
-    ]
+    }
+    assert parse([each for each in argv[4:] if each != "--mtu=-5"]) == replace(options, mtu=None)
 
 
 def test_the_working_directory_is_not_imported(tmp_path: Path) -> None:

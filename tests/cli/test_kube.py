@@ -15,7 +15,7 @@ from weftnet.kube.prepare import DROP_INS
 
 def test_defaults_on_kubernetes() -> None:
     flags = ["--no-masq-local", "--port-security"]
-    assert launch_arguments({}) == ["--kubernetes", "--metrics-addr=0.0.0.0:6782", *flags]
+    assert launch_arguments({}) == ["--kubernetes", *flags, "--metrics-addr=0.0.0.0:6782"]
     assert launch_arguments({"WEAVE_METRICS_ADDR": "off"}) == ["--kubernetes", *flags]
 
 
@@ -48,11 +48,11 @@ def test_environment_of_weaves_manifest() -> None:
     assert launch_arguments(environ) == [
         "--kubernetes",
         "--nickname=n1",
+        "--conn-limit=50",
         "--ipalloc-range=10.40.0.0/16",
         "--ipalloc-init=consensus=3",
-        "--conn-limit=50",
-        "--metrics-addr=0.0.0.0:6782",
         "--expect-npc",
+        "--metrics-addr=0.0.0.0:6782",
         "--log-level=debug",
         "--trusted-subnets",
         "10.0.0.0/8,192.0.2.0/24",

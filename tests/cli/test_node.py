@@ -21,11 +21,6 @@ from weftnet.api.views import status
 from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.run_lock import LOCK_NAME
-from weftnet.host import files
-from weftnet.mesh import options as mesh_options
-from weftnet.options import common as options
-from weftnet.options import node as node_options
-from weftnet.state import store as state
 from weftnet.state.own_bridge import save_bridge
 from weftnet.state.store import StateStore
 
@@ -232,11 +227,3 @@ def test_help_has_examples(command: str) -> None:
     done = weft(command, "--help")
     assert done.returncode == 0
     assert f"weft {command}" in done.stdout.split("Examples:")[1]
-
-
-def test_defaults_match_the_packages_that_use_them() -> None:
-    assert options.DEFAULT_PREFIX == state.DEFAULT_PREFIX
-    assert node_options.CONN_LIMIT == mesh_options.CONN_LIMIT
-    assert node_options.FULL_MESH_LIMIT == mesh_options.FULL_MESH_LIMIT
-    assert node_options.DEFAULT_PORT == mesh_options.DEFAULT_PORT
-    assert node_options.PROC == files.PROC

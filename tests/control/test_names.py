@@ -13,9 +13,8 @@ from weftnet.base.errors import ConfigError
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
 from weftnet.control.names import Containers, parse_names
-from weftnet.nameserver.domain import DEFAULT
 from weftnet.nameserver.local import Attached
-from weftnet.options.names import DOMAIN, NameOptions
+from weftnet.options.node import NameOptions
 
 IDENT = "0123456789ab" + "c" * 52
 
@@ -30,7 +29,6 @@ def record(container: str, ifname: str = "ethwe", bridge: str = "weave", **more:
 
 
 def test_options() -> None:
-    assert DOMAIN == DEFAULT
     usual = parse_names(NameOptions(), "weave", "")
     assert (usual.listen, usual.bridges, usual.timeout_s) == ((), ("weave", "docker0"), 4.0)
     given = parse_names(

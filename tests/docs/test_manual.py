@@ -21,11 +21,11 @@ NOT_REPLAYED = {
 }
 
 
-def test_generated_pages_are_current(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, ROOT / "tools" / "reference.py", tmp_path], check=True)
-    generated = {path.relative_to(tmp_path): path.read_bytes() for path in tmp_path.rglob("*.md")}
-    assert len(generated) == 4
-    stale = [str(name) for name, text in generated.items() if (DOCS / name).read_bytes() != text]
+def test_generated_pages_and_chart_files_are_current(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, ROOT / "tools" / "reference.py", tmp_path / "docs"], check=True)
+    generated = {path.relative_to(tmp_path): path.read_bytes() for path in tmp_path.rglob("*.*")}
+    assert len(generated) == 9
+    stale = [str(name) for name, text in generated.items() if (ROOT / name).read_bytes() != text]
     assert stale == [], "run make reference"
 
 

@@ -16,8 +16,8 @@ from weftnet.cli.commands.ranges import resolve_range
 from weftnet.host.gateways import add_gateway, list_gateways, remove_gateway
 from weftnet.host.overlap import OverlapError
 from weftnet.host.third_party_routes import third_party_routes
-from weftnet.ipam.settings import DEFAULT_RANGE
 from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.options.common import DEFAULT_RANGE
 from weftnet.state.own_bridge import save_bridge
 from weftnet.state.store import StateStore, state_path
 

@@ -24,6 +24,7 @@ from weftnet.crypto.sealed import progress
 from weftnet.linux.syscalls import memfd_create
 from weftnet.native.datapath import Datapath
 from weftnet.native.sockets import SocketPair
+from weftnet.options.node import RouterOptions
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.handover import (
     SOCKET_NAME,
@@ -35,7 +36,7 @@ from weftnet.router.handover import (
     wait_for_successor,
 )
 from weftnet.router.peer_table import PeerTable
-from weftnet.router.settings import RouterSettings, parse
+from weftnet.router.settings import parse
 
 pytestmark = pytest.mark.anyio
 KEY = bytes(range(32))
@@ -56,7 +57,7 @@ class NoLives:
         return None
 
 
-def settings_in(directory: Path, *more: str) -> RouterSettings:
+def settings_in(directory: Path, *more: str) -> RouterOptions:
     return parse(["--control-socket", str(directory / "router.sock"), *more])
 
 
@@ -85,7 +86,7 @@ async def converged() -> None:
 
 @asynccontextmanager
 async def old_router(
-    settings: RouterSettings, what: HandoverData, families: Sequence[Family]
+    settings: RouterOptions, what: HandoverData, families: Sequence[Family]
 ) -> AsyncIterator[list[int]]:
     """Wait for a successor; yield the inodes of the sockets and of the stand-in for a TAP."""
     with ExitStack() as stack:
@@ -118,8 +119,8 @@ def inodes(descriptors: Sequence[int]) -> list[int]:
 
 
 async def hand_over(
-    old: RouterSettings,
-    new: RouterSettings,
+    old: RouterOptions,
+    new: RouterOptions,
     what: HandoverData,
     families: Sequence[Family] = tuple(Family),
 ) -> Handover | None:

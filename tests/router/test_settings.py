@@ -5,22 +5,23 @@ from __future__ import annotations
 import pytest
 
 from weftnet.base.errors import ConfigError
+from weftnet.options.node import MTU_AUTO, RouterOptions
 from weftnet.router import daemon
-from weftnet.router.settings import MTU_AUTO, RouterSettings, parse
+from weftnet.router.settings import parse
 
 
 def test_defaults() -> None:
     settings = parse([])
-    assert settings.control_socket == "/run/weave/router.sock"
+    assert str(settings.control_socket) == "/run/weave/router.sock"
     assert (settings.bridge, settings.host, settings.port) == ("weave", "", 6783)
-    assert (settings.mtu, settings.capture, settings.loops) == (MTU_AUTO, "tap", "auto")
+    assert (settings.parse_mtu(), settings.capture, settings.loops) == (MTU_AUTO, "tap", "auto")
     assert settings.log_level == "info"
     assert not settings.adopt
     assert parse(["--adopt"]).adopt
-    assert not settings.packet_debug
-    assert parse(["--pkt-debug"]).packet_debug
-    assert settings.flow_cache
-    assert not parse(["--no-flow-cache"]).flow_cache
+    assert not settings.pkt_debug
+    assert parse(["--pkt-debug"]).pkt_debug
+    assert not settings.no_flow_cache
+    assert parse(["--no-flow-cache"]).no_flow_cache
 
 
 def test_every_option() -> None:
@@ -29,10 +30,10 @@ def test_every_option() -> None:
         " --capture packet --loops two --bufsz 4 --log-level debug"
     )
     settings = parse(line.split())
-    assert settings.control_socket == "/tmp/r.sock"
+    assert str(settings.control_socket) == "/tmp/r.sock"
     assert (settings.bridge, settings.host, settings.port) == ("br0", "10.1.2.3", 7000)
-    assert (settings.mtu, settings.capture, settings.loops) == (9000, "packet", "two")
-    assert (settings.buffer_mb, settings.log_level) == (4, "debug")
+    assert (settings.parse_mtu(), settings.capture, settings.loops) == (9000, "packet", "two")
+    assert (settings.bufsz, settings.log_level) == (4, "debug")
 
 
 @pytest.mark.parametrize("loops", ["auto", "one", "two", "none"])
@@ -42,7 +43,7 @@ def test_loops(loops: str) -> None:
 
 @pytest.mark.parametrize(("text", "mtu"), [("auto", 0), ("0", 0), ("576", 576), ("65535", 65535)])
 def test_mtus(text: str, mtu: int) -> None:
-    assert parse(["--mtu", text]).mtu == mtu
+    assert parse(["--mtu", text]).parse_mtu() == mtu
 
 
 @pytest.mark.parametrize(
@@ -87,6 +88,6 @@ def test_unknown_options_are_refused(argv: list[str], capsys: pytest.CaptureFixt
 
 
 def test_settings_do_not_change() -> None:
-    settings: RouterSettings = parse([])
+    settings: RouterOptions = parse([])
     with pytest.raises(AttributeError):
         settings.port = 1  # type: ignore[misc]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
-from weftnet.options.node import DEFAULT_RANGE
+from weftnet.options.common import DEFAULT_RANGE
 from weftnet.policy.files.records import Manifests
 from weftnet.policy.files.sources import STDIN, is_manifest_path, load_manifests
 from weftnet.policy.queries.cluster import Cluster, decode_cluster

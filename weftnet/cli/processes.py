@@ -12,21 +12,28 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from weftnet.base.importing import code_directory
-from weftnet.cli.dataclass_options import arguments
+from weftnet.options.declaration import words_by_field
 from weftnet.options.node import ControlOptions, RouterOptions
 
 
 def router_argv(options: RouterOptions) -> list[str]:
     """Return the command line of the router."""
-    return [sys.executable, "-P", "-m", "weftnet.router", *arguments(options, RouterOptions)]
+    return [sys.executable, "-P", "-m", "weftnet.router", *_arguments(options, RouterOptions)]
 
 
 def control_argv(options: ControlOptions) -> list[str]:
     """Return the command line of control."""
     return [
         *(sys.executable, "-P", "-m", "weftnet.cli", "control"),
-        *arguments(options, ControlOptions),
+        *_arguments(options, ControlOptions),
     ]
+
+
+def _arguments(options: object, group: type) -> list[str]:
+    words = words_by_field(options, group)
+    peers = words.pop("peers", [])
+    given = [word for each in words.values() for word in each]
+    return [*given, "--", *peers] if peers else given
 
 
 def replace_process(argv: Sequence[str]) -> NoReturn:

@@ -39,6 +39,7 @@ from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change, Entry
 from weftnet.mesh.gossip.peer_info import PeerInfo
 from weftnet.mesh.interface import Mesh
+from weftnet.options.node import ControlOptions
 
 #: The name of the channel, and of the feature: the peer's router takes directed frames.
 CHANNEL: Final = "WeftFloods"
@@ -197,15 +198,6 @@ def _of_list(key: tuple[int, int], addresses: frozenset[int]) -> set[bytes]:
     return {Receives.ADDRESS.entry(peer, address) for address in addresses}
 
 
-class FloodOptions(msgspec.Struct, frozen=True):
-    """The user's settings. ``other_filter``: another controller enforces network policy."""
-
-    limit: int
-    plan: AddressPlan
-    multicast: bool = True
-    other_filter: bool = False
-
-
 class FloodService:
     """The flood limits of one node; ``ipam`` is None without a range.
 
@@ -214,7 +206,8 @@ class FloodService:
 
     def __init__(
         self,
-        options: FloodOptions,
+        options: ControlOptions,
+        plan: AddressPlan,
         mesh: Mesh,
         ipam: IpamService | None,
         macs: DerivedMacs,
@@ -222,6 +215,7 @@ class FloodService:
         to_router: Callable[[FloodUpdate], None],
     ) -> None:
         self._options = options
+        self._plan = plan
         self._mesh = mesh
         self._ipam = ipam
         self._macs = macs
@@ -313,7 +307,7 @@ class FloodService:
 
     def reconcile(self) -> None:
         """Bring router and record in line with the inputs."""
-        limit, count = self._options.limit, len(self._mesh.peers)
+        limit, count = self._options.flood_limit, len(self._mesh.peers)
         self._is_large = limit > 0 and count > (limit * 3 // 4 if self._is_large else limit)
         if self._is_large and self._router_can:
             self._update_router(count)
@@ -352,12 +346,14 @@ class FloodService:
 
     def _desired_settings(self, count: int) -> FloodSettings:
         settings = FloodSettings(
-            self._macs.prefix, self._options.multicast, snoops=not self._why_not_snooping()
+            self._macs.prefix,
+            not self._options.no_multicast_snooping,
+            snoops=not self._why_not_snooping(),
         )
         if self._ipam is None:
             return settings  # no address has a known host, so a rate limit would cut off all
         start, end = self._ipam.universe.range
-        prefix = self._options.plan.prefix
+        prefix = self._plan.prefix
         return msgspec.structs.replace(
             settings,
             first=start,
@@ -376,14 +372,14 @@ class FloodService:
     # --- reasons ---------------------------------------------------------------------------------
 
     def _why_flooded(self) -> str:
-        if not self._options.limit:
+        if not self._options.flood_limit:
             return "--flood-limit is 0"
         if not self._is_large:
-            return f"the network has no more than {self._options.limit} peers"
+            return f"the network has no more than {self._options.flood_limit} peers"
         return "the router is older than control" if self._router_can is False else _STARTING.reason
 
     def _why_multicast_flooded(self) -> str:
-        if not self._options.multicast:
+        if self._options.no_multicast_snooping:
             return _NO_SNOOPING
         if self._has_old_peers:
             return "the network has old routers"
@@ -392,9 +388,9 @@ class FloodService:
 
     def _why_not_snooping(self) -> str:
         reasons = {
-            _NO_SNOOPING: not self._options.multicast,
+            _NO_SNOOPING: self._options.no_multicast_snooping,
             "the bridge is joined to a LAN": self._has_lan(),
-            "another policy controller may drop IGMP and MLD": self._options.other_filter,
+            "another policy controller may drop IGMP and MLD": self._options.expect_npc,
             "the network has old routers": self._has_old_peers,
         }
         return next((reason for reason, applies in reasons.items() if applies), "")

@@ -17,7 +17,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, ip_interface
 from pathlib import Path
-from typing import Final
 
 import anyio
 from anyio.abc import TaskStatus
@@ -26,9 +25,8 @@ from msgspec.structs import replace
 from weftnet.api.app import Services
 from weftnet.api.attach import ContainerHost
 from weftnet.api.http_addr import loopback_ports
-from weftnet.api.node_view import Membership, NodeView, Remedies
-from weftnet.base.address_plan import AddressPlan, parse_plan
-from weftnet.base.errors import ConfigError, OptionError
+from weftnet.api.node_view import Membership, NodeView
+from weftnet.base.address_plan import AddressPlan
 from weftnet.base.signals import Signal
 from weftnet.cni.cni_record import published_ports
 from weftnet.cni.codes import Code
@@ -55,25 +53,13 @@ from weftnet.containers.runtimes.unmanaged import UnmanagedContainers, sockets_o
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
-from weftnet.control.floods import FloodOptions, FloodService
-from weftnet.control.identity import (
-    assign_name,
-    bridge_mac,
-    choose_name,
-    parse_name,
-    random_name,
-    weave_name,
-)
+from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import (
-    MeshService,
-    MeshSettings,
     MeshSignals,
-    parse_subnets,
+    open_mesh,
 )
 from weftnet.control.names import make_names
-from weftnet.control.password import check_password, take_password
-from weftnet.crypto.ciphers import offer
 from weftnet.docker.driver import DockerDriver
 from weftnet.docker.pools import Pools
 from weftnet.host import bridge as bridges
@@ -87,18 +73,11 @@ from weftnet.ipam.database import IpamStore
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
-from weftnet.ipam.settings import parse_ipam
+from weftnet.ipam.settings import parse_allocation
 from weftnet.ipam.store import Allocation
-from weftnet.migration.conflicts import refuse_running
 from weftnet.migration.leftovers import clean_up
-from weftnet.migration.take_over import Adoption, open_state
 from weftnet.options.node import ControlOptions
 from weftnet.state.own_bridge import save_bridge
-from weftnet.state.password_record import PasswordRecord
-from weftnet.state.store import StateStore
-
-#: Variable with the ciphers to offer, for tests and comparisons; unset: what this CPU does best.
-CIPHERS_VARIABLE: Final = "WEFT_CIPHERS"
 
 log = logging.getLogger(__name__)
 
@@ -117,20 +96,12 @@ class MeshControl(Control):
         ranges_changed = Signal[[list[Range]]]()
         links_changed = Signal[[]]()
 
-        # in a cluster the API server decides who seeds the ring, unless the user does
-        default_init = "observer" if options.kubernetes and options.ipalloc_range else ""
-        allocation = parse_ipam(
-            options.ipalloc_range or "",
-            options.ipalloc_default_subnet,
-            options.ipalloc_init or default_init,
-        )
-        plan = self.plan = parse_plan(options.ipalloc_range6, options.ip_families)
-        if allocation is None and plan.prefix is not None:
-            raise OptionError("--ipalloc-range6", "needs a range; give --ipalloc-range, too")
+        allocation, plan = parse_allocation(options, in_cluster=options.kubernetes)
+        self.plan = plan
         files = HostFiles.of(options.host_root, options.proc_path)
         host_settings = _host_settings(options, plan)
         universe = None if allocation is None else allocation.universe.range
-        self.mesh, store = _open_mesh(
+        self.mesh, store = open_mesh(
             options, plan, files, universe, held, signals, self.remedies, self._send_path
         )
         super().__init__(options, self.mesh.snapshot(), self.mesh.handle_router_message)
@@ -208,7 +179,9 @@ class MeshControl(Control):
         self._announcer = MacAnnouncer(
             exposure.own, lambda: attachments.registry.macs(exposure.own), self._router_answers
         )
-        self._floods = self._make_floods(macs)
+        self._floods = FloodService(
+            options, plan, self.mesh.node, self.ipam, macs, self.host.has_lan, self.link.send_floods
+        )
         self._mac_history: HistoryKeeper | None = None
         if self.ipam is not None:
             self._mac_history = HistoryKeeper(macs, self.ipam, self.mesh.node, store, stored)
@@ -232,15 +205,6 @@ class MeshControl(Control):
         links_changed.connect(self._follower.links_changed)
         links_changed.connect(self._list_fixed_ipv6)
         self._connect(signals)
-
-    def _make_floods(self, macs: DerivedMacs) -> FloodService:
-        options = self.options
-        chosen = FloodOptions(
-            options.flood_limit, self.plan, not options.no_multicast_snooping, options.expect_npc
-        )
-        return FloodService(
-            chosen, self.mesh.node, self.ipam, macs, self.host.has_lan, self.link.send_floods
-        )
 
     def _make_ipam_parts(self, store: IpamStore) -> list[Part]:
         if (ipam := self.ipam) is None:
@@ -488,60 +452,6 @@ class MeshControl(Control):
 def filters(options: ControlOptions) -> bool:
     """Return whether the node may change the host's packet filter."""
     return not options.no_packet_filter and Backend.of(os.environ) is not Backend.NONE
-
-
-def _open_mesh(
-    options: ControlOptions,
-    plan: AddressPlan,
-    files: HostFiles,
-    universe: Range | None,
-    held: contextlib.ExitStack,
-    signals: MeshSignals,
-    remedies: Remedies,
-    to_router: Callable[[OpenPath | PathRefused], bool],
-) -> tuple[MeshService, StateStore]:
-    password = take_password(options.password_file, os.environ, options.old_password_file)
-    check_password(options, password)
-    password = password._replace(warnings=tuple(map(remedies.adapt, password.warnings)))
-    subnets = parse_subnets(options.trusted_subnets)
-    given = None if options.name is None else parse_name(options.name)
-    fresh = partial(weave_name, files) if options.adopt else random_name
-    adoption = None
-    if options.adopt:
-        refuse_running((options.host, options.port), loopback_ports(options.http_addr))
-        bridge = bridge_mac(options.bridge)
-        adoption = Adoption(
-            files,
-            options.adopt_db,
-            lambda left: choose_name(given, bridge, left, fresh),
-            universe,
-            has_pods=options.kubernetes,
-        )
-    elif options.adopt_db is not None:
-        raise ConfigError("--adopt-db: the file is taken over only with --adopt; give both")
-    store = held.enter_context(open_state(options.db_prefix, adoption))
-    name = assign_name(store, given, options.bridge, fresh)
-    settings = MeshSettings(
-        nickname=options.nickname,
-        name=name,
-        host=options.host,
-        port=options.port,
-        peers=tuple(options.peers or ()),
-        # the cluster's API names the peers later, if it answers
-        resume=options.resume or (options.kubernetes and not options.peers),
-        discovery=not options.no_discovery,
-        conn_limit=options.conn_limit,
-        full_mesh_limit=options.full_mesh_limit,
-        version_min=options.min_protocol_version,
-        trusted_subnets=subnets,
-        ciphers=os.environ.get(CIPHERS_VARIABLE) or offer(),
-        fastdp=not options.no_fastdp,
-        direct_paths=not options.no_direct_paths,
-        prefix=plan.prefix,
-    )
-    mesh = MeshService(settings, password, store, signals, to_router)
-    PasswordRecord(options.db_prefix).save(password.value is not None)
-    return mesh, store
 
 
 def _on_bridge(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:

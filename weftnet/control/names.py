@@ -30,8 +30,7 @@ from weftnet.nameserver.local import Attached
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
-from weftnet.options.names import NameOptions
-from weftnet.options.node import ControlOptions
+from weftnet.options.node import ControlOptions, NameOptions
 from weftnet.state.store import StateStore
 
 #: The form of ids that runtimes generate. Any other id is a name.
@@ -120,12 +119,11 @@ def parse_names(options: NameOptions, bridge: str, docker_bridge: str) -> NameSe
             "like 4s or 500ms"
         )
     return NameSettings(
+        options,
         domain=Domain(options.dns_domain),
         listen=tuple(map(_address, filter(None, options.dns_listen_address.split(",")))),
         bridges=(bridge, docker_bridge or _DOCKER_BRIDGE),
-        ttl=options.dns_ttl,
         timeout_s=timeout_s,
-        prefer_local=options.dns_prefer_local,
     )
 
 

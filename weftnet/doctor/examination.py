@@ -46,8 +46,8 @@ from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
 from weftnet.migration import leftovers
+from weftnet.options.common import DEFAULT_RANGE
 
-DEFAULT_RANGE: Final = "10.32.0.0/12"
 _REACHABLE_MS: Final = "5000"
 
 

@@ -12,14 +12,14 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.address_plan import AddressPlan
+from weftnet.base.address_plan import AddressPlan, parse_plan
 from weftnet.base.errors import OptionError
 from weftnet.base.names import UNKNOWN_PEER, PeerName
 from weftnet.ipam.address import AddressError, Cidr, parse_universe
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.options import AllocatorOptions, Mode
+from weftnet.options.node import IpamOptions
 
-DEFAULT_RANGE: Final = "10.32.0.0/12"
 #: The largest number of peers that can vote.
 _PEERS_MAX: Final = 10_000
 #: A node without peers may have been reinstalled if its machine booted less than the first time
@@ -65,6 +65,19 @@ class IpamSettings(msgspec.Struct, frozen=True):
 
 def _uptime_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def parse_allocation(
+    options: IpamOptions, *, in_cluster: bool
+) -> tuple[IpamSettings | None, AddressPlan]:
+    """Parse all options of address allocation; see :func:`parse_ipam`. Raises ConfigError."""
+    # in a cluster the API server decides who seeds the ring, unless the user does
+    init = options.ipalloc_init or ("observer" if in_cluster and options.ipalloc_range else "")
+    settings = parse_ipam(options.ipalloc_range or "", options.ipalloc_default_subnet, init)
+    plan = parse_plan(options.ipalloc_range6, options.ip_families)
+    if settings is None and plan.prefix is not None:
+        raise OptionError("--ipalloc-range6", "needs a range; give --ipalloc-range, too")
+    return settings, plan
 
 
 def parse_ipam(range_text: str, subnet_text: str, init_text: str) -> IpamSettings | None:

@@ -20,8 +20,9 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Network
+from weftnet.options.variables import ALLOWED_PEERS
 
-VARIABLE: Final = "ALLOWED_PEERS"
+VARIABLE: Final = ALLOWED_PEERS.pod
 #: Longer than the longest pause between two dials of Weave Net, which is nine minutes.
 OPEN_S: Final = 600.0
 FORMER_S: Final = 7 * 24 * 3600.0

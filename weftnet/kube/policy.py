@@ -26,7 +26,8 @@ from weftnet.host.service import HostService
 from weftnet.kube.service import KubeService
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.conntrack import delete_address_flows
-from weftnet.options.node import DEFAULT_RANGE, ControlOptions
+from weftnet.options.common import DEFAULT_RANGE
+from weftnet.options.node import ControlOptions
 from weftnet.policy.faults import of_old_routers
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached

@@ -32,12 +32,13 @@ from weftnet.control.mesh_control import filters
 from weftnet.control.password import check_password, take_password
 from weftnet.doctor.kubernetes import service_overlap
 from weftnet.host.overlap import parse_allowed
-from weftnet.ipam.settings import DEFAULT_RANGE, parse_ipam
+from weftnet.ipam.settings import parse_ipam
 from weftnet.kube.checks import RangeCheck
 from weftnet.kube.cni_files import CniFiles
 from weftnet.kube.running_node import Report, read_report
 from weftnet.kube.settings import KubeSettings
 from weftnet.mesh.dialer import parse_peer_text
+from weftnet.options.common import DEFAULT_RANGE
 from weftnet.options.node import ControlOptions
 from weftnet.options.variables import in_pod_terms
 

@@ -14,8 +14,9 @@ from typing import Final
 
 from weftnet.base.errors import ConfigError
 from weftnet.control.password import OLD_VARIABLE, VARIABLE
+from weftnet.options.variables import PASSWORD_DIR
 
-DIRECTORY_VARIABLE: Final = "WEAVE_PASSWORD_DIR"
+DIRECTORY_VARIABLE: Final = PASSWORD_DIR.pod
 _KEY: Final = "weave-passwd"
 _OLD_KEY: Final = "weave-passwd-old"
 _SECRET: Final = "the Secret weave-passwd"

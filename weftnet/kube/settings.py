@@ -14,7 +14,6 @@ from typing import Self
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Network
 from weftnet.cluster.api import Server
 from weftnet.cni.install import ConflistOptions, parse_plugins
@@ -22,8 +21,9 @@ from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.host.address_spec import AddressSpec, parse_specs
 from weftnet.kube.allowed_peers import parse_allowed
+from weftnet.options import variables
 from weftnet.options.node import ControlOptions
-from weftnet.options.variables import given_node_name
+from weftnet.options.variables import given_node_name, read_flag, read_text
 
 
 def node_name(environ: Mapping[str, str]) -> str:
@@ -59,13 +59,14 @@ class KubeSettings(msgspec.Struct, frozen=True):
         Raises:
             ConfigError: a variable cannot be read; the message names it.
         """
-        plugins = environ.get("WEAVE_CNI_PLUGIN_DIR", "")
-        expose = environ.get("WEAVE_EXPOSE_IP", "").split()
-        hairpin = _flag(environ, "HAIRPIN_MODE")
+        plugins = read_text(variables.PLUGIN_DIR, environ)
+        expose = read_text(variables.EXPOSE_IP, environ).split()
+        extra = read_text(variables.EXTRA_PLUGINS, environ)
+        hairpin = read_flag(variables.HAIRPIN_MODE, environ)
         try:
             specs = tuple(parse_specs(expose))
         except ConfigError as err:
-            raise ConfigError(f"WEAVE_EXPOSE_IP: {err}") from err
+            raise ConfigError(f"{variables.EXPOSE_IP.pod}: {err}") from err
         server = Server.of(environ)
         return cls(
             server=server,
@@ -73,22 +74,14 @@ class KubeSettings(msgspec.Struct, frozen=True):
             node=node_name(environ),
             expose=specs,
             plugins=Path(plugins) if plugins else None,
-            networks=Path(environ.get("WEAVE_CNI_CONFIG_DIR") or NETWORKS),
+            networks=Path(read_text(variables.CONFIG_DIR, environ) or NETWORKS),
             conflist=ConflistOptions(
                 router_socket=options.control_socket.with_name(CNI_SOCKET),
                 pending=Path(options.db_prefix).parent / "pending-del",
                 bridge=options.bridge,
                 hairpin=hairpin,
-                extra=parse_plugins(environ.get("CNI_EXTRA_PLUGINS", ""), "CNI_EXTRA_PLUGINS"),
+                extra=parse_plugins(extra, variables.EXTRA_PLUGINS.pod),
             ),
-            checks_pod_cidr=_flag(environ, "CHECK_POD_CIDR"),
-            allowed_peers=parse_allowed(environ.get("ALLOWED_PEERS", "")),
+            checks_pod_cidr=read_flag(variables.CHECK_POD_CIDR, environ),
+            allowed_peers=parse_allowed(read_text(variables.ALLOWED_PEERS, environ)),
         )
-
-
-def _flag(environ: Mapping[str, str], variable: str) -> bool:
-    """Read a variable that is true by default."""
-    value = parse_bool(environ.get(variable, "").strip() or "true")
-    if value is None:
-        raise ConfigError(f"{variable}: the value is neither true nor false; give one of them")
-    return value

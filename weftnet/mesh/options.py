@@ -8,18 +8,17 @@ from typing import Final
 
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.intro import VERSION_MAX, VERSION_MIN, VERSION_SEALED
+from weftnet.options.common import DEFAULT_PORT
+from weftnet.options.node import MeshSettings
 
-DEFAULT_PORT: Final = 6783
-CONN_LIMIT: Final = 200
-FULL_MESH_LIMIT: Final = 64
 HANDSHAKES_MAX: Final = 64
 DIALS_MAX: Final = 2048
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-@dataclass(slots=True, frozen=True)
-class MeshOptions:
+@dataclass(frozen=True)
+class MeshOptions(MeshSettings):
     """The identity and the settings of this router. ``uid`` is random for each run and not 0.
 
     ``password`` None means no encryption; ``old_password`` is accepted while peers still have it.
@@ -39,8 +38,6 @@ class MeshOptions:
     password: bytes | None = field(default=None, repr=False)
     old_password: bytes | None = field(default=None, repr=False)
     version_min: int | None = None
-    conn_limit: int = CONN_LIMIT
-    full_mesh_limit: int = FULL_MESH_LIMIT
     handshakes_max: int = HANDSHAKES_MAX
     dials_max: int = DIALS_MAX
     discovery: bool = True

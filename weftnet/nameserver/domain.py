@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import dns.exception
 import dns.name
 
 from weftnet.base.errors import ConfigError
 from weftnet.mesh.gossip.dns_wire import HOSTNAME, HOSTNAME_LEN_MAX
-
-DEFAULT: Final = "weave.local."
+from weftnet.options.common import DEFAULT_DOMAIN
 
 
 class Domain:
@@ -20,7 +17,7 @@ class Domain:
         ConfigError: it is not the name of a domain.
     """
 
-    def __init__(self, text: str = DEFAULT) -> None:
+    def __init__(self, text: str = DEFAULT_DOMAIN) -> None:
         #: The domain with a dot at its end.
         self.text = f"{text.rstrip('.')}."
         try:
@@ -28,7 +25,9 @@ class Domain:
         except dns.exception.DNSException as err:
             raise ConfigError(f'--dns-domain: "{text}" is not a domain: {err}') from err
         if not HOSTNAME.fullmatch(self.text):
-            raise ConfigError(f'--dns-domain: "{text}" is not a domain; take one like "{DEFAULT}"')
+            raise ConfigError(
+                f'--dns-domain: "{text}" is not a domain; take one like "{DEFAULT_DOMAIN}"'
+            )
 
     def holds(self, full: str) -> bool:
         """Return whether a fully qualified name is in this domain."""

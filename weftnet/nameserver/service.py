@@ -51,6 +51,7 @@ from weftnet.nameserver.server import ANYWHERE, Address
 from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
 from weftnet.nameserver.table import all_entries
+from weftnet.options.node import NameOptions
 
 #: Time for which changes are collected before they are gossiped.
 GOSSIP_DELAY_S: Final = 0.05
@@ -65,19 +66,18 @@ _Responder = TypeVar("_Responder", bound=Responder)
 
 
 class NameSettings(msgspec.Struct, frozen=True):
-    """The user's DNS settings.
+    """The DNS options, and the values that are parsed from them.
 
     ``listen`` are the addresses to listen on; without any these are the addresses of ``bridges``,
-    of which the first is the node's own, and only the host and its containers may query. ``ttl``
-    and ``timeout_s`` are in seconds. ``networks`` are those in which containers get addresses.
+    of which the first is the node's own, and only the host and its containers may query.
+    ``networks`` are those in which containers get addresses.
     """
 
+    options: NameOptions
     domain: Domain
-    listen: tuple[Address, ...] = ()
-    bridges: tuple[str, ...] = ("weave", "docker0")
-    ttl: int = 1
-    timeout_s: float = 4.0
-    prefer_local: bool = False
+    listen: tuple[Address, ...]
+    bridges: tuple[str, ...]
+    timeout_s: float
     networks: tuple[Network, ...] = ()
     plan: AddressPlan = IPV4_ONLY
 
@@ -213,7 +213,7 @@ class NameService:
             domain=self.domain.text,
             upstream=tuple(self._forwarder.servers()),
             addresses=tuple(join_host_port(*each) for each in self._listeners.addresses),
-            ttl=self._settings.ttl,
+            ttl=self._settings.options.dns_ttl,
             living=sum(table.living() for table in self._tables),
             own=sum(len(table.own()) for table in self._tables),
             entries=partial(all_entries, *self._tables),
@@ -237,9 +237,9 @@ class NameService:
         return kind(
             self._tables,
             settings.domain.name,
-            settings.ttl,
+            settings.options.dns_ttl,
             random.SystemRandom(),
-            prefer_local=settings.prefer_local,
+            prefer_local=settings.options.dns_prefer_local,
             networks=settings.networks,
         )
 

@@ -1,1 +1,1 @@
-"""The options of a node, from which the command line is generated."""
+"""The options and variables of a node, each declared once."""

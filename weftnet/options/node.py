@@ -1,633 +1,621 @@
 """The options of a node: of ``weft launch``, ``weft control`` and ``weft router``.
 
-Each option is defined here once. :mod:`weftnet.cli.dataclass_options` derives the commands'
-parameters from these fields, and the command lines with which launch starts control and router. The
-router parses its options again in its own settings.
+Each field declares one option: name, default and help, then further attributes of
+:class:`~weftnet.options.declaration.Option`. After a change, run ``make reference``.
+
+Each class is the group of options that one subsystem takes. A process's class inherits its groups,
+so none can have slots. Within a panel, the help lists the fields of the last base class first.
 
 Source of truth: docs/protocol/node.md#options.
 """
 
-from __future__ import annotations
-
-import os
 import socket
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Any, Final
 
-import typer
-
+from weftnet.base.errors import ConfigError, OptionError
 from weftnet.base.log import FORMATS, LEVELS
-from weftnet.options import common as opt
-from weftnet.options.names import NameOptions
+from weftnet.options import common
+from weftnet.options.common import DEFAULT_DOMAIN, DEFAULT_PORT, DEFAULT_RANGE, PROC
+from weftnet.options.declaration import POSITIONAL, Chart, Option, Panel
 
-#: Same as in weftnet.mesh and weftnet.ipam, whose imports would slow down the help; tests compare.
-DEFAULT_PORT: Final = 6783
-CONN_LIMIT: Final = 200
-FULL_MESH_LIMIT: Final = 64
-DEFAULT_RANGE: Final = "10.32.0.0/12"
-FLOOD_LIMIT: Final = 32
-PROC: Final = "/proc"
+#: The value of ``--loops`` with which the anyio pipeline forwards every frame.
+NO_THREADS: Final = "none"
+MTU_AUTO: Final = 0
+_MTU_MIN: Final = 576
+#: Largest length that a record and the TAP can have; containers may still say 65535.
+_MTU_MAX: Final = 65535
 
-
-def level_from_environment() -> str:
-    """Return the default log level: debug if WEAVE_DEBUG is set to any text, else info."""
-    return "debug" if os.environ.get("WEAVE_DEBUG") else "info"
-
-
-def _no_fastdp(given: bool) -> bool:
-    """Add the variable to the flag. ``envvar`` would parse it; Weave Net takes even "0" for yes."""
-    return given or bool(os.environ.get("WEAVE_NO_FASTDP"))
+_MTU_SCHEMA: Final = {"anyOf": [{"const": MTU_AUTO}, {"minimum": _MTU_MIN, "maximum": _MTU_MAX}]}
+_IP_SCHEMA: Final = {"anyOf": [{"format": "ipv4"}, {"format": "ipv6"}]}
+_OCTET: Final = "(25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])"
+_RANGE: Final = rf"^(({_OCTET}\.){{3}}{_OCTET}/([1-9]|[12][0-9]|30))?$"
+_RANGE6: Final = "^([0-9A-Fa-f]{1,4}:[0-9A-Fa-f:]*:[0-9A-Fa-f]{0,4}/([1-9]|[1-8][0-9]|9[0-6]))?$"
 
 
 def _ip_addresses(text: str) -> str:
     """Check a list with commas or spaces; return it with commas."""
-    from ipaddress import ip_address
-
     try:
         return ",".join(str(ip_address(each)) for each in text.replace(",", " ").split())
     except ValueError as err:
-        raise typer.BadParameter(f"{err}; give IP addresses, separated by commas") from err
+        raise ConfigError(f"{err}; give IP addresses, separated by commas") from err
 
 
-def _one_of(choices: Sequence[str]) -> Callable[[str], str]:
-    def check(value: str) -> str:
-        if value not in choices:
-            raise typer.BadParameter(f"{value!r} is not one of {', '.join(choices)}")
-        return value
-
-    return check
+def _field(option: Option) -> Any:
+    if callable(option.default):
+        return field(default_factory=option.default, metadata={Option: option})
+    return field(default=option.default, metadata={Option: option})
 
 
-def _offer(choices: Sequence[str]) -> Callable[[], list[str]]:
-    """Return a shell completion function that offers ``choices``."""
-    return lambda: list(choices)
+def _declare(panel: Panel, name: str, default: object, text: str, **attributes: Any) -> Any:
+    return _field(Option(name, default, text, panel, **attributes))
 
 
-_common = partial(typer.Option, rich_help_panel=opt.COMMON)
-_identity = partial(typer.Option, rich_help_panel=opt.IDENTITY)
-_security = partial(typer.Option, rich_help_panel=opt.SECURITY)
-_addresses = partial(typer.Option, rich_help_panel=opt.ADDRESSES)
-_host = partial(typer.Option, rich_help_panel=opt.HOST)
-_policy = partial(typer.Option, rich_help_panel=opt.POLICY)
-_data_path = partial(typer.Option, rich_help_panel=opt.DATA_PATH)
-_service = partial(typer.Option, rich_help_panel=opt.SERVICE)
+_common = partial(_declare, Panel.COMMON)
+_identity = partial(_declare, Panel.IDENTITY)
+_security = partial(_declare, Panel.SECURITY)
+_addresses = partial(_declare, Panel.ADDRESSES)
+_names = partial(_declare, Panel.NAMES)
+_host = partial(_declare, Panel.HOST)
+_policy = partial(_declare, Panel.POLICY)
+_data_path = partial(_declare, Panel.DATA_PATH)
+_service = partial(_declare, Panel.SERVICE)
 
 
-# no slots: LaunchOptions could not inherit from two classes that have them
 @dataclass(frozen=True, kw_only=True)
 class NodeOptions:
-    """Options that control and router share."""
+    """The options that control and router share."""
 
-    bridge: opt.Bridge = "weave"
-    host: Annotated[
-        str,
-        _data_path(
-            "--host",
-            metavar="IP",
-            show_default="all",
-            help="Local IP address to listen on for peers, who then need its family. 0.0.0.0 is "
-            "all of IPv4.",
-        ),
-    ] = ""
-    port: Annotated[
-        int,
-        _data_path(
-            "--port",
-            envvar="WEAVE_PORT",
-            min=1,
-            max=65534,
-            help="TCP and UDP port for peers. The fast path uses the next UDP port.",
-        ),
-    ] = DEFAULT_PORT
-    adopt: Annotated[
-        bool,
-        _common(
-            "--adopt",
-            help="Take over from a stopped Weave Net router. Its bridge port and firewall rules "
-            "are replaced; the bridge, containers and addresses stay, and its state file is "
-            "imported. If neither bridge nor state file has a peer name, it is derived from "
-            "the machine-id, as in Weave Net.",
-        ),
-    ] = False
-    control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET
-    log_level: Annotated[
-        str,
-        _service(
-            "--log-level",
-            metavar="|".join(LEVELS),
-            callback=_one_of(LEVELS),
-            autocompletion=_offer(LEVELS),
-            default_factory=level_from_environment,
-            show_default="info, or debug if WEAVE_DEBUG is set",
-            help="Lowest severity to log.",
-        ),
-    ]
-    log_format: Annotated[
-        str,
-        _service(
-            "--log-format",
-            metavar="|".join(FORMATS),
-            callback=_one_of(FORMATS),
-            autocompletion=_offer(FORMATS),
-            help="Log format: key=value lines or JSON.",
-        ),
-    ] = "kv"
+    bridge: str = _field(common.BRIDGE)
+    host: str = _data_path(
+        "--host",
+        "",
+        "Local IP address to listen on for peers, who then need its family. 0.0.0.0 is all of "
+        "IPv4.",
+        metavar="IP",
+        show_default="all",
+    )
+    port: int = _data_path(
+        "--port",
+        DEFAULT_PORT,
+        "TCP and UDP port for peers. The fast path uses the next UDP port.",
+        min=1,
+        max=65534,
+        envvar="WEAVE_PORT",
+    )
+    adopt: bool = _common(
+        "--adopt",
+        False,
+        "Take over from a stopped Weave Net router. Its bridge port and firewall rules are "
+        "replaced; the bridge, containers and addresses stay, and its state file is imported. If "
+        "neither bridge nor state file has a peer name, it is derived from the machine-id, as in "
+        "Weave Net.",
+    )
+    control_socket: Path = _field(common.CONTROL_SOCKET)
+    log_level: str = _service(
+        "--log-level",
+        "info",
+        "Lowest severity to log.",
+        show_default="info, or debug if WEAVE_DEBUG is set",
+        choices=LEVELS,
+        if_set=("WEAVE_DEBUG", "debug"),
+    )
+    log_format: str = _service(
+        "--log-format", "kv", "Log format: key=value lines or JSON.", choices=FORMATS
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
 class RouterOptions(NodeOptions):
-    """The router's options, as text: the router has its own defaults and checks."""
+    """The router's options. Its other settings come from control."""
 
-    mtu: Annotated[
-        str | None,
-        _data_path(
-            "--mtu",
-            envvar="WEAVE_MTU",
-            show_default="auto",
-            metavar="BYTES|auto",
-            help="MTU of the overlay; auto derives it from the underlay's MTU.",
+    mtu: str | None = _data_path(
+        "--mtu",
+        None,
+        "MTU of the overlay; auto derives it from the underlay's MTU.",
+        metavar="BYTES|auto",
+        show_default="auto",
+        envvar="WEAVE_MTU",
+        chart=Chart(
+            "mtu",
+            "The pods' MTU. With 0 it follows from the hosts' interfaces.",
+            _MTU_SCHEMA,
+            unset=0,
         ),
-    ] = None
-    capture: Annotated[
-        str | None,
-        _data_path(
-            "--capture",
-            show_default="tap",
-            metavar="tap|packet",
-            autocompletion=_offer(["tap", "packet"]),
-            help="How the router captures frames from the bridge: by a TAP port or a packet "
-            "socket.",
+    )
+    capture: str = _data_path(
+        "--capture",
+        "tap",
+        "How the router captures frames from the bridge: by a TAP port or a packet socket.",
+        choices=("tap", "packet"),
+    )
+    loops: str = _data_path(
+        "--loops",
+        "auto",
+        "Forwarding threads: one for both directions (lower latency) or two (higher throughput). "
+        "With none, the anyio pipeline forwards every frame, without the fast path; this is "
+        "slower.",
+        choices=("auto", "one", "two", NO_THREADS),
+    )
+    bufsz: int = _data_path(
+        "--bufsz", 8, "Size of the socket and capture buffers.", metavar="MB", min=1, max=1024
+    )
+    no_flow_cache: bool = _data_path(
+        "--no-flow-cache",
+        False,
+        "Turn off the flow cache; every packet passes the bridge and the packet filter.",
+        envvar="WEFT_NO_FLOW_CACHE",
+        chart=Chart(
+            "flowCache",
+            "Whether established flows may bypass the bridge and the packet filter.",
+            inverted=True,
         ),
-    ] = None
-    loops: Annotated[
-        str | None,
-        _data_path(
-            "--loops",
-            show_default="auto",
-            metavar="auto|one|two|none",
-            autocompletion=_offer(["auto", "one", "two", "none"]),
-            help="Forwarding threads: one for both directions (lower latency) or two (higher "
-            "throughput). With none, the anyio pipeline forwards every frame, without the "
-            "fast path; this is slower.",
-        ),
-    ] = None
-    bufsz: Annotated[
-        str | None,
-        _data_path(
-            "--bufsz",
-            metavar="MB",
-            show_default="8",
-            help="Size of the socket and capture buffers.",
-        ),
-    ] = None
-    no_flow_cache: Annotated[
-        bool,
-        _data_path(
-            "--no-flow-cache",
-            envvar="WEFT_NO_FLOW_CACHE",
-            help="Turn off the flow cache; every packet passes the bridge and the packet filter.",
-        ),
-    ] = False
-    pkt_debug: Annotated[
-        bool,
-        _data_path(
-            "--pkt-debug",
-            help="Log each frame with its peer, at most 500 per second. Slows down forwarding.",
-        ),
-    ] = False
+    )
+    pkt_debug: bool = _data_path(
+        "--pkt-debug",
+        False,
+        "Log each frame with its peer, at most 500 per second. Slows down forwarding.",
+    )
+
+    @property
+    def buffer_bytes(self) -> int:
+        """The size of each socket buffer."""
+        return self.bufsz * 1024 * 1024
+
+    def parse_mtu(self) -> int:
+        """Return the MTU in bytes, or MTU_AUTO. Raises OptionError if it is invalid."""
+        if self.mtu is None or self.mtu in ("auto", "0"):
+            return MTU_AUTO
+        if not self.mtu.isascii() or not self.mtu.isdigit():
+            raise OptionError("--mtu", f'"{self.mtu}" is neither a number nor "auto"')
+        if not _MTU_MIN <= (mtu := int(self.mtu)) <= _MTU_MAX:
+            raise OptionError("--mtu", f"{mtu} is not between {_MTU_MIN} and {_MTU_MAX}")
+        return mtu
 
 
 @dataclass(frozen=True, kw_only=True)
-class ControlOptions(NodeOptions, NameOptions):
+class PeerOptions:
+    """The node's names, and the peers that it connects to."""
+
+    peers: list[str] | None = _identity(
+        POSITIONAL,
+        None,
+        "Peers to connect to. One is enough; the others are discovered.",
+        metavar="[HOST[:PORT]]...",
+    )
+    static: Path | None = _identity(
+        "--static",
+        None,
+        "Read a fixed list of peers from this file instead of joining a mesh. The file must be "
+        "the same on every host.",
+        metavar="FILE",
+    )
+    name: str | None = _identity(
+        "--name",
+        None,
+        "Peer name of this node, such as ce:01:00:00:00:01. It must be unique in the network.",
+        metavar="NAME",
+        show_default="the bridge's MAC, else the stored name, else random; see --adopt",
+    )
+    nickname: str = _identity(
+        "--nickname",
+        socket.gethostname,
+        "Name of this node in listings. With --static it also selects the node's entry in the "
+        "peers file.",
+        metavar="NICK",
+        show_default="host name",
+        pod="NODE_NAME",
+        pod_show_default="`HOSTNAME`, else the host name",
+    )
+    resume: bool = _identity(
+        "--resume",
+        False,
+        "Reconnect to the peers of the previous run. Give no peers with this option.",
+    )
+    no_discovery: bool = _identity(
+        "--no-discovery",
+        False,
+        "Connect only to the given peers, not to others learned from them. This also turns direct "
+        "paths and the thin mesh off.",
+    )
+    no_direct_paths: bool = _identity(
+        "--no-direct-paths",
+        False,
+        "Always relay frames for peers that this node has no connection to. This also turns the "
+        "thin mesh off.",
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class MeshSettings:
+    """The options that the mesh's core reads, as part of its ``MeshOptions``."""
+
+    full_mesh_limit: int = _identity(
+        "--full-mesh-limit",
+        64,
+        "In a network of more than N peers, connect only to about eight of them; 0 to always "
+        "connect to all.",
+        metavar="N",
+        min=0,
+        pod="FULL_MESH_LIMIT",
+    )
+    conn_limit: int = _identity(
+        "--conn-limit",
+        200,
+        "Maximum number of connections to peers; 0 for no limit.",
+        metavar="N",
+        min=0,
+        pod="CONN_LIMIT",
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
+    """The options with which a node joins a mesh."""
+
+    adopt_db: str | None = _identity(
+        "--adopt-db",
+        None,
+        "With --adopt: Weave Net's state file, weavedata.db or weave-netdata.db.",
+        metavar="FILE",
+        show_default="Weave Net's default path",
+    )
+    kubernetes: bool = _identity(
+        "--kubernetes",
+        False,
+        "Run in a pod of a Kubernetes cluster. weft kube-node sets this option.",
+    )
+    version: bool = _service("--version", False, "Print the version and exit.")
+    print_peer_name: bool = _identity(
+        "--print-peer-name", False, "Print the peer name that this node has or would get, and exit."
+    )
+    password_file: Path | None = _common(
+        "--password-file",
+        None,
+        "Encrypt traffic with the password in this one-line file, which all nodes must share. "
+        "Generate it with 'openssl rand -base64 32'. Alternatives: WEAVE_PASSWORD, or the systemd "
+        "credential weave-password.",
+        metavar="FILE",
+        pod_term="the Secret weave-passwd",
+    )
+    no_password: bool = _security(
+        "--no-password",
+        False,
+        "Turn encryption off. A node that has had a password needs this once to start without one.",
+        envvar="WEFT_NO_PASSWORD",
+        pod_term="WEFT_NO_PASSWORD",
+        chart=Chart("encryption.disabled"),
+    )
+    old_password_file: Path | None = _security(
+        "--old-password-file",
+        None,
+        "During a password change, also accept the previous password from this file.",
+        metavar="FILE",
+        pod_term="the key weave-passwd-old of the Secret weave-passwd",
+    )
+    trusted_subnets: str = _security(
+        "--trusted-subnets",
+        "",
+        "Do not encrypt data traffic to peers in these subnets, if they also trust this node.",
+        metavar="CIDR,...",
+        show_default="none",
+    )
+    min_protocol_version: int | None = _data_path(
+        "--min-protocol-version",
+        None,
+        "Lowest mesh protocol version to accept. Weave Net has used 2 since release 1.2. Version "
+        "1 does not encrypt the handshake.",
+        metavar="1|2",
+        show_default="1, or 2 with a password",
+        min=1,
+        max=2,
+    )
+    no_fastdp: bool = _data_path(
+        "--no-fastdp",
+        False,
+        "Turn off the kernel fast path (VXLAN); the router forwards every frame itself. "
+        "WEAVE_NO_FASTDP with any value does the same.",
+        if_set=("WEAVE_NO_FASTDP", True),
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class IpamOptions:
+    """The options of address allocation."""
+
+    ipalloc_range: str | None = _common(
+        "--ipalloc-range",
+        None,
+        'Range from which containers get their addresses. It must be the same on every host; "" '
+        "turns allocation off.",
+        metavar="CIDR",
+        show_default=DEFAULT_RANGE,
+        pod="IPALLOC_RANGE",
+        chart=Chart(
+            "range",
+            f"The pods' addresses, by default {DEFAULT_RANGE}; kube-proxy's clusterCIDR has to be "
+            "the same.",
+            {"pattern": _RANGE},
+        ),
+    )
+    ipalloc_range6: str = _addresses(
+        "--ipalloc-range6",
+        "",
+        "IPv6 prefix, /96 or shorter, from which containers get addresses too. It must be the "
+        "same on every host.",
+        metavar="PREFIX",
+        show_default="none",
+        pod="IPALLOC_RANGE6",
+        chart=Chart(
+            "range6",
+            "An IPv6 prefix of /96 or shorter, as fd00:32::/56, from which pods get addresses "
+            "too; add it to clusterCIDR.",
+            {"pattern": _RANGE6},
+        ),
+    )
+    ip_families: str = _addresses(
+        "--ip-families",
+        "",
+        "Families of the addresses that new containers get.",
+        show_default="both with --ipalloc-range6, else ipv4",
+        choices=("ipv4", "ipv6", "both"),
+        check=str,  # parse_plan checks the value, together with the prefix
+        pod="IP_FAMILIES",
+        chart=Chart(
+            "ipFamilies",
+            "The families of pods' addresses: ipv4, ipv6 or both. By default both with range6, "
+            "else ipv4.",
+        ),
+    )
+    allow_overlap: list[str] | None = _addresses(
+        "--allow-overlap",
+        None,
+        "Host route that may overlap the address range. Repeatable.",
+        metavar="CIDR",
+        show_default="none",
+    )
+    ipalloc_default_subnet: str = _addresses(
+        "--ipalloc-default-subnet",
+        "",
+        "Subnet for containers that do not request a specific one.",
+        metavar="CIDR",
+        show_default="the whole range",
+    )
+    ipalloc_init: str = _addresses(
+        "--ipalloc-init",
+        "",
+        "How the address ring is initialised: by consensus (of N nodes, including this one), by a "
+        "seed list of peer names, or by other nodes (observer).",
+        metavar="consensus[=N]|seed=NAME,...|observer",
+        show_default="consensus",
+        pod="IPALLOC_INIT",
+        pod_show_default="one node, elected through the API, initialises the ring",
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class NameOptions:
+    """The DNS options. They have no effect with a peers file or on Kubernetes."""
+
+    no_dns: bool = _names("--no-dns", False, "Turn off DNS on this host.")
+    dns_domain: str = _names(
+        "--dns-domain", DEFAULT_DOMAIN, "DNS domain of the containers.", metavar="DOMAIN"
+    )
+    dns_listen_address: str = _names(
+        "--dns-listen-address",
+        "",
+        "Addresses that the DNS server listens on; IPv6 with a port as [::1]:53.",
+        metavar="IP[:PORT],...",
+        show_default="port 53 of the bridge and of Docker's bridge",
+    )
+    dns_ttl: int = _names(
+        "--dns-ttl",
+        1,
+        "TTL of the records in DNS responses.",
+        metavar="SECONDS",
+        min=0,
+        max=2**31 - 1,
+    )
+    dns_fallback_timeout: str = _names(
+        "--dns-fallback-timeout",
+        "4s",
+        "Timeout of queries forwarded to the host's resolvers, such as 500ms. Most clients give "
+        "up after 5s.",
+        metavar="DURATION",
+    )
+    dns_prefer_local: bool = _names(
+        "--dns-prefer-local",
+        False,
+        "If several containers share a name, list those of this host first.",
+    )
+    resolv_conf: str = _names(
+        "--resolv-conf",
+        "/etc/resolv.conf",
+        "File with the upstream resolvers, for names outside the domain.",
+        metavar="FILE",
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     """The options of control; with ``static``, a peers file, most of them do not apply."""
 
-    peers: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[HOST[:PORT]]...",
-            show_default=False,
-            help="Peers to connect to. One is enough; the others are discovered.",
-        ),
-    ] = None
-    static: Annotated[
-        Path | None,
-        _identity(
-            "--static",
-            metavar="FILE",
-            help="Read a fixed list of peers from this file instead of joining a mesh. The file "
-            "must be the same on every host.",
-        ),
-    ] = None
-    name: Annotated[
-        str | None,
-        _identity(
-            "--name",
-            metavar="NAME",
-            show_default="the bridge's MAC, else the stored name, else random; see --adopt",
-            help="Peer name of this node, such as ce:01:00:00:00:01. It must be unique in the "
-            "network.",
-        ),
-    ] = None
-    nickname: Annotated[
-        str,
-        _identity(
-            "--nickname",
-            metavar="NICK",
-            default_factory=socket.gethostname,
-            show_default="host name",
-            help="Name of this node in listings. With --static it also selects the node's entry "
-            "in the peers file.",
-        ),
-    ]
-    resume: Annotated[
-        bool,
-        _identity(
-            "--resume",
-            help="Reconnect to the peers of the previous run. Give no peers with this option.",
-        ),
-    ] = False
-    no_discovery: Annotated[
-        bool,
-        _identity(
-            "--no-discovery",
-            help="Connect only to the given peers, not to others learned from them. This also "
-            "turns direct paths and the thin mesh off.",
-        ),
-    ] = False
-    no_direct_paths: Annotated[
-        bool,
-        _identity(
-            "--no-direct-paths",
-            help="Always relay frames for peers that this node has no connection to. This also "
-            "turns the thin mesh off.",
-        ),
-    ] = False
-    full_mesh_limit: Annotated[
-        int,
-        _identity(
-            "--full-mesh-limit",
-            min=0,
-            metavar="N",
-            help="In a network of more than N peers, connect only to about eight of them; 0 to "
-            "always connect to all.",
-        ),
-    ] = FULL_MESH_LIMIT
-    conn_limit: Annotated[
-        int,
-        _identity(
-            "--conn-limit",
-            min=0,
-            metavar="N",
-            help="Maximum number of connections to peers; 0 for no limit.",
-        ),
-    ] = CONN_LIMIT
-    adopt_db: Annotated[
-        str | None,
-        _identity(
-            "--adopt-db",
-            metavar="FILE",
-            show_default="Weave Net's default path",
-            help="With --adopt: Weave Net's state file, weavedata.db or weave-netdata.db.",
-        ),
-    ] = None
-    kubernetes: Annotated[
-        bool,
-        _identity(
-            "--kubernetes",
-            help="Run in a pod of a Kubernetes cluster. weft kube-node sets this option.",
-        ),
-    ] = False
-    version: Annotated[bool, _service("--version", help="Print the version and exit.")] = False
-    print_peer_name: Annotated[
-        bool,
-        _identity(
-            "--print-peer-name",
-            help="Print the peer name that this node has or would get, and exit.",
-        ),
-    ] = False
-    password_file: Annotated[
-        Path | None,
-        _common(
-            "--password-file",
-            metavar="FILE",
-            help="Encrypt traffic with the password in this one-line file, which all nodes must "
-            "share. Generate it with 'openssl rand -base64 32'. "
-            "Alternatives: WEAVE_PASSWORD, or the systemd credential weave-password.",
-        ),
-    ] = None
-    no_password: Annotated[
-        bool,
-        _security(
-            "--no-password",
-            envvar="WEFT_NO_PASSWORD",
-            help="Turn encryption off. A node that has had a password needs this once to start "
-            "without one.",
-        ),
-    ] = False
-    old_password_file: Annotated[
-        Path | None,
-        _security(
-            "--old-password-file",
-            metavar="FILE",
-            help="During a password change, also accept the previous password from this file.",
-        ),
-    ] = None
-    trusted_subnets: Annotated[
-        str,
-        _security(
-            "--trusted-subnets",
-            metavar="CIDR,...",
-            show_default="none",
-            help="Do not encrypt data traffic to peers in these subnets, if they also trust this "
-            "node.",
-        ),
-    ] = ""
-    min_protocol_version: Annotated[
-        int | None,
-        _data_path(
-            "--min-protocol-version",
-            metavar="1|2",
-            min=1,
-            max=2,
-            show_default="1, or 2 with a password",
-            help="Lowest mesh protocol version to accept. Weave Net has used 2 since release "
-            "1.2. Version 1 does not encrypt the handshake.",
-        ),
-    ] = None
-    no_fastdp: Annotated[
-        bool,
-        _data_path(
-            "--no-fastdp",
-            callback=_no_fastdp,
-            help="Turn off the kernel fast path (VXLAN); the router forwards every frame itself. "
-            "WEAVE_NO_FASTDP with any value does the same.",
-        ),
-    ] = False
-    flood_limit: Annotated[
-        int,
-        _data_path(
-            "--flood-limit",
-            min=0,
-            metavar="N",
-            help="In a network of more than N peers, send ARP requests, neighbour solicitations "
-            "and multicast only to the hosts concerned; 0 to always flood them.",
-        ),
-    ] = FLOOD_LIMIT
-    no_multicast_snooping: Annotated[
-        bool,
-        _data_path(
-            "--no-multicast-snooping",
-            help="Flood this node's multicast, and receive every group, also above --flood-limit.",
-        ),
-    ] = False
-    ipalloc_range: Annotated[
-        str | None,
-        _common(
-            "--ipalloc-range",
-            metavar="CIDR",
-            show_default=DEFAULT_RANGE,
-            help="Range from which containers get their addresses. It must be the same on every "
-            'host; "" turns allocation off.',
-        ),
-    ] = None
-    ipalloc_range6: Annotated[
-        str,
-        _addresses(
-            "--ipalloc-range6",
-            metavar="PREFIX",
-            show_default="none",
-            help="IPv6 prefix, /96 or shorter, from which containers get addresses too. It must be "
-            "the same on every host.",
-        ),
-    ] = ""
-    ip_families: Annotated[
-        str,
-        _addresses(
-            "--ip-families",
-            metavar="ipv4|ipv6|both",
-            show_default="both with --ipalloc-range6, else ipv4",
-            autocompletion=_offer(["ipv4", "ipv6", "both"]),
-            help="Families of the addresses that new containers get.",
-        ),
-    ] = ""
-    allow_overlap: Annotated[
-        list[str] | None,
-        _addresses(
-            "--allow-overlap",
-            metavar="CIDR",
-            show_default="none",
-            help="Host route that may overlap the address range. Repeatable.",
-        ),
-    ] = None
-    ipalloc_default_subnet: Annotated[
-        str,
-        _addresses(
-            "--ipalloc-default-subnet",
-            metavar="CIDR",
-            show_default="the whole range",
-            help="Subnet for containers that do not request a specific one.",
-        ),
-    ] = ""
-    ipalloc_init: Annotated[
-        str,
-        _addresses(
-            "--ipalloc-init",
-            metavar="consensus[=N]|seed=NAME,...|observer",
-            show_default="consensus",
-            help="How the address ring is initialised: by consensus (of N nodes, including this "
-            "one), by a seed list of peer names, or by other nodes (observer).",
-        ),
-    ] = ""
-    no_masq_local: Annotated[
-        bool,
-        _host(
-            "--no-masq-local",
-            help="Preserve the source address of traffic to containers on this host.",
-        ),
-    ] = False
-    expect_npc: Annotated[
-        bool,
-        _host(
-            "--expect-npc",
-            help="Leave network policy to an external controller, such as weave-npc.",
-        ),
-    ] = False
-    policy_audit: Annotated[
-        bool,
-        _policy(
-            "--policy-audit",
-            help="Count and log the connections that network policies deny, and let them pass. "
-            "A namespace's label weft/policy overrides this.",
-        ),
-    ] = False
-    policy_own_node: Annotated[
-        bool,
-        _policy(
-            "--policy-own-node",
-            help="Apply a pod's egress rules to its connections to its own node, too.",
-        ),
-    ] = False
-    policy_end_connections: Annotated[
-        bool,
-        _policy(
-            "--policy-end-connections",
-            help="End established connections when network policies no longer allow them.",
-        ),
-    ] = False
-    policy_resolvers: Annotated[
-        str,
-        _policy(
-            "--policy-resolvers",
-            metavar="IP,...",
-            show_default="none",
-            callback=_ip_addresses,
-            help="DNS servers besides the cluster's whose responses count for rules with "
-            "domainNames.",
-        ),
-    ] = ""
-    docker_bridge: Annotated[
-        str,
-        _host(
-            "--docker-bridge",
-            metavar="NAME",
-            envvar="DOCKER_BRIDGE",
-            show_default="none",
-            help="Another bridge on this host, whose containers are blocked from the node's ports.",
-        ),
-    ] = ""
-    no_docker_plugin: Annotated[
-        bool,
-        _host(
-            "--no-docker-plugin",
-            envvar="WEFT_NO_DOCKER_PLUGIN",
-            help="Do not serve Docker as a network driver, and do not create its network weave.",
-        ),
-    ] = False
-    allow_pods_to_router: Annotated[
-        bool,
-        _host(
-            "--allow-pods-to-router",
-            help="Let containers on this host reach the node's peer and API ports.",
-        ),
-    ] = False
-    no_packet_filter: Annotated[
-        bool,
-        _host(
-            "--no-packet-filter",
-            help="Do not change the host's firewall. You must then set up masquerading, "
-            "forwarding and the protection of the node's ports yourself.",
-        ),
-    ] = False
-    port_security: Annotated[
-        bool,
-        _host(
-            "--port-security",
-            help="Let containers send only from their own MAC and IP addresses. Not for "
-            "containers that share an address or act as a bridge.",
-        ),
-    ] = False
-    legacy_veth_names: Annotated[
-        bool,
-        _host(
-            "--legacy-veth-names",
-            help="Name host-side veth interfaces after the first 7 characters of the container "
-            "ID, as old scripts expect. These 7 must then be unique.",
-        ),
-    ] = False
-    proc_path: Annotated[
-        str,
-        _host(
-            "--proc-path",
-            metavar="PATH",
-            help="In a container: mount point of the host's /proc, for containers given by PID.",
-        ),
-    ] = PROC
-    host_root: opt.HostRoot = ""
-    db_prefix: opt.DbPrefix = opt.DEFAULT_PREFIX
-    http_addr: opt.HttpListenAddr = opt.DEFAULT_HTTP_ADDR
-    http_group: Annotated[
-        str,
-        _service(
-            "--http-group",
-            metavar="GROUP",
-            show_default="none",
-            help="Group whose members may control the node, as root may. Other local users may "
-            "only read its status over TCP.",
-        ),
-    ] = ""
-    status_addr: Annotated[
-        str,
-        _service(
-            "--status-addr",
-            metavar="PATH|IP:PORT,...",
-            envvar="WEAVE_STATUS_ADDR",
-            show_default="none",
-            help="Also serve status, report and metrics here, read-only.",
-        ),
-    ] = ""
-    metrics_addr: Annotated[
-        str,
-        _service(
-            "--metrics-addr",
-            metavar="PATH|IP:PORT,...",
-            show_default="none",
-            help="Also serve metrics here, and nothing else.",
-        ),
-    ] = ""
+    flood_limit: int = _data_path(
+        "--flood-limit",
+        32,
+        "In a network of more than N peers, send ARP requests, neighbour solicitations and "
+        "multicast only to the hosts concerned; 0 to always flood them.",
+        metavar="N",
+        min=0,
+        pod="FLOOD_LIMIT",
+    )
+    no_multicast_snooping: bool = _data_path(
+        "--no-multicast-snooping",
+        False,
+        "Flood this node's multicast, and receive every group, also above --flood-limit.",
+        pod="NO_MULTICAST_SNOOPING",
+    )
+    no_masq_local: bool = _host(
+        "--no-masq-local",
+        False,
+        "Preserve the source address of traffic to containers on this host.",
+        pod="NO_MASQ_LOCAL",
+        pod_default=True,
+    )
+    expect_npc: bool = _host(
+        "--expect-npc",
+        False,
+        "Leave network policy to an external controller, such as weave-npc.",
+        pod="EXPECT_NPC",
+    )
+    policy_audit: bool = _policy(
+        "--policy-audit",
+        False,
+        "Count and log the connections that network policies deny, and let them pass. A "
+        "namespace's label weft/policy overrides this.",
+        pod="POLICY_AUDIT",
+        chart=Chart("policy.audit"),
+    )
+    policy_own_node: bool = _policy(
+        "--policy-own-node",
+        False,
+        "Apply a pod's egress rules to its connections to its own node, too.",
+        pod="POLICY_OWN_NODE",
+        chart=Chart("policy.ownNode"),
+    )
+    policy_end_connections: bool = _policy(
+        "--policy-end-connections",
+        False,
+        "End established connections when network policies no longer allow them.",
+        pod="POLICY_END_CONNECTIONS",
+        chart=Chart("policy.endConnections"),
+    )
+    policy_resolvers: str = _policy(
+        "--policy-resolvers",
+        "",
+        "DNS servers besides the cluster's whose responses count for rules with domainNames.",
+        metavar="IP,...",
+        show_default="none",
+        check=_ip_addresses,
+        pod="POLICY_RESOLVERS",
+        chart=Chart("policy.resolvers", schema=_IP_SCHEMA, separator=","),
+    )
+    docker_bridge: str = _host(
+        "--docker-bridge",
+        "",
+        "Another bridge on this host, whose containers are blocked from the node's ports.",
+        metavar="NAME",
+        show_default="none",
+        envvar="DOCKER_BRIDGE",
+    )
+    no_docker_plugin: bool = _host(
+        "--no-docker-plugin",
+        False,
+        "Do not serve Docker as a network driver, and do not create its network weave.",
+        envvar="WEFT_NO_DOCKER_PLUGIN",
+    )
+    allow_pods_to_router: bool = _host(
+        "--allow-pods-to-router",
+        False,
+        "Let containers on this host reach the node's peer and API ports.",
+    )
+    no_packet_filter: bool = _host(
+        "--no-packet-filter",
+        False,
+        "Do not change the host's firewall. You must then set up masquerading, forwarding and the "
+        "protection of the node's ports yourself.",
+    )
+    port_security: bool = _host(
+        "--port-security",
+        False,
+        "Let containers send only from their own MAC and IP addresses. Not for containers that "
+        "share an address or act as a bridge.",
+        pod="PORT_SECURITY",
+        pod_default=True,
+    )
+    legacy_veth_names: bool = _host(
+        "--legacy-veth-names",
+        False,
+        "Name host-side veth interfaces after the first 7 characters of the container ID, as old "
+        "scripts expect. These 7 must then be unique.",
+    )
+    proc_path: str = _host(
+        "--proc-path",
+        PROC,
+        "In a container: mount point of the host's /proc, for containers given by PID.",
+        metavar="PATH",
+    )
+    host_root: str = _field(common.HOST_ROOT)
+    db_prefix: str = _field(common.DB_PREFIX)
+    http_addr: str = _field(common.HTTP_ADDR)
+    http_group: str = _service(
+        "--http-group",
+        "",
+        "Group whose members may control the node, as root may. Other local users may only read "
+        "its status over TCP.",
+        metavar="GROUP",
+        show_default="none",
+    )
+    status_addr: str = _service(
+        "--status-addr",
+        "",
+        "Also serve status, report and metrics here, read-only.",
+        metavar="PATH|IP:PORT,...",
+        show_default="none",
+        envvar="WEAVE_STATUS_ADDR",
+    )
+    metrics_addr: str = _service(
+        "--metrics-addr",
+        "",
+        "Also serve metrics here, and nothing else.",
+        metavar="PATH|IP:PORT,...",
+        show_default="none",
+        pod="WEAVE_METRICS_ADDR",
+        pod_default=":6782",
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
 class LaunchOptions(RouterOptions, ControlOptions):
     """The options of both processes, and those of ``weft launch`` itself.
 
-    The password is an option of launch alone, since it must not appear in the others' command
-    lines.
+    Only launch takes the password, which must not appear in the command line of control or router.
     """
 
-    password: Annotated[
-        str | None,
-        _security(
-            "--password",
-            metavar="TEXT",
-            help="The password itself, for old scripts. It shows in the process list, so prefer "
-            "--password-file.",
-        ),
-    ] = None
-    detach: Annotated[
-        bool,
-        _common(
-            "--detach",
-            "-d",
-            help="Run in the background, and return when the node is ready. If weft.service is "
-            "installed, the node also starts at every boot.",
-        ),
-    ] = False
-    no_stored_options: Annotated[
-        bool,
-        _service(
-            "--no-stored-options",
-            help="Do not use the options and peers that --detach has stored. With --detach, they "
-            "are removed.",
-        ),
-    ] = False
-    standby: Annotated[
-        bool,
-        _service(
-            "--standby",
-            help="If a node already runs on this host, wait, and take over without interrupting "
-            "traffic when it stops.",
-        ),
-    ] = False
-    ready_file: Annotated[
-        Path | None,
-        _service(
-            "--ready-file",
-            metavar="PATH",
-            show_default="none",
-            help="Keep an empty file at this path while the node is ready or on standby. With "
-            "--kubernetes, PATH.reason says why it is missing.",
-        ),
-    ] = None
+    password: str | None = _security(
+        "--password",
+        None,
+        "The password itself, for old scripts. It shows in the process list, so prefer "
+        "--password-file.",
+        metavar="TEXT",
+    )
+    detach: bool = _common(
+        "--detach",
+        False,
+        "Run in the background, and return when the node is ready. If weft.service is installed, "
+        "the node also starts at every boot.",
+        short="-d",
+    )
+    no_stored_options: bool = _service(
+        "--no-stored-options",
+        False,
+        "Do not use the options and peers that --detach has stored. With --detach, they are "
+        "removed.",
+    )
+    standby: bool = _service(
+        "--standby",
+        False,
+        "If a node already runs on this host, wait, and take over without interrupting traffic "
+        "when it stops.",
+    )
+    ready_file: Path | None = _service(
+        "--ready-file",
+        None,
+        "Keep an empty file at this path while the node is ready or on standby. With "
+        "--kubernetes, PATH.reason says why it is missing.",
+        metavar="PATH",
+        show_default="none",
+    )

@@ -1,45 +1,97 @@
-"""The variables of a pod that stand for options, with the names of Weave Net's manifests."""
+"""The environment variables of a node, with Weave Net's names where it has them.
+
+A variable that sets an option is part of that option's declaration. The others are declared here.
+"""
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
+from weftnet.base.errors import ConfigError
+from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Family
+from weftnet.options.declaration import Chart, Option, declared
+from weftnet.options.node import LaunchOptions
 
 #: The ConfigMap that has the variables of all pods.
 SETTINGS: Final = "weave-net-settings"
 
+_LAUNCH: Final = declared(LaunchOptions)
 #: The variables of the pods' range and prefix.
-RANGES: Final = {Family.IPV4: "IPALLOC_RANGE", Family.IPV6: "IPALLOC_RANGE6"}
-
-#: Variable → the option that it stands for. The options themselves read all other variables.
-OPTIONS: Final = {
-    "NODE_NAME": "--nickname",
-    "IPALLOC_RANGE": "--ipalloc-range",
-    "IPALLOC_RANGE6": "--ipalloc-range6",
-    "IP_FAMILIES": "--ip-families",
-    "IPALLOC_INIT": "--ipalloc-init",
-    "CONN_LIMIT": "--conn-limit",
-    "FULL_MESH_LIMIT": "--full-mesh-limit",
-    "FLOOD_LIMIT": "--flood-limit",
-    "POLICY_RESOLVERS": "--policy-resolvers",
-    "WEAVE_METRICS_ADDR": "--metrics-addr",
+RANGES: Final = {
+    Family.IPV4: _LAUNCH["ipalloc_range"].pod,
+    Family.IPV6: _LAUNCH["ipalloc_range6"].pod,
 }
-#: Option → what stands for it in a pod.
-_IN_A_POD: Final = {
-    **{option: variable for variable, option in OPTIONS.items()},
-    "--mtu": "WEAVE_MTU",
-    "--port": "WEAVE_PORT",
-    "--status-addr": "WEAVE_STATUS_ADDR",
-    "--password-file": "the Secret weave-passwd",
-    "--old-password-file": "the key weave-passwd-old of the Secret weave-passwd",
-    "--no-password": "WEFT_NO_PASSWORD",
-    "--plugin-dir": "the volume cni-bin",
+METRICS_ADDR: Final = _LAUNCH["metrics_addr"]
+
+#: The options that have a variable, then the variables of pods that have no option.
+DECLARED: Final = [each for each in _LAUNCH.values() if each.variable]
+
+
+def _declare(variable: str, default: str | bool, text: str, **attributes: Any) -> Option:
+    DECLARED.append(Option("", default, text, pod=variable, kind=type(default), **attributes))
+    return DECLARED[-1]
+
+
+PASSWORD_DIR: Final = _declare(
+    "WEAVE_PASSWORD_DIR",
+    "",
+    "Where the Secret weave-passwd is mounted; WEAVE_PASSWORD overrides its password.",
+    show_default="set by the manifest",
+)
+KUBE_PEERS: Final = _declare(
+    "KUBE_PEERS", "", "Peers to connect to, separated by spaces.", show_default="the other Nodes"
+)
+ALLOWED_PEERS: Final = _declare(
+    "ALLOWED_PEERS",
+    "",
+    "Addresses and CIDRs of hosts that are not Nodes, and may join a network without a password.",
+    show_default="the outside peers from before the update",
+    chart=Chart("allowedPeers", schema={"pattern": r"^\S+$"}, separator=" "),
+)
+EXPOSE_IP: Final = _declare(
+    "WEAVE_EXPOSE_IP", "", "The bridge's address, as a CIDR.", show_default="one of the range"
+)
+CHECK_POD_CIDR: Final = _declare(
+    "CHECK_POD_CIDR", True, "Warn if the Node's podCIDR is outside IPALLOC_RANGE or IPALLOC_RANGE6."
+)
+HAIRPIN_MODE: Final = _declare("HAIRPIN_MODE", True, "Let a pod reach itself through a Service.")
+EXTRA_PLUGINS: Final = _declare("CNI_EXTRA_PLUGINS", "", "Further CNI plugins, as a JSON list.")
+PLUGIN_DIR: Final = _declare(
+    "WEAVE_CNI_PLUGIN_DIR", "", "Directory of the CNI plugins.", show_default="/opt/cni/bin"
+)
+CONFIG_DIR: Final = _declare(
+    "WEAVE_CNI_CONFIG_DIR", "", "Directory of the CNI configuration.", show_default="/etc/cni/net.d"
+)
+EXTRA_ARGS: Final = _declare("EXTRA_ARGS", "", "More options of weft launch, quoted as in a shell.")
+
+#: Flags are left out of messages, where their variable would need a value: 0 or 1.
+_VALUED: Final = [each for each in DECLARED if each.name and each.kind is not bool]
+#: Variable that only pods read → the option that takes its value.
+OPTIONS: Final = {each.pod: each.name for each in _VALUED if each.pod}
+#: Option → what a pod's messages call it.
+_POD_TERMS: Final = {
+    **{each.name: each.variable for each in _VALUED if not each.if_set},
+    **{each.name: each.pod_term for each in _LAUNCH.values() if each.pod_term},
+    "--plugin-dir": "the volume cni-bin",  # these two are options of weft setup-cni
     "--config-dir": "the volume cni-conf",
-    "--db-prefix": "the volume state",
 }
 #: An option of ours, or a quoted command. Other programs' options are quoted, or have a ``=``.
 _OPTION: Final = re.compile(r"(?<!\w)'[^']*'|(?<![\w/-])--[a-z][a-z0-9-]*+(?!=)")
+
+
+def read_text(option: Option, environ: Mapping[str, str]) -> str:
+    """Return the text of a pod's variable; "" leaves an option at the default that hosts have."""
+    default = option.pod_default if option.name else option.default
+    return environ.get(option.pod, "").strip() or ("" if default is None else str(default))
+
+
+def read_flag(option: Option, environ: Mapping[str, str]) -> bool:
+    """Return the truth of a pod's variable. Raises ConfigError if it is neither true nor false."""
+    text = read_text(option, environ) or "0"
+    if (value := parse_bool(text)) is None:
+        raise ConfigError(f"{option.pod}: {text!r} is neither true nor false; give 1 or 0")
+    return value
 
 
 def given_node_name(environ: Mapping[str, str]) -> str:
@@ -49,7 +101,7 @@ def given_node_name(environ: Mapping[str, str]) -> str:
 
 def in_pod_terms(text: str) -> str:
     """Reword a message about options of ``weft launch`` for a pod, which has no command line."""
-    named = _OPTION.sub(lambda found: _IN_A_POD.get(found[0], found[0]), text)
+    named = _OPTION.sub(lambda found: _POD_TERMS.get(found[0], found[0]), text)
     if any(each.startswith("--") for each in _OPTION.findall(named)):
         return f"{named}; a pod takes options from EXTRA_ARGS in the ConfigMap {SETTINGS}"
     return named

@@ -46,7 +46,6 @@ from weftnet.state.file import (
 )
 from weftnet.state.strict_tables import drop_strict, supports_strict, without_strict
 
-DEFAULT_PREFIX: Final = "/var/lib/weave/weft-"
 #: "WEFT", in the file's header.
 APPLICATION_ID: Final = 0x57454654
 

@@ -7,6 +7,7 @@ image:
   pullPolicy: ""
 imagePullSecrets: [] # [{name: ...}], Secrets in kube-system
 
+# Begin values, generated from weftnet/options by `make reference`.
 # The pods' addresses, by default 10.32.0.0/12; kube-proxy's clusterCIDR has to be the same.
 range: ""
 # An IPv6 prefix of /96 or shorter, as fd00:32::/56, from which pods get addresses too; add it to clusterCIDR.
@@ -17,6 +18,9 @@ ipFamilies: ""
 mtu: 0
 # Whether established flows may bypass the bridge and the packet filter.
 flowCache: true
+# Addresses and CIDRs of hosts that are not Nodes, and may join a network without a password.
+allowedPeers: []
+# End of generated part.
 
 encryption:
   # A Secret of your own in kube-system, with the key weave-passwd. Pods wait until it exists.
@@ -27,21 +31,23 @@ encryption:
   password: ""
   # While the password changes, the one that is accepted as well.
   oldPassword: ""
-  # Turn encryption off. Without this, a node that has had a password does not start without one.
+  # Begin encryption, generated from weftnet/options by `make reference`.
+  # Turn encryption off. A node that has had a password needs this once to start without one.
   disabled: false
-
-# Addresses and networks of hosts that are not Nodes, and may join a network without a password.
-allowedPeers: []
+  # End of generated part.
 
 policy:
-  # Count and log what network policies deny, and let it pass.
+  # Begin policy, generated from weftnet/options by `make reference`.
+  # Count and log the connections that network policies deny, and let them pass. A namespace's label weft/policy overrides
+  # this.
   audit: false
   # Apply a pod's egress rules to its connections to its own node, too.
   ownNode: false
-  # End established connections when policies no longer allow them.
+  # End established connections when network policies no longer allow them.
   endConnections: false
   # DNS servers besides the cluster's whose responses count for rules with domainNames.
   resolvers: []
+  # End of generated part.
 
 # An address of the API server that works without kube-proxy.
 apiServer:

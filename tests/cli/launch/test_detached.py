@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,14 +16,13 @@ from weftnet.options.node import LaunchOptions
 
 
 def _options(**values: object) -> LaunchOptions:
-    return LaunchOptions(log_level="info", nickname="h1", **values)  # type: ignore[arg-type]
+    return LaunchOptions(**values)  # type: ignore[arg-type]
 
 
 def test_only_non_default_options_are_saved(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(socket, "gethostname", lambda: "h1")
     assert given(_options(detach=True)) == {}
     options = _options(
         peers=["192.0.2.1"], password_file=Path("pw"), password="secret", no_fastdp=True

@@ -9,7 +9,7 @@ import typer
 
 from tests.cli.launch.env_files import AWKWARD, PLAIN, TYPED, WORDS
 from weftnet.base.errors import StartRefusedError
-from weftnet.cli.launch.env_file import KNOWN, EnvFile
+from weftnet.cli.launch.env_file import EnvFile
 from weftnet.cli.launch.stored import correct_service
 from weftnet.cli.main import app
 
@@ -113,4 +113,5 @@ def test_only_what_systemd_misreads_is_corrected(tmp_path: Path) -> None:
 
 def test_the_variables_of_all_options_are_known() -> None:
     options = typer.main.get_command(app).commands["launch"].params
-    assert {each.envvar for each in options if each.envvar} <= set(KNOWN)
+    names = {each.envvar for each in options if each.envvar} | {"WEAVE_DEBUG", "WEAVE_NO_FASTDP"}
+    assert not EnvFile("".join(f"{name}=1\n" for name in names).encode(), "weft.env").warnings

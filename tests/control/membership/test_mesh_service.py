@@ -37,7 +37,6 @@ from weftnet.contract.ipc import (
 from weftnet.control.membership import mesh_service
 from weftnet.control.membership.mesh_service import (
     MeshService,
-    MeshSettings,
     MeshSignals,
     parse_subnets,
 )
@@ -54,6 +53,7 @@ from weftnet.control.router_link.link_core import (
 from weftnet.mesh import outgoing
 from weftnet.mesh.gossip import dns_wire
 from weftnet.mesh.gossip.gossip import Blobs, GossipData, Surrogate
+from weftnet.options.node import MembershipOptions
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -137,16 +137,17 @@ class Member:
     ) -> None:
         self.name = PeerName.from_int(0xCE0000000000 + number)
         self.store = StateStore.open(f"{directory}/{number}-")
-        settings = MeshSettings(
+        settings = MembershipOptions(
             nickname=f"host{number}",
-            name=self.name,
             host=HOST.format(number),
             port=port,
-            ciphers=ciphers,
+            no_fastdp=True,
             **more,  # type: ignore[arg-type]
         )
         signals = MeshSignals()
-        self.service = MeshService(settings, Password(password), self.store, signals)
+        self.service = MeshService(
+            settings, self.name, Password(password), self.store, signals, ciphers=ciphers
+        )
         #: The number of targets at each change of the topology.
         self.targets: list[int] = []
         self.router = Router(self.service)
@@ -254,10 +255,10 @@ async def test_without_a_password_nothing_is_sealed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("both", [False, True])
 async def test_only_subnets_that_both_trust_are_unencrypted(tmp_path: Path, both: bool) -> None:
-    trusted = parse_subnets("127.0.8.0/24")
+    trusted = "127.0.8.0/24"
     async with _mesh(tmp_path, b"correct horse") as mesh:
         one = await mesh.start(1, trusted_subnets=trusted)
-        two = await mesh.start(2, 1, trusted_subnets=trusted if both else ())
+        two = await mesh.start(2, 1, trusted_subnets=trusted if both else "")
         await until(lambda: one.to(two) and two.to(one))
         assert bool(one.to(two).key) is not both  # type: ignore[union-attr]
 
@@ -385,16 +386,16 @@ async def test_its_own_address_is_no_peer_to_wait_for(tmp_path: Path) -> None:
 
 
 async def test_resume_takes_no_peers(tmp_path: Path) -> None:
-    settings = MeshSettings(nickname="n", name=PeerName.from_int(1), peers=("x",), resume=True)
+    settings = MembershipOptions(nickname="n", peers=("x",), resume=True)
     with StateStore.open(f"{tmp_path}/") as store, pytest.raises(ConfigError, match="--resume: "):
-        MeshService(settings, Password(None), store, MeshSignals())
+        MeshService(settings, PeerName.from_int(1), Password(None), store, MeshSignals())
 
 
 async def test_a_nickname_that_others_refuse_is_refused_here(tmp_path: Path) -> None:
     with StateStore.open(f"{tmp_path}/") as store:
-        settings = MeshSettings(nickname="n" * 256, name=PeerName.from_int(1))
+        settings = MembershipOptions(nickname="n" * 256)
         with pytest.raises(ConfigError, match=r"--nickname: it has 256 characters; .* at most 255"):
-            MeshService(settings, Password(None), store, MeshSignals())
+            MeshService(settings, PeerName.from_int(1), Password(None), store, MeshSignals())
 
 
 async def test_a_lone_node_has_an_empty_broadcast_route(tmp_path: Path) -> None:
@@ -499,13 +500,13 @@ class Names(Surrogate):
 
 async def test_a_new_neighbour_receives_relayed_dns_records(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
-        one = await mesh.start(1, discovery=False)
+        one = await mesh.start(1, no_discovery=True)
         entry = dns_wire.Name("web.weave.local.", int(one.name), "c1", 1), dns_wire.State(0, 0)
         names = Names(dns_wire.encode(int(time.time()), [entry]))
         one.service.node.channel(dns_wire.CHANNEL, names)
-        two = await mesh.start(2, 1, discovery=False)
+        two = await mesh.start(2, 1, no_discovery=True)
         await until(lambda: one.to(two) and two.to(one))
-        three = await mesh.start(3, discovery=False)
+        three = await mesh.start(3, no_discovery=True)
         received = Names()
         three.service.node.channel(dns_wire.CHANNEL, received)
         await three.service.connect([HOST.format(2)], replace=False)
@@ -542,7 +543,7 @@ async def test_versions_of_the_protocol_in_status(
     versions: tuple[int, int],
     warned: bool,
 ) -> None:
-    member = Member(1, 0, tmp_path, password, OFFER, version_min=version_min)
+    member = Member(1, 0, tmp_path, password, OFFER, min_protocol_version=version_min)
     view = member.service.membership()
     assert view.protocol == versions
     assert any("--min-protocol-version" in each.text for each in view.warnings) == warned

@@ -15,8 +15,8 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.options import Mode
-from weftnet.ipam.settings import DEFAULT_RANGE, parse_ipam
-from weftnet.options import node as node_options
+from weftnet.ipam.settings import parse_ipam
+from weftnet.options.common import DEFAULT_RANGE
 
 A, B = PeerName.parse("ce:01:00:00:00:01"), PeerName.parse("ce:02:00:00:00:02")
 
@@ -29,7 +29,6 @@ def test_no_range_no_allocation() -> None:
 
 
 def test_defaults() -> None:
-    assert node_options.DEFAULT_RANGE == DEFAULT_RANGE
     found = parse_ipam(DEFAULT_RANGE, "", "")
     assert found is not None
     assert found.universe == found.default_subnet == Cidr.parse("10.32.0.0/12")

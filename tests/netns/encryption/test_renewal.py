@@ -18,7 +18,7 @@ from tests.waiting import until
 from weftnet.base import timer_scale
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
-from weftnet.router.settings import NO_THREADS
+from weftnet.options.node import NO_THREADS
 
 pytestmark = netns()
 

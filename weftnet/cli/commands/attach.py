@@ -18,11 +18,12 @@ import typer
 
 from weftnet.base.errors import AccessDeniedError, ConfigError, WeftError
 from weftnet.cli import client, completion
+from weftnet.cli import options as opt
 from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.cli.hints import ADDRESS, command_line
 from weftnet.cli.terminal import is_terminal, table
 from weftnet.host.address_spec import FixedAddress, parse_specs
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 EXIT_LEAKS: Final = 1
 EXPOSE_ID: Final = "weave:expose"
@@ -210,7 +211,7 @@ def attach(
         ),
     ] = None,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Attach running containers to the network."""
     from weftnet.cli.attaching import AttachOptions, attach_container
@@ -264,7 +265,7 @@ def detach(
         bool, typer.Option("--all", help="Remove all addresses, and the interface.")
     ] = False,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Detach containers from the network."""
     addresses, containers = _split(words, "detach", netns, pid)
@@ -301,7 +302,7 @@ def ps(
     ] = None,
     *,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """List all attachments."""
     rows = rows_of(client.call_json(http_addr, "GET", "/attach"))
@@ -319,7 +320,7 @@ def ps(
 
 
 @app.command(help=_AUDIT)
-def audit(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
+def audit(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR) -> None:
     """Check for leaked interfaces and addresses."""
     found = client.call_json(http_addr, "GET", "/audit")
     if as_json:
@@ -345,7 +346,7 @@ def attach_bridge(
     other: Annotated[str, typer.Argument(metavar="[BRIDGE]")] = "docker0",
     *,
     bridge: opt.NodeBridge = None,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Connect another bridge to the network."""
     from weftnet.cli.commands.loop_test_wait import is_tested_for_loops, wait_for_loop_test
@@ -357,9 +358,7 @@ def attach_bridge(
 
 
 @app.command("bridge-type")
-def bridge_type(
-    bridge: opt.NodeBridge = None, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
-) -> None:
+def bridge_type(bridge: opt.NodeBridge = None, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR) -> None:
     """Print the type of the network's bridge. Exits with 1 if there is none."""
     from weftnet.host.joined_bridges import type_of_bridge
 

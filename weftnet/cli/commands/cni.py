@@ -18,8 +18,9 @@ import typer
 from msgspec.structs import replace
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
+from weftnet.cli import options as opt
 from weftnet.cli.commands.own_bridge import running_bridge
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX
 
 _POLL_S: Final = 0.5
 _STATUS_TIMEOUT_S: Final = 5
@@ -122,8 +123,8 @@ def setup_cni(
             help="Bridge that containers attach to.",
         ),
     ] = "",
-    control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET,
-    db_prefix: opt.DbPrefix = opt.DEFAULT_PREFIX,
+    control_socket: opt.ControlSocket = DEFAULT_CONTROL_SOCKET,
+    db_prefix: opt.DbPrefix = DEFAULT_PREFIX,
 ) -> None:
     """Install or remove the CNI plugins."""
     from weftnet.base.version import VERSION

@@ -7,8 +7,8 @@ from typing import Annotated, Final
 
 import typer
 
+from weftnet.cli import options as opt
 from weftnet.cli.processes import replace_process
-from weftnet.options import common as opt
 
 #: Same as in weftnet.lab.plan, which the command line must not import; a test compares.
 TOPOLOGIES: Final = ("mesh", "line", "ring")

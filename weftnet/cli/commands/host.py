@@ -16,12 +16,13 @@ from msgspec.structs import replace
 from weftnet.api.http_addr import parse_http_addrs
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
+from weftnet.cli import options as opt
 from weftnet.cli.commands.own_bridge import own_bridge
 from weftnet.cli.hints import ADDRESS
 from weftnet.cli.terminal import highlight
 from weftnet.cli.waiting import reporting_waits
 from weftnet.host.address_spec import parse_specs
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 EXIT_FAILED: Final = 1
 
@@ -96,7 +97,7 @@ def expose(
         ),
     ] = None,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Give this host an address on the network."""
     from weftnet.cli.commands.names import DnsDisabledError, check_domain
@@ -124,7 +125,7 @@ def hide(
     addresses: _Addresses = None,
     *,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Undo expose."""
     from weftnet.cli.commands.names import remove_host_names
@@ -179,7 +180,7 @@ def doctor(
     ] = None,
     host_root: opt.HostRoot = "",
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Check this host for problems."""
     from weftnet.base.address_plan import parse_plan

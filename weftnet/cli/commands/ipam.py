@@ -14,8 +14,9 @@ import typer
 
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client, completion
+from weftnet.cli import options as opt
 from weftnet.cli.waiting import reporting_waits
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 app = typer.Typer()
 
@@ -62,7 +63,7 @@ Timeout = Annotated[
 @app.command(help=_PRIME)
 def prime(
     timeout: Timeout = None,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Wait until the address ring is initialised."""
     query = [] if timeout is None else [("timeout", f"{timeout:g}")]
@@ -87,7 +88,7 @@ def rmpeer(
         bool, typer.Option("--force", help="Reclaim the addresses even if the peer is reachable.")
     ] = False,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Reclaim the addresses of dead peers."""
     if not peers:

@@ -17,15 +17,17 @@ from typing import Annotated, Final
 import typer
 
 from weftnet.base.errors import ConfigError, WeftError
-from weftnet.base.go.booleans import parse_bool
+from weftnet.cli import options as opt
 from weftnet.cli.commands.cni import PluginDir, writable_plugin_dir
 from weftnet.kube import spare
-from weftnet.options import common as opt
-from weftnet.options.variables import OPTIONS, given_node_name
+from weftnet.options import variables
+from weftnet.options.declaration import Option
+from weftnet.options.variables import DECLARED, METRICS_ADDR, given_node_name, read_flag, read_text
 
 app = typer.Typer()
 
-_NODE = """
+_VARIABLES = ("WEAVE_PASSWORD", "IPTABLES_BACKEND", *(each.variable for each in DECLARED))
+_NODE = f"""
 Run the node in a Kubernetes pod on the host's network. It starts the same processes as weft launch,
 and takes the same options.
 
@@ -34,12 +36,7 @@ Kubernetes API. While the API server is unreachable, the node continues with its
 The CNI configuration is written once the node can serve pods. If Weave Net ran on this host, its
 bridge and addresses are taken over (--adopt).
 
-Environment variables, all optional: NODE_NAME, IPALLOC_RANGE, IPALLOC_RANGE6, IP_FAMILIES,
-IPALLOC_INIT, KUBE_PEERS, WEAVE_PASSWORD, WEAVE_PASSWORD_DIR, WEAVE_MTU, WEAVE_PORT, CONN_LIMIT,
-FULL_MESH_LIMIT, NO_MASQ_LOCAL, EXPECT_NPC, POLICY_AUDIT, POLICY_OWN_NODE, POLICY_END_CONNECTIONS,
-POLICY_RESOLVERS, HAIRPIN_MODE, PORT_SECURITY, CNI_EXTRA_PLUGINS, WEAVE_EXPOSE_IP,
-WEAVE_STATUS_ADDR, WEAVE_METRICS_ADDR, ALLOWED_PEERS, CHECK_POD_CIDR, IPTABLES_BACKEND,
-FLOOD_LIMIT, NO_MULTICAST_SNOOPING, WEAVE_NO_FASTDP, WEFT_NO_PASSWORD, EXTRA_ARGS.
+Environment variables, all optional: {", ".join(sorted(_VARIABLES))}.
 
 Examples:
 
@@ -73,21 +70,6 @@ Examples:
   WEFT_SPARE_SOCKET=/run/pod/spare.sock weft kube-spare
 """
 
-#: Variable → its flag, and the default.
-_FLAGS: Final = {
-    "NO_MASQ_LOCAL": ("--no-masq-local", True),
-    "EXPECT_NPC": ("--expect-npc", False),
-    "POLICY_AUDIT": ("--policy-audit", False),
-    "POLICY_OWN_NODE": ("--policy-own-node", False),
-    "POLICY_END_CONNECTIONS": ("--policy-end-connections", False),
-    "NO_MULTICAST_SNOOPING": ("--no-multicast-snooping", False),
-    "PORT_SECURITY": ("--port-security", True),
-}
-_EXTRA_ARGS: Final = "EXTRA_ARGS"
-_PEERS: Final = "KUBE_PEERS"
-_METRICS: Final = "WEAVE_METRICS_ADDR"
-#: As in Weave Net's pod.
-_METRICS_DEFAULT: Final = ":6782"
 #: Missing if the kernel has no IPv6.
 _IPV6: Final = Path("/proc/net/if_inet6")
 
@@ -134,14 +116,14 @@ def launch_arguments(environ: Mapping[str, str]) -> list[str]:
     return [
         "--kubernetes",
         *_options(environ),
-        *_words(environ, _EXTRA_ARGS),
-        *_words(environ, _PEERS),
+        *_words(variables.EXTRA_ARGS, environ),
+        *_words(variables.KUBE_PEERS, environ),
     ]
 
 
 def _metrics_addr(environ: Mapping[str, str]) -> str:
     """Return the value of ``--metrics-addr``; a port alone is open in the cluster's families."""
-    given = environ.get(_METRICS, "").strip() or _METRICS_DEFAULT
+    given = read_text(METRICS_ADDR, environ)
     if not given.startswith(":"):
         return "" if given.lower() == "off" else given
     has_ipv6 = environ.get("IPALLOC_RANGE6") or ":" in environ.get("KUBERNETES_SERVICE_HOST", "")
@@ -149,24 +131,19 @@ def _metrics_addr(environ: Mapping[str, str]) -> str:
 
 
 def _options(environ: Mapping[str, str]) -> Iterator[str]:
-    environ = {**environ, _METRICS: _metrics_addr(environ), "NODE_NAME": given_node_name(environ)}
-    for variable, option in OPTIONS.items():
-        if value := environ.get(variable, "").strip():
-            yield f"{option}={value}"
-    for variable, (option, default) in _FLAGS.items():
-        text = environ.get(variable, "").strip()
-        wanted = parse_bool(text) if text else default
-        if wanted is None:
-            raise ConfigError(f"{variable}: {text!r} is neither true nor false; give 1 or 0")
-        if wanted:
-            yield option
+    """Yield the options for the variables that only pods read; launch reads the other variables."""
+    computed = {METRICS_ADDR.pod: _metrics_addr(environ), "NODE_NAME": given_node_name(environ)}
+    for option in (each for each in DECLARED if each.name and each.pod):
+        read = read_flag if option.kind is bool else read_text
+        if value := computed.get(option.pod, read(option, environ)):
+            yield from option.words(value)
 
 
-def _words(environ: Mapping[str, str], variable: str) -> list[str]:
+def _words(option: Option, environ: Mapping[str, str]) -> list[str]:
     try:
-        return shlex.split(environ.get(variable, ""))
+        return shlex.split(environ.get(option.pod, ""))
     except ValueError as err:
-        raise ConfigError(f"{variable}: {err}; quote it as for a shell") from err
+        raise ConfigError(f"{option.pod}: {err}; quote it as for a shell") from err
 
 
 @app.command("kube-spare", help=_SPARE)

@@ -9,8 +9,9 @@ from typing import Final
 import typer
 
 from weftnet.base.errors import ConfigError
+from weftnet.cli import options as opt
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX
 
 app = typer.Typer()
 
@@ -34,8 +35,8 @@ def kube_uninstall(
     plugin_dir: PluginDir = None,
     config_dir: ConfigDir = DEFAULT_CONFIG_DIR,
     host_root: opt.HostRoot = "",
-    db_prefix: opt.DbPrefix = opt.DEFAULT_PREFIX,
-    control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET,
+    db_prefix: opt.DbPrefix = DEFAULT_PREFIX,
+    control_socket: opt.ControlSocket = DEFAULT_CONTROL_SOCKET,
 ) -> None:
     """Remove Weftnet from a Kubernetes host."""
     import anyio

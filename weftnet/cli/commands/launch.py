@@ -18,11 +18,11 @@ from weftnet.base.errors import ConfigError, OptionError
 from weftnet.base.importing import importing
 from weftnet.base.standby import is_standby, wait_for_activation
 from weftnet.cli.commands.about import print_version
-from weftnet.cli.dataclass_options import takes
 from weftnet.cli.legacy import LegacyCommand, variable_warnings
+from weftnet.cli.options import takes
 from weftnet.cli.processes import control_argv, replace_process, router_argv
 from weftnet.cli.tree import AS_SERVICE
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
 
 logger = logging.getLogger(__name__)
@@ -82,7 +82,7 @@ Examples:
 
 
 @app.command(help=_LAUNCH, cls=LegacyCommand)
-@takes(LaunchOptions, opt.PANELS)
+@takes(LaunchOptions)
 def launch(options: LaunchOptions, context: typer.Context) -> None:
     """Start and supervise control and router."""
     from weftnet.cli.launch.supervisor import Supervisor
@@ -93,7 +93,7 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     if _print_only(options):
         return
     # an additional node has its own socket; a service or pod has got its settings already
-    has_stored = options.control_socket == opt.DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
+    has_stored = options.control_socket == DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
     is_managed = options.kubernetes or context.obj == AS_SERVICE
     if has_stored and not (options.detach or options.no_stored_options or is_managed):
         options = _with_stored(options, context)
@@ -127,7 +127,7 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
 
 
 @app.command(help=_CONTROL, cls=LegacyCommand)
-@takes(ControlOptions, opt.PANELS)
+@takes(ControlOptions)
 def control(options: ControlOptions) -> None:
     """Run the control process."""
     with importing():
@@ -176,7 +176,7 @@ def control(options: ControlOptions) -> None:
 
 
 @app.command(help=_ROUTER)
-@takes(RouterOptions, opt.PANELS)
+@takes(RouterOptions)
 def router(options: RouterOptions) -> None:
     """Replace this process with the router."""
     replace_process(router_argv(options))
@@ -189,7 +189,7 @@ def _with_stored(options: LaunchOptions, context: typer.Context) -> LaunchOption
 
     planned = Launch(context, options, Stored())
     file = planned.stored.file
-    for message in planned.describe(lasts=False):
+    for message in planned.describe(is_stored=False):
         notify(message)
     os.environ.update({k: v for k, v in file.variables.items() if not os.environ.get(k)})
     found = planned.options()

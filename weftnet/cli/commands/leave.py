@@ -15,10 +15,11 @@ import typer
 
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client, pod
+from weftnet.cli import options as opt
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir
 from weftnet.cli.commands.ipam import ipam_error
 from weftnet.cli.commands.own_bridge import running_bridge
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_HTTP_ADDR, DEFAULT_PREFIX
 
 app = typer.Typer()
 
@@ -95,7 +96,7 @@ def drain(
     force: _Force = False,
     undo: Annotated[bool, typer.Option("--undo", help="Allocate addresses again.")] = False,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Hand this node's addresses over to a peer."""
     import json
@@ -142,10 +143,10 @@ def reset(
     ] = False,
     plugin_dir: PluginDir = None,
     config_dir: ConfigDir = DEFAULT_CONFIG_DIR,
-    db_prefix: opt.DbPrefix = opt.DEFAULT_PREFIX,
+    db_prefix: opt.DbPrefix = DEFAULT_PREFIX,
     weave_bridge: opt.NodeBridge = None,
-    control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    control_socket: opt.ControlSocket = DEFAULT_CONTROL_SOCKET,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Remove this host from the network permanently."""
     from weftnet.cli.commands.stop import require_stoppable
@@ -218,9 +219,9 @@ def hand_back(
     plugin_dir: PluginDir = None,
     config_dir: ConfigDir = DEFAULT_CONFIG_DIR,
     host_root: opt.HostRoot = "",
-    db_prefix: opt.DbPrefix = opt.DEFAULT_PREFIX,
+    db_prefix: opt.DbPrefix = DEFAULT_PREFIX,
     weave_bridge: opt.NodeBridge = None,
-    control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET,
+    control_socket: opt.ControlSocket = DEFAULT_CONTROL_SOCKET,
 ) -> None:
     """Roll this host back to Weave Net."""
     from weftnet.cli.commands.stop import require_stoppable

@@ -16,8 +16,9 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
+from weftnet.cli import options as opt
 from weftnet.cli.hints import ADDRESS, command_line
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 #: The owner of records whose address does not belong to a container.
 _EXTERN: Final = "weave:extern"
@@ -90,7 +91,7 @@ _HELP: Final = {"help_option_names": ["--help"]}
 
 @app.command("dns-add", help=_ADD, context_settings=_HELP)
 def dns_add(
-    words: _Words = None, *, name: _Name = None, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
+    words: _Words = None, *, name: _Name = None, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR
 ) -> None:
     """Add a DNS name."""
     addresses, container = _split("dns-add", words, name)
@@ -115,7 +116,7 @@ def dns_add(
 
 @app.command("dns-remove", help=_REMOVE, context_settings=_HELP)
 def dns_remove(
-    words: _Words = None, *, name: _Name = None, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
+    words: _Words = None, *, name: _Name = None, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR
 ) -> None:
     """Remove DNS names."""
     addresses, container = _split("dns-remove", words, name)
@@ -132,7 +133,7 @@ def dns_lookup(
     *,
     ipv4: Annotated[bool, typer.Option("-4", "--ipv4", help="Only IPv4 addresses.")] = False,
     ipv6: Annotated[bool, typer.Option("-6", "--ipv6", help="Only IPv6 addresses.")] = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Resolve a name with this node's DNS server."""
     response = client.get(http_addr, "/dns-address-port")
@@ -176,7 +177,7 @@ def _is_local(http_addr: str, name: str) -> bool:
 
 
 @app.command("dns-args", help=_ARGS, context_settings={"allow_extra_args": True})
-def dns_args(http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR) -> None:
+def dns_args(http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR) -> None:
     """Print the DNS options for a container."""
     response = client.get(http_addr, "/dns-args")
     if response.status == 503:

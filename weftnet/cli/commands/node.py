@@ -13,8 +13,9 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
+from weftnet.cli import options as opt
 from weftnet.cli.terminal import highlight
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_HTTP_ADDR
 
 EXIT_NOT_READY: Final = 1
 PARTS: Final = ("targets", "connections", "paths", "peers", "ipam", "dns")
@@ -102,7 +103,7 @@ def status(
     as_svg: Annotated[
         bool, typer.Option("--svg", help="Print a diagram of the network as SVG.")
     ] = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Show the status of the node."""
     if as_svg:
@@ -150,7 +151,7 @@ def report(
             "--pkt-debug", help="Show which frames the kernel forwards, and which the router."
         ),
     ] = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Show a detailed report."""
     if pkt_debug and (as_json or template is not None):
@@ -196,7 +197,7 @@ def connect(
             "--replace", help="Forget all other peers given so far. Without a peer, forget all."
         ),
     ] = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Connect to more peers."""
     if not peers and not replace:
@@ -214,7 +215,7 @@ def forget(
         ),
     ] = None,
     *,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Stop reconnecting to peers."""
     if not peers:
@@ -228,7 +229,7 @@ def forget(
 
 
 @app.command(help=_STOP)
-def stop(control_socket: opt.ControlSocket = opt.DEFAULT_CONTROL_SOCKET) -> None:
+def stop(control_socket: opt.ControlSocket = DEFAULT_CONTROL_SOCKET) -> None:
     """Stop the node."""
     from weftnet.cli import pod
     from weftnet.cli.commands.stop import refuse_if_unsupervised

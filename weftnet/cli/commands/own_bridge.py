@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from weftnet.base.errors import WeftError
 from weftnet.cli import client
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_PREFIX
 
 
-def own_bridge(given: str | None, http_addr: str, db_prefix: str = opt.DEFAULT_PREFIX) -> str:
+def own_bridge(given: str | None, http_addr: str, db_prefix: str = DEFAULT_PREFIX) -> str:
     """Return ``given``, else the bridge of the node that runs or ran last here, else ``weave``."""
     from weftnet.state.own_bridge import last_bridge
 

@@ -10,8 +10,9 @@ from typing import Annotated, Final
 import typer
 
 from weftnet.base.errors import ConfigError
+from weftnet.cli import options as opt
 from weftnet.cli.commands import policy_activity
-from weftnet.options import common as opt
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 EXIT_DENIED: Final = 1
 EXIT_UNEXPECTED: Final = 1
@@ -162,7 +163,7 @@ def explain(
         ),
     ] = False,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Explain whether and why a connection is allowed."""
     from weftnet.cli.policy_sources import Sources
@@ -235,7 +236,7 @@ def matrix(
     audit: _Audit = False,
     as_json: opt.AsJson = False,
     as_svg: Annotated[bool, typer.Option("--svg", help="Print a picture as SVG.")] = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Show who may reach whom."""
     from weftnet.cli.policy_sources import Sources

@@ -9,7 +9,8 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
-from weftnet.options import common as opt
+from weftnet.cli import options as opt
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 commands = typer.Typer()
 
@@ -42,7 +43,7 @@ Examples:
 
 @commands.command("list", help=_LIST)
 def list_policies(
-    *, as_json: opt.AsJson = False, http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR
+    *, as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR
 ) -> None:
     """List the network policies."""
     response = client.check(client.get(http_addr, "/policy", client.JSON))
@@ -86,7 +87,7 @@ def watch(
     ] = "",
     local: Annotated[bool, typer.Option("--local", help="Only this node's denials.")] = False,
     as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Show denied connections as they happen."""
     from weftnet.api.views.printable import json_text, printable

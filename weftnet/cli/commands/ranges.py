@@ -21,10 +21,9 @@ from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
 from weftnet.host.overlap import HostRoute, OverlapError, check_range, parse_allowed
 from weftnet.host.third_party_routes import third_party_routes
-from weftnet.ipam.settings import DEFAULT_RANGE
 from weftnet.linux.settings.ipv6 import ipv6_problem
+from weftnet.options.common import DEFAULT_PREFIX, DEFAULT_RANGE
 from weftnet.state.own_bridge import last_bridge
-from weftnet.state.store import DEFAULT_PREFIX
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,8 @@ import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
-from weftnet.options import common as opt
+from weftnet.cli import options as opt
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 app = typer.Typer()
 
@@ -41,7 +42,7 @@ def ui(
             help="Only print a secret link, valid for 8 hours, that adds the denied connections.",
         ),
     ] = False,
-    http_addr: opt.HttpAddr = opt.DEFAULT_HTTP_ADDR,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Open the web UI."""
     from weftnet.api.http_addr import TcpAddr, parse_http_addrs

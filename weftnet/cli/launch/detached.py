@@ -92,7 +92,7 @@ def _announce(launch: Launch, units: Sequence[str]) -> None:
             "--detach: weft-router.service takes no options, such as --mtu or --port; set their "
             f"variables in {path}, or run systemctl disable weft-control weft-router"
         )
-    for message in launch.describe(lasts=True):
+    for message in launch.describe(is_stored=True):
         notify(message)
     for name in unstored:
         effect = "does not reach the service" if units else "counts only for this launch"

@@ -18,17 +18,16 @@ from typing import Final, NamedTuple
 from weftnet.base.errors import StartRefusedError
 from weftnet.base.text import EncodingError, without_mark
 from weftnet.control.password import OLD_VARIABLE, VARIABLE
-from weftnet.options.variables import OPTIONS as POD_VARIABLES
+from weftnet.options.variables import DECLARED, OPTIONS
 
 ARGS: Final = "WEFT_ARGS"
 SECRETS: Final = (VARIABLE, OLD_VARIABLE)
 #: Settings of a node for which there is no option.
 WITHOUT_OPTION: Final = ("IPTABLES_BACKEND", "WEFT_CIPHERS", "WEFT_SYSCTL_ROOT")
-#: All variables that a node on a host reads; a test compares them with its options.
+#: All variables that a node on a host reads.
 KNOWN: Final = (
-    *(ARGS, *SECRETS, *WITHOUT_OPTION, "WEFT_NO_PASSWORD", "WEAVE_PORT", "WEAVE_MTU"),
-    *("WEAVE_HTTP_ADDR", "WEAVE_STATUS_ADDR", "WEAVE_NO_FASTDP", "WEAVE_DEBUG", "DOCKER_BRIDGE"),
-    *("WEFT_NO_FLOW_CACHE", "WEFT_NO_DOCKER_PLUGIN", "HOST_ROOT", "WEFT_TIMER_SCALE"),
+    *(each.variable for each in DECLARED if not each.pod),
+    *(ARGS, *SECRETS, *WITHOUT_OPTION, "WEFT_TIMER_SCALE"),
     *("CONTAINER_HOST", "DOCKER_HOST", "CONTAINER_RUNTIME_ENDPOINT"),
 )
 #: Names that people guess, in upper case.
@@ -234,8 +233,8 @@ class EnvFile:
         """Check a variable that the node does not read; it may be meant for another program."""
         line, upper = assignment.line, name.upper()
         guessed = [known for known, guess in _GUESSES.items() if re.fullmatch(guess, upper)]
-        if name in POD_VARIABLES:
-            self._warn(line, f"only a pod reads {name}; add {POD_VARIABLES[name]} to {ARGS}")
+        if name in OPTIONS:
+            self._warn(line, f"only a pod reads {name}; add {OPTIONS[name]} to {ARGS}")
         elif meant := guessed or get_close_matches(upper, KNOWN, 1, cutoff=0.8):
             problem = f"the node does not read {name}; did you mean {meant[0]}?"
             if upper.endswith("_FILE"):

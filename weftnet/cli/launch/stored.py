@@ -7,21 +7,20 @@ from __future__ import annotations
 
 import os
 import shlex
-import socket
 import stat
 import sys
 from collections.abc import Iterator, MutableMapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, get_type_hints
+from typing import Any, Final
 
 import typer
 
 from weftnet.base.errors import ConfigError, StartRefusedError
-from weftnet.cli.dataclass_options import words_by_field
 from weftnet.cli.launch import service
 from weftnet.cli.launch.env_file import ARGS, SECRETS, EnvFile, split_words
 from weftnet.options.common import DEFAULT_PREFIX
+from weftnet.options.declaration import declared, words_by_field
 from weftnet.options.node import LaunchOptions
 from weftnet.state.file import make_private, sync_directory
 
@@ -100,8 +99,8 @@ class Launch:
         # typer converts values only when it calls a command
         paths: dict[str, Any] = {
             name: Path(value)
-            for name, hint in get_type_hints(LaunchOptions).items()
-            if hint in (Path, Path | None) and (value := getattr(found, name)) is not None
+            for name, option in declared(LaunchOptions).items()
+            if option.kind in (Path, Path | None) and (value := getattr(found, name)) is not None
         }
         return replace(found, no_password=found.no_password or self._no_password, **paths)
 
@@ -110,7 +109,7 @@ class Launch:
         before, after = self._before, self._after
         return [name for name in before | after if before.get(name) != after.get(name)]
 
-    def describe(self, *, lasts: bool) -> Iterator[str]:
+    def describe(self, *, is_stored: bool) -> Iterator[str]:
         """Yield messages about the stored options that are used, and those that change."""
         path = self.stored.path
         yield from (f"{service.WARNING}{each}" for each in self.stored.file.warnings)
@@ -124,7 +123,7 @@ class Launch:
             lines += [f"  removed: {label}{_shown([word])}" for word in old if word not in new]
             lines += [f"  added:   {label}{_shown([word])}" for word in new if word not in old]
         if lines and ARGS in self.stored.file.variables:
-            verb = "changing" if lasts else "only this run differs from"
+            verb = "changing" if is_stored else "only this run differs from"
             yield "\n".join([f"{verb} the options in {path}:", *lines])
 
     def _stored_words(self) -> Words:
@@ -158,8 +157,7 @@ def given(options: LaunchOptions, typed: frozenset[str] = frozenset()) -> Words:
     paths: dict[str, Any] = {
         name: value.absolute() for name, value in vars(options).items() if isinstance(value, Path)
     }
-    defaults = LaunchOptions(log_level="info", nickname=socket.gethostname())
-    usual = words_by_field(defaults, LaunchOptions)
+    usual = words_by_field(LaunchOptions(), LaunchOptions)
     wanted = words_by_field(replace(options, password=None, **paths), LaunchOptions)
     return {
         name: words

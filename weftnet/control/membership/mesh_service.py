@@ -15,19 +15,22 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+import os
 import random
 import time
 import zlib
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Final
 
 import anyio
 import anyio.to_thread
-import msgspec
 from anyio.abc import TaskStatus
 
-from weftnet.api.node_view import Membership
+from weftnet.api.http_addr import loopback_ports
+from weftnet.api.node_view import Membership, Remedies
+from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
@@ -43,6 +46,7 @@ from weftnet.contract.ipc import (
 )
 from weftnet.contract.overlays import FAST
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control import identity
 from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.control.direct_paths import DirectPathService
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -58,11 +62,13 @@ from weftnet.control.membership.mesh_warnings import (
     unreached,
 )
 from weftnet.control.membership.own_addresses import OwnAddresses
-from weftnet.control.password import Password
+from weftnet.control.password import Password, check_password, take_password
 from weftnet.control.router_link.fast_path import FastPathCheck
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
-from weftnet.crypto.ciphers import FEATURE
+from weftnet.crypto.ciphers import FEATURE, offer
 from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
+from weftnet.host.files import HostFiles
+from weftnet.ipam.address import Range
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.linux import open_files
 from weftnet.mesh import events
@@ -75,9 +81,14 @@ from weftnet.mesh.gossip.dns_relay import DnsRelay
 from weftnet.mesh.gossip.dns_wire import CHANNEL as NAMES
 from weftnet.mesh.lookup import TemporaryLookupError, resolve_all
 from weftnet.mesh.node import MeshNode
-from weftnet.mesh.options import CONN_LIMIT, FULL_MESH_LIMIT, MeshOptions
+from weftnet.mesh.options import MeshOptions, Network
 from weftnet.mesh.thin.surplus import CHANNEL as THIN
 from weftnet.mesh.topology.peers import SHORT_IDS
+from weftnet.migration.conflicts import refuse_running
+from weftnet.migration.take_over import Adoption, open_state
+from weftnet.options.declaration import declared
+from weftnet.options.node import ControlOptions, MembershipOptions, MeshSettings
+from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
 
 #: Longest time that the start waits for the first peers: enough to learn that the name is
@@ -87,8 +98,9 @@ _POLL_S: Final = 0.02
 _STORE_AFTER_S: Final = 2.0
 #: Time after the start in which a router may still have neighbours from the previous control.
 PREVIOUS_CONTROL_S: Final = 10.0
+#: Variable with the ciphers to offer, for tests and comparisons; unset: what this CPU does best.
+CIPHERS_VARIABLE: Final = "WEFT_CIPHERS"
 
-Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 _UNSEALED: Final = NodeWarning(
     WarningCode.OLD_PROTOCOL,
@@ -97,26 +109,6 @@ _UNSEALED: Final = NodeWarning(
 )
 
 log = logging.getLogger(__name__)
-
-
-class MeshSettings(msgspec.Struct, frozen=True):
-    """The user's settings for this node's place in the mesh."""
-
-    nickname: str
-    name: PeerName
-    host: str = ""
-    port: int = 6783
-    peers: tuple[str, ...] = ()
-    resume: bool = False
-    discovery: bool = True
-    conn_limit: int = CONN_LIMIT
-    full_mesh_limit: int = FULL_MESH_LIMIT
-    version_min: int | None = None
-    trusted_subnets: tuple[Network, ...] = ()
-    ciphers: str = ""
-    fastdp: bool = False
-    direct_paths: bool = True
-    prefix: ipaddress.IPv6Network | None = None
 
 
 class MeshSignals:
@@ -141,15 +133,19 @@ class MeshService:
     """The membership of one node in the mesh, from start to stop.
 
     ``to_router`` is for direct paths; see :class:`~weftnet.control.direct_paths.PathOffers`.
+    ``ciphers`` are offered to peers, and ``prefix``, the IPv6 prefix of containers, is announced.
     """
 
     def __init__(
         self,
-        settings: MeshSettings,
+        settings: MembershipOptions,
+        name: PeerName,
         password: Password,
         store: StateStore,
         signals: MeshSignals,
         to_router: Callable[[OpenPath | PathRefused], bool] | None = None,
+        ciphers: str = "",
+        prefix: ipaddress.IPv6Network | None = None,
     ) -> None:
         if settings.resume and settings.peers:
             raise ConfigError(
@@ -164,7 +160,7 @@ class MeshService:
         self._store = store
         #: Warnings about what the user has chosen; shown for the whole run.
         self._fixed_warnings = password.warnings
-        if password.value and (settings.version_min or VERSION_SEALED) < VERSION_SEALED:
+        if password.value and (settings.min_protocol_version or VERSION_SEALED) < VERSION_SEALED:
             self._fixed_warnings += (_UNSEALED,)
         budget = open_files.budget()
         conn_limit = min(settings.conn_limit or budget.peers, budget.peers)
@@ -176,25 +172,27 @@ class MeshService:
         self._dirty = Trigger()
         self._signals = signals
         self._peers_known = False
-        offered = {FEATURE: settings.ciphers, KEY_RENEWAL: "true" if password.value else ""}
+        offered = {FEATURE: ciphers, KEY_RENEWAL: "true" if password.value else ""}
+        chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
+        chosen["conn_limit"] = conn_limit
+        if settings.no_direct_paths:  # a thin mesh would relay most frames
+            chosen["full_mesh_limit"] = 0
         options = MeshOptions(
-            name=settings.name,
+            **chosen,
+            name=name,
             nick=settings.nickname,
             uid=random.SystemRandom().randrange(1, 1 << 64),
             port=settings.port,
             password=password.value,
             old_password=password.old,
-            version_min=settings.version_min,
-            conn_limit=conn_limit,
-            # without direct paths, a thin mesh would relay most frames
-            full_mesh_limit=settings.full_mesh_limit if settings.direct_paths else 0,
+            version_min=settings.min_protocol_version,
             handshakes_max=budget.handshakes,
             dials_max=budget.dials,
-            discovery=settings.discovery,
-            trusted_subnets=settings.trusted_subnets,
-            features=tuple((name, value) for name, value in offered.items() if value),
+            discovery=not settings.no_discovery,
+            trusted_subnets=parse_subnets(settings.trusted_subnets),
+            features=tuple((key, value) for key, value in offered.items() if value),
             # neighbours continue to use the short ID of the previous run
-            short_id=zlib.crc32(settings.name.octets) % SHORT_IDS,
+            short_id=zlib.crc32(name.octets) % SHORT_IDS,
             # a router that outlives this run must not take the next run's connections for ours
             first_conn=random.SystemRandom().randrange(1, 1 << 31) << 16,
         )
@@ -204,20 +202,20 @@ class MeshService:
         self._peer_views = PeerViews()
         self._silent = SilentNeighbours(settings.port)
         self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
-        self._not_fast = "" if settings.fastdp else "--no-fastdp"
+        self._not_fast = "--no-fastdp" if settings.no_fastdp else ""
         sealed = bool(password.value)
         self._fast_check = None if self._not_fast else FastPathCheck(settings.port, sealed=sealed)
-        clear = not sealed or bool(settings.trusted_subnets)
+        clear = not sealed or bool(options.trusted_subnets)
         #: None if the node opens no direct paths.
         self.paths: DirectPathService | None = None
-        if to_router is not None and settings.discovery and settings.direct_paths:
-            self.paths = DirectPathService(self.node, settings.ciphers, to_router)
+        if to_router is not None and options.discovery and not settings.no_direct_paths:
+            self.paths = DirectPathService(self.node, ciphers, to_router)
         self._links = MeshLinks(
-            self.node, settings.ciphers, self._not_fast, clear=clear, paths=bool(self.paths)
+            self.node, ciphers, self._not_fast, clear=clear, paths=bool(self.paths)
         )
         features: tuple[str, ...] = (IPV6, PATHS) if self.paths else (IPV6,)
         features += (THIN,) if options.may_be_thin else ()
-        self.node.describe(features=features, prefix=str(settings.prefix or ""))
+        self.node.describe(features=features, prefix=str(prefix or ""))
 
     # --- for the daemon --------------------------------------------------------------------------
 
@@ -272,7 +270,7 @@ class MeshService:
             self._peers_known = True
             self._emit_topology()
             await self._check_name(peers)
-            self._store.begin_run(self._settings.peers)
+            self._store.begin_run(self._settings.peers or ())
             self._store.set_peers(peer.text for peer in peers)
             tasks.start_soon(self._store_neighbours)
             task_status.started()
@@ -341,9 +339,11 @@ class MeshService:
 
     async def _choose_peers(self) -> list[ConfiguredPeer]:
         """Return the peers to begin with; some may have no address yet."""
-        given = list(dict.fromkeys(self._settings.peers))
+        given = list(dict.fromkeys(self._settings.peers or ()))
         crashed = self._store.crashed()
-        if not (crashed or self._settings.resume):
+        # the cluster's API names the peers later, if it responds
+        resumes = self._settings.resume or (self._settings.kubernetes and not given)
+        if not (crashed or resumes):
             found, errors = await resolve_all(given, TemporaryLookupError)
             if errors:
                 raise ConfigError(errors[0])
@@ -505,6 +505,47 @@ class MeshService:
     def _publish(self) -> None:
         self._dirty.clear()
         self._signals.snapshot_changed.emit(self._links.take_snapshot())
+
+
+def open_mesh(
+    options: ControlOptions,
+    plan: AddressPlan,
+    files: HostFiles,
+    universe: Range | None,
+    held: ExitStack,
+    signals: MeshSignals,
+    remedies: Remedies,
+    to_router: Callable[[OpenPath | PathRefused], bool],
+) -> tuple[MeshService, StateStore]:
+    """Read the password, open or adopt the state file, choose the name, and make the service.
+
+    The state file is put on ``held``. Raises ConfigError if an option or the state is invalid.
+    """
+    password = take_password(options.password_file, os.environ, options.old_password_file)
+    check_password(options, password)
+    password = password._replace(warnings=tuple(map(remedies.adapt, password.warnings)))
+    parse_subnets(options.trusted_subnets)  # refuse a mistake before a state file is made
+    given = None if options.name is None else identity.parse_name(options.name)
+    fresh = partial(identity.weave_name, files) if options.adopt else identity.random_name
+    adoption = None
+    if options.adopt:
+        refuse_running((options.host, options.port), loopback_ports(options.http_addr))
+        bridge = identity.bridge_mac(options.bridge)
+        adoption = Adoption(
+            files,
+            options.adopt_db,
+            lambda left: identity.choose_name(given, bridge, left, fresh),
+            universe,
+            has_pods=options.kubernetes,
+        )
+    elif options.adopt_db is not None:
+        raise ConfigError("--adopt-db: the file is taken over only with --adopt; give both")
+    store = held.enter_context(open_state(options.db_prefix, adoption))
+    name = identity.assign_name(store, given, options.bridge, fresh)
+    ciphers = os.environ.get(CIPHERS_VARIABLE) or offer()
+    mesh = MeshService(options, name, password, store, signals, to_router, ciphers, plan.prefix)
+    PasswordRecord(options.db_prefix).save(password.value is not None)
+    return mesh, store
 
 
 def _too_few_files(connections: int) -> NodeWarning:

@@ -36,8 +36,8 @@ from weftnet.base.text import EncodingError, decode_text, list_some
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot, UnicastRoute
 from weftnet.mesh.endpoints import PORT
 from weftnet.mesh.topology.routes import Graph, Link, broadcast_routes, unicast_routes
+from weftnet.options.common import DEFAULT_PORT
 
-DEFAULT_PORT: Final = 6783
 MTU_MIN: Final = 552
 MTU_MAX: Final = 65535
 PEERS_MAX: Final = 65000  # the data path numbers peers in 16 bits

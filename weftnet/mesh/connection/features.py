@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.go.booleans import parse_bool
 from weftnet.base.names import PeerName
 
 FLAVOUR: Final = "mac"
@@ -22,8 +23,6 @@ SHORT_ID_BITS: Final = 12
 IPV6: Final = "WeftIPv6"
 REQUIRED: Final = ("PeerNameFlavour", "Name", "NickName", "UID", "ConnID")
 
-_TRUE: Final = frozenset({"1", "t", "T", "TRUE", "true", "True"})
-_FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
 _DECIMAL: Final = re.compile(r"[0-9]{1,32}")
 
 
@@ -99,6 +98,6 @@ def _unsigned(text: str, bits: int) -> int:
 
 
 def _boolean(text: str) -> bool:
-    if text not in _TRUE | _FALSE:
+    if (value := parse_bool(text)) is None:
         raise RemoteProtocolError(f'strconv.ParseBool: parsing "{text}": invalid syntax')
-    return text in _TRUE
+    return value

@@ -66,20 +66,22 @@ securityContext:
 {{/* The environment of weave-init and weave. A value that is not set is left to the ConfigMap. */}}
 {{- define "weftnet.environment" -}}
 {{- $set := dict }}
-{{- with .Values.range }}{{ $_ := set $set "IPALLOC_RANGE" . }}{{ end }}
-{{- with .Values.range6 }}{{ $_ := set $set "IPALLOC_RANGE6" . }}{{ end }}
-{{- with .Values.ipFamilies }}{{ $_ := set $set "IP_FAMILIES" . }}{{ end }}
+{{- /* Begin variables, generated from weftnet/options by `make reference`. */}}
+{{- if eq (toString (.Values.encryption).disabled) "true" }}{{ $_ := set $set "WEFT_NO_PASSWORD" 1 }}{{ end }}
+{{- if .Values.range }}{{ $_ := set $set "IPALLOC_RANGE" .Values.range }}{{ end }}
+{{- if .Values.range6 }}{{ $_ := set $set "IPALLOC_RANGE6" .Values.range6 }}{{ end }}
+{{- if .Values.ipFamilies }}{{ $_ := set $set "IP_FAMILIES" .Values.ipFamilies }}{{ end }}
+{{- if eq (toString (.Values.policy).audit) "true" }}{{ $_ := set $set "POLICY_AUDIT" 1 }}{{ end }}
+{{- if eq (toString (.Values.policy).ownNode) "true" }}{{ $_ := set $set "POLICY_OWN_NODE" 1 }}{{ end }}
+{{- if eq (toString (.Values.policy).endConnections) "true" }}{{ $_ := set $set "POLICY_END_CONNECTIONS" 1 }}{{ end }}
+{{- if (.Values.policy).resolvers }}{{ $_ := set $set "POLICY_RESOLVERS" (join "," (.Values.policy).resolvers) }}{{ end }}
+{{- if and (not (kindIs "invalid" .Values.mtu)) (ne (int .Values.mtu) 0) }}{{ $_ := set $set "WEAVE_MTU" (int .Values.mtu) }}{{ end }}
+{{- if eq (toString .Values.flowCache) "false" }}{{ $_ := set $set "WEFT_NO_FLOW_CACHE" 1 }}{{ end }}
+{{- if .Values.allowedPeers }}{{ $_ := set $set "ALLOWED_PEERS" (join " " .Values.allowedPeers) }}{{ end }}
+{{- /* End of generated part. */}}
 {{- if and (has .Values.ipFamilies (list "ipv6" "both")) (not .Values.range6) }}
 {{- fail "ipFamilies needs a prefix in range6, as fd00:32::/56" }}
 {{- end }}
-{{- with .Values.mtu }}{{ $_ := set $set "WEAVE_MTU" (int .) }}{{ end }}
-{{- if eq (toString .Values.flowCache) "false" }}{{ $_ := set $set "WEFT_NO_FLOW_CACHE" 1 }}{{ end }}
-{{- if .Values.encryption.disabled }}{{ $_ := set $set "WEFT_NO_PASSWORD" 1 }}{{ end }}
-{{- with .Values.allowedPeers }}{{ $_ := set $set "ALLOWED_PEERS" (join " " .) }}{{ end }}
-{{- if (.Values.policy).audit }}{{ $_ := set $set "POLICY_AUDIT" 1 }}{{ end }}
-{{- if (.Values.policy).ownNode }}{{ $_ := set $set "POLICY_OWN_NODE" 1 }}{{ end }}
-{{- if (.Values.policy).endConnections }}{{ $_ := set $set "POLICY_END_CONNECTIONS" 1 }}{{ end }}
-{{- with (.Values.policy).resolvers }}{{ $_ := set $set "POLICY_RESOLVERS" (join "," .) }}{{ end }}
 {{- with .Values.cni.extraPlugins }}{{ $_ := set $set "CNI_EXTRA_PLUGINS" (toJson .) }}{{ end }}
 {{- with .Values.host.runtimeSocket }}{{ $_ := set $set "CONTAINER_RUNTIME_ENDPOINT" (print "unix://" .) }}{{ end }}
 {{- if ne .Values.cni.binDir "/opt/cni/bin" }}{{ $_ := set $set "WEAVE_CNI_PLUGIN_DIR" .Values.cni.binDir }}{{ end }}

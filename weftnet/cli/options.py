@@ -1,0 +1,88 @@
+"""Typer's parameters, made from the declarations in :mod:`weftnet.options`."""
+
+import functools
+import inspect
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from weftnet.base.errors import ConfigError
+from weftnet.options import common
+from weftnet.options.declaration import POSITIONAL, Option, Panel, declared
+
+
+def takes(group: type) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Adapt a command that takes one instance of a class of options to typer.
+
+    A parameter ``context`` of the command gets typer's context.
+    """
+
+    def decorate(function: Callable[..., None]) -> Callable[..., None]:
+        extra = {"context"}.intersection(inspect.signature(function).parameters)
+
+        @functools.wraps(function)
+        def command(**values: Any) -> None:
+            others = {name: values.pop(name) for name in extra}
+            function(group(**values), **others)
+
+        keyword = functools.partial(inspect.Parameter, kind=inspect.Parameter.KEYWORD_ONLY)
+        options = declared(group).items()
+        parameters = [keyword(name, annotation=typer.Context) for name in extra] + [
+            keyword(name, annotation=each.kind, default=_parameter(each, _default(each)))
+            for panel in Panel  # typer shows panels in the order of their first options
+            for name, each in options
+            if each.panel is panel
+        ]
+        command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        command.__annotations__ = {each.name: each.annotation for each in parameters}
+        return command
+
+    return decorate
+
+
+def _default(option: Option) -> Any:
+    if option.if_set is None:
+        return option.default
+    variable, value = option.if_set  # typer would parse it; Weave Net takes even "0" for yes
+    return lambda: value if os.environ.get(variable) else option.default
+
+
+def _parameter(option: Option, *default: Any) -> Any:
+    """Describe an option to typer, which takes no ``default`` within ``Annotated``."""
+
+    def validate(value: Any) -> Any:
+        try:
+            return option.validate(value)
+        except ConfigError as err:
+            raise typer.BadParameter(str(err)) from err
+
+    if option.name == POSITIONAL:
+        return typer.Argument(None, metavar=option.metavar, show_default=False, help=option.help)
+    return typer.Option(
+        *default,
+        *filter(None, (option.name, option.short)),
+        help=option.help,
+        rich_help_panel=option.panel.value,
+        metavar=option.metavar or "|".join(option.choices) or None,
+        show_default=option.show_default or option.kind is not bool,
+        min=option.min,
+        max=option.max,
+        readable=option.readable,
+        envvar=option.envvar or None,
+        callback=validate if option.check or option.choices else None,
+        autocompletion=(lambda: list(option.choices)) if option.choices else None,
+    )
+
+
+_NODE_BRIDGE = common.BRIDGE._replace(
+    help="Bridge that containers attach to.", panel=Panel.SERVICE, show_default="the node's"
+)
+NodeBridge = Annotated[str | None, _parameter(_NODE_BRIDGE)]
+DbPrefix = Annotated[str, _parameter(common.DB_PREFIX)]
+HostRoot = Annotated[str, _parameter(common.HOST_ROOT)]
+ControlSocket = Annotated[Path, _parameter(common.CONTROL_SOCKET)]
+HttpAddr = Annotated[str, _parameter(common.HTTP_ADDR._replace(help="Where to reach the node."))]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
