@@ -85,6 +85,8 @@ nav:
       - benchmarks/method.md
   - Reference:
       - reference/commands.md
+      - reference/scripting.md
+      - reference/status.md
       - reference/variables.md
       - reference/http-api.md
       - reference/metrics.md
@@ -93,6 +95,8 @@ nav:
       - reference/policy.md
       - reference/policy-queries.md
       - reference/host.md
+      - reference/files.md
+      - reference/protocol-limits.md
       - reference/compatibility.md
       - reference/glossary.md
   - Internals:
@@ -117,6 +121,10 @@ nav:
           - protocol/cni.md
           - protocol/docker.md
           - protocol/node.md
+          - protocol/bridge.md
+          - protocol/packet-filter.md
+          - protocol/attachments.md
       - internals/setup.md
       - internals/testing.md
+      - internals/smoke-tests.md
       - internals/releasing.md

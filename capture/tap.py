@@ -1,6 +1,6 @@
 """Capture by a TAP that is a port of the bridge.
 
-A TAP keeps its properties when the router stops (docs/protocol/node.md#router-port), so these are
+A TAP keeps its properties when the router stops (docs/protocol/bridge.md#router-port), so these are
 fixed:
   - It has a single queue: one reader gets the frames in order, and ``IFF_MULTI_QUEUE`` cannot
     change later.

@@ -3,7 +3,8 @@
 :func:`parse_base` parses the part that every plugin and command needs, :func:`parse_weave_net` that
 of ``weave-net``, :func:`parse_weave_ipam` that of Weave's own IPAM. Unknown keys are ignored.
 
-Source of truth: docs/protocol/cni.md#configuration, #weaves-ipam, #other-commands.
+Source of truth: docs/reference/cni.md#configuration, docs/protocol/cni.md#weaves-ipam,
+#other-commands.
 """
 
 from __future__ import annotations

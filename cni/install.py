@@ -7,7 +7,7 @@ comes last, since a kubelet calls the network ready as soon as the list is there
 Installers give these directories to other users and groups, and the runtime runs what it finds
 there whether we install or not. So only a directory that every user can write to is refused.
 
-Source of truth: docs/protocol/cni.md#installed-files.
+Source of truth: docs/reference/cni.md#installed-files.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@
 keeps its record and cleans up after a crash. This module does the CNI part: it turns the
 configuration into a request, calls other IPAMs, and turns the record into a result.
 
-Source of truth: docs/protocol/cni.md#configuration, #add, #del, #other-commands.
+Source of truth: docs/reference/cni.md#configuration, docs/protocol/cni.md#add, #del,
+#other-commands.
 """
 
 from __future__ import annotations

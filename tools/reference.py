@@ -71,7 +71,7 @@ def commands() -> Iterator[str]:
     yield (
         "`weft COMMAND --help` and `man weft COMMAND` show the same texts. `weft` exits with 0 on "
         "success, 1 on an error, and 2 if the node was launched but does not run "
-        "([all exit codes](../protocol/node.md#exit-codes)). "
+        "([all exit codes](scripting.md#exit-codes)). "
         "[Some variables](variables.md) have no option."
     )
     yield _table(

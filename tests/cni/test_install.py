@@ -1,4 +1,4 @@
-"""Files that setup-cni writes, keeps and removes: docs/protocol/cni.md#installed-files."""
+"""Files that setup-cni writes, keeps and removes: docs/reference/cni.md#installed-files."""
 
 from __future__ import annotations
 

@@ -5,7 +5,8 @@ the init container, the names and places of its volumes. The commands are script
 start a router that is held to Weave Net's protocol, and at its end leave what Weave Net leaves
 (:mod:`tests.weave_left`). Like that, the script refuses a host with the devices of another mode.
 
-Source of truth: docs/protocol/cni.md#installed-files, #kubernetes; docs/protocol/node.md#bridge.
+Source of truth: docs/reference/cni.md#installed-files, docs/protocol/cni.md#kubernetes;
+docs/protocol/bridge.md#layout.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Errors are one line of plain text; nothing that a client sends makes a traceback. The rights of
 callers are in :mod:`weftnet.api.guard`.
 
-Source of truth: docs/protocol/node.md#http-api, vectors.
+Source of truth: docs/reference/http-api.md#rules, vectors.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ SPEC: see :mod:`host.address_spec`; none: the default subnet. A POST that waits 
 withdrawn when its client disconnects. 400: the request is wrong; 503: the host or the allocator
 cannot do it now.
 
-Source of truth: docs/protocol/node.md#exposed-addresses, #http-api; vectors
-``http_api_samples.json``.
+Source of truth: docs/protocol/bridge.md#exposed-addresses, docs/reference/http-api.md#rules;
+vectors ``http_api_samples.json``.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@
 A name outside of the domain is ignored, and the status is 204 all the same. Weave Net does not have
 the second and the last request. 503: no address is served now, or the disk did not take the change.
 
-Source of truth: docs/protocol/dns.md#requests, vectors ``http_api_samples.json``.
+Source of truth: docs/reference/http-api.md#dns, vectors ``http_api_samples.json``.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 An option that changes nothing here is dropped with a warning. An option whose effect users rely on
 ends the command with a hint, unless it is turned off, as in ``--proxy=false``. Flags may have
-a value after "=", true or false, as in Weave Net. Source of truth: docs/protocol/node.md#options.
+a value after "=", true or false, as in Weave Net. Source of truth:
+docs/reference/scripting.md#legacy-options.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The commands are listed in :mod:`weftnet.cli.tree`. A user's error ends in one line on standard
 error, ``weft: <option>: what is wrong; what to do``, and exit code 1. Usage errors do so too, as in
-Weave Net. Source of truth: docs/protocol/node.md#options, #commands.
+Weave Net. Source of truth: docs/reference/scripting.md#legacy-options, #output.
 """
 
 from __future__ import annotations

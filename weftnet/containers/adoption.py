@@ -14,7 +14,7 @@ other end is in another namespace and has addresses. The container's id is found
 Weave's state file; without that file the link's name serves as the id. Then the link gets this
 node's alias, and from there on the container is like any other.
 
-Source of truth: docs/protocol/node.md#names, #records-and-recovery.
+Source of truth: docs/reference/host.md#names, docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations

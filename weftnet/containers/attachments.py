@@ -13,7 +13,7 @@ containers, and a detach of the same interface cancels the wait.
 The addresses of a container's first interface are allocated under the container's id, those of
 further interfaces under ``<id>:<interface>``.
 
-Source of truth: docs/protocol/node.md#attaching-a-container, docs/protocol/cni.md#add, #del,
+Source of truth: docs/protocol/attachments.md#attaching-a-container, docs/protocol/cni.md#add, #del,
 #stub-and-node.
 """
 

@@ -3,7 +3,8 @@
 The audit changes nothing, and leaves out containers that are being attached or detached. Addresses
 are compared only if the allocator can list them.
 
-Source of truth: docs/protocol/node.md#records-and-recovery; the output format is Weftnet's own.
+Source of truth: docs/protocol/attachments.md#records-and-recovery; the output format is Weftnet's
+own.
 """
 
 from __future__ import annotations

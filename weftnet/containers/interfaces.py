@@ -17,7 +17,7 @@ the pair with both ends on the host, and :meth:`Attacher.finish` does what Docke
 
 This module knows neither records nor locks, nor where addresses come from.
 
-Source of truth: docs/protocol/node.md#attaching-a-container, #records-and-recovery,
+Source of truth: docs/protocol/attachments.md#attaching-a-container, #records-and-recovery,
 docs/protocol/cni.md#add, #del.
 """
 

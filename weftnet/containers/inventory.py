@@ -4,7 +4,7 @@ This needs no path to a container's namespace: the kernel shows the container's 
 addresses by the namespace id (netnsid) of the host end's peer. So attachments are found even if
 their records are lost, and without access to the host's processes.
 
-Source of truth: docs/protocol/node.md#records-and-recovery.
+Source of truth: docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations

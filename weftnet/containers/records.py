@@ -5,7 +5,7 @@ route is ``destination`` or ``destination@gateway``. ``under_way`` is NULL excep
 attachment is being created or changed. Then it holds the addresses that were allocated under the
 same ident before and do not belong to the attachment.
 
-Source of truth: docs/protocol/node.md#records-and-recovery.
+Source of truth: docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations

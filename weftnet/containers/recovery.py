@@ -14,8 +14,8 @@ An attachment without a record, as after the loss of the state file, is adopted 
 that its interface has, because they are in use. The same holds for attachments of Weave Net on a
 node that replaced it in place (:mod:`weftnet.containers.adoption`).
 
-Source of truth: docs/protocol/node.md#records-and-recovery, #checked-behaviour (rows 310, 320,
-370).
+Source of truth: docs/protocol/attachments.md#records-and-recovery,
+docs/internals/smoke-tests.md#checked-behaviour (rows 310, 320, 370).
 """
 
 from __future__ import annotations

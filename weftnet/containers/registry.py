@@ -3,7 +3,7 @@
 Any task may read the registry. A record changes only through the :class:`LockedContainer` that
 :meth:`AttachmentRegistry.lock` yields, and it is on disk before readers and watchers see it.
 
-Source of truth: docs/protocol/node.md#records-and-recovery.
+Source of truth: docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations

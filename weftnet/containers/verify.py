@@ -1,7 +1,7 @@
 """Comparison of an attachment with its record, and repair of its host end.
 
-Source of truth: docs/protocol/node.md#records-and-recovery, docs/protocol/cni.md#other-commands
-(CHECK).
+Source of truth: docs/protocol/attachments.md#records-and-recovery,
+docs/protocol/cni.md#other-commands (CHECK).
 """
 
 from __future__ import annotations

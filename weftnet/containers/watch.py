@@ -4,7 +4,8 @@ The kernel notifies the node of each link that changes, and only that link is co
 are checked once a minute, because some settings change without a notification, and notifications
 can get lost. They are also checked after a bridge was recreated, since it has lost its ports.
 
-Source of truth: docs/protocol/node.md#bridge-settings, #records-and-recovery.
+Source of truth: docs/reference/host.md#bridge-settings,
+docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 The checks change nothing, and need no running node. ``fail`` means that the network cannot work
 like this; ``warn`` means that it will not work well, or not for all containers. Before the first
 launch, what the launch corrects is neither. Source of truth:
-docs/protocol/node.md#bridge-settings, #packet-filter, #checked-behaviour, #kernel-facts.
+docs/reference/host.md#bridge-settings, docs/protocol/packet-filter.md#tables,
+docs/internals/smoke-tests.md#checked-behaviour, docs/protocol/bridge.md#kernel-facts.
 """
 
 from __future__ import annotations

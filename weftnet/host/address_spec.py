@@ -3,7 +3,7 @@
 The forms are ``10.2.1.1/24``, ``ip:10.2.1.1/24``, ``net:10.2.1.0/24`` and ``net:default``.
 Addresses and subnets may be of either family; :mod:`weftnet.ipam.mapping` finds their numbers.
 
-Source of truth: docs/protocol/node.md#commands.
+Source of truth: docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations

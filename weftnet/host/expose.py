@@ -15,7 +15,7 @@ Two kinds of addresses are removed from the bridge automatically:
 - An address from a former address range, as soon as no container of this host is in its subnet.
   So is an IPv4 address of the range on a network that has become IPv6-only.
 
-Source of truth: docs/protocol/node.md#exposed-addresses, docs/protocol/node.md#commands;
+Source of truth: docs/protocol/bridge.md#exposed-addresses, docs/reference/scripting.md#output;
 docs/protocol/addresses.md#start.
 """
 

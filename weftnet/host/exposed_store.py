@@ -2,7 +2,7 @@
 
 These are IPv6 addresses that are not mapped, and the choice not to masquerade.
 
-Source of truth: docs/protocol/node.md#exposed-addresses.
+Source of truth: docs/protocol/bridge.md#exposed-addresses.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ the directory ``proc``, any other in ``root``, and symbolic links are followed a
 Files of the network namespace, such as ``/proc/sys/net`` and ``/sys/class/net``, need no
 translation: the node runs in the host's network namespace, so its own files show the host's state.
 
-Source of truth: docs/protocol/node.md#options (``--proc-path``, ``--host-root``).
+Source of truth: docs/reference/commands.md#weft-launch (``--proc-path``, ``--host-root``).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Checks of host settings that a node needs but does not change.
 
-Source of truth: docs/protocol/node.md#bridge-settings, #kernel-facts.
+Source of truth: docs/reference/host.md#bridge-settings, docs/protocol/bridge.md#kernel-facts.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Check of the overlay's address ranges against networks that this host already reaches.
 
 Routes with a destination count, in every table but that of local addresses. Routes by the network's
-own bridge never count. Source of truth: docs/protocol/node.md#overlap-check.
+own bridge never count. Source of truth: docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations

@@ -18,7 +18,8 @@
 Call all methods on the service's own event loop. A stop changes nothing on the host, so containers
 and host stay connected without the daemon. :mod:`weftnet.control.reset` removes everything.
 
-Source of truth: docs/protocol/node.md#bridge, #exposed-addresses, #packet-filter, #bridged-frames.
+Source of truth: docs/protocol/bridge.md#layout, #exposed-addresses,
+docs/protocol/packet-filter.md#tables, #bridged-frames.
 """
 
 from __future__ import annotations

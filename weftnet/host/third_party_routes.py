@@ -3,7 +3,7 @@
 The node causes routes by the addresses of its own bridge, and by the gateway addresses that it adds
 to the user's bridges. Other routes over a user's bridge are third-party routes, even that of an
 address which another program added to the bridge. Source of truth:
-docs/protocol/node.md#overlap-check.
+docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Plain records of the allocator's state, for status texts, reports and metrics.
 
-Source of truth: docs/protocol/addresses.md#status.
+Source of truth: docs/reference/status.md#ipam-status.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@
                fd77:6566:7400::H:C/64
     peers      ce:HH:00:00:00:HH     nickname hH
 
-Source of truth: docs/protocol/node.md#names (default range 10.32.0.0/12); the rest is our choice.
+Source of truth: docs/reference/host.md#names (default range 10.32.0.0/12); the rest is our choice.
 """
 
 from __future__ import annotations

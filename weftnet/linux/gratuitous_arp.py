@@ -2,8 +2,8 @@
 
 An announcement is sent as soon as the interface has the address, and repeated after 100 ms and
 after 1 s: the bridge's port may not forward yet, and a router on another host may still be learning
-(docs/protocol/node.md#attaching-a-container). One thread sends the repeats, so that no caller waits
-for them.
+(docs/protocol/attachments.md#attaching-a-container). One thread sends the repeats, so that no
+caller waits for them.
 
     Ethernet  ff:ff:ff:ff:ff:ff | own MAC | 0x0806
     ARP       0x0001 0x0800 6 4 0x0001 | own MAC | address | 00:00:00:00:00:00 | address

@@ -6,7 +6,7 @@ for containers whose ids begin alike. The whole container id is stored in the al
 
     <container id> SP <interface> [SP <label>]          at most 254 bytes
 
-Source of truth: docs/protocol/node.md#names, docs/protocol/cni.md#environment.
+Source of truth: docs/reference/host.md#names, docs/protocol/cni.md#environment.
 """
 
 from __future__ import annotations

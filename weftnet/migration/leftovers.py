@@ -14,7 +14,8 @@ their conditions and targets; comments do not count.
 Weave Net's IPsec policies select UDP by a mark, and name no request ID. Its associations have no
 distinguishing mark, so they are found by the pairs of hosts in those policies and in its rules.
 
-Source of truth: docs/protocol/node.md#rules-of-weave-net, #start-and-stop (names of sets).
+Source of truth: docs/protocol/packet-filter.md#rules-of-weave-net,
+docs/protocol/node.md#start-and-stop (names of sets).
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ restarted: after some months these are a good part of its range. So each pod wit
 Weave Net is recorded as if this node had attached it. :mod:`weftnet.cni.releases` then asks the
 container runtime which sandboxes exist, and releases the addresses of all other pods.
 
-Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/protocol/node.md#names
+Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/reference/host.md#names
 (names of files).
 """
 

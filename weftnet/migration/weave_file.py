@@ -10,7 +10,7 @@ Containers can write to some of the directories where the file may be. So only r
 opened, and a link in the last part of a path is not followed. A file in one of Docker's volumes is
 used only if the user names it.
 
-Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/protocol/node.md#names
+Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/reference/host.md#names
 (names of files).
 """
 

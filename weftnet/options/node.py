@@ -6,7 +6,7 @@ Each field declares one option: name, default and help, then further attributes 
 Each class is the group of options that one subsystem takes. A process's class inherits its groups,
 so none can have slots. Within a panel, the help lists the fields of the last base class first.
 
-Source of truth: docs/protocol/node.md#options.
+Source of truth: docs/reference/commands.md#weft-launch.
 """
 
 import socket

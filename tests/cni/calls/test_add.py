@@ -1,4 +1,4 @@
-"""ADD of weave-net, row for row: docs/protocol/cni.md#configuration, #add."""
+"""ADD of weave-net, row for row: docs/reference/cni.md#configuration, docs/protocol/cni.md#add."""
 
 from __future__ import annotations
 

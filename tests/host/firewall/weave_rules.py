@@ -1,8 +1,8 @@
-"""Rules that Weave Net writes into iptables; docs/protocol/node.md#rules-of-weave-net."""
+"""Rules that Weave Net writes into iptables; docs/protocol/packet-filter.md#rules-of-weave-net."""
 
 from __future__ import annotations
 
-#: Every rule of docs/protocol/node.md#rules-of-weave-net, with and without a policy controller.
+#: Every rule of Weave Net, with and without a policy controller.
 FILTER = """
 -N WEAVE-NPC
 -N WEAVE-NPC-EGRESS

@@ -1,6 +1,6 @@
 """Tests of containers that are attached by command to running nodes.
 
-Ref: docs/protocol/node.md#checked-behaviour.
+Ref: docs/internals/smoke-tests.md#checked-behaviour.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 For a longer run: WEFT_CHURN_S=300, with WEFT_CHURN_SEED=... for other random choices. The seed
 alone does not repeat a run, because the timing of requests and kills differs.
 
-Ref: docs/guides/containers.md (``weft audit``); docs/protocol/node.md#records-and-recovery.
+Ref: docs/guides/containers.md (``weft audit``); docs/protocol/attachments.md#records-and-recovery.
 """
 
 from __future__ import annotations

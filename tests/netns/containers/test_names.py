@@ -1,8 +1,7 @@
 """Containers find each other by name: real clients on three hosts, deaths, a replaced Weave Net.
 
-Source of truth: docs/guides/dns.md, docs/protocol/dns.md, docs/protocol/node.md#checked-behaviour
-(rows
-200 to 295).
+Source of truth: docs/guides/dns.md, docs/protocol/dns.md,
+docs/internals/smoke-tests.md#checked-behaviour (rows 200 to 295).
 """
 
 from __future__ import annotations

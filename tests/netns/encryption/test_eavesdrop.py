@@ -2,7 +2,7 @@
 
 Ref: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#encryption;
 docs/protocol/sleeve.md#datagrams; docs/design/cipher.md;
-docs/protocol/node.md#checked-behaviour, row 110.
+docs/internals/smoke-tests.md#checked-behaviour, row 110.
 """
 
 from __future__ import annotations

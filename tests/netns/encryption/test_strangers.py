@@ -1,7 +1,7 @@
 """Tests of hosts that do not know the password, or that only try to disturb.
 
 Ref: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#encryption;
-docs/protocol/node.md#options.
+docs/reference/commands.md#weft-launch.
 """
 
 from __future__ import annotations

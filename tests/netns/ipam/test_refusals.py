@@ -1,6 +1,7 @@
 """Tests that nodes refuse contradictory settings and full disks with a reason, and run on.
 
-Ref: docs/protocol/node.md#checked-behaviour, rows 360, 362; docs/protocol/addresses.md#donation.
+Ref: docs/internals/smoke-tests.md#checked-behaviour, rows 360, 362;
+docs/protocol/addresses.md#donation.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Tests of commands to a running node of a mesh, and of the options for its start.
 
-Ref: docs/protocol/node.md#options, docs/protocol/node.md#commands,
-docs/protocol/node.md#checked-behaviour (rows 115, 150, 175, 700); docs/protocol/mesh.md#dialling.
+Ref: docs/reference/commands.md#weft-launch, docs/reference/scripting.md#output,
+docs/internals/smoke-tests.md#checked-behaviour (rows 115, 150, 175, 700);
+docs/protocol/mesh.md#dialling.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Tests of what the mesh learns about the path to a neighbour: MTU, address, and failure.
 
 Ref: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#life-of-a-connection,
-docs/protocol/sleeve.md#sending-frames; docs/protocol/node.md#checked-behaviour, rows 105, 190.
+docs/protocol/sleeve.md#sending-frames; docs/internals/smoke-tests.md#checked-behaviour, rows 105,
+190.
 """
 
 from __future__ import annotations

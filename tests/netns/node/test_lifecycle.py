@@ -1,6 +1,6 @@
 """Tests of whole nodes: bridge, names, packet filter, reset.
 
-Ref: docs/protocol/node.md#checked-behaviour.
+Ref: docs/internals/smoke-tests.md#checked-behaviour.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """This node's connections and targets, and the path to each peer, for status and report.
 
-Source of truth: docs/protocol/node.md#status-texts, docs/protocol/paths.md#status, vectors
+Source of truth: docs/reference/status.md#status-texts, docs/reference/status.md#paths, vectors
 ``http_api_samples.json``; the words of Info are those of Weave Net 2.8.1 mesh/status.go,
 newLocalConnectionStatusSlice.
 """

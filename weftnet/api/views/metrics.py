@@ -2,7 +2,7 @@
 
 The counters of the data path live in the router's C code, not here. Unknown values are left out:
 without a router there are no figures of the data path. Source of truth:
-docs/protocol/node.md#metrics, vectors.
+docs/reference/metrics.md#metrics, vectors.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, 
 BridgeRepairs, Sequence, Counters, Forwarders; in Router: MACsTotal; in each connection: Name to
 RetryAt. Without a router these are empty or null.
 
-Source of truth: docs/protocol/node.md#report; where its keys and the vectors differ (``Dest``, null
-for ``Targets``), the vectors win.
+Source of truth: docs/reference/status.md#report; where its keys and the vectors differ (``Dest``,
+null for ``Targets``), the vectors win.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ since other routers choose them; literal text stays as it is.
 
 Rules: any text parses or raises :class:`TemplateError`, any data render or raise
 :class:`RenderError`. Steps, depth and length are bounded: templates come from clients. Source of
-truth: docs/protocol/node.md#http-api, vectors; Go text/template for the words of errors.
+truth: docs/reference/http-api.md#rules, vectors; Go text/template for the words of errors.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, IpamView
 from weftnet.ipam.wire import ENTRIES_MAX
 
-#: The MTU of a bridge with Weave Net's fast datapath (docs/protocol/node.md#mtu).
+#: The MTU of a bridge with Weave Net's fast datapath (docs/protocol/bridge.md#mtu).
 FAST_MTU: Final = 1376
 #: Most unreachable owners with a warning each.
 _OWNERS_MAX: Final = 3

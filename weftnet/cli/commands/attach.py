@@ -1,7 +1,7 @@
 """Commands about containers: attach, detach, ps, audit, attach-bridge, bridge-type.
 
 The first four are requests to the node's API. The last two work directly on the host. Source of
-truth: docs/protocol/node.md#attaching-a-container, #commands.
+truth: docs/protocol/attachments.md#attaching-a-container, docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations

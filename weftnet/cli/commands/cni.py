@@ -1,6 +1,6 @@
 """The command ``weft setup-cni``, which installs the CNI plugins and their configuration.
 
-:mod:`weftnet.cni.install` writes them. Source of truth: docs/protocol/cni.md#installed-files.
+:mod:`weftnet.cni.install` writes them. Source of truth: docs/reference/cni.md#installed-files.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 ``setup`` and ``docker-bridge-ip`` work as in Weave Net. Commands that Weave Net itself removed, or
 had for its Docker proxy, print a hint and exit with code 1. The help lists none of them.
-Source of truth: docs/protocol/node.md#commands.
+Source of truth: docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations

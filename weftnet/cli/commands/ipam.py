@@ -1,6 +1,6 @@
 """Commands about IP address management: prime, rmpeer.
 
-Source of truth: docs/protocol/node.md#commands, docs/protocol/addresses.md#take-over.
+Source of truth: docs/reference/scripting.md#output, docs/protocol/addresses.md#take-over.
 """
 
 from __future__ import annotations

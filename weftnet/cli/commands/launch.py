@@ -1,6 +1,6 @@
 """Commands that run a node or one of its processes: launch, control, router.
 
-Source of truth: docs/protocol/node.md#options, #start-and-stop.
+Source of truth: docs/reference/commands.md#weft-launch, docs/protocol/node.md#start-and-stop.
 """
 
 from __future__ import annotations

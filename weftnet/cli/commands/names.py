@@ -1,7 +1,7 @@
 """Commands about DNS: dns-add, dns-remove, dns-lookup, dns-args.
 
 dns-lookup queries the node's DNS server; the others use its API. Source of truth:
-docs/protocol/node.md#commands.
+docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations

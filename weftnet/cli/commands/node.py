@@ -1,7 +1,7 @@
 """Commands that talk to a running node: status, report, connect, forget, stop.
 
 All but stop use the HTTP API. Source of truth:
-docs/protocol/node.md#commands.
+docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ checks the range itself (:mod:`weftnet.kube.checks`). An IPv6 prefix is treated 
 the default range, and also refused on a host without IPv6. An IPv6-only network puts the IPv4 range
 on no interface, so that is not checked.
 
-Source of truth: docs/protocol/node.md#overlap-check.
+Source of truth: docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 While its container is stopped, a persistent attachment keeps its record, and with that its
 addresses and names. It ends by a detach or with the container's removal.
 
-Source of truth: docs/protocol/node.md#lasting-attachments.
+Source of truth: docs/protocol/attachments.md#persistent-attachments.
 """
 
 from __future__ import annotations

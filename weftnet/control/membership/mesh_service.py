@@ -8,7 +8,7 @@ the host boots: they are looked up again.
 
 The peers to begin with: with ``resume``, and after a run without a clean shutdown, the stored ones;
 else the given ones. Source of truth: docs/protocol/mesh.md#dialling,
-docs/protocol/node.md#start-and-stop, docs/protocol/node.md#checked-behaviour (row 175).
+docs/protocol/node.md#start-and-stop, docs/internals/smoke-tests.md#checked-behaviour (row 175).
 """
 
 from __future__ import annotations

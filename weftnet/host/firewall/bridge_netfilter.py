@@ -5,7 +5,7 @@ forwarded packets would then disconnect virtual machines on other bridges. So a 
 module switches this default off; the network's bridge has a setting of its own
 (:func:`weftnet.host.bridge.repair`).
 
-Source of truth: docs/protocol/node.md#bridge-settings.
+Source of truth: docs/reference/host.md#bridge-settings.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The node's nftables table of the bridge family, whose rules can match ports of a bridge.
 
-Source of truth: docs/protocol/node.md#bridged-frames.
+Source of truth: docs/protocol/packet-filter.md#bridged-frames.
 """
 
 from __future__ import annotations

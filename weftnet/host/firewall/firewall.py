@@ -4,7 +4,7 @@ The owner passes the whole desired state as :class:`HostRules`. If a table diffe
 after the last transaction, it is replaced as a whole. A failed transaction changes nothing, and the
 next call tries again. :mod:`weftnet.host.firewall.reconciler` decides when to check.
 
-Source of truth: docs/protocol/node.md#packet-filter;
+Source of truth: docs/protocol/packet-filter.md#tables;
 docs/protocol/addresses.md#owned-ranges-on-the-host.
 """
 

@@ -7,7 +7,7 @@ by a container's port only if its source is in a subnet of that container. IPv6 
 scope (``ff02::/16``) reach all, since their senders are link-local and have no subnet. So do the
 router's IGMP queries, which come from 0.0.0.0.
 
-Source of truth: docs/protocol/node.md#bridged-frames.
+Source of truth: docs/protocol/packet-filter.md#bridged-frames.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ source address. IPv6 is checked likewise (:mod:`weftnet.host.firewall.port_secur
 network has a prefix, or a container has got an IPv6 address. Otherwise only its MAC is.
 
 Port security is off by default: it breaks containers that share an address (VRRP), or that bridge
-for others. Source of truth: docs/protocol/node.md#bridged-frames.
+for others. Source of truth: docs/protocol/packet-filter.md#bridged-frames.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ explicit denies.
 A table may belong to one program, and then no other can change its rules. The node has to ask that
 program instead: see :mod:`weftnet.host.firewall.firewalld`.
 
-Source of truth: docs/protocol/node.md#packet-filter.
+Source of truth: docs/protocol/packet-filter.md#tables.
 """
 
 from __future__ import annotations

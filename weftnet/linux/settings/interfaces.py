@@ -1,6 +1,6 @@
 """Settings of an interface under /proc/sys/net, in the calling thread's network namespace.
 
-The settings have two purposes (docs/protocol/node.md#bridge-settings): neighbours quickly notice
+The settings have two purposes (docs/reference/host.md#bridge-settings): neighbours quickly notice
 that an address has moved to another MAC, and no router advertisement of one container reaches
 another or the host (CVE-2020-11091). The container's own /proc is not needed: the host's shows the
 namespace that the thread has entered.

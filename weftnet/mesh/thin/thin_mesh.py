@@ -9,7 +9,8 @@ everybody, and none of their connections is closed.
 A thousand nodes may have the same configured peer, or each of them all others. Such a peer is
 *relayed*: it counts as connected while it is in the topology, and is dialled otherwise.
 
-Source of truth: docs/protocol/mesh.md#direct-peers-in-a-thin-mesh, docs/protocol/mesh.md#thin-mesh.
+Source of truth: docs/protocol/mesh.md#configured-peers-in-a-thin-mesh,
+docs/protocol/mesh.md#thin-mesh.
 """
 
 from __future__ import annotations

@@ -8,7 +8,8 @@ preferred.
 The path to the namespace is in the verbose status of containerd and CRI-O (``info``, JSON).
 cri-dockerd does not give it.
 
-Source of truth: docs/protocol/node.md#attaching-a-container, #commands.
+Source of truth: docs/protocol/attachments.md#attaching-a-container,
+docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
