@@ -26,9 +26,9 @@ from weftnet.cni.fields import Address, Interface, Network
 from weftnet.cni.result import Result, Route, decode, parse_routes, version_of
 from weftnet.host.address_spec import is_host_address
 from weftnet.ipam.mapping import AddressMapping
+from weftnet.options.common import DEFAULT_BRIDGE
 
 CONFIG_LEN_MAX: Final = 1 << 20
-DEFAULT_BRIDGE: Final = "weave"
 DEFAULT_TIMEOUT_S: Final = 25.0
 _TIMEOUT_MAX_S: Final = 3600
 DEFAULT_GRACE_S: Final = 60

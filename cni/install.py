@@ -27,8 +27,8 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.cni.config import DEFAULT_BRIDGE
 from weftnet.cni.result import SUPPORTED, at_least
+from weftnet.options.common import DEFAULT_BRIDGE
 
 PLUGIN_DIRECTORIES: Final = (Path("/opt/cni/bin"), Path("/home/kubernetes/bin"))
 CONFLIST: Final = "10-weave.conflist"

@@ -35,7 +35,8 @@ from weftnet.cni.releases import file_name, store_as_del
 from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request
 from weftnet.containers.ended import ENDED_S
 from weftnet.containers.runtimes.names import cri_sockets
-from weftnet.host.files import PROC, HostFiles
+from weftnet.host.files import HostFiles
+from weftnet.options.common import PROC
 
 log = logging.getLogger(__name__)
 

@@ -42,6 +42,7 @@ from weftnet.linux.event_socket import watch_route_events
 from weftnet.linux.routes import ADDRESS_GROUP, is_local, route
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Event
+from weftnet.options.common import DEFAULT_PORT
 from weftnet.router.connections.forwarder import (
     SILENT_S,
     SLOW_HEARTBEAT_S,
@@ -103,7 +104,7 @@ class SleeveConnections:
         box: Box,
         emit: Callable[[ToControl], None],
         kernel_mtu: Callable[[str, int, str], int],
-        port: int = 6783,
+        port: int = DEFAULT_PORT,
         host: str = "",
     ) -> None:
         self._datapath = datapath

@@ -33,6 +33,7 @@ from weftnet.base.timer_scale import scaled
 from weftnet.base.timers import last_tick
 from weftnet.contract.overlays import FRAGMENTS_ACK, HEARTBEAT_ACK, MTU_ACK
 from weftnet.native import lib
+from weftnet.options.common import DEFAULT_PORT
 from weftnet.router.connections.path_mtu import PathMtu, too_small
 
 FAST_HEARTBEAT_S: Final = 0.5
@@ -130,7 +131,7 @@ class Forwarder:
         port: int = 0,
         established: bool = False,
         acked: bool = False,
-        own_port: int = 6783,
+        own_port: int = DEFAULT_PORT,
         unreached_before: bool = False,
         tick_origin: float = 0.0,
     ) -> None:

@@ -18,7 +18,7 @@ from tests.api.views import forwarder, live, member, node, target
 from tests.control.processes import ROOT, weft
 from tests.control.router_link.fake_router import READY
 from weftnet.api.views import status
-from weftnet.cli.commands.own_bridge import own_bridge
+from weftnet.cli.client import own_bridge
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.run_lock import LOCK_NAME
 from weftnet.state.own_bridge import save_bridge

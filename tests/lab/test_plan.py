@@ -10,6 +10,7 @@ import pytest
 
 from weftnet.base.errors import ConfigError
 from weftnet.lab import plan, preflight
+from weftnet.options.common import Topology
 
 
 @pytest.mark.parametrize(
@@ -22,7 +23,7 @@ from weftnet.lab import plan, preflight
         (1, "line", []),
     ],
 )
-def test_links(nodes: int, topology: plan.Topology, expected: list[tuple[int, int]]) -> None:
+def test_links(nodes: int, topology: Topology, expected: list[tuple[int, int]]) -> None:
     assert list(plan.links(nodes, topology)) == expected
 
 

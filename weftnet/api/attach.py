@@ -43,6 +43,7 @@ from weftnet.linux.interface_names import DEFAULT_IFNAME
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.options.common import DEFAULT_BRIDGE
 
 _JSON: Final = "application/json"
 _CLIENT_GONE: Final = 499
@@ -80,7 +81,7 @@ class ContainerHost(msgspec.Struct, frozen=True):
     """
 
     attachments: Attachments
-    bridge: str = "weave"
+    bridge: str = DEFAULT_BRIDGE
     owned: Callable[[], Owned] | None = None
     persistent: PersistentAttachments | None = None
 

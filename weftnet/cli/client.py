@@ -23,6 +23,7 @@ from weftnet.base.http_request import (
     ServerDownError,
     request,
 )
+from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_PREFIX
 
 JSON: Final = "application/json"
 EXIT_NOT_LAUNCHED: Final = 1
@@ -201,3 +202,19 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
                 )
     text = f"the node at {where} is not running; run 'weft launch --detach'"
     return NodeUnreachableError(text, EXIT_NOT_RUNNING)
+
+
+def own_bridge(given: str | None, http_addr: str, db_prefix: str = DEFAULT_PREFIX) -> str:
+    """Return ``given``, else the bridge of the node that runs or ran last here, else ``weave``."""
+    from weftnet.state.own_bridge import last_bridge
+
+    return given or running_bridge(http_addr) or last_bridge(db_prefix) or DEFAULT_BRIDGE
+
+
+def running_bridge(http_addr: str) -> str:
+    """Return the bridge that the node at this address reports; "" if it reports none."""
+    try:
+        found = get(http_addr, "/status", JSON).json()
+        return str(found["Router"]["Bridge"] or "")
+    except (WeftError, ValueError, KeyError, TypeError):
+        return ""

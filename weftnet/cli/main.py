@@ -19,7 +19,7 @@ import typer
 
 from weftnet.base.errors import AccessDeniedError, WeftError
 from weftnet.cli.hints import command_first, command_line
-from weftnet.cli.output import tolerate_encoding
+from weftnet.cli.terminal import tolerate_encoding
 from weftnet.cli.tree import AS_SERVICE, COMMANDS, Root
 
 EXIT_USER_ERROR: Final = 1

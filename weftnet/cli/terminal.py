@@ -1,10 +1,13 @@
-"""Colours and table headings on a terminal. Redirected output stays plain.
+"""Output: colours and table headings on a terminal only, and encodings other than UTF-8.
 
 The module does not use rich, whose import would slow down short commands.
 """
 
 from __future__ import annotations
 
+import codecs
+import io
+import json
 import os
 import re
 import sys
@@ -19,6 +22,9 @@ _MARKS: Final = (
     (re.compile(r"\b(?:pending|connecting|retrying)\b|^warn\b", re.MULTILINE), _YELLOW),
     (re.compile(r"\bfailed\b|\bunreachable!|^fail\b", re.MULTILINE), _RED),
 )
+_HANDLER: Final = "weft"
+#: ASCII replacements for the characters that our own messages use.
+_PLAIN: Final = {"→": "->", "←": "<-", "…": "...", "×": "x", "µ": "u"}
 
 
 def is_terminal() -> bool:
@@ -47,3 +53,20 @@ def _colour(colour: str, text: str) -> str:
     if not is_terminal() or "NO_COLOR" in os.environ or os.environ.get("TERM") == "dumb":
         return text
     return f"\x1b[{colour}m{text}\x1b[0m"
+
+
+def tolerate_encoding() -> None:
+    """Write what the encoding lacks as ASCII instead of failing. The escapes are valid in JSON."""
+    codecs.register_error(_HANDLER, _replace)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and codecs.lookup(stream.encoding).name != "utf-8":
+            stream.reconfigure(errors=_HANDLER)
+
+
+def _replace(error: UnicodeError) -> tuple[str | bytes, int]:
+    if not isinstance(error, UnicodeEncodeError):
+        raise error
+    character = error.object[error.start]
+    if "\udc80" <= character <= "\udcff":  # a byte of a file's name that could not be decoded
+        return character.encode("ascii", "surrogateescape"), error.start + 1
+    return _PLAIN.get(character) or json.dumps(character)[1:-1], error.start + 1

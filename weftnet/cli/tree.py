@@ -52,7 +52,7 @@ COMMANDS: Final = {
     **dict.fromkeys(("version", "help"), ("about", _DIAGNOSIS)),
     **dict.fromkeys(("control", "router"), ("launch", _SERVICES)),
     **dict.fromkeys(("kube-init", "kube-node", "kube-spare"), ("kube", _SERVICES)),
-    "kube-uninstall": ("kube_uninstall", _SERVICES),
+    "kube-uninstall": ("kube", _SERVICES),
 }
 #: The module of all commands that the help does not list.
 _HIDDEN: Final = "compat"

@@ -39,6 +39,7 @@ from weftnet.linux.interface_names import (
 from weftnet.linux.link_requests import Route
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
+from weftnet.options.common import DEFAULT_BRIDGE
 
 ADDRESSES_MAX: Final = 64
 ROUTES_MAX: Final = 256
@@ -64,7 +65,7 @@ class AttachRequest(msgspec.Struct, frozen=True):
     container: str
     netns: Netns | None
     ifname: str = DEFAULT_IFNAME
-    bridge: str = "weave"
+    bridge: str = DEFAULT_BRIDGE
     addresses: tuple[AddressSpec, ...] = ()
     fixed: tuple[Interface, ...] = ()
     routes: tuple[Route, ...] = ()

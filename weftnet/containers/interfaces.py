@@ -55,6 +55,7 @@ from weftnet.linux.settings.interfaces import (
     guard_container_end,
     guard_host_end,
 )
+from weftnet.options.common import DEFAULT_BRIDGE
 
 #: Longest time that an attachment waits for the bridge's port to forward.
 _FORWARDING_TIMEOUT_S: Final = 1.0
@@ -79,7 +80,7 @@ class DesiredInterface(msgspec.Struct, frozen=True):
     container: str
     addresses: tuple[Interface, ...] = ()
     ifname: str = DEFAULT_IFNAME
-    bridge: str = "weave"
+    bridge: str = DEFAULT_BRIDGE
     routes: tuple[Route, ...] = ()
     mtu: int | None = None
     mac: str | None = None

@@ -24,13 +24,14 @@ from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
 from weftnet.linux import openvswitch
-from weftnet.linux.devices import DEFAULT_BRIDGE, FAST_DATAPATH, VXLAN
+from weftnet.linux.devices import FAST_DATAPATH, VXLAN
 from weftnet.linux.flow_filters import remove_filters
 from weftnet.linux.guards import Guards
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.iproute import find_link, kind_of, netlink, remove_link
 from weftnet.linux.xfrm import Ipsec
 from weftnet.migration import leftovers
+from weftnet.options.common import DEFAULT_BRIDGE
 
 #: Prefix of the names of all links that a node creates, at both ends of a pair.
 PREFIX: Final = "vethwe"

@@ -32,7 +32,7 @@ from weftnet.doctor.managers import examine_managers
 from weftnet.doctor.weave_docker import examine_docker, examine_docker_host
 from weftnet.host import bridge as bridges
 from weftnet.host import overlap
-from weftnet.host.files import PROC, HostFiles
+from weftnet.host.files import HostFiles
 from weftnet.host.firewall import bridge_netfilter, firewalld, reverse_path, ruleset, third_party
 from weftnet.host.firewall.chain_analysis import Scope
 from weftnet.host.firewall.chain_flows import Overlay
@@ -47,7 +47,7 @@ from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
 from weftnet.migration import leftovers
-from weftnet.options.common import DEFAULT_RANGE
+from weftnet.options.common import DEFAULT_RANGE, PROC
 
 _REACHABLE_MS: Final = "5000"
 

@@ -20,8 +20,8 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.linux.netns import Netns
+from weftnet.options.common import PROC
 
-PROC: Final = "/proc"
 #: The limit of symbolic links in one path, as in the kernel.
 _LINKS_MAX: Final = 40
 

@@ -16,6 +16,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.linux.settings import forwarding
+from weftnet.options.common import DEFAULT_BRIDGE
 
 DROP_INS: Final = Path(__file__).resolve().parents[1] / "host" / "dropins"
 #: Drop-in → directory and name on the host, and the command that makes a running program read it.
@@ -39,7 +40,7 @@ class Report(Protocol):
 
 
 def prepare(
-    files: HostFiles, into: Report, plan: AddressPlan = IPV4_ONLY, bridge: str = "weave"
+    files: HostFiles, into: Report, plan: AddressPlan = IPV4_ONLY, bridge: str = DEFAULT_BRIDGE
 ) -> None:
     """Prepare the host for the plan's families; add a warning for each step that fails.
 

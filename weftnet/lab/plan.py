@@ -13,13 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import Literal
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
-
-Topology = Literal["mesh", "line", "ring"]
-TOPOLOGIES: tuple[Topology, ...] = ("mesh", "line", "ring")
+from weftnet.options.common import TOPOLOGIES, Topology
 
 NODES_MAX = 200
 UNDERLAY_PREFIX_LEN = 24

@@ -14,7 +14,6 @@ VXLAN: Final = "vethwe-vx{}"
 FAST_DATAPATH: Final = "datapath"
 #: Prefix in a device's alias. The device's usual name follows, so that a renamed device is found.
 USUAL_NAME: Final = "weft:"
-DEFAULT_BRIDGE: Final = "weave"
 
 
 def index_of(link: str) -> int:

@@ -4,7 +4,7 @@ They are apart from :mod:`weftnet.options.node`, whose import would slow down sh
 """
 
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal, get_args
 
 from weftnet.options.declaration import Option, Panel
 
@@ -17,6 +17,9 @@ DEFAULT_HTTP_PORT: Final = 6784
 DEFAULT_HTTP_ADDR: Final = f"/run/weave/weave.sock,127.0.0.1:{DEFAULT_HTTP_PORT}"
 DEFAULT_PREFIX: Final = "/var/lib/weave/weft-"
 PROC: Final = "/proc"
+#: The choices of ``weft demo --topology``, which the lab builds.
+Topology = Literal["mesh", "line", "ring"]
+TOPOLOGIES: Final[tuple[Topology, ...]] = get_args(Topology)
 
 
 def _bridge_name(name: str) -> str:

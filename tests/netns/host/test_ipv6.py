@@ -261,7 +261,7 @@ def test_a_host_that_starts_to_forward_keeps_its_advertised_route(world: World, 
 
     until_sync(receives, "a route by advertisement")
     if by == "kube-init":
-        world.spaces.call(world.host, lambda: enable_forwarding(Family.IPV6))
+        world.spaces.call(world.host, lambda: enable_forwarding(Family.IPV6, "weave"))
     elif by == "the remedy":
         warning = world.spaces.call(world.host, lambda: warnings_of("weave", [Family.IPV6]))[0]
         world.sh(warning.remedy.split("'")[1])

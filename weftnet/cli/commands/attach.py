@@ -19,7 +19,7 @@ import typer
 from weftnet.base.errors import AccessDeniedError, ConfigError, WeftError
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
-from weftnet.cli.commands.own_bridge import own_bridge
+from weftnet.cli.client import own_bridge
 from weftnet.cli.hints import ADDRESS, command_line
 from weftnet.cli.terminal import is_terminal, table
 from weftnet.host.address_spec import FixedAddress, parse_specs

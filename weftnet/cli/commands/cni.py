@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.cli import options as opt
-from weftnet.cli.commands.own_bridge import running_bridge
+from weftnet.cli.client import running_bridge
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX
 
 _POLL_S: Final = 0.5

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import sys
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
 from weftnet.cli import options as opt
 from weftnet.cli.processes import replace_process
-
-#: Same as in weftnet.lab.plan, which the command line must not import; a test compares.
-TOPOLOGIES: Final = ("mesh", "line", "ring")
+from weftnet.options.common import TOPOLOGIES
 
 app = typer.Typer()
 

@@ -17,12 +17,12 @@ from weftnet.api.http_addr import parse_http_addrs
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
 from weftnet.cli import options as opt
-from weftnet.cli.commands.own_bridge import own_bridge
+from weftnet.cli.client import own_bridge
 from weftnet.cli.hints import ADDRESS
 from weftnet.cli.terminal import highlight
 from weftnet.cli.waiting import reporting_waits
 from weftnet.host.address_spec import parse_specs
-from weftnet.options.common import DEFAULT_HTTP_ADDR
+from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE
 
 EXIT_FAILED: Final = 1
 
@@ -145,7 +145,7 @@ def doctor(
             "--ipalloc-range",
             metavar="CIDR",
             envvar="IPALLOC_RANGE",
-            show_default="10.32.0.0/12",
+            show_default=DEFAULT_RANGE,
             help="Address range to check against the host's routes.",
         ),
     ] = None,

@@ -1,4 +1,4 @@
-"""The commands of the DaemonSet's pods: ``weft kube-init``, ``kube-node`` and ``kube-spare``.
+"""The commands of pods: ``weft kube-init``, ``kube-node``, ``kube-spare``, ``kube-uninstall``.
 
 A pod is configured by its environment, with Weave Net's variable names, so that existing manifests
 keep working. This module turns the variables into options of ``weft launch``. Control reads some of
@@ -18,9 +18,10 @@ import typer
 
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import options as opt
-from weftnet.cli.commands.cni import PluginDir, writable_plugin_dir
+from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir, writable_plugin_dir
 from weftnet.kube import spare
 from weftnet.options import variables
+from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX, PROC
 from weftnet.options.declaration import Option
 from weftnet.options.variables import DECLARED, METRICS_ADDR, given_node_name, read_flag, read_text
 
@@ -70,6 +71,18 @@ Examples:
   WEFT_SPARE_SOCKET=/run/pod/spare.sock weft kube-spare
 """
 
+_UNINSTALL = """
+Remove Weftnet from a Kubernetes host, from a pod of the manifest uninstall.yaml. Removes the CNI
+configuration and plugins, the bridge, the rules, the drop-ins, the state and the Node's condition.
+Once no host has a pod of weave-net, it also deletes the ConfigMap.
+
+Refused while the DaemonSet weave-net has a pod on this host. It may be repeated.
+
+Examples:
+
+  NODE_NAME=node1 weft kube-uninstall --host-root /host
+"""
+_DELETE_FIRST: Final = "so nothing was changed; delete the DaemonSet weave-net first"
 #: Missing if the kernel has no IPv6.
 _IPV6: Final = Path("/proc/net/if_inet6")
 
@@ -96,7 +109,7 @@ def kube_node(context: typer.Context) -> None:
 
 def _launch_words(given: list[str]) -> list[str]:
     """Return the words of ``weft launch``, and put the Secret into the environment."""
-    from weftnet.host.files import PROC, HostFiles
+    from weftnet.host.files import HostFiles
     from weftnet.kube.secret import password_variables
     from weftnet.migration.conflicts import has_weave_net
 
@@ -170,7 +183,7 @@ def kube_init(
     from weftnet.base.address_plan import parse_plan
     from weftnet.base.version import VERSION
     from weftnet.cni import install
-    from weftnet.host.files import PROC, HostFiles
+    from weftnet.host.files import HostFiles
     from weftnet.kube.failures import reporting_failures
     from weftnet.kube.prepare import prepare
 
@@ -185,3 +198,59 @@ def kube_init(
         print(line)
     for line in into.warnings:
         print(f"weft: kube-init: {line}", file=sys.stderr)
+
+
+@app.command("kube-uninstall", help=_UNINSTALL)
+def kube_uninstall(
+    *,
+    plugin_dir: PluginDir = None,
+    config_dir: ConfigDir = DEFAULT_CONFIG_DIR,
+    host_root: opt.HostRoot = "",
+    db_prefix: opt.DbPrefix = DEFAULT_PREFIX,
+    control_socket: opt.ControlSocket = DEFAULT_CONTROL_SOCKET,
+) -> None:
+    """Remove Weftnet from a Kubernetes host."""
+    import anyio
+
+    from weftnet.cli.removal import Removal
+    from weftnet.cni.install import plugin_directory
+    from weftnet.control.reset import Keep
+    from weftnet.control.run_lock import RunLock
+    from weftnet.host.files import HostFiles
+    from weftnet.host.firewall import firewalld
+    from weftnet.kube import uninstall
+    from weftnet.kube.settings import node_name
+    from weftnet.state.own_bridge import last_bridge
+
+    api, name = uninstall.api_of(os.environ), node_name(os.environ)
+    files = HostFiles.of(host_root, PROC)
+    node = Removal("kube-uninstall", db_prefix, control_socket)
+    lock = RunLock(control_socket)
+    # a pod between two crashes holds no lock, and one that was deleted by force is not listed
+    if pod := anyio.run(uninstall.find_network_pod, api, name):
+        raise ConfigError(f"kube-uninstall: {name} still has the pod {pod}, {_DELETE_FIRST}")
+    if lock.holder() is not None:
+        raise ConfigError(f"kube-uninstall: a node still runs on {name}, {_DELETE_FIRST}")
+    with lock:
+        plugins = plugin_directory(plugin_dir)
+        node.remove_plugins(plugins, config_dir)
+        bridge = last_bridge(db_prefix) or DEFAULT_BRIDGE
+        node.clean_host(bridge, Keep.ZONE)  # before the state, which names the bridge
+        node.remove_state(bridge)
+        node.remove_pod_files(files, plugins, config_dir)
+        _remove_run_files(control_socket.parent)
+    if anyio.run(firewalld.knows, bridge):
+        command = firewalld.command(bridge, "remove")
+        node.warn(f"firewalld still lists the bridge; on the host, run: {command}")
+    anyio.run(uninstall.remove_condition, api, name)
+    anyio.run(uninstall.remove_annotation, api, name)
+    if anyio.run(uninstall.remove_peer_list, api):
+        print("the ConfigMap weave-net is deleted")
+    print(f"Weftnet is removed from {name}")
+
+
+def _remove_run_files(directory: Path) -> None:
+    """Remove the node's sockets, its locks and the time at which it last served."""
+    for pattern in ("*.sock", "*.sock.*", "*.lock"):
+        for path in directory.glob(pattern):
+            path.unlink(missing_ok=True)

@@ -16,10 +16,16 @@ import typer
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client, pod
 from weftnet.cli import options as opt
+from weftnet.cli.client import running_bridge
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir
 from weftnet.cli.commands.ipam import ipam_error
-from weftnet.cli.commands.own_bridge import running_bridge
-from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_HTTP_ADDR, DEFAULT_PREFIX
+from weftnet.options.common import (
+    DEFAULT_BRIDGE,
+    DEFAULT_CONTROL_SOCKET,
+    DEFAULT_HTTP_ADDR,
+    DEFAULT_PREFIX,
+    PROC,
+)
 
 app = typer.Typer()
 
@@ -32,7 +38,6 @@ _NAMES_MAX: Final = 10
 _ID_SHOWN_LEN: Final = 12
 #: Owner of the bridge's own addresses, which do not prevent a drain.
 _EXPOSE: Final = "weave:expose"
-_DEFAULT_BRIDGE: Final = "weave"
 _WEAVE_NET_PORT: Final = 6783
 
 _DRAIN = """
@@ -163,7 +168,7 @@ def reset(
     if not yes and sys.stdin is not None and sys.stdin.isatty():
         _confirm(http_addr)
     bridge = weave_bridge or running_bridge(http_addr) or last_bridge(db_prefix)
-    handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or _DEFAULT_BRIDGE))
+    handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or DEFAULT_BRIDGE))
     try:
         client.call(http_addr, "DELETE", "/docker/networks", timeout_s=_DOCKER_TIMEOUT_S)
     except WeftError as err:
@@ -181,7 +186,7 @@ def reset(
         time.sleep(GOSSIP_S)
     node.stop()
     # a node without a router does not report its bridge
-    bridge = bridge or last_bridge(db_prefix) or _DEFAULT_BRIDGE
+    bridge = bridge or last_bridge(db_prefix) or DEFAULT_BRIDGE
     try:
         node.remove_state(bridge)
     except StateInUseError as err:
@@ -229,7 +234,7 @@ def hand_back(
     from weftnet.cni.install import PLUGIN_DIRECTORIES
     from weftnet.control.reset import Keep
     from weftnet.control.run_lock import RunLock
-    from weftnet.host.files import PROC, HostFiles
+    from weftnet.host.files import HostFiles
     from weftnet.kube.prepare import remove_drop_ins
     from weftnet.linux.devices import index_of
     from weftnet.linux.listeners import is_port_taken
@@ -250,7 +255,7 @@ def hand_back(
         )
     require_stoppable("hand-back", node.control_socket)
     node.stop()
-    bridge = weave_bridge or last_bridge(node.db_prefix) or _DEFAULT_BRIDGE
+    bridge = weave_bridge or last_bridge(node.db_prefix) or DEFAULT_BRIDGE
     try:
         node.remove_state(bridge)
     except StateInUseError as err:

@@ -12,7 +12,7 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.cli import options as opt
 from weftnet.cli.commands import policy_activity
-from weftnet.options.common import DEFAULT_HTTP_ADDR
+from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE
 
 EXIT_DENIED: Final = 1
 EXIT_UNEXPECTED: Final = 1
@@ -112,7 +112,7 @@ _Range = Annotated[
     _files_option(
         "--ipalloc-range",
         metavar="CIDR",
-        text="With --file: the pods' address range, if it is not 10.32.0.0/12.",
+        text=f"With --file: the pods' address range, if it is not {DEFAULT_RANGE}.",
     ),
 ]
 _Range6 = Annotated[

@@ -27,10 +27,13 @@ confirms the child's pid. The supervisor sends signals only to processes that it
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
 import signal
+import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -43,11 +46,10 @@ from weftnet.base.errors import StartRefusedError
 from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
-from weftnet.base.standby import PREPARED, UNREADY
-from weftnet.cli.launch.child import Child
-from weftnet.cli.launch.ready_file import ReadyFile
+from weftnet.base.standby import PREPARED, STANDBY, UNREADY
 from weftnet.kube import spare
 from weftnet.kube.spare_link import keep_link
+from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 EXIT_USER_ERROR: Final = 1
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
@@ -62,8 +64,155 @@ _STABLE_AFTER_S: Final = 30.0
 _ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
 _CONTROL_ONLY: Final = ("WEAVE_PASSWORD", "WEAVE_PASSWORD_OLD", "CREDENTIALS_DIRECTORY")
 _MANAGER_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
+#: A node that stood by stays ready for this long while it takes over.
+_TAKE_OVER_S: Final = 10.0
+_STARTING: Final = "control is starting"
+_PR_SET_PDEATHSIG: Final = 1
+_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 log = logging.getLogger(__name__)
+
+
+class Child:
+    """A running process. Create it with :meth:`start`, and await :meth:`wait` at the end.
+
+    The child gets its own process group, so that a Ctrl-C in the terminal reaches only the
+    supervisor, which then stops its children in order. The kernel kills the child when the
+    supervisor dies (PR_SET_PDEATHSIG). Standard input is empty; output and errors are shared.
+    """
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self._process = process
+        self._pidfd = pidfd_open(process.pid)
+
+    @classmethod
+    def start(
+        cls, argv: Sequence[str], environ: Mapping[str, str], *, standby: bool = False
+    ) -> Child:
+        """Start ``argv``. Call from the main thread: the kernel ties the child to the thread.
+
+        With ``standby`` the child prepares itself and waits for :meth:`begin`
+        (:mod:`weftnet.base.standby`).
+
+        Raises:
+            OSError: the program cannot be executed.
+        """
+        parent = os.getpid()
+
+        def tie_to_parent() -> None:
+            _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+            if os.getppid() != parent:  # the parent died before the call above
+                os._exit(1)
+
+        # preexec_fn is safe here: the supervisor has one thread.
+        process = subprocess.Popen(
+            argv,
+            stdin=subprocess.PIPE if standby else subprocess.DEVNULL,
+            env={**environ, STANDBY: "1"} if standby else dict(environ),
+            process_group=0,
+            preexec_fn=tie_to_parent,  # noqa: PLW1509
+        )
+        return cls(process)
+
+    @property
+    def pid(self) -> int:
+        """Process id of the child."""
+        return self._process.pid
+
+    @property
+    def alive(self) -> bool:
+        """True until the child's exit is noticed."""
+        return self._process.returncode is None
+
+    def begin(self) -> None:
+        """Activate a child that is on standby."""
+        if self._process.stdin is not None:
+            self._process.stdin.close()
+
+    async def wait(self) -> int:
+        """Wait for the exit; return the exit status, or minus the signal that killed it.
+
+        The call may be cancelled and repeated, but only one task may wait at a time.
+        """
+        while self._process.returncode is None:
+            await anyio.wait_readable(self._pidfd)
+            if self._process.poll() is not None:
+                os.close(self._pidfd)
+        return self._process.returncode
+
+    def signal(self, signum: signal.Signals) -> None:
+        """Send a signal, unless the child has exited."""
+        if self._process.returncode is None:
+            pidfd_send_signal(self._pidfd, signum)
+
+    async def stop(self, grace_s: float) -> int:
+        """Send SIGTERM, and SIGKILL after ``grace_s``; return the same as :meth:`wait`."""
+        self.signal(signal.SIGTERM)
+        with anyio.move_on_after(grace_s):
+            await self.wait()
+        self.signal(signal.SIGKILL)
+        return await self.wait()
+
+
+class ReadyFile:
+    """The file for a pod's readiness probe: ``path``, if given, exists while the node is ready.
+
+    With ``serves_pods`` a router that forwards is not enough: control has to report that there is
+    no fault. The last fault is then in a second file, ``path`` with the suffix ``.reason``.
+    """
+
+    def __init__(self, path: Path | None, *, serves_pods: bool) -> None:
+        self._path = path
+        self._serves_pods = serves_pods
+        self._stands_by = self._forwards = False
+        self._fault = _STARTING if serves_pods else ""
+
+    def reset(self) -> None:
+        """Remove the file, at the start and at the end."""
+        self._stands_by = self._forwards = False
+        self._write()
+
+    def stand_by(self) -> None:
+        """Count the node as ready, since it can take over."""
+        self._stands_by = True
+        self._fault = _STARTING if self._serves_pods else ""
+        self._write()
+
+    async def take_over(self) -> None:
+        """End the readiness of a standby, after the time that it may need to serve."""
+        await anyio.sleep(_TAKE_OVER_S)
+        if self._stands_by:
+            self._stands_by = False
+            self._write()
+
+    def set_forwarding(self, forwards: bool) -> None:
+        """Record whether the router forwards."""
+        self._forwards = forwards
+        self._write()
+
+    def set_fault(self, fault: str) -> None:
+        """Record why pods are not served; "" if they are."""
+        self._fault = fault
+        self._write()
+
+    def control_died(self) -> None:
+        """Record that no pod can start until control is back."""
+        if self._serves_pods:
+            self.set_fault(_STARTING)
+
+    def _write(self) -> None:
+        reason = self._fault or ("" if self._forwards else "the router does not run")
+        if not reason:
+            self._stands_by = False
+        if self._path is None:
+            return
+        if self._stands_by or not reason:
+            self._path.touch()
+            return
+        if self._serves_pods:
+            with suppress(OSError):  # a full disk must not end the node
+                Path(f"{self._path}.reason").write_text(f"{reason}\n", encoding="utf-8")
+        self._path.unlink(missing_ok=True)
 
 
 class RestartDelay:

@@ -32,6 +32,7 @@ from weftnet.host.firewall.chain_rules import (
 from weftnet.host.firewall.ruleset import POLICY_TABLE, table_name
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import TOOLS
+from weftnet.options.common import DEFAULT_BRIDGE
 
 FORWARD: Final = "forward"
 BRIDGE: Final = "bridge"
@@ -106,7 +107,7 @@ def third_party_chains(listing: nft.Listing, hooks: tuple[str, ...] = _BETWEEN) 
         and chain.get("type", "filter") == "filter"
         and chain["family"] in _NEEDED
         and chain.get("hook") in (_HOOKS if chain["family"] == BRIDGE else hooks)
-        and chain["table"] not in (table_name("weave"), POLICY_TABLE, _KUBE_TABLE)
+        and chain["table"] not in (table_name(DEFAULT_BRIDGE), POLICY_TABLE, _KUBE_TABLE)
         and not chain["table"].startswith(table_name(""))
     )
 

@@ -35,13 +35,13 @@ from weftnet.host.firewall import (
 )
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.ruleset import HostRules
-from weftnet.linux.devices import DEFAULT_BRIDGE
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.nft_events import FAMILIES, TableChange
 from weftnet.linux.packet_filter.own_changes import OwnChanges
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import kernel_families
+from weftnet.options.common import DEFAULT_BRIDGE
 
 log = logging.getLogger(__name__)
 

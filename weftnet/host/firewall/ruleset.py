@@ -55,6 +55,7 @@ from weftnet.host.firewall.expressions import (
 from weftnet.host.firewall.ports import Ports, Published
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
+from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
 
 #: Name and families of the tables for network policy (:mod:`weftnet.policy.kernel.layout`).
 POLICY_TABLE: Final = "weave_npc"
@@ -121,11 +122,11 @@ class HostRules:
       :mod:`weftnet.host.firewall.tracking`.
     """
 
-    bridge: str = "weave"
+    bridge: str = DEFAULT_BRIDGE
     exposed: tuple[Exposed, ...] = ()
     local_ranges: tuple[Network, ...] | None = None
-    control_ports: tuple[int, ...] = (6784,)
-    router_port: int = 6783
+    control_ports: tuple[int, ...] = (DEFAULT_HTTP_PORT,)
+    router_port: int = DEFAULT_PORT
     other_routers: tuple[tuple[str, int], ...] = ()
     pods_to_router: bool = False
     expect_npc: bool = False
@@ -170,7 +171,7 @@ class HostRules:
 
 def table_name(bridge: str) -> str:
     """Return the name of the tables for a bridge: ``weave`` for the default one."""
-    return bridge if bridge == "weave" else f"weave-{bridge}"
+    return bridge if bridge == DEFAULT_BRIDGE else f"weave-{bridge}"
 
 
 def delete_table(family: str, name: str) -> list[Command]:

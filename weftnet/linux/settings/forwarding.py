@@ -47,7 +47,7 @@ def forwarding_changes(
     return raised | {FORWARDING[family]: "1"}
 
 
-def enable_forwarding(family: Family, bridge: str = "weave") -> list[str]:
+def enable_forwarding(family: Family, bridge: str) -> list[str]:
     """Make the host forward a family, and keep its routes; describe each change.
 
     Raises:
