@@ -205,12 +205,12 @@ class Datapath:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Pause the C threads, so that no frame sees a half-applied change."""
-        lib.wn_direct_hold(self.c)
+        """Pause the workers, so that no frame sees a half-applied change."""
+        lib.wn_workers_hold(self.c)
         try:
             yield
         finally:
-            lib.wn_direct_release(self.c)
+            lib.wn_workers_release(self.c)
 
     def swap(self, tables: Tables) -> None:
         """Apply new tables; the caller must not use them afterwards."""

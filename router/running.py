@@ -1,4 +1,4 @@
-"""A router whose port is open: pipelines, C threads, fast path, flow cache, bridge repair."""
+"""A router whose port is open: pipelines, workers, fast path, flow cache, bridge repair."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.flow_cache.cache import FlowCache
 from weftnet.router.moved_macs import announce_moves
-from weftnet.router.pipeline.c_threads import CThreads
 from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
 from weftnet.router.pipeline.reader import Reader
@@ -34,6 +33,7 @@ from weftnet.router.pipeline.socket_repair import SocketRepair
 from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, UpcallSource
 from weftnet.router.pipeline.stages import Box, PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
+from weftnet.router.pipeline.workers import Workers
 
 log = logging.getLogger(__name__)
 
@@ -81,10 +81,10 @@ class Running:
             heartbeat = partial(events.handle_vxlan_heartbeat, fast)
             self._sources.append(UpcallSource(datapath, maps, fd, build_ingress(*parts), heartbeat))
         self._reader = Reader(self._sources)
-        self._c_threads = (
+        self._workers = (
             None  # only the pipeline can log each frame
             if settings.loops == NO_THREADS or packets is not None
-            else CThreads(datapath, port_ref, udp, capture, datagrams, self._reader, settings.loops)
+            else Workers(datapath, port_ref, udp, capture, datagrams, self._reader, settings.loops)
         )
 
     @property
@@ -125,8 +125,8 @@ class Running:
                 for source in self._sources:
                     tasks.start_soon(source.pipeline.serve)
                 self._reader.start()
-                if self._c_threads is not None:
-                    self._c_threads.start()
+                if self._workers is not None:
+                    self._workers.start()
                 tasks.start_soon(self.bridge.run)
                 if isinstance(self._fast, FastPath):
                     self._fast.start()
@@ -140,8 +140,8 @@ class Running:
                 yield
                 tasks.cancel_scope.cancel()
             finally:
-                if self._c_threads is not None:
-                    self._c_threads.stop()
+                if self._workers is not None:
+                    self._workers.stop()
                 self._reader.stop()
         if failures:
             raise LocalProtocolError(f"the data path failed: {failures[0]}")
@@ -184,10 +184,10 @@ class Running:
 
     def _port_checked(self) -> None:
         self._reader.rewatch()
-        if self._c_threads is not None:
-            self._c_threads.check_port()
+        if self._workers is not None:
+            self._workers.check_port()
 
     def _sockets_reopened(self) -> None:
         self._reader.rewatch()
-        if self._c_threads is not None:
-            self._c_threads.restart()
+        if self._workers is not None:
+            self._workers.restart()

@@ -19,7 +19,7 @@ CONTAINER_MTU: Final = 1410
 #: The variants without weft, and the names of their bridges.
 REFERENCES: Final = ("raw", "vxlan")
 #: Options of the nodes in weft's meshes, in which the kernel (with the flow cache and without),
-#: the C threads or the anyio pipeline forward the frames.
+#: the workers or the anyio pipeline forward the frames.
 MESHES: Final[dict[str, tuple[str, ...]]] = {
     "weft": (),
     "uncached": ("--no-flow-cache",),

@@ -12,7 +12,7 @@
  * A hook holds a stub that calls the program through an array. The kernel empties the array when the router
  * ends, however it ends. Frames from the bridge then stay with the port, and those from the underlay are dropped.
  *
- * "guard" is a third program, on the underlay's interfaces, and no stub: it drops VXLAN datagrams in clear to
+ * "guard" is a third program, on the underlay's interfaces, and no stub: it drops unencrypted VXLAN datagrams to
  * neighbours that are to get them by ESP, whatever became of the host's IPsec policies. ESP is used over IPv4 only.
  *
  * Only UAPI: no BTF, no relocation but maps, so one build runs on Linux 5.10 and all later ones. After a change

@@ -44,7 +44,7 @@ struct map flows SECTION("maps"), candidates SECTION("maps"), reports SECTION("m
 #define CACHED 0x7760
 
 /* A flow is reported after so many packets, and again at each power of two. They count for 2^11 ticks, 2 to 20 s. */
-#define LASTING 32
+#define REPORT_PACKETS 32
 #define EPOCH_SHIFT 11
 #define REPORTS_PER_S 200
 /* conntrack compares an RST with the last ACK that it has seen, which goes wrong 2^31 bytes later. */
@@ -68,7 +68,7 @@ INLINE __u32 parse_tunnel(struct __sk_buff *skb, struct wn_outer *outer)
     return all && outer->to_port == all->vxlan_port ? len : 0;
 }
 
-/* Return a neighbour if the kernel forwards its frames in clear, and the router lets its flows be cached. */
+/* Return a neighbour if the kernel forwards its frames unencrypted, and the router lets its flows be cached. */
 INLINE const struct wn_fast_peer *find_neighbour(const __u32 *peer)
 {
     const __u32 *is_hooked = map_lookup(&uplinks, peer);
@@ -397,7 +397,7 @@ INLINE int has_lasted(const struct wn_flow_key *key)
         return 0;
     const __u32 packets = candidate->hash == hash ? candidate->packets + 1 : 1;
     *candidate = (struct wn_flow_candidate){hash, packets};
-    return packets >= LASTING && !(packets & (packets - 1));
+    return packets >= REPORT_PACKETS && !(packets & (packets - 1));
 }
 
 /* Return whether a packet has come from a port or an uplink that has the programs. */

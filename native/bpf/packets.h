@@ -25,7 +25,7 @@ static long (*const l4_csum_replace)(void *skb, __u32 at, __u64 from, __u64 to,
 /* The position of ECN in the first word of IPv6. */
 #define ECN_SHIFT 20
 #define VXLAN_FLAGS 0x08000000
-/* What VXLAN puts between the Ethernet header and the frame's IP header. The length also tells the family. */
+/* What VXLAN puts between the Ethernet header and the frame's IP header. The length also gives the family. */
 #define TUNNEL4_LEN ((__u32)IPV4_LEN + UDP_LEN + VXLAN_LEN + ETH_HLEN)
 #define TUNNEL6_LEN ((__u32)IPV6_LEN + UDP_LEN + VXLAN_LEN + ETH_HLEN)
 enum { FIN = 1, SYN = 2, RST = 4, ACK = 16, URG = 32 };

@@ -316,23 +316,23 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     memcpy(b.datagram, NAMES[PEER_B], 6);
     b.size = 6;
     wn_datapath *dp = new_node();
-    wn_datapath *twin = new_node();
+    wn_datapath *coalescing = new_node();
     const uint8_t mtu = take8(&b.from);
     CHECK(wn_forwarder_set_mtu(dp, TO_C, 552u + mtu * 8u, WN_OVERHEAD_PLAIN, mtu & 1) == WN_OK);
-    CHECK(wn_forwarder_set_mtu(twin, TO_C, 552u + mtu * 8u, WN_OVERHEAD_PLAIN, mtu & 1) == WN_OK);
+    CHECK(wn_forwarder_set_mtu(coalescing, TO_C, 552u + mtu * 8u, WN_OVERHEAD_PLAIN, mtu & 1) == WN_OK);
     const uint32_t port_mtu = mtu >= 0xf0 ? 576u + (mtu & 15u) * 64u : 0;
     wn_datapath_set_port_mtu(dp, port_mtu);
-    wn_datapath_set_port_mtu(twin, port_mtu);
+    wn_datapath_set_port_mtu(coalescing, port_mtu);
     while (b.from.left > 0)
         add_record(&b, one, two);
     flush(&b, one, two, 0, 1);
     drain(dp, one, 0, &plain, port_mtu);
-    drain(twin, two, WN_JOIN_ALL, &joined, port_mtu);
+    drain(coalescing, two, WN_JOIN_ALL, &joined, port_mtu);
     if (!port_mtu)
         compare(&plain, &joined);
     empty(&plain);
     empty(&joined);
     wn_datapath_free(dp);
-    wn_datapath_free(twin);
+    wn_datapath_free(coalescing);
     return 0;
 }

@@ -29,8 +29,8 @@ typedef struct run {
     uint32_t strict;                 /* no damaged frame was put in, so every output must match an input */
 } run;
 
-/* Check a complete frame for `forwarder`; `cut`: it was joined from fragments. */
-static void check_piece(run *r, uint16_t forwarder, const uint8_t *frame, size_t size, int cut)
+/* Check a complete frame for `forwarder`; `reassembled`: it was joined from fragments. */
+static void check_piece(run *r, uint16_t forwarder, const uint8_t *frame, size_t size, int reassembled)
 {
     wn_view view;
     CHECK(wn_frame_parse(frame, size, &view) == WN_OK);
@@ -48,7 +48,7 @@ static void check_piece(run *r, uint16_t forwarder, const uint8_t *frame, size_t
     if (view.ip_version == 4) {
         CHECK(slow_sum(ip, 20, 0) == 0xffff);
         /* the identification of a packet with DF has no meaning until it is fragmented */
-        CHECK((cut && (ip[6] & 0x40)) || get16(ip + 4) == (uint16_t)(s->shape.id + s->pieces[forwarder]));
+        CHECK((reassembled && (ip[6] & 0x40)) || get16(ip + 4) == (uint16_t)(s->shape.id + s->pieces[forwarder]));
         CHECK((get16(ip + 6) & 0x4000u) == (s->shape.ip_word & 0x4000u));
     }
     CHECK(slow_l4_sum(view.ip_version == 4 ? ip + 12 : ip + 8, view.ip_version == 4 ? 8 : 32, view.l4_proto, l4,
@@ -80,7 +80,7 @@ static size_t ip_at(const uint8_t *frame, size_t size)
     return at;
 }
 
-/* The place of a fragment in its packet. */
+/* The position of a fragment in its packet. */
 typedef struct fragment {
     size_t head;       /* bytes before the payload that every fragment repeats */
     size_t payload_at; /* head, and for IPv6 also the fragment header */
@@ -255,7 +255,7 @@ static void check_complete(const run *r)
         CHECK(r->whole_len[f] == 0);
 }
 
-static void check_answers(const wn_batch *batch)
+static void check_icmp_errors(const wn_batch *batch)
 {
     static uint8_t frame[2048];
     for (int i = 0; i < wn_batch_injects(batch); i++) {
@@ -300,7 +300,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         more = wn_encap(dp, batch, NOW_S);
         CHECK(more >= 0 && ++calls < 100000);
         check_messages(dp, batch, visit, &r);
-        check_answers(batch);
+        check_icmp_errors(batch);
     } while (more & WN_MORE);
     uint64_t counters[WN_C__COUNT];
     wn_datapath_counters(dp, counters);

@@ -8,7 +8,7 @@
 #define RAW_MAX 2048u
 #define SEALED_MAX 64u
 
-enum { OP_SEAL, OP_ALTERED, OP_CUT, OP_REPEAT, OP_RAW, OP_FLUSH, OPS };
+enum { OP_SEAL, OP_ALTERED, OP_TRUNCATED, OP_REPEAT, OP_RAW, OP_FLUSH, OPS };
 
 typedef struct pair {
     wn_datapath *dp[2]; /* A, and B, which seals for A */
@@ -119,7 +119,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     p = (pair){.dp = {new_node(), new_sealer()}, .batch = {wn_batch_new(), wn_batch_new()}};
     CHECK(wn_forwarder_set_key(p.dp[0], TO_B, cipher, key, 0) == WN_OK);
     CHECK(wn_forwarder_set_key(p.dp[1], TO_B, cipher, key, 1) == WN_OK);
-    key[0] = 'C'; /* so that A accepts no datagram in clear from any neighbour */
+    key[0] = 'C'; /* so that A accepts no unencrypted datagram from any neighbour */
     CHECK(wn_forwarder_set_key(p.dp[0], TO_C, cipher, key, 0) == WN_OK);
     while (from.left > 0) {
         const uint8_t op = take8(&from);
@@ -142,7 +142,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
             memcpy(raw, p.sealed[at], p.sizes[at]);
             raw[6 + take8(&from) % (p.sizes[at] - 6)] ^= (uint8_t)(1u << (take8(&from) & 7));
             give(&p, raw, p.sizes[at], 0);
-        } else if (op % OPS == OP_CUT) {
+        } else if (op % OPS == OP_TRUNCATED) {
             give(&p, p.sealed[at], take8(&from) % p.sizes[at], 0);
         } else {
             give_sealed(&p, at, 1 + (op >> 5));

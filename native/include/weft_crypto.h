@@ -96,7 +96,7 @@ int wn_forwarder_resume(wn_datapath *dp, uint16_t forwarder, const wn_session_in
 int wn_batch_put_message(wn_datapath *dp, wn_batch *batch, uint16_t forwarder, int df, const uint8_t *records,
                          size_t len);
 /* Seal every message for an encrypted neighbour, in memory of the batch. Messages that cannot be sealed are
- * dropped and counted; none is sent in clear. Returns the number of messages left. */
+ * dropped and counted; none is sent unencrypted. Returns the number of messages left. */
 int wn_seal(wn_datapath *dp, wn_batch *batch);
 /* Open every received datagram of an encrypted neighbour, in place. Those that do not open, or repeat, are
  * counted, and wn_decap skips them. Returns the number of datagrams opened. */

@@ -58,7 +58,7 @@ void wn_datapath_swap(wn_datapath *dp, wn_tables *tables);
 wn_fdb *wn_datapath_fdb(wn_datapath *dp);
 /* Copy up to cap entries under the lock; *total is set to the number of all entries. */
 size_t wn_datapath_fdb_dump(wn_datapath *dp, wn_fdb_entry *out, size_t cap, size_t *total);
-/* Copy all counters; out needs WN_C__COUNT places. */
+/* Copy all counters; out needs WN_C__COUNT elements. */
 void wn_datapath_counters(const wn_datapath *dp, uint64_t *out);
 void wn_datapath_count(wn_datapath *dp, int counter, uint64_t n);
 
@@ -79,7 +79,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
 /* Set the source address of datagrams to this neighbour; none: the kernel chooses. It also chooses
  * while the host lacks the address, unless `only` is set. */
 int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, const wn_addr *addr, int only);
-/* Set the address from which this neighbour's VXLAN comes, or none. In clear it is accepted next to the sleeve's.
+/* Set the address from which this neighbour's VXLAN comes, or none. Without a key it is accepted next to the sleeve's.
  * For a neighbour with a key, an IPsec policy must admit nothing but ESP from there. */
 int wn_forwarder_set_vxlan(wn_datapath *dp, uint16_t forwarder, const wn_addr *addr);
 /* mtu: overlay MTU; overhead: as over IPv4, since the limit of UDP payloads is mtu + overhead - 28 in both families. */
@@ -98,7 +98,7 @@ int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_sta
 /* ---- direct paths to peers that are no neighbours; see tables/paths.c ---------------------------------- */
 /* Write to this eventfd when a peer needs a path. -1: no peer does. */
 void wn_paths_watch(wn_datapath *dp, int fd);
-/* Take the peers that need a path; `out` has WN_PEERS_MAX places. Returns their number. */
+/* Take the peers that need a path; `out` has WN_PEERS_MAX elements. Returns their number. */
 size_t wn_paths_take_wanted(wn_datapath *dp, uint16_t *out);
 /* Do not report a peer before this time. */
 int wn_path_postpone(wn_datapath *dp, uint16_t peer, uint32_t until_s);
@@ -109,7 +109,7 @@ typedef struct wn_path_use {
     uint16_t peer;
     uint8_t use; /* WN_PATH_ */
 } wn_path_use;
-/* List the paths that had frames since the last call, also in the kernel; `out` has WN_PEERS_MAX places. */
+/* List the paths that had frames since the last call, also in the kernel; `out` has WN_PEERS_MAX elements. */
 size_t wn_paths_poll(wn_datapath *dp, wn_path_use *out);
 
 /* ---- batches --------------------------------------------------------------------------------------- */
@@ -225,7 +225,7 @@ int wn_udp_send(wn_datapath *dp, wn_batch *batch, const wn_sockets *sockets);
  * and returns WN_ERR_SYSCALL with *err set to errno. */
 int wn_udp_open(wn_sockets *sockets, int family, const wn_addr *addr, uint16_t port, int buffer_bytes, int *err);
 /* Return a descriptor that becomes readable when a socket that only sends (`df`, and those of slow neighbours)
- * has datagrams or an error. Such a socket no longer has its place at the port: call wn_udp_reopen. The datapath
+ * has datagrams or an error. Such a socket has left the port's group: call wn_udp_reopen. The datapath
  * closes the descriptor. */
 int wn_udp_guard(wn_datapath *dp, const wn_sockets *sockets);
 /* Open all sockets again under the same descriptors, after an error that took them off the port. Arguments and
@@ -238,43 +238,43 @@ uint64_t wn_udp_drops(int fd);
  * WN_ERR_SYSCALL: the port, or the socket, has an error; DONE: the batch is free again. Else the batch has to continue
  * in the pipeline, at the stage that sends or delivers; with _MORE it has unfinished work, as with WN_MORE. */
 enum {
-    WN_DIRECT_DONE = 1,
-    WN_DIRECT_SEND = 2,
-    WN_DIRECT_SEND_MORE = 3,
-    WN_DIRECT_DELIVER = 4,
-    WN_DIRECT_DELIVER_MORE = 5
+    WN_WORKERS_DONE = 1,
+    WN_WORKERS_SEND = 2,
+    WN_WORKERS_SEND_MORE = 3,
+    WN_WORKERS_DELIVER = 4,
+    WN_WORKERS_DELIVER_MORE = 5
 };
-int wn_direct_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, const wn_sockets *sockets, uint32_t now_s,
-                     uint32_t most);
-int wn_direct_ingress(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, const wn_sockets *sockets,
-                      int family, uint32_t now_s, uint32_t most);
+int wn_workers_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, const wn_sockets *sockets,
+                      uint32_t now_s, uint32_t most);
+int wn_workers_ingress(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, const wn_sockets *sockets,
+                       int family, uint32_t now_s, uint32_t most);
 
-/* ---- the C threads, which make these two calls whenever there is something to read ----------------------------- */
-typedef struct wn_direct wn_direct;
+/* ---- the workers, which make these two calls whenever there is something to read ------------------------------- */
+typedef struct wn_workers wn_workers;
 /* The sources: the socket of a family has that family's number, and the bridge port follows. */
-enum { WN_DIRECT_PORT = 2, WN_DIRECT_SOURCES = 3 };
+enum { WN_WORKERS_PORT = 2, WN_WORKERS_SOURCES = 3 };
 /* One thread for both directions, one for each, or one until it is busy. */
 enum { WN_THREADS_AUTO = 0, WN_THREADS_ONE = 1, WN_THREADS_TWO = 2 };
-typedef struct wn_direct_settings {
+typedef struct wn_workers_settings {
     int port_fd;
     int kind;       /* WN_PORT_ */
     uint32_t joins; /* WN_JOIN_ */
     wn_sockets sockets;
     int threads; /* WN_THREADS_ */
-} wn_direct_settings;
+} wn_workers_settings;
 /* Start the threads, which read nothing yet. NULL: errno has the reason. */
-wn_direct *wn_direct_start(wn_datapath *dp, const wn_direct_settings *settings);
+wn_workers *wn_workers_start(wn_datapath *dp, const wn_workers_settings *settings);
 /* Let the threads read a source. They own the batch until there is a result, or they are stopped. */
-void wn_direct_give(wn_direct *direct, int number, wn_batch *batch);
+void wn_workers_give(wn_workers *workers, int number, wn_batch *batch);
 /* Return an eventfd that is readable when there is a result. */
-int wn_direct_fd(const wn_direct *direct);
-/* Take the result with which a source stopped: as for wn_direct_egress, but never DONE. 0: there is none. */
-int wn_direct_result(wn_direct *direct, int number);
+int wn_workers_fd(const wn_workers *workers);
+/* Take the result with which a source stopped: as for wn_workers_egress, but never DONE. 0: there is none. */
+int wn_workers_result(wn_workers *workers, int number);
 /* Wait until the threads have ended. Their results can still be taken. */
-void wn_direct_stop(wn_direct *direct);
-void wn_direct_free(wn_direct *direct);
+void wn_workers_stop(wn_workers *workers);
+void wn_workers_free(wn_workers *workers);
 /* Keep the threads between two batches until the release, for a change that takes several calls. */
-void wn_direct_hold(wn_datapath *dp);
-void wn_direct_release(wn_datapath *dp);
+void wn_workers_hold(wn_datapath *dp);
+void wn_workers_release(wn_datapath *dp);
 
 #endif

@@ -28,7 +28,7 @@ void wn_fast_free(wn_fast *fast);
 /* Return the descriptor of the program for a hook: the egress of the router's port, the ingress of the vxlan device,
  * or the egress of an underlay interface. The descriptor belongs to `fast`. */
 enum { WN_FAST_HOOK_OUT = 0, WN_FAST_HOOK_IN = 1, WN_FAST_HOOK_GUARD = 2 };
-int wn_fast_hook(const wn_fast *fast, int place);
+int wn_fast_hook(const wn_fast *fast, int hook);
 /* Return 1 if this kernel lets the programs set and read the local address of a datagram, as Linux 6.0 does.
  * Otherwise `host` and `source` below must not be set. */
 int wn_fast_binds(const wn_fast *fast);

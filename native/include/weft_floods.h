@@ -43,7 +43,7 @@ void wn_floods_set(wn_datapath *dp, const wn_flood_settings *settings);
 /* Write to this eventfd when memberships have changed, or addresses were claimed. -1: to none. */
 void wn_floods_watch(wn_datapath *dp, int fd);
 /* Take the addresses of our space that were used with another MAC address than the derived one; `out` has
- * WN_CLAIMS_MAX places. Returns their number. */
+ * WN_CLAIMS_MAX elements. Returns their number. */
 size_t wn_claims_take(wn_datapath *dp, uint32_t *out);
 
 /* ---- listeners on our bridge; see floods/snoop.c --------------------------------------------------------- */
@@ -56,7 +56,7 @@ enum {
     WN_SNOOP_ROUTER = 1,  /* a multicast router is on the bridge */
     WN_SNOOP_OVERFLOW = 2 /* some memberships did not fit */
 };
-/* Copy the memberships; `out` has WN_MEMBERSHIPS_MAX places. Sets *flags to WN_SNOOP_ bits. Returns their number. */
+/* Copy the memberships; `out` has WN_MEMBERSHIPS_MAX elements. Sets *flags to WN_SNOOP_ bits. Returns their number. */
 size_t wn_snoop_read(wn_datapath *dp, wn_membership *out, uint32_t *flags, uint32_t now_s);
 /* Add a membership that another router has learned. */
 void wn_snoop_add(wn_datapath *dp, const wn_membership *membership, uint32_t now_s);

@@ -24,7 +24,7 @@ enum {
     WN_ERR_TRAILING = -2,  /* 1..13 bytes after the last record */
     WN_ERR_NOMEM = -3,     /* no memory */
     WN_ERR_RANGE = -4,     /* an argument is outside what the call accepts */
-    WN_ERR_FULL = -5,      /* a fixed table has no free place */
+    WN_ERR_FULL = -5,      /* a fixed table has no free slot */
     WN_ERR_SYSCALL = -6,   /* a system call failed: see wn_batch_errno() */
     WN_ERR_AGAIN = -7      /* the kernel would block */
 };

@@ -10,7 +10,7 @@ to others. A super-frame of the kernel is one line. Some drops show in the count
 was dropped before it was a frame, such as a datagram that cannot be decrypted, and one of several
 copies of a frame.
 
-Without the option the stages have no watch, and frames may take the C threads. The log is slow
+Without the option the stages have no watch, and frames may take the workers. The log is slow
 but bounded: of the frames beyond LINES_PER_S only the number is logged.
 """
 

@@ -34,7 +34,7 @@ class Owner(enum.Enum):
     #: Frames queue in the kernel: before the start, after the stop, and after a thread's error.
     NOBODY = enum.auto()
     EVENT_LOOP = enum.auto()
-    C_THREADS = enum.auto()
+    WORKERS = enum.auto()
 
 
 class Reader:

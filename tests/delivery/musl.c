@@ -1,5 +1,5 @@
-/* What differs with musl: the gate has to prefer its writer, and the direct threads need a larger stack.
- * Link it with --wrap=epoll_wait. It prints the stack size of a direct thread. */
+/* What differs with musl: the gate has to prefer its writer, and the workers need a larger stack.
+ * Link it with --wrap=epoll_wait. It prints the stack size of a worker. */
 #include "base/datapath.h"
 
 #include <stdio.h>
@@ -13,9 +13,9 @@ static size_t stack_bytes;
 
 static void *writer(void *unused)
 {
-    wn_direct_hold(dp);
+    wn_workers_hold(dp);
     writers_turn = __atomic_add_fetch(&finished, 1, __ATOMIC_SEQ_CST);
-    wn_direct_release(dp);
+    wn_workers_release(dp);
     return unused;
 }
 
@@ -62,7 +62,7 @@ int main(void)
         fputs("a reader has overtaken the writer\n", stderr);
         return 1;
     }
-    wn_direct_free(wn_direct_start(dp, &(wn_direct_settings){.threads = WN_THREADS_ONE}));
+    wn_workers_free(wn_workers_start(dp, &(wn_workers_settings){.threads = WN_THREADS_ONE}));
     printf("%zu\n", stack_bytes);
     return 0;
 }

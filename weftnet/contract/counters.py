@@ -73,11 +73,11 @@ class Counter(StrEnum):
     )
     DIRECT_BATCHES = (
         "direct_batches",
-        "batches that the router's C threads read from port or socket",
+        "batches that the router's workers read from port or socket",
     )
     DIRECT_HANDOFFS = (
         "direct_handoffs",
-        "batches that the C threads did not finish and handed to the pipeline's channels",
+        "batches that the workers did not finish and handed to the pipeline's channels",
     )
     PIPELINE_BATCHES = (
         "pipeline_batches",

@@ -104,7 +104,7 @@ typedef struct wn_msg {
     uint8_t sealed;
     uint8_t ttl;    /* 0: the socket's */
     bool from_only; /* no other source may take the place of `from` */
-    uint32_t key;   /* generation of the session that it was packed for, 0: to be sent in clear */
+    uint32_t key;   /* generation of the session that it was packed for, 0: to be sent unencrypted */
     wn_addr from;   /* none: the kernel chooses */
     wn_endpoint to;
 } wn_msg;

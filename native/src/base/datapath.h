@@ -121,7 +121,7 @@ typedef struct wn_forwarder {
 
 struct wn_datapath {
     pthread_rwlock_t lock; /* tables and forwarder settings */
-    wn_gate gate;          /* entered for each batch of the C threads; see wn_direct_hold */
+    wn_gate gate;          /* entered for each batch of the workers; see wn_workers_hold */
     pthread_mutex_t fdb_lock;
     wn_tables *tables;
     wn_fdb *fdb;
@@ -148,7 +148,7 @@ static inline void wn_count(wn_datapath *dp, int counter, uint64_t n)
         __atomic_fetch_add(&dp->counters[counter], n, __ATOMIC_RELAXED);
 }
 
-/* Return true if datagrams in clear from this address are the neighbour's. */
+/* Return true if unencrypted datagrams from this address are the neighbour's. */
 static inline bool wn_is_address_of(const wn_forwarder *f, const wn_addr *addr)
 {
     return wn_addr_is_set(addr) && (wn_addr_equal(addr, &f->addr) || wn_addr_equal(addr, &f->vxlan_addr));

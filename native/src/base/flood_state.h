@@ -7,7 +7,7 @@
 #define WN_REQUEST_SLOTS 16384u
 #define WN_SENDER_SLOTS 256u
 #define WN_SIGHTING_SLOTS 4096u
-#define WN_ANSWER_BITS 262144u
+#define WN_RARP_BITS 262144u
 
 typedef struct wn_receiver {
     uint8_t kind;
@@ -29,7 +29,7 @@ typedef struct wn_sighting {
 
 typedef struct wn_member {
     wn_membership of;
-    uint32_t heard_s;
+    uint32_t reported_s;
     bool in_use;
 } wn_member;
 
@@ -51,8 +51,8 @@ typedef struct wn_floods {
     wn_member members[WN_MEMBERSHIPS_MAX];
     uint32_t refused_s; /* when a membership last did not fit; 0: all did */
     uint32_t router_until_s, remote_router_until_s;
-    uint32_t answers_minute;
-    uint8_t answered[WN_ANSWER_BITS / 8];
+    uint32_t rarp_minute;
+    uint8_t rarp_sent[WN_RARP_BITS / 8];
 } wn_floods;
 
 #endif

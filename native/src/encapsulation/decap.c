@@ -131,7 +131,7 @@ static void resolve(decoder *d, wn_frame *frame)
     frame->flood = !frame->here && !directed && floods_on(&d->tables->peers[frame->src_peer], frame->from);
     d->last = directed ? NULL : frame;
     if (frame->here)
-        wn_answer_sender(d->dp, d->batch, frame, d->now_s);
+        wn_notify_sender(d->dp, d->batch, frame, d->now_s);
 }
 
 static bool is_heartbeat(const decoder *d, const wn_record *record)
@@ -194,7 +194,7 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
 static void resolve_all(decoder *d)
 {
     wn_batch *batch = d->batch;
-    const uint32_t count = batch->n_frames; /* without ICMP errors and answers, which are added to the end */
+    const uint32_t count = batch->n_frames; /* without ICMP errors and reverse ARP, which are added to the end */
     const uint32_t mtu = __atomic_load_n(&d->dp->port_mtu, __ATOMIC_RELAXED);
     for (uint32_t i = 0; i < count && i < WN_FDB_AHEAD; i++)
         wn_fdb_prefetch_frame(d->dp->fdb, &batch->frames[i]);

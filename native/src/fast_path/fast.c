@@ -60,11 +60,11 @@ void wn_fast_free(wn_fast *fast)
     free(fast);
 }
 
-int wn_fast_hook(const wn_fast *fast, int place)
+int wn_fast_hook(const wn_fast *fast, int hook)
 {
     static const int programs[] = {
         [WN_FAST_HOOK_OUT] = OUT_STUB, [WN_FAST_HOOK_IN] = IN_STUB, [WN_FAST_HOOK_GUARD] = GUARD};
-    return fast->programs[programs[place]];
+    return fast->programs[programs[hook]];
 }
 
 int wn_fast_binds(const wn_fast *fast) { return wn_bpf_probe(fast->programs[PROBE]); }
@@ -84,16 +84,16 @@ int wn_fast_start(wn_fast *fast, uint16_t ourself, uint32_t vxlan, uint32_t port
     const struct wn_fast_settings settings = {ourself, vxlan, port, upcall, port_mtu, ip_of(host)};
     if (wn_bpf_put(fast->maps[WN_MAP_SETTINGS], &first, &settings) != WN_OK)
         return WN_ERR_SYSCALL;
-    for (uint32_t place = WN_FAST_OUT; place <= WN_FAST_IN; place++)
-        if (wn_bpf_put(fast->maps[WN_MAP_PROGRAMS], &place, &fast->programs[place == WN_FAST_OUT ? OUT : IN]) != WN_OK)
+    for (uint32_t slot = WN_FAST_OUT; slot <= WN_FAST_IN; slot++)
+        if (wn_bpf_put(fast->maps[WN_MAP_PROGRAMS], &slot, &fast->programs[slot == WN_FAST_OUT ? OUT : IN]) != WN_OK)
             return WN_ERR_SYSCALL;
     return WN_OK;
 }
 
 void wn_fast_stop(wn_fast *fast)
 {
-    for (uint32_t place = WN_FAST_OUT; place <= WN_FAST_IN; place++)
-        wn_bpf_delete(fast->maps[WN_MAP_PROGRAMS], &place);
+    for (uint32_t slot = WN_FAST_OUT; slot <= WN_FAST_IN; slot++)
+        wn_bpf_delete(fast->maps[WN_MAP_PROGRAMS], &slot);
 }
 
 int wn_fast_set_peer(wn_fast *fast, uint16_t peer, const wn_addr *addr, const wn_addr *source, uint32_t vni_in,

@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 0091ceedb18a9a0613e2e34884966859793997f35c12c139a3827678c1e0c9de */
+/* SHA-256 of the source: b19581b5ccdea4efa0faa5060a0c1c6779e6e0525677b7f5ebd3433c9d33af81 */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

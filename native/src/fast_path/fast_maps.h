@@ -14,7 +14,7 @@ enum { WN_FAST_OUT = 0, WN_FAST_IN = 1 };
  * of a neighbour from which an IPsec policy admits nothing but ESP. */
 #define WN_FAST_BY_ESP 0x20000
 
-/* The place in a heartbeat at which the router passes the peer index to "out"; it is sent as zeros. */
+/* The offset in a heartbeat at which the router passes the peer index to "out"; it is sent as zeros. */
 #define WN_FAST_PEER_AT 24
 
 /* An address in network order; one of IPv4 as ::ffff:a.b.c.d (RFC 4291, section 2.5.5.2). All zeros: none. */
@@ -61,7 +61,7 @@ struct wn_fast_settings {
 };
 
 /* The header before each upcall. The TAP device writes a frame's VLAN tag after the first
- * WN_FAST_TAG_AT bytes, which is the tag's place in a frame without this header. A router may read
+ * WN_FAST_TAG_AT bytes, which is the tag's offset in a frame without this header. A router may read
  * the upcalls of another release after a handover, so the layout stays. */
 #define WN_FAST_MAGIC 0x77656674u
 #define WN_FAST_TAG_AT 12

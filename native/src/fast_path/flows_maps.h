@@ -44,7 +44,7 @@ struct wn_ipv6 {
     struct wn_ip from, to;
 };
 
-/* Ethernet, IP, UDP and VXLAN headers. The padding puts UDP at the same place for both families. */
+/* Ethernet, IP, UDP and VXLAN headers. The padding puts UDP at the same offset for both families. */
 struct wn_outer {
     union {
         struct {
@@ -64,7 +64,7 @@ struct wn_outer {
 struct wn_flow_exit {
     __u64 seen_ns;
     __u32 ifindex;
-    __u32 tunnel_len; /* of the outer headers, which tells their family; 0 at a port */
+    __u32 tunnel_len; /* of the outer headers, which gives their family; 0 at a port */
     struct wn_flow_fields fields;
     /* the rest is for an uplink */
     __u32 peer;

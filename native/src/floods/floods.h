@@ -52,7 +52,7 @@ void wn_report_groups(const wn_group_frame *report, wn_report_visit *visit, void
 
 /* ---- receivers.c; with the read lock ---- */
 typedef struct wn_targets {
-    uint16_t *peers; /* WN_RECEIVERS_MAX places; other peers, each once */
+    uint16_t *peers; /* WN_RECEIVERS_MAX elements; other peers, each once */
     uint8_t n;
     bool too_many;
 } wn_targets;
@@ -89,6 +89,6 @@ void wn_restore(wn_datapath *dp, wn_frame *frame);
 /* Learn from a received frame for a group. */
 void wn_group_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s);
 /* Let the sender of a received frame know that its destination is here. */
-void wn_answer_sender(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t now_s);
+void wn_notify_sender(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, uint32_t now_s);
 
 #endif

@@ -1,6 +1,6 @@
 /* receivers.c - the table of which peer needs which frames: the ring, listed addresses, and groups.
  *
- * It is one sorted array, so each question is a binary search. An update merges into a copy while frames go on, which
+ * It is one sorted array, so each lookup is a binary search. An update merges into a copy while frames go on, which
  * costs a pass over memory and no sorting. Entries have names instead of indices, so peers can come and go by
  * themselves.
  */

@@ -3,8 +3,8 @@
  * A sighting only adds a receiver, and a repeated request is flooded anyway. So the table may lose entries or keep
  * stale ones, and has neither chains nor timers.
  *
- * If the address is of our own space, neighbours now know it at another MAC address than the derived one. Control hears
- * of that claim, and announces the next container that gets the address.
+ * If the address is of our own space, neighbours now know it at another MAC address than the derived one. Control is
+ * notified of that claim, and announces the next container that gets the address.
  */
 #include "floods.h"
 #include "packets/bytes.h"

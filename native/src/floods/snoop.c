@@ -58,12 +58,12 @@ static void note(void *context, uint32_t group, bool listens)
         if (member && member->in_use && !member->of.left) {
             /* it lasts until the next queries, which wake the listeners that this one has kept silent */
             member->of.left = true;
-            member->heard_s = by->now_s;
+            member->reported_s = by->now_s;
             by->changed = true;
         }
     } else if (member) {
         by->changed |= !member->in_use || member->of.left;
-        *member = (wn_member){.of.group = group, .heard_s = by->now_s, .in_use = true};
+        *member = (wn_member){.of.group = group, .reported_s = by->now_s, .in_use = true};
         memcpy(member->of.mac, by->mac, WN_MAC_LEN);
     } else {
         by->changed |= !by->floods->refused_s;
@@ -114,7 +114,7 @@ void wn_snoop_sweep(wn_datapath *dp, uint32_t queried_s, uint32_t now_s)
     pthread_rwlock_rdlock(&dp->lock);
     pthread_mutex_lock(&dp->fdb_lock);
     for (wn_member *each = floods->members; dp->tables && each < floods->members + WN_MEMBERSHIPS_MAX; each++)
-        if (each->in_use && each->heard_s < queried_s &&
+        if (each->in_use && each->reported_s < queried_s &&
             (each->of.left || wn_fdb_lookup(dp->fdb, each->of.mac, now_s) != dp->tables->ourself))
             each->in_use = false;
     if (floods->refused_s < queried_s)

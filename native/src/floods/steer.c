@@ -16,7 +16,7 @@ static void keep_here(wn_frame *frame, uint16_t counter)
 }
 
 /* Send a frame to its targets only; `marked`: they take directed frames. */
-static void direct(wn_frame *frame, const wn_targets *targets, bool marked)
+static void set_targets(wn_frame *frame, const wn_targets *targets, bool marked)
 {
     if (!targets->n) {
         keep_here(frame, WN_C_CONTAINED_FRAMES);
@@ -80,7 +80,7 @@ static void steer_request(wn_datapath *dp, wn_frame *frame, wn_addr addr, wn_tar
     if ((!known || repeated || !marked || targets->too_many) && may_flood(&dp->floods, mac, now_s))
         wn_count(dp, WN_C_FLOODED_REQUESTS, 1);
     else if (known || targets->n)
-        direct(frame, targets, marked);
+        set_targets(frame, targets, marked);
     else
         keep_here(frame, WN_C_DROP_FLOOD_LIMIT);
 }
@@ -123,7 +123,7 @@ void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
         keep_here(frame, WN_C_CONTAINED_FRAMES);
     } else if (settings->multicast && (seen.kind == WN_GROUP_DATA || seen.report)) {
         if (find_listeners(dp, seen.report ? NULL : &seen.target, &targets))
-            direct(frame, &targets, true);
+            set_targets(frame, &targets, true);
         else if (seen.report && !changed && now_s >= dp->floods.remote_router_until_s)
             keep_here(frame, WN_C_CONTAINED_FRAMES); /* no querier waits for it */
     }

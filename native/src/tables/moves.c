@@ -21,7 +21,7 @@ static bool announces(const wn_frame *frame)
     return type == 0x0806 || type == 0x8035 || type == 0x86dd;
 }
 
-/* Frames that share a place count as copies of each other, which only delays a move. */
+/* Frames that share a slot count as copies of each other, which only delays a move. */
 static uint32_t *copy_until_s(wn_moves *moves, const wn_frame *frame)
 {
     uint32_t hash = 2166136261u;

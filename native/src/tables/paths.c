@@ -1,7 +1,7 @@
 /* paths.c - the data path's part of direct paths (docs/protocol/paths.md).
  *
  * It chooses between a path and the relay, and notes what Python needs for its decisions: which peers lack a path, and
- * which paths had frames. Neither makes a batch leave the C threads.
+ * which paths had frames. Neither makes a batch leave the workers.
  */
 #include <sys/eventfd.h>
 

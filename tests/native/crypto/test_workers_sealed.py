@@ -33,19 +33,19 @@ def test_a_lone_frame_is_sealed_and_opened(cipher: int) -> None:
         bridge = PortPair(*socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET))
         bridge.send([frame])
         fd = bridge.ours.fileno()
-        got = lib.wn_direct_egress(
+        got = lib.wn_workers_egress(
             ours.datapath.c, ours.batch.c, fd, lib.WN_PORT_TAP, only_socket(end), NOW_S, 1
         )
-        assert got == lib.WN_DIRECT_DONE
+        assert got == lib.WN_WORKERS_DONE
         datagram = wire.recv(2000)
         assert datagram[:6] == NAMES[0]
         assert len(datagram) == 44 + len(frame)
         assert frame[14:34] not in datagram
         end.sendto(datagram, wire.getsockname())
-        got = lib.wn_direct_ingress(
+        got = lib.wn_workers_ingress(
             theirs.datapath.c, theirs.batch.c, fd, 0, only_socket(wire), lib.WN_IPV4, NOW_S, 64
         )
-        assert got == lib.WN_DIRECT_DONE
+        assert got == lib.WN_WORKERS_DONE
         bridge.theirs.settimeout(5)
         assert bridge.theirs.recv(2000)[10:] == frame
         bridge.ours.close()

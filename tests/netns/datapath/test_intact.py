@@ -173,7 +173,7 @@ async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None
     "password", [None, pytest.param(PASSWORD, marks=pytest.mark.smoke)], ids=["clear", "encrypted"]
 )
 async def test_the_anyio_pipeline_alone(stream_tool: Path, password: str | None) -> None:
-    """With ``--loops none`` neither the kernel nor a C thread forwards a frame."""
+    """With ``--loops none`` neither the kernel nor a worker forwards a frame."""
     async with Lab(2) as lab:
         # a mesh, since only that would have a fast path
         await lab.start_weft("--loops", "none", mtu=9000, mesh=True, password=password)

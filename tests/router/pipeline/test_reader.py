@@ -186,7 +186,7 @@ async def test_a_source_is_read_only_while_the_event_loop_owns_it(ends: Ends) ->
     assert batch is not None
     reader = Reader([source])
     reader.start()
-    reader.assign(source, Owner.C_THREADS)
+    reader.assign(source, Owner.WORKERS)
     far.send(b"x")
     await quiet()
     assert source.got == []
@@ -203,7 +203,7 @@ async def test_the_start_leaves_a_source_with_its_owner(ends: Ends) -> None:
     near, far = ends
     source = FakeSource(near)
     reader = Reader([source])
-    reader.assign(source, Owner.C_THREADS)
+    reader.assign(source, Owner.WORKERS)
     reader.start()
     far.send(b"x")
     await quiet()

@@ -1,7 +1,7 @@
-"""The C threads: while the pipeline is idle, they take each batch through all stages.
+"""The workers: threads in C that take each batch through all stages while the pipeline is idle.
 
-The threads (``native/src/direct.c``) run the stages of :mod:`weftnet.router.pipeline.stages` in the
-same order, without Python. They hand a batch back if the socket is full, work is left over or an
+``native/src/workers.c`` runs the stages of :mod:`weftnet.router.pipeline.stages` in the
+same order, without Python. It hands a batch back if the socket is full, work is left over or an
 event must be handled. The batch then goes into the channel of the stage where it stopped. While it
 waits there, the event loop reads its source, so that no frame overtakes it.
 """
@@ -44,7 +44,7 @@ class _Direction:
     rest: asyncio.TimerHandle | None = None
 
 
-class CThreads:
+class Workers:
     """The threads that read the sources in the place of ``reader``. ``loops`` is ``--loops``."""
 
     def __init__(
@@ -66,7 +66,7 @@ class CThreads:
         self._loop = asyncio.get_running_loop()
         self._c: Any = None
         self._directions = (
-            _Direction(lib.WN_DIRECT_PORT, capture),
+            _Direction(lib.WN_WORKERS_PORT, capture),
             *(_Direction(FAMILIES[family], source) for family, source in datagrams.items()),
         )
 
@@ -78,13 +78,13 @@ class CThreads:
         """
         port = self._port = self._port_ref.port
         fields = [port.fileno(), _KINDS[port.kind], port.joins, self._udp.c[0]]
-        settings = ffi.new("wn_direct_settings *", [*fields, self._threads])
-        started = lib.wn_direct_start(self._datapath.c, settings)
+        settings = ffi.new("wn_workers_settings *", [*fields, self._threads])
+        started = lib.wn_workers_start(self._datapath.c, settings)
         if started == ffi.NULL:
             code = ffi.errno
             raise PlatformError("start", "the router's threads", os.strerror(code), code)
         self._c = started
-        self._loop.add_reader(lib.wn_direct_fd(started), self._on_results)
+        self._loop.add_reader(lib.wn_workers_fd(started), self._on_results)
         for direction in self._directions:
             self._resume(direction)
 
@@ -92,10 +92,10 @@ class CThreads:
         """End the threads, and pass on the batches that they left unfinished."""
         if self._c is None:
             return
-        lib.wn_direct_stop(self._c)
-        self._loop.remove_reader(lib.wn_direct_fd(self._c))
-        results = [lib.wn_direct_result(self._c, each.number) for each in self._directions]
-        lib.wn_direct_free(self._c)
+        lib.wn_workers_stop(self._c)
+        self._loop.remove_reader(lib.wn_workers_fd(self._c))
+        results = [lib.wn_workers_result(self._c, each.number) for each in self._directions]
+        lib.wn_workers_free(self._c)
         self._c = None
         for direction, result in zip(self._directions, results, strict=True):
             batch = self._take_back(direction)
@@ -127,10 +127,10 @@ class CThreads:
             # not at once: the reader may be in the middle of a read
             pool.when_free(pool.size, partial(self._loop.call_soon, self._resume, direction))
             return
-        self._reader.assign(direction.source, Owner.C_THREADS)
+        self._reader.assign(direction.source, Owner.WORKERS)
         direction.batch = pool.take()
         assert direction.batch is not None
-        lib.wn_direct_give(self._c, direction.number, direction.batch.c)
+        lib.wn_workers_give(self._c, direction.number, direction.batch.c)
 
     def _take_back(self, direction: _Direction) -> Batch | None:
         """Take a source from the threads, which have stopped reading it; return their batch."""
@@ -140,9 +140,9 @@ class CThreads:
         return batch
 
     def _on_results(self) -> None:
-        os.eventfd_read(lib.wn_direct_fd(self._c))
+        os.eventfd_read(lib.wn_workers_fd(self._c))
         for direction in self._directions:
-            batch, result = direction.batch, lib.wn_direct_result(self._c, direction.number)
+            batch, result = direction.batch, lib.wn_workers_result(self._c, direction.number)
             if batch is None or result == 0:
                 continue
             self._take_back(direction)
@@ -155,10 +155,10 @@ class CThreads:
 
 
 def _pass_on(pipeline: Pipeline, batch: Batch, result: int) -> None:
-    """Put a batch into the channel that a ``WN_DIRECT_`` result names."""
-    batch.more_relay = result == lib.WN_DIRECT_SEND_MORE
-    batch.more_frames = result == lib.WN_DIRECT_DELIVER_MORE
-    if result in (lib.WN_DIRECT_SEND, lib.WN_DIRECT_SEND_MORE):
+    """Put a batch into the channel that a ``WN_WORKERS_`` result names."""
+    batch.more_relay = result == lib.WN_WORKERS_SEND_MORE
+    batch.more_frames = result == lib.WN_WORKERS_DELIVER_MORE
+    if result in (lib.WN_WORKERS_SEND, lib.WN_WORKERS_SEND_MORE):
         pipeline.send.send(batch)
     elif pipeline.deliver is not None:
         if lib.wn_batch_events(batch.c):

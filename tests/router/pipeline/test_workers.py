@@ -1,4 +1,4 @@
-"""The C threads: the same frames as through the channels, which take over if they have to stop.
+"""The workers: the same frames as through the channels, which take over if they have to stop.
 
 Two routers on real loopback sockets; a datagram socket pair stands for each one's bridge port, and
 its far end plays the bridge.
@@ -22,12 +22,12 @@ from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Tables
-from weftnet.router.pipeline.c_threads import CThreads
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
 from weftnet.router.pipeline.reader import Reader
 from weftnet.router.pipeline.sources import CaptureSource, DatagramSource
 from weftnet.router.pipeline.stages import PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
+from weftnet.router.pipeline.workers import Workers
 
 pytestmark = pytest.mark.anyio
 
@@ -94,7 +94,7 @@ class Node:
     capture: CaptureSource
     datagrams: DatagramSource
     reader: Reader
-    path: CThreads
+    workers: Workers
     specials: list[int] = field(default_factory=list)
     capture_errors: list[CaptureError] = field(default_factory=list)
 
@@ -125,10 +125,10 @@ def make_node(index: int, ports: tuple[int, int], loops: str) -> Node:
     capture = CaptureSource(datapath, port_ref, egress, capture_errors.append)
     datagrams = DatagramSource(datapath, sock.receivers[Family.IPV4], ingress, errors.append)
     reader = Reader([capture, datagrams])
-    path = CThreads(datapath, port_ref, sock, capture, {Family.IPV4: datagrams}, reader, loops)
+    workers = Workers(datapath, port_ref, sock, capture, {Family.IPV4: datagrams}, reader, loops)
     reader.start()
-    path.start()
-    parts = (datapath, port_ref, capture, datagrams, reader, path)
+    workers.start()
+    parts = (datapath, port_ref, capture, datagrams, reader, workers)
     return Node(index, sock, port, *parts, specials, capture_errors)
 
 
@@ -153,7 +153,7 @@ async def nodes(loops: str) -> AsyncIterator[tuple[Node, Node]]:
     pair = make_node(0, ports, loops), make_node(1, ports, loops)
     yield pair
     for node in pair:
-        node.path.stop()
+        node.workers.stop()
         node.reader.stop()
         node.sock.close()
         node.port.close()
@@ -293,7 +293,7 @@ async def test_the_channels_carry_frames_while_a_batch_waits(nodes: tuple[Node, 
     a, b = nodes
     waiting = a.capture.pool.take()
     assert waiting is not None
-    a.path.restart()
+    a.workers.restart()
     a.port.bridge.send(VNET + frame(b"by the channels"))
     time.sleep(0.05)  # noqa: ASYNC251
     assert b.port.delivered() == []
@@ -316,22 +316,22 @@ async def test_frames_wait_while_the_datapath_is_held(nodes: tuple[Node, Node]) 
 
 async def test_after_the_stop_frames_stay_in_the_port(nodes: tuple[Node, Node]) -> None:
     a, b = nodes
-    a.path.stop()
-    a.path.restart()
+    a.workers.stop()
+    a.workers.restart()
     a.port.bridge.send(VNET + frame(b"late"))
     await anyio.sleep(0.05)
     assert b.port.delivered() == []
-    a.path.start()
+    a.workers.start()
     assert b.port.next_frame() == frame(b"late")
 
 
 async def test_a_gone_port_is_reported_once_and_a_new_one_is_read(nodes: tuple[Node, Node]) -> None:
     a, b = nodes
     a.port.close()
-    a.path.restart()
+    a.workers.restart()
     await until(lambda: a.capture_errors)
     await anyio.sleep(0.02)
     assert [str(err) for err in a.capture_errors] == ["read from pair: gone"]
     a.port = a.port_ref.port = PairPort()
-    a.path.check_port()
+    a.workers.check_port()
     assert passes_without_python(a, b)

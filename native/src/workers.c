@@ -1,8 +1,8 @@
-/* direct.c - threads that wait for frames and datagrams, and take them through all stages without Python.
+/* workers.c - threads that wait for frames and datagrams, and take them through all stages without Python.
  *
  * A lone frame would find the interpreter's code out of the cache, which lengthens its round trip. So Python gets only
- * a batch that direct_stages.c could not finish. The source of that batch is not read until Python gives it a batch
- * again.
+ * a batch that needs more: a full socket, work left over, or events. It continues in the pipeline, at the stage that
+ * the result names, and its source is not read until Python gives it a batch again.
  *
  * A source has one owner at a time, and so needs no lock: it is in the epoll set of one thread, or with Python.
  * Unlike poll, epoll holds no reference to a socket, so that wn_udp_reopen finds the port free.
@@ -40,7 +40,7 @@
 #define FLOOD_PAUSE_NS 50000
 
 typedef struct worker {
-    wn_direct *direct;
+    wn_workers *workers;
     pthread_t thread;
     bool running;
     int epoll;
@@ -58,14 +58,57 @@ typedef struct source {
     int result;    /* atomic; for Python */
 } source;
 
-struct wn_direct {
+struct wn_workers {
     wn_datapath *dp;
-    wn_direct_settings set;
+    wn_workers_settings set;
     int stop_fd;
     int results_fd;
-    source sources[WN_DIRECT_SOURCES];
-    worker workers[2];
+    source sources[WN_WORKERS_SOURCES];
+    worker threads[2];
 };
+
+/* Encapsulate, seal and send; return the WN_WORKERS_ stage at which Python must continue. */
+static int transmit(wn_datapath *dp, wn_batch *batch, int port_fd, const wn_sockets *sockets, uint32_t now_s)
+{
+    int got = wn_encap(dp, batch, now_s);
+    if (batch->n_injects)
+        wn_port_write(dp, batch, port_fd);
+    if (got == 0)
+        return WN_WORKERS_DONE;
+    wn_seal(dp, batch);
+    int sent = wn_udp_send(dp, batch, sockets);
+    if ((got & WN_MORE) != 0)
+        return WN_WORKERS_SEND_MORE;
+    return sent != WN_OK || batch->n_events ? WN_WORKERS_SEND : WN_WORKERS_DONE;
+}
+
+int wn_workers_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, const wn_sockets *sockets,
+                      uint32_t now_s, uint32_t most)
+{
+    int got = wn_port_read(dp, batch, port_fd, kind, most);
+    if (got <= 0)
+        return got;
+    if (wn_lookup(dp, batch, now_s) == 0)
+        return WN_WORKERS_DONE;
+    return transmit(dp, batch, port_fd, sockets, now_s);
+}
+
+int wn_workers_ingress(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, const wn_sockets *sockets,
+                       int family, uint32_t now_s, uint32_t most)
+{
+    int got = wn_udp_recv(dp, batch, sockets->frag[family], most);
+    if (got <= 0)
+        return got;
+    wn_open(dp, batch);
+    got = wn_decap(dp, batch, now_s);
+    if (got & WN_MORE)
+        return WN_WORKERS_DELIVER_MORE;
+    if (batch->n_events)
+        return WN_WORKERS_DELIVER;
+    if (wn_coalesce(dp, batch, joins))
+        wn_port_write(dp, batch, port_fd);
+    return transmit(dp, batch, port_fd, sockets, now_s);
+}
 
 static uint64_t clock_ns(void)
 {
@@ -74,10 +117,10 @@ static uint64_t clock_ns(void)
     return (uint64_t)now.tv_sec * 1000000000u + (uint64_t)now.tv_nsec;
 }
 
-static void leave_to_python(wn_direct *direct, source *from, int result)
+static void leave_to_python(wn_workers *workers, source *from, int result)
 {
     __atomic_store_n(&from->result, result, __ATOMIC_RELEASE);
-    eventfd_write(direct->results_fd, 1);
+    eventfd_write(workers->results_fd, 1);
 }
 
 static void watch(worker *by, source *from)
@@ -86,25 +129,25 @@ static void watch(worker *by, source *from)
     from->worker = by;
     if (epoll_ctl(by->epoll, EPOLL_CTL_ADD, from->fd, &event) != 0) {
         from->batch->err = errno;
-        leave_to_python(by->direct, from, WN_ERR_SYSCALL);
+        leave_to_python(by->workers, from, WN_ERR_SYSCALL);
     }
 }
 
 static void unwatch(const worker *by, const source *from) { epoll_ctl(by->epoll, EPOLL_CTL_DEL, from->fd, NULL); }
 
-static int forward_batch(wn_direct *direct, source *from, bool burst, uint32_t now_s)
+static int forward_batch(wn_workers *workers, source *from, bool burst, uint32_t now_s)
 {
-    const wn_direct_settings *set = &direct->set;
-    wn_datapath *dp = direct->dp;
-    const int number = (int)(from - direct->sources);
+    const wn_workers_settings *set = &workers->set;
+    wn_datapath *dp = workers->dp;
+    const int number = (int)(from - workers->sources);
     wn_gate_enter(&dp->gate);
-    int got = number == WN_DIRECT_PORT ? wn_direct_egress(dp, from->batch, set->port_fd, set->kind, &set->sockets,
-                                                          now_s, burst ? FRAMES_MAX : 1)
-                                       : wn_direct_ingress(dp, from->batch, set->port_fd, set->joins, &set->sockets,
-                                                           number, now_s, burst ? DATAGRAMS_MAX : 1);
+    int got = number == WN_WORKERS_PORT ? wn_workers_egress(dp, from->batch, set->port_fd, set->kind, &set->sockets,
+                                                            now_s, burst ? FRAMES_MAX : 1)
+                                        : wn_workers_ingress(dp, from->batch, set->port_fd, set->joins, &set->sockets,
+                                                             number, now_s, burst ? DATAGRAMS_MAX : 1);
     wn_gate_leave(&dp->gate);
     wn_count(dp, WN_C_DIRECT_BATCHES, got > 0);
-    wn_count(dp, WN_C_DIRECT_HANDOFFS, got > 0 && got != WN_DIRECT_DONE);
+    wn_count(dp, WN_C_DIRECT_HANDOFFS, got > 0 && got != WN_WORKERS_DONE);
     return got;
 }
 
@@ -122,8 +165,8 @@ static void add_load(worker *self, uint64_t busy_ns, uint64_t end_ns)
  * awake when the reply arrives; two use two cores. */
 static worker *next_reader(worker *self, uint64_t pause_ns)
 {
-    worker *first = self->direct->workers;
-    if (self->direct->set.threads != WN_THREADS_AUTO)
+    worker *first = self->workers->threads;
+    if (self->workers->set.threads != WN_THREADS_AUTO)
         return self;
     return pause_ns < LOAD_NS && (self != first || self->loaded) ? first + 1 : first;
 }
@@ -148,21 +191,21 @@ static bool expects_burst(const source *from, uint64_t pause_ns)
 
 static void poll_source(worker *self, source *from)
 {
-    wn_direct *direct = self->direct;
-    const bool is_port = from == &direct->sources[WN_DIRECT_PORT];
+    wn_workers *workers = self->workers;
+    const bool is_port = from == &workers->sources[WN_WORKERS_PORT];
     uint64_t start_ns = clock_ns();
     uint64_t pause_ns = start_ns - from->last_ns;
-    int got = forward_batch(direct, from, expects_burst(from, pause_ns), (uint32_t)(start_ns / 1000000000u));
+    int got = forward_batch(workers, from, expects_burst(from, pause_ns), (uint32_t)(start_ns / 1000000000u));
     from->last_ns = clock_ns();
     from->lone = is_lone(from->batch) ? from->lone + 1 : 0;
     add_load(self, from->lone ? 0 : from->last_ns - start_ns, from->last_ns);
-    if (got == WN_DIRECT_DONE && is_port && is_flood(from->batch)) {
+    if (got == WN_WORKERS_DONE && is_port && is_flood(from->batch)) {
         nanosleep(&(struct timespec){.tv_nsec = FLOOD_PAUSE_NS}, NULL);
         from->last_ns = clock_ns();
     }
-    if (got != 0 && got != WN_DIRECT_DONE) {
+    if (got != 0 && got != WN_WORKERS_DONE) {
         unwatch(self, from);
-        leave_to_python(direct, from, got);
+        leave_to_python(workers, from, got);
         return;
     }
     worker *next = is_port ? self : next_reader(self, pause_ns);
@@ -176,8 +219,8 @@ static void *work(void *argument)
 {
     worker *self = argument;
     for (;;) {
-        struct epoll_event ready[WN_DIRECT_SOURCES + 1];
-        int n = epoll_wait(self->epoll, ready, WN_DIRECT_SOURCES + 1, -1);
+        struct epoll_event ready[WN_WORKERS_SOURCES + 1];
+        int n = epoll_wait(self->epoll, ready, WN_WORKERS_SOURCES + 1, -1);
         for (int i = 0; i < n; i++) {
             if (!ready[i].data.ptr)
                 return NULL;
@@ -187,13 +230,13 @@ static void *work(void *argument)
 }
 
 /* Start a thread that takes no signals, which are Python's. False: errno has the reason. */
-static bool start(wn_direct *direct, worker *self, const char *name)
+static bool start(wn_workers *workers, worker *self, const char *name)
 {
     struct epoll_event stop = {.events = EPOLLIN, .data.ptr = NULL};
     sigset_t all, before;
-    self->direct = direct;
+    self->workers = workers;
     self->epoll = epoll_create1(EPOLL_CLOEXEC);
-    if (self->epoll < 0 || epoll_ctl(self->epoll, EPOLL_CTL_ADD, direct->stop_fd, &stop) != 0)
+    if (self->epoll < 0 || epoll_ctl(self->epoll, EPOLL_CTL_ADD, workers->stop_fd, &stop) != 0)
         return false;
     pthread_attr_t attributes;
     pthread_attr_init(&attributes);
@@ -210,64 +253,64 @@ static bool start(wn_direct *direct, worker *self, const char *name)
     return self->running;
 }
 
-wn_direct *wn_direct_start(wn_datapath *dp, const wn_direct_settings *settings)
+wn_workers *wn_workers_start(wn_datapath *dp, const wn_workers_settings *settings)
 {
-    wn_direct *direct = calloc(1, sizeof *direct);
-    if (!direct)
+    wn_workers *workers = calloc(1, sizeof *workers);
+    if (!workers)
         return NULL;
-    worker *first = direct->workers;
-    direct->dp = dp;
-    direct->set = *settings;
-    direct->sources[WN_DIRECT_PORT] = (source){.fd = settings->port_fd, .worker = first};
+    worker *first = workers->threads;
+    workers->dp = dp;
+    workers->set = *settings;
+    workers->sources[WN_WORKERS_PORT] = (source){.fd = settings->port_fd, .worker = first};
     for (int family = 0; family < WN_FAMILIES; family++)
-        direct->sources[family] = (source){.fd = settings->sockets.frag[family],
-                                           .worker = settings->threads == WN_THREADS_TWO ? first + 1 : first};
+        workers->sources[family] = (source){.fd = settings->sockets.frag[family],
+                                            .worker = settings->threads == WN_THREADS_TWO ? first + 1 : first};
     first[0].epoll = first[1].epoll = -1;
-    direct->stop_fd = eventfd(0, EFD_CLOEXEC);
-    direct->results_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    if (direct->stop_fd >= 0 && direct->results_fd >= 0 && start(direct, first, "weft-frames") &&
-        (settings->threads == WN_THREADS_ONE || start(direct, first + 1, "weft-ingress")))
-        return direct;
+    workers->stop_fd = eventfd(0, EFD_CLOEXEC);
+    workers->results_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    if (workers->stop_fd >= 0 && workers->results_fd >= 0 && start(workers, first, "weft-frames") &&
+        (settings->threads == WN_THREADS_ONE || start(workers, first + 1, "weft-ingress")))
+        return workers;
     int err = errno;
-    wn_direct_free(direct);
+    wn_workers_free(workers);
     errno = err;
     return NULL;
 }
 
-void wn_direct_give(wn_direct *direct, int number, wn_batch *batch)
+void wn_workers_give(wn_workers *workers, int number, wn_batch *batch)
 {
-    source *from = &direct->sources[number];
+    source *from = &workers->sources[number];
     from->batch = batch;
     watch(from->worker, from);
 }
 
-int wn_direct_fd(const wn_direct *direct) { return direct->results_fd; }
+int wn_workers_fd(const wn_workers *workers) { return workers->results_fd; }
 
-int wn_direct_result(wn_direct *direct, int number)
+int wn_workers_result(wn_workers *workers, int number)
 {
-    return __atomic_exchange_n(&direct->sources[number].result, 0, __ATOMIC_ACQUIRE);
+    return __atomic_exchange_n(&workers->sources[number].result, 0, __ATOMIC_ACQUIRE);
 }
 
-void wn_direct_stop(wn_direct *direct)
+void wn_workers_stop(wn_workers *workers)
 {
-    eventfd_write(direct->stop_fd, 1);
-    for (worker *each = direct->workers; each < direct->workers + 2; each++) {
+    eventfd_write(workers->stop_fd, 1);
+    for (worker *each = workers->threads; each < workers->threads + 2; each++) {
         if (each->running)
             pthread_join(each->thread, NULL);
         each->running = false;
     }
 }
 
-void wn_direct_free(wn_direct *direct)
+void wn_workers_free(wn_workers *workers)
 {
-    wn_direct_stop(direct);
-    const int fds[] = {direct->stop_fd, direct->results_fd, direct->workers[0].epoll, direct->workers[1].epoll};
+    wn_workers_stop(workers);
+    const int fds[] = {workers->stop_fd, workers->results_fd, workers->threads[0].epoll, workers->threads[1].epoll};
     for (size_t i = 0; i < sizeof fds / sizeof *fds; i++)
         if (fds[i] >= 0)
             close(fds[i]);
-    free(direct);
+    free(workers);
 }
 
-void wn_direct_hold(wn_datapath *dp) { wn_gate_close(&dp->gate); }
+void wn_workers_hold(wn_datapath *dp) { wn_gate_close(&dp->gate); }
 
-void wn_direct_release(wn_datapath *dp) { wn_gate_open(&dp->gate); }
+void wn_workers_release(wn_datapath *dp) { wn_gate_open(&dp->gate); }
