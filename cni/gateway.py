@@ -9,7 +9,7 @@ masquerades packets that leave by it, so that a default route to the address wor
 still not connected to other hosts.
 
 :class:`Gateways` chooses, and :class:`Bridges` looks bridges up. Addresses and firewall rules are
-requested from an :class:`Exposure`.
+requested from :mod:`weftnet.host.addresses`.
 
 Source of truth: docs/protocol/cni.md#gateway, #other-ipam-plugins.
 """
@@ -42,7 +42,8 @@ from weftnet.cni.plugin import Call
 from weftnet.cni.records import ExposeRecord, Records
 from weftnet.cni.result import Ip, Result, Route
 from weftnet.containers.inventory import read_addresses
-from weftnet.ipam.addresses import Addresses, expose_ident
+from weftnet.host.service import HostService
+from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
@@ -82,7 +83,7 @@ class Gateways:
         addresses: Addresses | None,
         ipams: Ipams,
         records: Records[ExposeRecord],
-        exposure: Exposure,
+        host: HostService,
         dns: Callable[[], object] | None = None,
     ) -> None:
         self._dns = dns
@@ -91,7 +92,8 @@ class Gateways:
         self._mapping = AddressMapping.of(addresses)
         self._ipams = ipams
         self._records = records
-        self._exposure = exposure
+        self._owner = host.addresses
+        self.publish = host.apply_published
         self._creating = KeyedLocks()
 
     def exposed(self, network: str) -> set[tuple[str, str]]:
@@ -112,7 +114,7 @@ class Gateways:
         said = fields.rows(ipam, "routes", "ipam.")
         routes = given.routes if said is not None or given.routes else None
         networks = [(ip.address.network, ip.gateway) for ip in ips]
-        if routes and call.base.ipam_type in HOST_LOCAL_TYPES and bridge != self._exposure.own:
+        if routes and call.base.ipam_type in HOST_LOCAL_TYPES and bridge != self._owner.own:
             await self._add_first_address(call, bridge, routes, ips)
         chosen: dict[int, Address] = {} if own is None else {own.version: own}
         return await self.plan(call, bridge, routes, networks, chosen)
@@ -132,7 +134,7 @@ class Gateways:
             if isinstance(ip.gateway, IPv4Address) and not _is_chosen(call, ip.gateway):
                 address = IPv4Interface((ip.gateway, ip.address.network.prefixlen))
                 if address not in (await self._bridges.get(bridge)).addresses:
-                    await self._exposure.expose(bridge, address)
+                    await self._owner.add(bridge, address)
                     self._bridges.changed()
 
     async def plan(
@@ -179,10 +181,6 @@ class Gateways:
         await self.open(bridge, kept)
         return RoutePlan(gateways, kept)
 
-    async def publish(self) -> None:
-        """Apply the rules for published ports. Raises as :meth:`Exposure.publish`."""
-        await self._exposure.publish()
-
     async def take(self, number: IPv4Interface) -> bool:
         """Give the node's bridge a number, unless it is in use elsewhere in the network.
 
@@ -191,38 +189,36 @@ class Gateways:
         Raises:
             CniError, WeftError: as :meth:`plan_delegated`.
         """
-        bridge = self._exposure.own
+        bridge = self._owner.own
         if self._addresses is None:
             raise no_allocation()
         async with self._creating.hold(bridge):
             there = {one.ip for one in (await self._bridges.get(bridge)).addresses}
-            if not (
-                missing := [one for one in self._mapping.addresses(number) if one.ip not in there]
-            ):
-                return True
-            try:
-                await self._addresses.claim(expose_ident(), number)
-            except ClaimConflictError:
-                return False
-            for address in missing:
-                await self._expose(bridge, address)
+            if any(one.ip not in there for one in self._mapping.addresses(number)):
+                try:
+                    await self._owner.claim(number)
+                except ClaimConflictError:
+                    return False
+                await self._gateway_added(bridge)
         return True
 
-    async def _expose(self, bridge: str, address: Interface) -> None:
-        """Add a gateway, and wait for the DNS server, which may have had no address before."""
-        await self._exposure.expose(bridge, address)
-        if self._dns is not None and bridge == self._exposure.own:
+    async def _gateway_added(self, bridge: str) -> None:
+        """Wait for the DNS server, which may have had no address before, and clear the cache."""
+        if self._dns is not None and bridge == self._owner.own:
             with anyio.move_on_after(_DNS_WAIT_S):
                 while not self._dns():  # noqa: ASYNC110 - once in the life of a bridge
                     await anyio.sleep(_DNS_STEP_S)
         self._bridges.changed()
 
     async def open(self, bridge: str, routes: Iterable[Route]) -> None:
-        """Apply the rules for those addresses of the bridge that routes lead to."""
+        """Apply the rules for those addresses of the bridge that routes lead to.
+
+        An IPv6 address has its rules if the node has added it. Any other is of a routed network.
+        """
         wanted = {one.gateway for one in routes}
         for one in (await self._bridges.get(bridge)).addresses if wanted else ():
-            if one.ip in wanted and self._mapping.number(one) is not None:
-                await self._exposure.open(bridge, one)
+            if one.ip in wanted and isinstance(one, IPv4Interface):
+                await self._owner.route(bridge, one)
 
     async def of_bridge(self, call: Call, bridge: str, network: Network) -> Address | None:
         """Return the bridge's address that serves the network, or give the bridge a new one.
@@ -234,11 +230,8 @@ class Gateways:
         if found is None:
             async with self._creating.hold(bridge):  # many containers may start at once
                 found = await self._serving(bridge, network)
-                if found is None:
-                    found = await self._new_gateway(call, bridge, network)
-                    if found is None:
-                        return None
-                    await self._expose(bridge, found)
+                if found is None and (found := await self._new_gateway(call, bridge, network)):
+                    await self._gateway_added(bridge)
         return None if found is None else found.ip
 
     async def _serving(self, bridge: str, network: Network) -> Interface | None:
@@ -249,12 +242,12 @@ class Gateways:
         return max(found, key=lambda one: one.network.prefixlen, default=None)
 
     async def _new_gateway(self, call: Call, bridge: str, network: Network) -> Interface | None:
-        own = bridge == self._exposure.own
-        here = () if own else (await self._bridges.get(self._exposure.own)).addresses
+        own = bridge == self._owner.own
+        here = () if own else (await self._bridges.get(self._owner.own)).addresses
         if any(one.network == network for one in here):
             return None  # the host's route to these addresses leads to the node's own bridge
         if call.base.ipam_type not in BUILT_IN_IPAM:
-            return await self._delegated_gateway(call) if network.version == 4 else None
+            return await self._delegated_gateway(call, bridge) if network.version == 4 else None
         addresses = self._addresses
         if addresses is None:
             raise no_allocation()
@@ -267,14 +260,11 @@ class Gateways:
         if subnet.prefixlen > _PREFIX_LEN_MAX or not subnet.overlaps(addresses.universe):
             return None  # the subnet of a requested address has no second address
         ipam = parse_weave_ipam(call.base, call.environment.args)
-        ident = expose_ident("" if own else bridge)
-        found = await addresses.allocate(
-            ident, subnet, timeout_s=allocation_timeout(ipam.timeout_s)
-        )
+        found = await self._owner.allocate(bridge, subnet, allocation_timeout(ipam.timeout_s))
         return found if network.version == 4 else self._mapping.plan.mapped(found)
 
-    async def _delegated_gateway(self, call: Call) -> IPv4Interface:
-        """Get an address for the bridge from another IPAM, and record it."""
+    async def _delegated_gateway(self, call: Call, bridge: str) -> IPv4Interface:
+        """Give the bridge an address from another IPAM, and record it."""
         variables = {**call.environment.variables, "CNI_CONTAINERID": DELEGATED_EXPOSE_ID}
         variables.pop("CNI_ARGS", None)  # an address requested there is for the container
         inner = replace(
@@ -299,6 +289,7 @@ class Gateways:
             raise CniError(
                 Code.IO_FAILURE, "cannot record the bridge's gateway address", str(err)
             ) from err
+        await self._owner.add(bridge, own)
         return own
 
 
@@ -381,35 +372,3 @@ def _read_bridge(host: RouteSocket, name: str) -> Bridge:
         return Bridge()
     found = host.one(req.list_addresses(link.index)).found
     return Bridge(link.mac, read_addresses(found, link.index))
-
-
-# Exposure -----------------------------------------------------------------------------------------
-
-
-class Exposure(Protocol):
-    """The host's service that adds gateway addresses to bridges and applies their rules."""
-
-    @property
-    def own(self) -> str:
-        """The name of the node's own bridge."""
-
-    async def expose(self, bridge: str, address: Interface) -> None:
-        """Add the address to the bridge, unless it is there, and apply its rules.
-
-        Raises:
-            WeftError: the kernel refused the address, or the packet filter the rules.
-        """
-
-    async def open(self, bridge: str, address: Interface) -> None:
-        """Apply the rules for an address that the bridge already has.
-
-        Raises:
-            WeftError: the packet filter refused the rules.
-        """
-
-    async def publish(self) -> None:
-        """Apply the rules for the published ports of all attachments.
-
-        Raises:
-            WeftError: the packet filter refused the rules, or the node does not manage it.
-        """

@@ -17,6 +17,7 @@ import logging
 import os
 import threading
 from collections.abc import Collection
+from ipaddress import IPv6Interface
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
@@ -182,6 +183,11 @@ class IpamRecords(Records[IpamRecord]):
         """Remove the record of a key, if there is one. Raises OSError."""
         self._owners.pop(key, None)
         super().remove(key)
+
+    def ipv6_addresses(self) -> list[tuple[str, IPv6Interface]]:
+        """List ident and address of each recorded IPv6 address."""
+        found = ((one.ident, each) for one in self.all() for each in one.addresses)
+        return [(ident, IPv6Interface(each)) for ident, each in found if ":" in each]
 
 
 class AddressRecords:

@@ -31,7 +31,7 @@ from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
-from weftnet.cni.gateway import Bridges, Exposure, Gateways
+from weftnet.cni.gateway import Bridges, Gateways
 from weftnet.cni.hostlocal.plugin import HostLocal
 from weftnet.cni.ipams import Ipams
 from weftnet.cni.lent import StandaloneHostLocal
@@ -49,6 +49,7 @@ from weftnet.cni.server import CniServer
 from weftnet.cni.weave_ipam import WeaveIpam
 from weftnet.cni.weave_net import Naming, WeaveNet
 from weftnet.containers.attachments import Attachments
+from weftnet.host.service import HostService
 from weftnet.linux.unix_sockets import listen_unix
 
 #: The name of the socket, in the directory of the router's socket, by default /run/weave.
@@ -95,7 +96,7 @@ class CniService:
         settings: CniSettings,
         attachments: Attachments,
         records: AddressRecords,
-        exposure: Exposure,
+        host: HostService,
         readiness: Readiness | None = None,
         mtu: Callable[[], int] | None = None,
         dns: Callable[[], dict[str, Any]] | None = None,
@@ -130,8 +131,8 @@ class CniService:
                 weave = WeaveIpam(addresses, records.given, attachments.registry.has_ident)
             ipams = Ipams(weave, local, files)
             bridges = Bridges(attachments.host.netlink, attachments.host.run)
-            gateways = Gateways(bridges, addresses, ipams, records.exposed, exposure, dns)
-            parts = (attachments, ipams, gateways, bridges, exposure.own, readiness, mtu, dns)
+            gateways = Gateways(bridges, addresses, ipams, records.exposed, host, dns)
+            parts = (attachments, ipams, gateways, bridges, host.addresses.own, readiness, mtu, dns)
             plugins: dict[str, Plugin] = {
                 "weave-net": WeaveNet(*parts, naming, addressing, settings.networks),
                 DRIVER: PodmanNet(*parts, naming),
@@ -148,7 +149,7 @@ class CniService:
                 admission,
                 precondition=precondition,
             )
-            self._front = NetavarkFront(self._dispatcher, addresses, exposure.own, pending)
+            self._front = NetavarkFront(self._dispatcher, addresses, host.addresses.own, pending)
             listener = listen_unix(settings.socket, 0o600, "--control-socket", "control")
             self._held.callback(listener.remove)
             self._held.callback(listener.socket.close)

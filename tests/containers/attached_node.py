@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
-from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
 
@@ -20,18 +19,20 @@ from tests.native.namespace import in_new_netns
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import NetlinkError
 from weftnet.base.names import PeerName
+from weftnet.cni.cni_record import published_ports
 from weftnet.cni.leftovers import Leftovers
 from weftnet.cni.records import AddressRecords
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Audit, audit
-from weftnet.containers.gateways import is_gateway
+from weftnet.containers.host_updates import connect_host
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.monitor import AttachmentMonitor
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.files import HostFiles
+from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
@@ -144,10 +145,6 @@ async def running(
         store = AttachmentStore(state)
         found = prepare(store, attacher, "weave")
         service: IpamService | None = None
-
-        async def is_used(addr: int) -> bool:
-            return await is_gateway(containers.attachments, "weave", IPv4Address(addr))
-
         if ipam:
             settings = parse_ipam(RANGE, DEFAULT_SUBNET, init)
             assert settings is not None
@@ -156,7 +153,6 @@ async def running(
                 options,
                 IpamStore(state),
                 found.addresses_in_use(settings.mapping(plan)),
-                is_gateway=is_used,
             )
             service.allocator.set_targets(0, 0.0)
         addresses = None if service is None else IpamAddresses(service, plan)
@@ -176,6 +172,19 @@ async def running(
             await tasks.start(containers.run)
             yield Node(state, containers, service, records)
             tasks.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def hosted(node: Node) -> AsyncIterator[HostService]:
+    """Run the host service of a node, without a packet filter."""
+    allocator = node.attachments.allocations.allocator
+    host = HostService(HostSettings(packet_filter=False), allocator, state=node.state)
+    connect_host(host, node.attachments, node.ipam, published_ports, tuple)
+    host.links_changed.connect(node.containers.links_changed)
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(host.run)
+        yield host
+        tasks.cancel_scope.cancel()
 
 
 class Fault:

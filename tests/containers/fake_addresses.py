@@ -55,6 +55,10 @@ class FakeAddresses:
     def refused(self, ident: str) -> list[IPv4Interface]:
         return []
 
+    def owns(self, address: IPv4Address) -> bool:
+        """Own nothing, so that no hidden address is retained."""
+        return False
+
     async def free(self, ident: str, address: IPv4Address) -> None:
         for each in self.held.get(ident, []):
             if each.ip == address:

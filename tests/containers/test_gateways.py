@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running
+from tests.containers.attached_node import hosted, on_a_host, running
 from tests.containers.wires import ip_json, make_bridge, new_netns
 from tests.waiting import until
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
-from weftnet.host.gateways import add_gateway
+from weftnet.host.addresses.kernel import add_gateway
 from weftnet.ipam.addresses import EXPOSE_IDENT, expose_ident
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.mapping import AddressMapping
@@ -43,38 +43,28 @@ def master_of(link: str) -> str:
     return str(found.get("master", ""))
 
 
-def looked(node: Node) -> None:
-    """Do what the host's service does after a change of links or addresses."""
-    node.containers.links_changed()
-
-
 @on_a_host
 async def test_a_removed_gateway_is_restored(tmp_path: Path) -> None:
     make_bridge("storage")
     with new_netns() as one:
-        async with running(tmp_path) as node:
+        async with running(tmp_path) as node, hosted(node):
             made = await node.attach("c1", one, "10.41.0.2/16", bridge="storage")
-            assert add_gateway(node.attacher.host, "storage", GATEWAY)
-            looked(node)
+            assert add_gateway("storage", GATEWAY)
             await until(lambda: node.state.setting("gateways") == f"storage={GATEWAY}")
             ip("addr", "flush", "dev", "storage")
-            looked(node)
             await until(lambda: has("storage"))
             ip("link", "del", "storage")
-            looked(node)
             make_bridge("storage")
-            looked(node)
             await until(lambda: has("storage"))
-        ip("addr", "flush", "dev", "storage")
-        async with running(tmp_path) as node:  # and so it does when the node was down
+        ip("addr", "flush", "dev", "storage")  # while the node is down
+        async with running(tmp_path) as node, hosted(node) as host:
             await until(lambda: has("storage"))
             await until(lambda: master_of(made.host_ifname) == "storage")
             # without containers it is the user's again
             await node.detach("c1", everything=True)
-            looked(node)
             await until(lambda: node.state.setting("gateways") == "")
             ip("addr", "flush", "dev", "storage")
-            looked(node)
+            await host.addresses.reconcile()
             await node.clean()
             assert not has("storage")
 
@@ -89,7 +79,7 @@ async def test_a_gateway_of_an_earlier_release(tmp_path: Path) -> None:
             assert node.ipam is not None
             gateway = IPv4Interface("10.32.9.1/24")
             await IpamAddresses(node.ipam).claim(expose_ident("storage"), gateway)
-        async with running(tmp_path) as node:
+        async with running(tmp_path) as node, hosted(node):
             await until(lambda: node.state.setting("gateways") == "storage=10.32.9.1/24")
             assert has("storage", "10.32.9.1/24")
 

@@ -25,13 +25,14 @@ from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.containers.attaching import AttachRequest
-from weftnet.containers.gateways import is_gateway
+from weftnet.containers.host_updates import gateway_use
 from weftnet.containers.persistent.default_route import set_default_routes
 from weftnet.containers.persistent.entries import Entry, EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.origin import Origin
 from weftnet.host.address_spec import FromSubnet, parse_specs
+from weftnet.host.addresses.actions import Use
 from weftnet.linux.netns import Netns
 
 pytestmark = pytest.mark.root
@@ -272,5 +273,10 @@ async def test_default_routes_follow_the_bridge_in_both_families(tmp_path: Path)
             assert gateways(netns) == [each.ip for each in on_bridge]
             assert set_default_routes(netns, record, on_bridge[1:])
             assert gateways(netns) == [on_bridge[1].ip]
-            assert await is_gateway(node.attachments, "weave", IPv4Address("10.32.1.254"))
-            assert not await is_gateway(node.attachments, "weave", IPv4Address("10.32.1.253"))
+            assert (
+                await gateway_use(node.attachments, "weave", IPv4Address("10.32.1.254")) is Use.USED
+            )
+            assert (
+                await gateway_use(node.attachments, "weave", IPv4Address("10.32.1.253"))
+                is Use.UNUSED
+            )

@@ -23,14 +23,13 @@ from weftnet.doctor import examination as doctor
 from weftnet.doctor.check import OK, Check
 from weftnet.doctor.examination import DoctorOptions
 from weftnet.doctor.managers import examine_managers
+from weftnet.host.addresses.kernel import add_gateway
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
-from weftnet.host.gateways import add_gateway
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.kube.prepare import DROP_INS
-from weftnet.linux.rtnetlink import RouteSocket
 
 WELL = (
     "ip link add weave type bridge mcast_snooping 0 nf_call_iptables 1; ip link set weave up;"
@@ -315,8 +314,7 @@ def test_an_overlap_that_is_allowed() -> None:
 def test_a_gateway_of_the_nodes_own_is_no_overlap() -> None:
     sh(WELL + "; ip link add storage type bridge; ip link set storage up")
     install()
-    with RouteSocket() as host:
-        add_gateway(host, "storage", IPv4Interface("10.41.0.1/16"))
+    add_gateway("storage", IPv4Interface("10.41.0.1/16"))
     assert found() == {}
     # the node has opened the chain for its own bridge only, so far
     sh("iptables-nft -P FORWARD DROP")

@@ -20,12 +20,11 @@ from weftnet.base.errors import NetlinkError
 from weftnet.contract.warnings import WarningCode
 from weftnet.control import reset
 from weftnet.host.address_spec import parse_specs
-from weftnet.host.bridge import add_address
-from weftnet.host.expose import Exposer
-from weftnet.host.exposure import HostExposure, withdraw
+from weftnet.host.addresses.kernel import add_exposed
+from weftnet.host.addresses.reconciler import BridgeAddresses, withdraw
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed
-from weftnet.host.service import HostService
+from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.state.store import StateStore
 
@@ -62,11 +61,11 @@ async def test_a_number_and_its_mapped_address_come_and_go_together() -> None:
         clean = ruleset()
         for word in ("net:default", NUMBER, MAPPED, "net:fd00:32::a20:0/108"):
             specs = parse_specs([word])
-            assert list(map(str, await host.expose(specs))) == [NUMBER, MAPPED]
+            assert list(map(str, await host.addresses.expose(specs))) == [NUMBER, MAPPED]
             assert on_bridge() == {NUMBER, MAPPED}
             assert addresses.held[EXPOSE_IDENT] == [IPv4Interface(NUMBER)]
             assert MASQUERADE in rule_comments("ip6", "weave")
-            assert list(map(str, await host.hide(specs))) == [NUMBER, MAPPED]
+            assert list(map(str, await host.addresses.hide(specs))) == [NUMBER, MAPPED]
             assert (on_bridge(), ruleset(), addresses.held[EXPOSE_IDENT]) == (set(), clean, [])
 
 
@@ -76,7 +75,7 @@ async def test_an_exposed_host_follows_the_prefix() -> None:
     sh("ip addr add fd99::1/64 dev weave nodad")  # the user's own
     addresses = FakeAddresses()
     async with node(addresses, "") as host:
-        await host.expose(DEFAULT, masquerade=False)
+        await host.addresses.expose(DEFAULT, masquerade=False)
     assert "nf_call_ip6tables 0" in sh("ip -d link show weave")
     for prefix, families, wanted in (
         (PREFIX, "", [NUMBER, MAPPED]),
@@ -89,7 +88,7 @@ async def test_an_exposed_host_follows_the_prefix() -> None:
             host.set_ports({})
             await until(lambda: exposed(host) == dict.fromkeys(wanted, False), f"{wanted}")  # noqa: B023
             await until(lambda: on_bridge() == {*wanted, "fd99::1/64"}, f"{wanted}")  # noqa: B023
-            await host.expose(DEFAULT, masquerade=False)  # waits for the rules
+            await host.addresses.expose(DEFAULT, masquerade=False)  # waits for the rules
             assert addresses.held[EXPOSE_IDENT] == [IPv4Interface(NUMBER)]
     assert "nf_call_ip6tables 1" in sh("ip -d link show weave")
     assert "fd00" not in ruleset()
@@ -100,7 +99,7 @@ async def test_ipv6_only() -> None:
     sh(f"{BRIDGE}; sysctl -w net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0")
     addresses = FakeAddresses()
     async with node(addresses, families="ipv6") as host:
-        assert await host.expose(DEFAULT) == [IPv6Interface(MAPPED)]
+        assert await host.addresses.expose(DEFAULT) == [IPv6Interface(MAPPED)]
         assert on_bridge() == {MAPPED}
         assert "10.32" not in ruleset()
         settings = [each.subject for each in host.view().warnings if "forward" in each.code]
@@ -108,7 +107,7 @@ async def test_ipv6_only() -> None:
     sh(f"ip link del weave; {BRIDGE}")
     async with node(addresses, families="ipv6") as host:
         await has(host, MAPPED)
-        assert await host.hide(DEFAULT) == [IPv6Interface(MAPPED)]
+        assert await host.addresses.hide(DEFAULT) == [IPv6Interface(MAPPED)]
         assert (on_bridge(), addresses.held[EXPOSE_IDENT]) == (set(), [])
 
 
@@ -117,7 +116,7 @@ async def test_the_ipv4_gateway_stays_for_older_containers() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
     async with node(addresses) as host:
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
     async with node(addresses, families="ipv6") as host:
         host.set_ports({"vethwepl1": Port("", (IPv4Interface("10.32.0.7/12"),))})
         stale = WarningCode.STALE_BRIDGE_ADDRESS
@@ -133,12 +132,13 @@ async def test_a_number_is_kept_if_containers_are_known_before_the_bridge_is_che
     sh(f"{BRIDGE}; ip addr add {NUMBER} dev weave")
     addresses, number = FakeAddresses(), IPv4Interface(NUMBER)
     await addresses.claim(EXPOSE_IDENT, number)
-    await anyio.to_thread.run_sync(lambda: add_address("weave", number, of_range=True))
+    await anyio.to_thread.run_sync(lambda: add_exposed("weave", number, of_range=True))
     addresses.plan = parse_plan(PREFIX, "ipv6")
-    exposer = Exposer("weave", addresses, anyio.lowlevel.checkpoint, lambda *_: None)
-    exposer.adopt([number], [str(number.ip)])
-    await exposer.drop_outdated([])
-    assert exposer.exposed == [Exposed(IPv6Interface(MAPPED), masquerade=False)]
+    host = HostService(HostSettings(packet_filter=False), addresses)
+    await host.addresses.adopt({number: False})
+    host.set_ports({})
+    await host.addresses.reconcile()
+    assert host.exposed == [Exposed(IPv6Interface(MAPPED), masquerade=False)]
     assert (on_bridge(), addresses.held[EXPOSE_IDENT]) == ({MAPPED}, [number])
 
 
@@ -150,9 +150,9 @@ async def test_a_reboot_keeps_addresses_outside_the_range_and_the_choice_of_masq
     with TemporaryDirectory() as directory, StateStore.open(f"{directory}/weft-") as state:
         async with node(addresses, state=state) as host:
             routed = parse_specs(["net:default", "fd01::1/64", "10.9.0.1/24"])
-            await host.expose(routed, masquerade=False)
-            await host.expose(parse_specs(["fd02::1/64", "fd03::1/64", "10.9.0.1/24"]))
-            await host.hide(parse_specs(["fd03::1/64"]))
+            await host.addresses.expose(routed, masquerade=False)
+            await host.addresses.expose(parse_specs(["fd02::1/64", "fd03::1/64", "10.9.0.1/24"]))
+            await host.addresses.hide(parse_specs(["fd03::1/64"]))
         sh(f"ip link delete weave; nft flush ruleset; {BRIDGE}")
         async with node(addresses, state=state) as host:
             await has(host, *wanted, "10.9.0.1/24")
@@ -164,16 +164,16 @@ async def test_a_restored_address_counts_as_exposed_only_with_its_rules() -> Non
     sh(f"{BRIDGE}; ip addr add {NUMBER} dev weave")
     begun, applied = anyio.Event(), anyio.Event()
 
-    async def apply_rules() -> None:
+    async def apply_rules(_: str) -> None:
         begun.set()
         await anyio.wait_all_tasks_blocked()
         applied.set()
 
-    exposer = Exposer("weave", None, apply_rules, lambda *_: None)
+    owner = BridgeAddresses("weave", None, None, apply_rules, anyio.lowlevel.checkpoint)
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(exposer.restore)
+        tasks.start_soon(owner.reconcile)
         await begun.wait()
-        assert await exposer.is_exposed(IPv4Interface(NUMBER))
+        await owner.route("weave", IPv4Interface(NUMBER))
         assert applied.is_set()
 
 
@@ -181,7 +181,7 @@ async def test_a_restored_address_counts_as_exposed_only_with_its_rules() -> Non
 async def test_a_lost_mapped_address_is_restored() -> None:
     sh(BRIDGE)
     async with node(FakeAddresses()) as host:
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
         for fault in ("ip link set weave down; ip link set weave up", "ip -6 addr flush dev weave"):
             sh(fault)
             await has(host, NUMBER, MAPPED)
@@ -192,9 +192,9 @@ async def test_a_mapped_address_goes_with_a_number_that_a_peer_has_reallocated()
     sh(BRIDGE)
     addresses = Elsewhere()
     async with node(addresses) as host:
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
         addresses.is_lost = True
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
         assert on_bridge() == {"10.32.0.2/12", "fd00:32::a20:2/108"}
 
 
@@ -202,10 +202,10 @@ async def test_a_mapped_address_goes_with_a_number_that_a_peer_has_reallocated()
 async def test_nested_subnets_share_the_mapped_address() -> None:
     sh(BRIDGE)
     async with node(FakeAddresses(default="10.32.0.0/16")) as host:
-        await host.expose(parse_specs(["net:10.32.7.0/24"]))
-        await host.expose_address(IPv4Interface("10.32.7.1/16"))
+        await host.addresses.expose(parse_specs(["net:10.32.7.0/24"]))
+        await host.addresses.add("weave", IPv4Interface("10.32.7.1/16"))
         assert on_bridge() == {"10.32.7.1/24", "10.32.7.1/16", "fd00:32::a20:701/112"}
-        await host.hide_address(IPv4Interface("10.32.7.1/16"))
+        await host.addresses.hide_address(IPv4Interface("10.32.7.1/16"))
         assert on_bridge() == {"10.32.7.1/24", "fd00:32::a20:701/120"}
 
 
@@ -214,10 +214,13 @@ async def test_addresses_outside_the_range_have_no_mapped_address() -> None:
     sh(BRIDGE)
     addresses, given = FakeAddresses(), ["10.2.0.1/24", "fd99::1/64"]
     async with node(addresses) as host:
-        assert list(map(str, await host.expose(parse_specs(given), masquerade=False))) == given
+        assert (
+            list(map(str, await host.addresses.expose(parse_specs(given), masquerade=False)))
+            == given
+        )
     async with node(addresses, "") as host:
         assert exposed(host) == dict.fromkeys(given, False)
-        assert list(map(str, await host.hide(parse_specs(given)))) == given
+        assert list(map(str, await host.addresses.hide(parse_specs(given)))) == given
         assert on_bridge() == set()
 
 
@@ -230,7 +233,7 @@ async def test_a_bridge_without_ipv6_keeps_ipv4_and_says_why() -> None:
         await until(lambda: on_bridge() == {NUMBER}, "IPv4")
         (warning,) = (one for one in host.view().warnings if one.code is WarningCode.IPV6_DISABLED)
         with pytest.raises(NetlinkError, match="IPv6 is disabled on this host"):
-            await host.expose(DEFAULT)
+            await host.addresses.expose(DEFAULT)
         sh(warning.remedy.split("'")[1])
         sh("ip link set weave alias changed")
         await has(host, NUMBER, MAPPED)
@@ -241,7 +244,7 @@ async def test_owned_ranges_have_mapped_ranges() -> None:
     sh(BRIDGE)
     addresses, start = FakeAddresses(), int(IPv4Network("10.32.0.0/12").network_address)
     async with node(addresses, no_masq_local=True) as host:
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
         for size, mapped in ((4096, "fd00:32::a20:0/116"), (8192, "fd00:32::a20:0/115")):
             host.set_local_ranges([(start, start + size)])
             await until(lambda: f"{{ {mapped} }}" in ruleset(), mapped)  # noqa: B023
@@ -256,8 +259,8 @@ async def test_gateways_of_another_bridge_and_reset() -> None:
     sh("ip6tables-nft -P FORWARD DROP")
     before = ruleset()
     async with node(FakeAddresses()) as host:
-        await host.expose(parse_specs(["net:10.33.0.0/24"]))
-        await HostExposure(host, "weave").expose("br7", IPv4Interface("10.32.0.1/24"))
+        await host.addresses.expose(parse_specs(["net:10.33.0.0/24"]))
+        await host.addresses.add("br7", IPv4Interface("10.32.0.1/24"))
         assert on_bridge("br7") == {"10.32.0.1/24", "fd00:32::a20:1/120", "fd99::1/64"}
         assert "masquerade from fd00:32::a20:0/120" in rule_comments("ip6", "weave-br7")
     await withdraw()

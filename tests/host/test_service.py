@@ -53,16 +53,16 @@ async def test_expose_and_hide() -> None:
     addresses = FakeAddresses()
     async with running(addresses) as host:
         clean = text()
-        assert await host.expose(DEFAULT) == [IPv4Interface("10.32.0.1/12")]
+        assert await host.addresses.expose(DEFAULT) == [IPv4Interface("10.32.0.1/12")]
         assert on_bridge() == ["10.32.0.1/12"]
         assert nat() == SUBNET_RULES
         after = text()
-        assert await host.expose(DEFAULT) == [IPv4Interface("10.32.0.1/12")]
+        assert await host.addresses.expose(DEFAULT) == [IPv4Interface("10.32.0.1/12")]
         assert text() == after
-        assert await host.hide(DEFAULT) == [IPv4Interface("10.32.0.1/12")]
+        assert await host.addresses.hide(DEFAULT) == [IPv4Interface("10.32.0.1/12")]
         assert (on_bridge(), text()) == ([], clean)
         assert addresses.held[EXPOSE_IDENT] == []
-        assert await host.hide(DEFAULT) == []
+        assert await host.addresses.hide(DEFAULT) == []
 
 
 @in_netns
@@ -72,12 +72,12 @@ async def test_nested_subnets_share_an_address() -> None:
     addresses = FakeAddresses(default="10.32.0.0/16")
     async with running(addresses) as host:
         inner = [FromSubnet(IPv4Network("10.32.7.0/24"))]
-        assert [str(each) for each in await host.expose(inner)] == ["10.32.7.1/24"]
-        await host.expose_address(IPv4Interface("10.32.7.1/16"))
-        await host.hide_address(IPv4Interface("10.32.7.1/16"))
+        assert [str(each) for each in await host.addresses.expose(inner)] == ["10.32.7.1/24"]
+        await host.addresses.add("weave", IPv4Interface("10.32.7.1/16"))
+        await host.addresses.hide_address(IPv4Interface("10.32.7.1/16"))
         assert on_bridge() == ["10.32.7.1/24"]
         assert addresses.held == {"weave:expose": [IPv4Interface("10.32.7.1/24")]}
-        await host.hide(inner)
+        await host.addresses.hide(inner)
         assert (on_bridge(), addresses.held) == ([], {"weave:expose": []})
 
 
@@ -89,7 +89,7 @@ class _Hiding(FakeAddresses):
     async def allocate(self, ident: str, *rest: Any, **more: Any) -> IPv4Interface:
         found = await super().allocate(ident, *rest, **more)
         if self.host is not None:
-            await self.host.hide(DEFAULT)
+            await self.host.addresses.hide(DEFAULT)
         return found
 
 
@@ -101,10 +101,10 @@ async def test_hidden_while_it_is_being_exposed() -> None:
     async with running(addresses) as host:
         addresses.host = host
         with pytest.raises(RequestCancelledError, match="hidden while it was being exposed"):
-            await host.expose(DEFAULT)
+            await host.addresses.expose(DEFAULT)
         assert (on_bridge(), nat(), host.exposed) == ([], [], [])
         addresses.host = None
-        assert [str(each) for each in await host.expose(DEFAULT)] == ["10.32.0.1/12"]
+        assert [str(each) for each in await host.addresses.expose(DEFAULT)] == ["10.32.0.1/12"]
         assert on_bridge() == ["10.32.0.1/12"]
 
 
@@ -113,7 +113,7 @@ async def test_an_address_that_a_peer_has_reallocated_is_replaced() -> None:
     sh(BRIDGE)
     addresses = Elsewhere()
     async with running(addresses) as host:
-        await host.expose(DEFAULT, masquerade=False)
+        await host.addresses.expose(DEFAULT, masquerade=False)
         addresses.is_lost = True
         await until(lambda: on_bridge() == ["10.32.0.2/12"], "another address")
         await until(lambda: len(host.exposed) == 1, "exposed")
@@ -126,9 +126,9 @@ async def test_expose_never_returns_a_reallocated_address() -> None:
     sh(BRIDGE)
     addresses = Elsewhere()
     async with running(addresses) as host:
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
         addresses.is_lost = True
-        assert await host.expose(DEFAULT) == [IPv4Interface("10.32.0.2/12")]
+        assert await host.addresses.expose(DEFAULT) == [IPv4Interface("10.32.0.2/12")]
         assert on_bridge() == ["10.32.0.2/12"]
 
 
@@ -136,14 +136,14 @@ async def test_expose_never_returns_a_reallocated_address() -> None:
 async def test_an_address_of_a_former_range_goes_with_the_last_container() -> None:
     sh(f"{BRIDGE}; ip addr add 10.3.0.1/16 dev weave")
     async with running(FakeAddresses()) as host:
-        await host.expose([*DEFAULT, parse_spec("10.2.0.1/16")])
+        await host.addresses.expose([*DEFAULT, parse_spec("10.2.0.1/16")])
         found = await anyio.to_thread.run_sync(bridges.read, "weave")
         if found is None or not found.of_range:
             pytest.skip("this kernel does not remember who gave an address")
     own = ["10.3.0.1/16", "10.2.0.1/16"]  # nobody allocated these
     async with running(FakeAddresses("10.64.0.0/12")) as host:
         await until(lambda: len(host.exposed) == 3, "restored")
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
         old = Port("02:00:00:00:00:01", (IPv4Interface("10.32.0.7/12"),))
         host.set_ports({"vethwepl0000001": old})
         await until(lambda: bool(_outdated(host)), "the warning")
@@ -167,8 +167,8 @@ async def test_an_unknown_address_is_reported_until_exposed_or_hidden() -> None:
         assert len(found) == 2
         assert f"'weft hide {one}'" in found[0]
         assert f"'weft hide {other}'" in found[1]
-        await host.expose([FixedAddress(one)])
-        await host.hide([FixedAddress(other)])
+        await host.addresses.expose([FixedAddress(one)])
+        await host.addresses.hide([FixedAddress(other)])
         assert "no request accounts for" not in " ".join(map(str, host.view().warnings))
         tasks.cancel_scope.cancel()
 
@@ -182,21 +182,21 @@ async def test_several_subnets() -> None:
     sh(BRIDGE)
     async with running(FakeAddresses(default="10.32.0.0/16")) as host:
         specs = parse_specs(["net:10.33.1.0/24", "10.2.1.7/24", "ip:10.2.1.8/24", "net:default"])
-        assert [str(each) for each in await host.expose(specs)] == [
+        assert [str(each) for each in await host.addresses.expose(specs)] == [
             "10.33.1.1/24",
             "10.2.1.7/24",
             "10.2.1.8/24",
             "10.32.0.1/16",
         ]
         with pytest.raises(ConfigError, match="remove that one first"):
-            await host.expose([parse_spec("10.2.1.7/25")])
+            await host.addresses.expose([parse_spec("10.2.1.7/25")])
         # the first address of a subnet goes, the other stays
-        await host.hide([parse_spec("10.2.1.7/24")])
+        await host.addresses.hide([parse_spec("10.2.1.7/24")])
         assert set(on_bridge()) == {"10.33.1.1/24", "10.2.1.8/24", "10.32.0.1/16"}
         assert "masquerade to 10.2.1.0/24" in nat()
-        await host.hide([parse_spec("10.2.1.8/24")])
+        await host.addresses.hide([parse_spec("10.2.1.8/24")])
         assert not [each for each in nat() if "10.2.1" in each]
-        await host.hide([parse_spec("net:10.33.1.0/24")])
+        await host.addresses.hide([parse_spec("net:10.33.1.0/24")])
         assert nat() == [each.replace("/12", "/16") for each in SUBNET_RULES]
 
 
@@ -205,7 +205,7 @@ async def test_without_masquerade_survives_a_restart() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
     async with running(addresses) as host:
-        await host.expose(DEFAULT, masquerade=False)
+        await host.addresses.expose(DEFAULT, masquerade=False)
         assert nat() == ["exposed 10.32.0.0/12"]
         before = text()
     for _ in range(2):
@@ -214,7 +214,7 @@ async def test_without_masquerade_survives_a_restart() -> None:
             assert [each.masquerade for each in host.exposed] == [False]
         assert text() == before
     async with running(addresses) as host:
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
         assert nat() == SUBNET_RULES
 
 
@@ -223,7 +223,7 @@ async def test_a_restart_keeps_every_rule_all_the_time() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
     async with running(addresses, no_masq_local=True) as host:
-        await host.expose(DEFAULT)
+        await host.addresses.expose(DEFAULT)
         start = int(IPv4Interface("10.32.0.0/12").ip)
         host.set_local_ranges([(start, start + 4096)])
         await until(lambda: "10.32.0.0/20" in text(), "owned range")
@@ -263,7 +263,7 @@ async def test_a_bridge_that_comes_late_or_again() -> None:
     await addresses.allocate(EXPOSE_IDENT)
     async with running(addresses) as host:
         with pytest.raises(NetlinkError, match="no such bridge"):
-            await host.expose([parse_spec("10.2.0.1/16")])
+            await host.addresses.expose([parse_spec("10.2.0.1/16")])
         assert [str(each) for each in addresses.held[EXPOSE_IDENT]] == ["10.32.0.1/12"]
         for number in range(2):
             sh(BRIDGE)
@@ -277,11 +277,11 @@ async def test_an_address_that_somebody_flushed_is_put_back() -> None:
     sh(BRIDGE)
     async with running(FakeAddresses()) as host:
         both = [*DEFAULT, parse_spec("10.2.0.1/16")]
-        await host.expose(both)
+        await host.addresses.expose(both)
         for flush in ("ip addr flush dev weave", "ip addr del 10.32.0.1/12 dev weave"):
             sh(flush)
             await until(lambda: sorted(on_bridge()) == ["10.2.0.1/16", "10.32.0.1/12"], flush)
-        await host.hide(both)
+        await host.addresses.hide(both)
         sh("ip addr add 192.0.2.9/24 dev weave")  # triggers a check
         await anyio.sleep(1)
         assert on_bridge() == ["192.0.2.9/24"]
@@ -292,11 +292,15 @@ async def test_allocation_off() -> None:
     sh(BRIDGE)
     async with running() as host:
         with pytest.raises(ConfigError, match="must be enabled to use 'net:'"):
-            await host.expose(DEFAULT)
+            await host.addresses.expose(DEFAULT)
         with pytest.raises(ConfigError, match="must be enabled to use 'net:'"):
-            await host.hide(DEFAULT)
-        assert await host.expose([parse_spec("10.2.0.1/16")]) == [IPv4Interface("10.2.0.1/16")]
-        assert await host.hide([parse_spec("10.2.0.1/16")]) == [IPv4Interface("10.2.0.1/16")]
+            await host.addresses.hide(DEFAULT)
+        assert await host.addresses.expose([parse_spec("10.2.0.1/16")]) == [
+            IPv4Interface("10.2.0.1/16")
+        ]
+        assert await host.addresses.hide([parse_spec("10.2.0.1/16")]) == [
+            IPv4Interface("10.2.0.1/16")
+        ]
 
 
 @in_netns
@@ -352,7 +356,7 @@ async def test_an_exposed_address_is_announced() -> None:
         sniffer.bind(("vb", 0x0806))
         sniffer.setblocking(False)
         async with running() as host:
-            await host.expose([parse_spec("10.2.0.1/16")])
+            await host.addresses.expose([parse_spec("10.2.0.1/16")])
             seen = 0
             with anyio.fail_after(20):
                 while seen < 2:  # the port may not forward yet for the first

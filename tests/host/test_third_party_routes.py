@@ -13,10 +13,9 @@ from tests.control.processes import weft
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.ranges import resolve_range
-from weftnet.host.gateways import add_gateway, list_gateways, remove_gateway
+from weftnet.host.addresses.kernel import add_gateway, list_gateways, remove_gateway
 from weftnet.host.overlap import OverlapError
 from weftnet.host.third_party_routes import third_party_routes
-from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.state.own_bridge import save_bridge
 from weftnet.state.store import StateStore, state_path
@@ -29,8 +28,7 @@ def networks(db_prefix: str | None = None) -> set[str]:
 
 
 def give(bridge: str, address: IPv4Interface = GATEWAY) -> bool:
-    with RouteSocket() as host:
-        return add_gateway(host, bridge, address)
+    return add_gateway(bridge, address)
 
 
 @in_new_netns
@@ -45,10 +43,9 @@ def test_gateways_of_other_bridges_do_not_count(tmp_path: Path) -> None:
     assert networks() == set()
     prefix = str(tmp_path / "weft-")
     assert resolve_range(None, "weave", [], prefix) == DEFAULT_RANGE
-    with RouteSocket() as host:
-        assert [bridge for bridge, _ in list_gateways(host)] == list(bridges)
-        remove_gateway(host, "storage", IPv4Interface("10.40.0.1/16"))
-        assert [bridge for bridge, _ in list_gateways(host)] == list(bridges[1:])
+    assert [bridge for bridge, _ in list_gateways()] == list(bridges)
+    remove_gateway("storage", IPv4Interface("10.40.0.1/16"))
+    assert [bridge for bridge, _ in list_gateways()] == list(bridges[1:])
 
 
 @in_new_netns

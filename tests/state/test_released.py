@@ -19,6 +19,7 @@ import msgspec
 import pytest
 
 from tests.state.support import BOOT, STORED, restore, restore_dump
+from weftnet.base.ip import Interface
 from weftnet.base.names import PeerName
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.records import AddressRecords
@@ -27,7 +28,7 @@ from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.records import AttachmentStore
 from weftnet.control import mac_history
 from weftnet.docker.networks import Networks
-from weftnet.host.exposed_store import ExposedStore
+from weftnet.host.addresses.core import AddressCore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.kube import node_gate, state_guard
@@ -97,7 +98,7 @@ def load_state_file(state: StateStore) -> dict[str, Any]:
         ],
         "CNI attachments": [CniRecord.of(one) for one in attachments if one.memo],
         "persistent": sorted(EntryStore(state).load().items()),
-        "exposed": list(ExposedStore(state).entries.items()),
+        "exposed": list(_exposed(state).items()),
         "names": [
             (
                 owner,
@@ -165,3 +166,9 @@ def test_every_file_and_row_has_a_loader(name: str, tmp_path: Path) -> None:
             execute(f"DELETE FROM {table} WHERE ({columns}) = (?, ?)", *row)
             assert row[0] in READ_BY_NODES or load(tmp_path) != whole, (table, row)
             database.write_bytes(content)
+
+
+def _exposed(state: StateStore) -> dict[Interface, bool]:
+    core = AddressCore("weave", None)
+    assert not list(core.start({"exposed": state.setting("exposed") or ""}, {}))
+    return core.stored_exposed

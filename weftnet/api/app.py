@@ -122,11 +122,12 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
     node over TCP as root may.
     """
     commands = services.commands
+    bridge = None if services.host is None else services.host.addresses
     return _application(
         [
-            *ipam_routes.routes(services.ipam, services.tracker, services.plan),
+            *ipam_routes.routes(services.ipam, services.tracker, services.plan, bridge),
             *attach_routes.routes(services.containers),
-            *host_routes.routes(services.host),
+            *host_routes.routes(bridge),
             *names_routes.routes(services.names),
             *policy_routes.routes(services.policy, services.denials, services.policy_queries),
             *(_absent_routes() if commands is None and services.containers is None else ()),

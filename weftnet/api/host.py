@@ -36,7 +36,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Family, Interface
 from weftnet.host.address_spec import parse_cidr, parse_specs
-from weftnet.host.service import HostService
+from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.status import HostView
 from weftnet.ipam.address import AddressError, Cidr
 
@@ -45,11 +45,11 @@ _FIELDS: Final = ("addr", "skipNAT", "fqdn")
 _CLIENT_GONE: Final = 499
 
 
-def routes(host: HostService | None) -> list[Route]:
-    """Return the routes; without a ``host`` there are none, so that the paths are unknown."""
-    if host is None:
+def routes(addresses: BridgeAddresses | None) -> list[Route]:
+    """Return the routes; without ``addresses`` there are none, so that the paths are unknown."""
+    if addresses is None:
         return []
-    handlers = _Handlers(host)
+    handlers = _Handlers(addresses)
     return [
         route("/expose/{ip}/{length}", handlers.expose_address, "POST"),
         route("/expose/{ip}/{length}", handlers.hide_address, "DELETE"),
@@ -77,19 +77,19 @@ def metrics(view: HostView) -> Iterator[Metric]:
 class _Handlers:
     """The handlers of the routes, one method each."""
 
-    def __init__(self, host: HostService) -> None:
-        self._host = host
+    def __init__(self, addresses: BridgeAddresses) -> None:
+        self._addresses = addresses
 
     async def expose_address(self, request: Request) -> Response:
         """Expose one fixed address, of which no record is made."""
         cidr = _cidr_of(request)
         form = await _form(request)
-        await self._host.expose_address(cidr, masquerade=not form.skip_nat)
+        await self._addresses.add(self._addresses.own, cidr, masquerade=not form.skip_nat)
         return Response(status_code=204)
 
     async def hide_address(self, request: Request) -> Response:
         """Hide one fixed address."""
-        await self._host.hide_address(_cidr_of(request))
+        await self._addresses.hide_address(_cidr_of(request))
         return Response(status_code=204)
 
     async def expose(self, request: Request) -> Response:
@@ -98,19 +98,19 @@ class _Handlers:
         specs = parse_specs(form.addresses)
         done: list[Interface] | None = None
         with caller_of(request).while_present():
-            done = await self._host.expose(specs, masquerade=not form.skip_nat)
+            done = await self._addresses.expose(specs, masquerade=not form.skip_nat)
         return Response(status_code=_CLIENT_GONE) if done is None else _addresses(request, done)
 
     async def hide(self, request: Request) -> Response:
         """Hide addresses by their SPECs and give them back."""
         form = await _form(request)
-        return _addresses(request, await self._host.hide(parse_specs(form.addresses)))
+        return _addresses(request, await self._addresses.hide(parse_specs(form.addresses)))
 
     async def exposed(self, _: Request) -> Response:
         """Return the exposed addresses."""
         found = [
-            {"Address": str(each.address), "Masquerade": each.masquerade}
-            for each in self._host.exposed
+            {"Address": str(address), "Masquerade": masquerade}
+            for address, masquerade in self._addresses.routed[self._addresses.own].items()
         ]
         return Response(json_bytes(found, indent=4), media_type=_JSON)
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
-from ipaddress import IPv4Interface, IPv6Interface
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface
 from typing import Final
 
 import anyio.lowlevel
@@ -33,7 +33,7 @@ from weftnet.api.caller import caller_of
 from weftnet.api.guard import may_change, read_body
 from weftnet.api.routing import Endpoint, FormError, fields_of, route
 from weftnet.api.views.printable import json_bytes, printable
-from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import (
     AllocationError,
     ClaimConflictError,
@@ -42,7 +42,9 @@ from weftnet.base.errors import (
     NotStoredError,
     RequestCancelledError,
 )
+from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.ipam.address import AddressError, Cidr, parse_address
+from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.service import IpamService
@@ -55,12 +57,12 @@ _JSON: Final = "application/json"
 
 
 def routes(
-    ipam: IpamService | None, tracker: str = "", plan: AddressPlan = IPV4_ONLY
+    ipam: IpamService | None, tracker: str, plan: AddressPlan, bridge: BridgeAddresses | None
 ) -> list[Route]:
     """Return the routes; without ``ipam`` only those that a node needs to leave.
 
     All other paths are unknown then. ``tracker`` is the name of what tracks the ranges that this
-    node owns, for ``/ipinfo/tracker``.
+    node owns, for ``/ipinfo/tracker``. ``bridge`` decides when its own numbers are released.
     """
     if ipam is None:
         return [
@@ -68,7 +70,7 @@ def routes(
             route("/peer", _nothing(204), "POST"),
             route("/peer/{id}", _nothing(200), "DELETE"),
         ]
-    handlers = _Handlers(ipam, tracker, AddressMapping.of(IpamAddresses(ipam, plan)))
+    handlers = _Handlers(ipam, tracker, AddressMapping.of(IpamAddresses(ipam, plan)), bridge)
     return [
         _route("/ip/{id}", handlers.allocate, "POST"),
         _route("/ip/{id}", handlers.lookup, "GET"),
@@ -91,7 +93,14 @@ def routes(
 class _Handlers:
     """The handlers of the routes, one method each."""
 
-    def __init__(self, ipam: IpamService, tracker: str, mapping: AddressMapping) -> None:
+    def __init__(
+        self,
+        ipam: IpamService,
+        tracker: str,
+        mapping: AddressMapping,
+        bridge: BridgeAddresses | None,
+    ) -> None:
+        self._bridge = bridge
         self._mapping = mapping
         self._ipam = ipam
         self._tracker = tracker
@@ -99,27 +108,32 @@ class _Handlers:
     async def allocate(self, request: Request) -> Response:
         form = await _form(request)
         show = self._notation(request, form)
+        subnet, timeout_s = self._subnet(request), _timeout_s(form)
+        if bridge := self._bridge_of(request):
+            await bridge.reclaim(IPv4Network(tuple(subnet or self._ipam.default_subnet)))
         with caller_of(request).while_present():
             found = await self._ipam.allocate(
                 request.path_params["id"],
-                self._subnet(request),
+                subnet,
                 is_container=form.get("check-alive") == "true",
-                timeout_s=_timeout_s(form),
+                timeout_s=timeout_s,
             )
             return _text(show(found))
         return _text(_CANCELLED)
 
     async def claim(self, request: Request) -> Response:
         form = await _form(request)
-        cidr = self._number(_cidr_text(request))
+        cidr, timeout_s = self._number(_cidr_text(request)), _timeout_s(form)
         try:
+            if bridge := self._bridge_of(request):
+                await bridge.reclaim(IPv4Network(cidr.addr))
             with caller_of(request).while_present():
                 await self._ipam.claim(
                     request.path_params["id"],
                     cidr,
                     is_container=form.get("check-alive") == "true",
                     no_error_on_unknown=form.get("noErrorOnUnknown") == "true",
-                    timeout_s=_timeout_s(form),
+                    timeout_s=timeout_s,
                 )
                 return Response(status_code=204)
         except (RequestCancelledError, NotStoredError):
@@ -137,7 +151,10 @@ class _Handlers:
         text = request.path_params["ip"]
         addr = self._number(f"{text}/128").addr if self._is_ipv6(text) else parse_address(text)
         try:
-            await self._ipam.free(request.path_params["id"], addr)
+            if bridge := self._bridge_of(request):
+                await bridge.release(IPv4Address(addr))
+            else:
+                await self._ipam.free(request.path_params["id"], addr)
         except NotStoredError:
             raise
         except AllocationError as err:
@@ -145,7 +162,12 @@ class _Handlers:
         return Response(status_code=204)
 
     async def delete(self, request: Request) -> Response:
-        await self._ipam.delete(request.path_params["id"])
+        bridge = self._bridge_of(request)
+        if bridge and (held := await self._ipam.lookup(EXPOSE_IDENT, Cidr(0, 0))):
+            for each in held:
+                await bridge.release(IPv4Address(each.addr))
+        else:
+            await self._ipam.delete(request.path_params["id"])
         return Response(status_code=204)
 
     async def owned(self, _: Request) -> Response:
@@ -193,6 +215,9 @@ class _Handlers:
         force = request.query_params.get("force") == "true"
         gained = await self._ipam.take_over(peer, force=force)
         return _text(f"{gained} IPs taken over from {printable(peer)}\n")
+
+    def _bridge_of(self, request: Request) -> BridgeAddresses | None:
+        return self._bridge if request.path_params["id"] == EXPOSE_IDENT else None
 
     def _is_ipv6(self, text: str) -> bool:
         """Return whether a text is read as IPv6; without a prefix it gets Weave Net's errors."""

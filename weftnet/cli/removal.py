@@ -22,7 +22,7 @@ from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.control.reset import Keep, clean
 from weftnet.control.run_lock import RunLock
-from weftnet.host.exposure import withdraw
+from weftnet.host.addresses.reconciler import withdraw
 from weftnet.host.files import HostFiles
 from weftnet.kube.addressing import cache as addressing
 from weftnet.kube.prepare import remove_drop_ins

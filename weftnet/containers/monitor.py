@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from weftnet.containers.attachments import Attachments, AttachmentsView
 from weftnet.containers.check_alive import CheckAlive
 from weftnet.containers.ended import EndedContainers
-from weftnet.containers.gateways import GatewayKeeper
 from weftnet.containers.interfaces import logged
 from weftnet.containers.mtus import MtuKeeper
 from weftnet.containers.records import Key
@@ -25,8 +24,8 @@ from weftnet.state.store import StateStore
 class AttachmentMonitor:
     """The background tasks of a node's attachments. Run each object once.
 
-    ``found`` has the attachments that existed at the start. ``own_bridge`` is the node's own; on
-    other bridges ``on_gateway`` is called after a gateway address was restored. ``checked`` lists
+    ``found`` has the attachments that existed at the start. ``own_bridge`` is the node's own.
+    ``checked`` lists
     the idents that have asked for ``check-alive``. Attachments in ``persistent`` outlast their
     containers' stops.
     """
@@ -37,7 +36,6 @@ class AttachmentMonitor:
         found: Recovered,
         state: StateStore,
         own_bridge: str,
-        on_gateway: Callable[[], None] = lambda: None,
         *,
         checked: Callable[[], Collection[str]] = tuple,
         persistent: Container[Key] = (),
@@ -54,9 +52,6 @@ class AttachmentMonitor:
         self.ended = EndedContainers(registry, host, allocations, self._check_alive, persistent)
         #: Its owner runs it, since only that knows the MTU of new containers.
         self.mtus = MtuKeeper(registry, host, state, own_bridge)
-        self._gateways = GatewayKeeper(
-            registry, host, allocations.allocator, state, own_bridge, on_gateway
-        )
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
 
@@ -75,7 +70,6 @@ class AttachmentMonitor:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._ports.run)
             tasks.start_soon(self.ended.run)
-            tasks.start_soon(self._gateways.run)
             task_status.started()
 
     def request_repair(self) -> None:
@@ -90,7 +84,7 @@ class AttachmentMonitor:
         return replace(self.attachments.view(), repairs=repairs.count, warnings=warnings)
 
     def links_changed(self) -> None:
-        """Check ports, gateways and ended containers after links or addresses have changed.
+        """Check ports and ended containers after links or addresses have changed.
 
         Ports are checked only if a bridge is new.
         """
@@ -99,5 +93,4 @@ class AttachmentMonitor:
         if any(index not in (0, self._bridges.get(name)) for name, index in found.items()):
             self._ports.request_check()
         self._bridges = found
-        self._gateways.request_check()
         self.ended.request_check()

@@ -60,7 +60,7 @@ class AttachmentRegistry:
     def ports(self) -> dict[str, Port]:
         """Return the MAC and IP addresses of all containers, by the names of their host ends."""
         return {
-            record.host_ifname: Port(record.mac, tuple(record.addresses))
+            record.host_ifname: Port(record.mac, tuple(record.addresses), record.bridge)
             for record in self._records.values()
         }
 

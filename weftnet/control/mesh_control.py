@@ -13,9 +13,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface, ip_interface
 from pathlib import Path
 
 import anyio
@@ -26,8 +24,6 @@ from weftnet.api.app import Services
 from weftnet.api.attach import ContainerHost
 from weftnet.api.http_addr import loopback_ports
 from weftnet.api.node_view import Membership, NodeView
-from weftnet.base.address_plan import AddressPlan
-from weftnet.base.signals import Signal
 from weftnet.cni.cni_record import published_ports
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
@@ -39,7 +35,7 @@ from weftnet.cni.records import AddressRecords
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.derived_macs import DerivedMacs
-from weftnet.containers.gateways import is_gateway
+from weftnet.containers.host_updates import connect_host
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.monitor import AttachmentMonitor
@@ -62,19 +58,14 @@ from weftnet.control.membership.mesh_service import (
 from weftnet.control.names import make_names
 from weftnet.docker.driver import DockerDriver
 from weftnet.docker.pools import Pools
-from weftnet.host import bridge as bridges
-from weftnet.host.exposure import HostExposure
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
-from weftnet.host.service import HostService, HostSettings
-from weftnet.ipam.address import Range
-from weftnet.ipam.addresses import EXPOSE_IDENT
+from weftnet.host.service import make_host, numbers_on_bridge
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_allocation
-from weftnet.ipam.store import Allocation
 from weftnet.migration.leftovers import clean_up
 from weftnet.options.node import ControlOptions
 from weftnet.state.own_bridge import save_bridge
@@ -93,13 +84,10 @@ class MeshControl(Control):
 
     def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
         signals = MeshSignals()
-        ranges_changed = Signal[[list[Range]]]()
-        links_changed = Signal[[]]()
 
         allocation, plan = parse_allocation(options, in_cluster=options.kubernetes)
         self.plan = plan
         files = HostFiles.of(options.host_root, options.proc_path)
-        host_settings = _host_settings(options, plan)
         universe = None if allocation is None else allocation.universe.range
         self.mesh, store = open_mesh(
             options, plan, files, universe, held, signals, self.remedies, self._send_path
@@ -120,24 +108,18 @@ class MeshControl(Control):
         entries = entry_store.load()
         revive(found, entries)
         self.ipam: IpamService | None = None
-        unknown = []
         if allocation is not None:
             ours = self.mesh.node.options
-            on_bridge = _on_bridge(options.bridge, plan, allocation.universe.range)
-            unknown = _unknown(on_bridge, ipam_store, allocation.universe.range)
             self.ipam = IpamService(
                 allocation.options(ours.name, ours.nick, ours.uid),
                 ipam_store,
                 found.addresses_in_use(allocation.mapping(plan)),
-                on_bridge,
+                numbers_on_bridge(options.bridge, plan, allocation.universe.range),
                 mesh=self.mesh.node,
                 disk_error=store.stall_reason,
-                on_ranges=ranges_changed.emit,
-                is_gateway=self._is_gateway,
             )
         addresses = None if self.ipam is None else IpamAddresses(self.ipam, plan)
-        self.host = HostService(host_settings, addresses, unknown, links_changed.emit, store)
-        exposure = self._exposure = HostExposure(self.host, options.bridge)
+        self.host = make_host(options, plan, self.ipam, store, loopback_ports(options.http_addr))
         records = self._records = AddressRecords(store.path.parent)
         macs = DerivedMacs(
             self.mesh.node.options.name, options.bridge, AddressMapping.of(addresses)
@@ -159,7 +141,6 @@ class MeshControl(Control):
             found,
             store,
             options.bridge,
-            exposure.reconcile_soon,
             checked=ipam_store.containers,
             persistent=entries,
         )
@@ -177,7 +158,7 @@ class MeshControl(Control):
         self._follower = Follower(self._persistent, self.runtime_events)
         stored = attached.load()
         self._announcer = MacAnnouncer(
-            exposure.own, lambda: attachments.registry.macs(exposure.own), self._router_answers
+            options.bridge, lambda: attachments.registry.macs(options.bridge), self._router_answers
         )
         self._floods = FloodService(
             options, plan, self.mesh.node, self.ipam, macs, self.host.has_lan, self.link.send_floods
@@ -185,9 +166,9 @@ class MeshControl(Control):
         self._mac_history: HistoryKeeper | None = None
         if self.ipam is not None:
             self._mac_history = HistoryKeeper(macs, self.ipam, self.mesh.node, store, stored)
-            ranges_changed.connect(self._mac_history.set_owned)
+            self.ipam.ranges_changed.connect(self._mac_history.set_owned)
         self._docker: DockerDriver | None = None
-        if self.ipam is not None and host_settings.docker_driver:
+        if self.ipam is not None and self.host.settings.docker_driver:
             pools = Pools(IpamAddresses(self.ipam, plan), partial(owned_by, self.ipam))
             self._docker = DockerDriver(
                 attachments,
@@ -198,12 +179,14 @@ class MeshControl(Control):
                 options.bridge,
                 self._router_ready,
             )
+        connect_host(
+            self.host, attachments, self.ipam, published_ports, records.given.ipv6_addresses
+        )
+        self._persistent.gateway_left.connect(self.host.addresses.reconcile_soon)
         self.host.set_published(published_ports(stored))  # no gap during recovery
         self._ipam_parts = self._make_ipam_parts(ipam_store)
-        ranges_changed.connect(self.host.set_local_ranges)
-        links_changed.connect(self._containers.links_changed)
-        links_changed.connect(self._follower.links_changed)
-        links_changed.connect(self._list_fixed_ipv6)
+        self.host.links_changed.connect(self._containers.links_changed)
+        self.host.links_changed.connect(self._follower.links_changed)
         self._connect(signals)
 
     def _make_ipam_parts(self, store: IpamStore) -> list[Part]:
@@ -218,7 +201,6 @@ class MeshControl(Control):
         )
         return [
             Part(ipam.run, awaited=True, stop=ipam.stop),
-            Part(ipam.gateways.run),
             Part(runtimes.run),
         ]
 
@@ -235,14 +217,9 @@ class MeshControl(Control):
         self.host.lans_changed.connect(self._floods.reconcile_soon)
         self.link.router_linked.connect(self._floods.set_router)
         self.link.snooped.connect(self._floods.handle_router_event)
-        registry.watch(self.host.set_ports)
-        registry.watch(lambda _: self.host.set_published(published_ports(registry.records)))
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
-            registry.watch(lambda _: ipam.gateways.request_check())
-            registry.watch(lambda _: self._list_fixed_ipv6())
-            self._persistent.gateway_left.connect(ipam.gateways.request_check)
         if (names := self.names) is not None:
             signals.topology_changed.connect(lambda _: names.topology_changed())
             signals.peer_timed_out.connect(names.peer_timed_out)
@@ -263,7 +240,6 @@ class MeshControl(Control):
             *self._policy_parts(),
             Part(self._follow_containers),
             Part(partial(self._containers.mtus.run, self._container_mtu)),
-            Part(self._exposure.run, awaited=True),
             Part(self._serve_cni, awaited=True),
             *([] if docker is None else [Part(docker.run, awaited=True, stop=docker.stop)]),
             api,
@@ -314,7 +290,7 @@ class MeshControl(Control):
             ipam=None if self.ipam is None else self.ipam.view(),
             plan=self.plan,
             floods=self._floods.view(),
-            host=replace(host, warnings=(*host.warnings, *self._exposure.warnings(), *docker)),
+            host=replace(host, warnings=(*host.warnings, *docker)),
             containers=replace(
                 containers,
                 attached=containers.attached - len(self._persistent.stopped()),
@@ -376,7 +352,7 @@ class MeshControl(Control):
             ),
             self.attachments,
             self._records,
-            self._exposure,
+            self.host,
             self.cni_problem,
             mtu,
             None if self.names is None else self.names.cni_settings,
@@ -426,79 +402,7 @@ class MeshControl(Control):
         paths = () if self.mesh.paths is None else self.mesh.paths.other_ports.values()
         self.host.set_routers([*connections, *paths])
 
-    def _list_fixed_ipv6(self) -> None:
-        """Give IPAM the IPv6 addresses that users have chosen outside the range."""
-        if self.ipam is not None:
-            lent = self._records.given.all()
-            further = (
-                *((EXPOSE_IDENT, each.address) for each in self.host.exposed),
-                *(
-                    (one.ident, ip_interface(each))
-                    for one in lent
-                    for each in one.addresses
-                    if ":" in each
-                ),
-            )
-            records = self.attachments.registry.records
-            self.ipam.set_fixed_ipv6(self.attachments.allocations.fixed_ipv6(records, further))
-
-    async def _is_gateway(self, addr: int) -> bool:
-        """Return whether the bridge has an address, or a container routes through it."""
-        address = IPv4Address(addr)
-        on_bridge = any(each.address.ip == address for each in self.host.exposed)
-        return on_bridge or await is_gateway(self.attachments, self.options.bridge, address)
-
 
 def filters(options: ControlOptions) -> bool:
     """Return whether the node may change the host's packet filter."""
     return not options.no_packet_filter and Backend.of(os.environ) is not Backend.NONE
-
-
-def _on_bridge(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:
-    """Return the numbers that the bridge has, which are the host's own."""
-    # the netlink library cannot be called in a thread that runs an event loop
-    with ThreadPoolExecutor(1) as pool:
-        state = pool.submit(bridges.read, bridge).result()
-    found: dict[IPv4Interface, None] = {}
-    for each in () if state is None else state.addresses:
-        number = plan.number(each)
-        if number is None or not number.network.prefixlen:
-            continue
-        if number == each or universe.contains(int(number)):
-            found[number] = None
-    return [
-        Allocation(int(each.ip), each.network.prefixlen, EXPOSE_IDENT, is_container=False)
-        for each in found
-    ]
-
-
-def _unknown(
-    on_bridge: list[Allocation], ipam_store: IpamStore, universe: Range
-) -> list[IPv4Interface]:
-    """Return the bridge's addresses outside the range that the range's records do not mention."""
-    identity = ipam_store.identity()
-    is_known = identity is not None and identity.universe == universe
-    return [
-        IPv4Interface((one.addr, one.prefix_len))
-        for one in on_bridge
-        if not universe.contains(one.addr)
-        and not (is_known and ipam_store.ident_at(one.addr) is not None)
-    ]
-
-
-def _host_settings(options: ControlOptions, plan: AddressPlan) -> HostSettings:
-    return HostSettings(
-        plan=plan,
-        bridge=options.bridge,
-        router_port=options.port,
-        control_ports=loopback_ports(options.http_addr),
-        no_masq_local=options.no_masq_local,
-        expect_npc=options.expect_npc,
-        pods_to_router=options.allow_pods_to_router,
-        docker_bridge=options.docker_bridge,
-        docker_driver=not (options.no_docker_plugin or options.kubernetes),
-        port_security=options.port_security,
-        revoked_flows=options.policy_end_connections and not options.expect_npc,
-        backend=Backend.of(os.environ),
-        packet_filter=not options.no_packet_filter,
-    )

@@ -32,18 +32,17 @@ from weftnet.doctor.managers import examine_managers
 from weftnet.doctor.weave_docker import examine_docker, examine_docker_host
 from weftnet.host import bridge as bridges
 from weftnet.host import overlap
+from weftnet.host.addresses.kernel import list_gateways
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall import bridge_netfilter, firewalld, reverse_path, ruleset, third_party
 from weftnet.host.firewall.chain_analysis import Scope
 from weftnet.host.firewall.chain_flows import Overlay
-from weftnet.host.gateways import list_gateways
 from weftnet.host.kernel_tables import kernel_tables
 from weftnet.host.needed_settings import closed_forwarding, sysctl
 from weftnet.host.third_party_routes import third_party_routes
 from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, PORT
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
-from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
 from weftnet.migration import leftovers
@@ -388,8 +387,7 @@ async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:
 
 
 def _bridges_with_gateway() -> list[str]:
-    with RouteSocket() as host:
-        return [bridge for bridge, _ in list_gateways(host)]
+    return [bridge for bridge, _ in list_gateways()]
 
 
 async def _iptables(options: DoctorOptions) -> list[Check]:

@@ -15,18 +15,16 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Iterable
-from ipaddress import IPv6Interface
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
-from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family, Interface
 from weftnet.linux import link_requests as req
 from weftnet.linux import listeners
-from weftnet.linux.addresses import Mark, add_marked, address_of, list_messages, mark_of
+from weftnet.linux.addresses import Mark, address_of, list_messages, mark_of
 from weftnet.linux.devices import FAST_DATAPATH, PORT
 from weftnet.linux.iproute import find_link, kind_of, netlink
 from weftnet.linux.links import read_whole
@@ -39,7 +37,7 @@ FILTERS: Final = {Family.IPV4: "iptables", Family.IPV6: "ip6tables"}
 _SETTINGS: Final = Path("/proc/sys/net/bridge")
 #: Mark of IPv4 addresses that come from the network's address range: the kernel's IFA_PROTO field.
 #: ``ip -json addr`` does not show it, and kernels before 5.18 do not keep it.
-_OF_THE_RANGE: Final = 0x77
+OF_THE_RANGE: Final = 0x77
 
 
 class BridgeState(msgspec.Struct, frozen=True):
@@ -73,7 +71,7 @@ class BridgeState(msgspec.Struct, frozen=True):
 
     def has(self, address: Interface) -> bool:
         """Return whether the bridge has an address; one of IPv6 is only in its widest subnet."""
-        return any(each == address or _covers(each, address) for each in self.addresses)
+        return any(each == address or covers(each, address) for each in self.addresses)
 
 
 def read(bridge: str, port: str = PORT) -> BridgeState | None:
@@ -181,84 +179,10 @@ def refuse_advertisements_by(indexes: Iterable[int]) -> None:
                     raise
 
 
-def add_address(bridge: str, address: Interface, *, of_range: bool = False) -> bool:
-    """Add an address to the bridge; return False if the bridge has it already.
-
-    With ``of_range`` the address is marked as coming from the network's address range.
-
-    Raises:
-        NetlinkError: the bridge does not exist, or the kernel refused.
-    """
-    with netlink("add address to", bridge) as ip:
-        index = _index(ip, bridge)
-        if isinstance(address, IPv6Interface):
-            return _add_ipv6(index, address, Mark.MAPPED if of_range else Mark.FIXED)
-        there = address in _addresses(ip, index)
-        if there and (not of_range or address in _addresses(ip, index, _OF_THE_RANGE)):
-            return False
-        mark = {"proto": _OF_THE_RANGE} if of_range else {}
-        length = address.network.prefixlen
-        try:
-            command = "replace" if there else "add"
-            ip.addr(command, index=index, address=str(address.ip), prefixlen=length, **mark)
-        except KernelRefusal as err:
-            if err.code != errno.EEXIST:
-                raise
-            return False
-        return not there
-
-
-def _add_ipv6(index: int, address: IPv6Interface, mark: Mark) -> bool:
-    """Add an address, which a link can have with one prefix length only: the shortest stays."""
-    with RouteSocket() as host:
-        found = list_messages(host, index)
-        same = next((each for each in found if address_of(each).ip == address.ip), None)
-        if same is not None and _covers(there := address_of(same), address):
-            if mark_of(same) is not mark and isinstance(there, IPv6Interface):
-                host.one(add_marked(index, there, mark))
-            return False
-        if same is not None:
-            host.one(req.delete_address(index, address_of(same)), errno.EADDRNOTAVAIL)
-        host.one(add_marked(index, address, mark))
-        return True
-
-
-def _covers(there: Interface, address: Interface) -> bool:
+def covers(there: Interface, address: Interface) -> bool:
     """Return whether ``there`` is the same IPv6 address, in the same subnet or a wider one."""
     is_same = Family.of(address) is Family.IPV6 and there.ip == address.ip
     return is_same and there.network.prefixlen <= address.network.prefixlen
-
-
-def remove_address(bridge: str, address: Interface) -> bool:
-    """Remove an address from the bridge; return False if the bridge does not have it.
-
-    Other addresses of the same subnet stay.
-
-    Raises:
-        NetlinkError: the kernel refused.
-    """
-    with netlink("remove address from", bridge) as ip:
-        link = find_link(ip, bridge)
-        if link is None:
-            return False
-        if isinstance(address, IPv6Interface):
-            with RouteSocket() as host:
-                gone = (errno.EADDRNOTAVAIL, errno.ENXIO, errno.EOPNOTSUPP)  # or IPv6 itself is
-                return not host.one(req.delete_address(link["index"], address), *gone).errno
-        before = _addresses(ip, link["index"])
-        marked = _addresses(ip, link["index"], _OF_THE_RANGE)
-        if address not in before:
-            return False
-        prefix = {"prefixlen": address.network.prefixlen}
-        ip.addr("del", index=link["index"], address=str(address.ip), **prefix)
-        # with the first address of a subnet the kernel removes the others, too
-        after = set(_addresses(ip, link["index"]))
-        for other in before:
-            if other != address and other not in after:
-                length = other.network.prefixlen
-                mark = {"proto": _OF_THE_RANGE} if other in marked else {}
-                ip.addr("add", index=link["index"], address=str(other.ip), prefixlen=length, **mark)
-        return True
 
 
 def subnets_of(interface: str, family: str) -> list[str]:
@@ -287,26 +211,13 @@ def global_nf_call(family: Family = Family.IPV4) -> bool:
         return False  # br_netfilter is not loaded
 
 
-def _index(ip: Any, bridge: str) -> int:
-    link = find_link(ip, bridge)
-    if link is None:
-        raise NetlinkError("find", bridge, "no such bridge; is the router running?", errno.ENODEV)
-    return int(link["index"])
-
-
-def _addresses(ip: Any, index: int, proto: int | None = None) -> tuple[Interface, ...]:
-    """List the IPv4 addresses of a link; with ``proto`` only those with this mark."""
-    found = ip.get_addr(index=index, family=socket.AF_INET)
-    return tuple(address_of(one) for one in found if proto in (None, one.get_attr("IFA_PROTO")))
-
-
 def _is_exposed(message: Any) -> bool:
     """Return whether an address counts as exposed. The user's own IPv6 addresses do not."""
     return message["family"] == socket.AF_INET or mark_of(message) in (Mark.MAPPED, Mark.FIXED)
 
 
 def _is_of_range(message: Any) -> bool:
-    return message.get_attr("IFA_PROTO") == _OF_THE_RANGE or mark_of(message) is Mark.MAPPED
+    return message.get_attr("IFA_PROTO") == OF_THE_RANGE or mark_of(message) is Mark.MAPPED
 
 
 def _link(host: RouteSocket, name: str) -> Any | None:

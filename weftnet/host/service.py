@@ -1,20 +1,5 @@
 """The node's management of its host, as one object that the daemon starts and stops.
 
-::
-
-    settings = HostSettings(
-        bridge="weave",
-        control_ports=loopback_ports(options.http_addr),
-        backend=Backend.of(os.environ),
-    )
-    host = HostService(settings, IpamAddresses(ipam))
-    async with anyio.create_task_group() as tasks:
-        await tasks.start(host.run)            # packet filter installed, being watched
-        ...
-        host.set_local_ranges([(start, end)])  # from the ring, --no-masq-local
-        host.set_ports({"vethwepl1234567": Port(mac, addresses)})  # from the attachments
-        await host.expose([FromSubnet(None)])
-
 Call all methods on the service's own event loop. A stop changes nothing on the host, so containers
 and host stay connected without the daemon. :mod:`weftnet.control.reset` removes everything.
 
@@ -25,8 +10,9 @@ docs/protocol/packet-filter.md#tables, #bridged-frames.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+import os
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network
 from typing import Final
@@ -40,13 +26,11 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError, NetlinkError, NftError, PlatformError, WeftError
 from weftnet.base.ip import Family, Interface, Network
 from weftnet.base.log import kv
-from weftnet.base.names import Mac
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
-from weftnet.host.address_spec import AddressSpec
-from weftnet.host.expose import Exposer
+from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
@@ -59,11 +43,16 @@ from weftnet.host.lans.joined_lans import JoinedLans
 from weftnet.host.needed_settings import warnings_of
 from weftnet.host.publishing import Publisher
 from weftnet.host.status import HostView
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.address import Range
+from weftnet.ipam.addresses import EXPOSE_IDENT, Addresses
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.service import IpamService
+from weftnet.ipam.store import Allocation
 from weftnet.linux.devices import PORT
-from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
 from weftnet.linux.link_events import LinkEvents
 from weftnet.linux.packet_filter import nft
+from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -74,8 +63,6 @@ _CHECK_MIN_S: Final = 0.5
 #: Longest time between two checks of the bridge, since the kernel does not report changed sysctls.
 _CHECK_MAX_S: Final = 20.0
 _RETRY_S: Final = 5.0
-#: Interval of checks for address conflicts that peers report; peers are queried as often.
-_CONFLICTS_S: Final = 5.0
 _REFUSING: Final = (
     "the node attaches no container until its rules are applied; to run without their protection, "
     f"set {BACKEND_VARIABLE}=none"
@@ -136,8 +123,7 @@ class HostService:
 
     ``addresses`` is None if allocation is off; only fixed addresses can then be exposed.
     ``unknown`` are addresses of the bridge that are outside of the range and have no record.
-    ``on_links`` is called at the start, and when links of the host have changed.
-    ``state`` is as for :class:`Exposer`.
+    ``state`` keeps what the allocator does not record across a reboot.
     """
 
     def __init__(
@@ -145,31 +131,29 @@ class HostService:
         settings: HostSettings,
         addresses: Addresses | None = None,
         unknown: Iterable[IPv4Interface] = (),
-        on_links: Callable[[], None] = lambda: None,
         state: StateStore | None = None,
     ) -> None:
-        self._settings = settings
+        self.settings = settings
         self._ranges = () if addresses is None else settings.plan.ranges(addresses.universe)
         self._reconciler = Reconciler(settings.backend)
-        self._exposer = Exposer(
-            settings.bridge, addresses, self._apply_own, self._announce, unknown, state
+        self.addresses = BridgeAddresses(
+            settings.bridge, addresses, state, self._apply_bridge, self.require_rules, unknown
         )
-        self._announcer = ArpAnnouncer()
         # Inputs of the packet filter; see _desired_rules.
         self._owned: tuple[IPv4Network, ...] | None = None
         self._ports: Ports = {}
         self._publisher = Publisher(settings.bridge)
         self._routers: tuple[tuple[str, int], ...] = ()
         self._other_ports: list[BridgePort] = []
-        #: Gateway addresses of other bridges, by bridge.
-        self._gateways: dict[str, dict[Interface, Exposed]] = {}
         self._inputs_changed = Trigger()
-        self._containers_changed = self._stacked_changed = False
+        self._stacked_changed = False
         self._netfilter = BridgeNetfilter()
         #: Indexes of links that use the bridge as their lower device, such as VLANs.
         self._stacked: tuple[int, ...] = ()
         self._lans = JoinedLans(settings.bridge, self._ports_changed)
-        self._on_links = on_links
+        #: Emitted at the start, and when links or addresses of the host have changed.
+        self.links_changed = Signal[[]]()
+        self.links_changed.connect(self.addresses.reconcile_soon)
         #: The result of :meth:`has_lan` may have changed.
         self.lans_changed = Signal[[]]()
         #: Number of settings of the bridge that had to be corrected.
@@ -179,20 +163,20 @@ class HostService:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Install, watch and repair until cancelled. Never fails; :meth:`view` shows problems."""
-        has_prefix = self._settings.plan.prefix is not None
-        with closing(self._announcer), LinkEvents(ipv6=has_prefix) as links:
-            await self._adopt()
+        has_prefix = self.settings.plan.prefix is not None
+        with LinkEvents(ipv6=has_prefix) as links:
+            await self.addresses.adopt(await self._read_previous())
             async with anyio.create_task_group() as tasks:
-                if self._settings.filters_packets:
+                if self.settings.filters_packets:
                     await tasks.start(self._reconciler.run)
-                elif self._settings.packet_filter:  # switched off by the variable alone
-                    await uninstall(self._settings.bridge)
+                elif self.settings.packet_filter:  # switched off by the variable alone
+                    await uninstall(self.settings.bridge)
                     log.info("packet filter not managed", extra=kv(reason=BACKEND_VARIABLE))
                 with suppress(NftError):  # logged, and the reconciler tries again
                     await self._apply_own()
                 tasks.start_soon(self._apply_changes)
                 await tasks.start(self._lans.run)
-                tasks.start_soon(self._watch_conflicts)
+                await tasks.start(self.addresses.run)
                 task_status.started()
                 await self._watch_bridge(links)
 
@@ -201,14 +185,14 @@ class HostService:
 
         Does nothing without ``no_masq_local``.
         """
-        if self._settings.no_masq_local:
+        if self.settings.no_masq_local:
             self._owned = ruleset.cover(ranges)
             self._inputs_changed.set()
 
     def set_ports(self, ports: Ports) -> None:
         """Set the containers by the host ends of their links; applied soon."""
         self._ports = dict(ports)
-        self._containers_changed = True
+        self.addresses.set_ports(self._ports)
         self._inputs_changed.set()
 
     def set_published(self, ports: Iterable[Published]) -> None:
@@ -224,7 +208,7 @@ class HostService:
             ConfigError: the node does not manage the packet filter.
             NftError: the rules could not be applied; the reconciler tries again.
         """
-        if not self._settings.filters_packets:
+        if not self.settings.filters_packets:
             raise ConfigError(
                 "cannot publish ports: this node does not manage the packet filter; forward them "
                 "with the program that does"
@@ -233,7 +217,7 @@ class HostService:
 
     def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
         """Set the addresses and ports of the neighbours' routers; applied soon."""
-        usual = self._settings.router_port
+        usual = self.settings.router_port
         routers = tuple(sorted({each for each in neighbours if each[1] not in (0, usual, 0xFFFF)}))
         if routers != self._routers:
             self._routers = routers
@@ -245,11 +229,11 @@ class HostService:
 
     async def rules_applied(self) -> None:
         """Wait until the node's own rules have been applied; for ever if they never are."""
-        await self._reconciler.wait_applied(self._settings.bridge)
+        await self._reconciler.wait_applied(self.settings.bridge)
 
     def protection_problem(self) -> str:
         """Return why the node's own rules are not applied, or ""."""
-        own = self._reconciler.firewalls.get(self._settings.bridge)
+        own = self._reconciler.firewalls.get(self.settings.bridge)
         return f"packet filter: {own.problem}" if own is not None and own.has_failed else ""
 
     async def require_rules(self, *, up_to_date: bool = False) -> None:
@@ -276,66 +260,17 @@ class HostService:
         self._ports = dict(ports)
         await self._apply_own()
 
-    async def apply_gateway(self, bridge: str, address: Interface) -> None:
-        """Apply the rules for a gateway address of another bridge. Raises as :meth:`apply_ports`.
-
-        Its containers must not reach routers either.
-        """
-        gateways = self._gateways.setdefault(bridge, {})
-        gateways[address] = Exposed(address)
-        rules = HostRules(
-            bridge,
-            tuple(gateways.values()),
-            control_ports=(),  # the node's own table closes these
-            router_port=self._settings.router_port,
-            pods_to_router=self._settings.pods_to_router,
-        )
-        await self._apply(rules)
-
-    def filter_problems(self) -> dict[str, str]:
-        """Return, by bridge, the reason why its packet filter is incomplete."""
-        firewalls = self._reconciler.firewalls
-        return {bridge: each.problem for bridge, each in firewalls.items() if each.problem}
-
     # For the API ---------------------------------------------------------------------------------
 
     @property
     def exposed(self) -> list[Exposed]:
         """The exposed addresses."""
-        return self._exposer.exposed
-
-    async def is_exposed(self, address: Interface) -> bool:
-        """Return whether an address is exposed, as :meth:`Exposer.is_exposed`."""
-        return await self._exposer.is_exposed(address)
-
-    def addresses_for(self, address: Interface) -> tuple[Interface, ...]:
-        """Return what a bridge gets for an address, as :meth:`Exposer.addresses_for`."""
-        return self._exposer.addresses_for(address)
-
-    async def expose(
-        self, specs: Iterable[AddressSpec], *, masquerade: bool = True
-    ) -> list[Interface]:
-        """Expose addresses, as :meth:`Exposer.expose`."""
-        await self.require_rules()
-        return await self._exposer.expose(specs, masquerade=masquerade)
-
-    async def expose_address(self, address: Interface, *, masquerade: bool = True) -> None:
-        """Expose one specific address, as :meth:`Exposer.expose_address`."""
-        await self.require_rules()
-        await self._exposer.expose_address(address, masquerade=masquerade)
-
-    async def hide(self, specs: Iterable[AddressSpec]) -> list[Interface]:
-        """Hide addresses, as :meth:`Exposer.hide`."""
-        return await self._exposer.hide(specs)
-
-    async def hide_address(self, address: Interface) -> None:
-        """Hide one specific address, as :meth:`Exposer.hide_address`."""
-        await self._exposer.hide_address(address)
+        return self._routed(self.settings.bridge)
 
     def view(self) -> HostView:
         """Return the current state for status, report and metrics; never waits."""
         firewalls = self._reconciler.firewalls
-        own = firewalls.get(self._settings.bridge)
+        own = firewalls.get(self.settings.bridge)
         counted = FirewallStatistics() if own is None else own.statistics
         found = []
         if own is not None and own.problem:
@@ -360,31 +295,43 @@ class HostService:
             },
             warnings=(
                 *found,
-                *warnings_of(self._settings.bridge, self._families()),
+                *warnings_of(self.settings.bridge, self._families()),
                 *self._lans.warnings(),
-                *self._exposer.warnings(),
+                *self.addresses.warnings(),
+                *(
+                    NodeWarning(
+                        WarningCode.PACKET_FILTER_FAILED,
+                        f"packet filter of bridge {bridge}: {each.problem}",
+                        subject=bridge,
+                    )
+                    for bridge, each in firewalls.items()
+                    if each.problem and each is not own
+                ),
             ),
         )
 
     # ---------------------------------------------------------------------------------------------
 
+    def _routed(self, bridge: str) -> list[Exposed]:
+        return [Exposed(*each) for each in list(self.addresses.routed[bridge].items())]
+
     def _families(self) -> list[Family]:
         """List the families that containers get, or in which the host is exposed."""
-        used = {*self._settings.plan.families, *(Family.of(each.address) for each in self.exposed)}
+        used = {*self.settings.plan.families, *(Family.of(each.address) for each in self.exposed)}
         return [each for each in Family if each in used]
 
     def _local_ranges(self) -> tuple[Network, ...]:
         """Return the owned ranges and their mapped ranges; the next process reads the numbers."""
-        plan, owned = self._settings.plan, self._owned or ()
+        plan, owned = self.settings.plan, self._owned or ()
         return owned if plan.prefix is None else (*owned, *map(plan.mapped, owned))
 
     def _desired_rules(self) -> HostRules:
         """Return the desired state of the packet filter for the node's own bridge."""
         others = sorted(self._other_ports, key=lambda port: port.name)
         return replace(
-            self._settings.rules(),
+            self.settings.rules(),
             exposed=tuple(self.exposed),
-            local_ranges=self._local_ranges() if self._settings.no_masq_local else None,
+            local_ranges=self._local_ranges() if self.settings.no_masq_local else None,
             ranges=self._ranges,
             ports=self._ports,
             other_routers=self._routers,
@@ -394,22 +341,35 @@ class HostService:
         )
 
     async def _apply_own(self) -> None:
-        if self._settings.filters_packets:
+        if self.settings.filters_packets:
             async with self._publisher.applying() as published:
-                await self._apply(replace(self._desired_rules(), published=published))
+                await self._reconciler.apply(replace(self._desired_rules(), published=published))
 
-    async def _apply(self, rules: HostRules) -> None:
-        if self._settings.filters_packets:
+    async def _apply_bridge(self, bridge: str) -> None:
+        """Apply the rules of any bridge; containers on the user's must not reach routers either."""
+        if bridge == self.settings.bridge:
+            await self._apply_own()
+        elif self.settings.filters_packets:
+            rules = HostRules(
+                bridge,
+                tuple(self._routed(bridge)),
+                control_ports=(),  # the node's own table closes these
+                router_port=self.settings.router_port,
+                pods_to_router=self.settings.pods_to_router,
+            )
             await self._reconciler.apply(rules)
 
-    async def _adopt(self) -> None:
-        """Take over rules and addresses of the previous process before anything is replaced."""
+    async def _read_previous(self) -> dict[Interface, bool]:
+        """Take over the inputs of the previous process's rules before these are replaced.
+
+        Return the bridge's addresses, and whether each is masqueraded.
+        """
         try:
-            table = ruleset.table_name(self._settings.bridge)
-            ports = BridgePorts(self._settings.bridge)
+            table = ruleset.table_name(self.settings.bridge)
+            ports = BridgePorts(self.settings.bridge)
             await anyio.to_thread.run_sync(ports.refresh, None)
             self._other_ports = list(ports.ports.values())
-            state = await anyio.to_thread.run_sync(bridges.read, self._settings.bridge)
+            state = await anyio.to_thread.run_sync(bridges.read, self.settings.bridge)
             present = () if state is None else state.addresses
             plain: list[str] = []
             for family in {Family.IPV4, *map(Family.of, present)}:
@@ -417,26 +377,21 @@ class HostService:
                 plain += map(str, nft.elements(listing, ruleset.PLAIN_SET))
                 if family is Family.IPV4 and self._owned is None:
                     self._owned = tuple(sorted(nft.networks(listing, ruleset.LOCAL_SET)))
-            self._exposer.adopt(present, plain)
         except PlatformError as err:
             log.warning("state of the previous process not taken over", extra=kv(err=str(err)))
+            return {}
+        return {each: str(each.ip) not in plain for each in present}
 
     async def _watch_bridge(self, links: LinkEvents) -> None:
-        started = False
         links_changed = True
         while True:
             timeout_s = _CHECK_MAX_S
             try:
-                found = await anyio.to_thread.run_sync(self._repair_bridge)
+                self.addresses.set_bridge(await anyio.to_thread.run_sync(self._repair_bridge))
                 if links_changed:
-                    self._on_links()
+                    self.links_changed.emit()
                     links_changed = False
-                if found is not None and not started:
-                    await self._exposer.restore()
-                    started = True
-                elif found is not None:
-                    await self._exposer.reconcile(found)
-            except (NetlinkError, NftError) as err:
+            except NetlinkError as err:
                 log.error("bridge not configured", extra=kv(err=str(err)))
                 timeout_s = _RETRY_S
             checked_at = anyio.current_time()
@@ -448,7 +403,7 @@ class HostService:
 
     def _repair_bridge(self) -> bridges.BridgeState | None:
         """Correct the bridge's settings; return its previous state, or None if it is missing."""
-        bridge = self._settings.bridge
+        bridge = self.settings.bridge
         self._netfilter.repair()
         if self._stacked:
             bridges.refuse_advertisements_by(self._stacked)
@@ -457,7 +412,7 @@ class HostService:
             return None
         if before.port_hairpin:
             log.warning(f'Hairpin mode enabled on "{PORT}"')  # noqa: G004  the text of Weave Net
-        has_ipv6 = self._settings.plan.prefix is not None or Family.IPV6 in self._families()
+        has_ipv6 = self.settings.plan.prefix is not None or Family.IPV6 in self._families()
         changed = bridges.repair(bridge, before, Family if has_ipv6 else [Family.IPV4])
         if changed:
             self.bridge_changes += len(changed)
@@ -470,25 +425,10 @@ class HostService:
             if self._stacked_changed:
                 self._stacked_changed = False
                 await self._refuse_advertisements()
-            containers_changed, self._containers_changed = self._containers_changed, False
             try:
                 await self._apply_own()
-                if containers_changed:
-                    in_use = [each for port in self._ports.values() for each in port.addresses]
-                    await self._exposer.drop_outdated(in_use)
-            except NftError as err:  # the reconciler tries again
+            except WeftError as err:  # the reconciler tries again
                 log.error("packet filter not changed", extra=kv(err=str(err)))
-            except WeftError as err:
-                log.warning("address of the bridge not released", extra=kv(err=str(err)))
-
-    async def _watch_conflicts(self) -> None:
-        """Release addresses of the bridge that peers have allocated to other owners."""
-        while True:
-            await anyio.sleep(_CONFLICTS_S)
-            try:
-                await self._exposer.yield_conflicts()
-            except WeftError as err:
-                log.warning("address of the bridge not released", extra=kv(err=str(err)))
 
     def _ports_changed(self, ports: BridgePorts) -> None:
         self._other_ports = list(ports.ports.values())
@@ -503,11 +443,55 @@ class HostService:
         except NetlinkError as err:
             log.warning("router advertisements not refused", extra=kv(err=str(err)))
 
-    def _announce(self, interface: str, address: Interface) -> None:
-        try:
-            sock = announcing_socket(interface)
-        except NetlinkError as err:  # the interface is gone
-            log.debug("address not announced", extra=kv(addr=str(address), err=str(err)))
-            return
-        frame = announcement(Mac(sock.getsockname()[4]), address.ip)
-        self._announcer.announce(interface, sock, [frame])
+
+def make_host(
+    options: ControlOptions,
+    plan: AddressPlan,
+    ipam: IpamService | None,
+    state: StateStore,
+    control_ports: tuple[int, ...],
+) -> HostService:
+    """Make a node's host service. Call it before ``ipam`` runs and records the bridge's numbers."""
+    settings = HostSettings(
+        plan=plan,
+        bridge=options.bridge,
+        router_port=options.port,
+        control_ports=control_ports,
+        no_masq_local=options.no_masq_local,
+        expect_npc=options.expect_npc,
+        pods_to_router=options.allow_pods_to_router,
+        docker_bridge=options.docker_bridge,
+        docker_driver=not (options.no_docker_plugin or options.kubernetes),
+        port_security=options.port_security,
+        revoked_flows=options.policy_end_connections and not options.expect_npc,
+        backend=Backend.of(os.environ),
+        packet_filter=not options.no_packet_filter,
+    )
+    if ipam is None:
+        return HostService(settings, state=state)
+    records, universe = IpamStore(state), ipam.universe.range
+    identity = records.identity()
+    is_same_range = identity is not None and identity.universe == universe
+    unknown = [
+        IPv4Interface((one.addr, one.prefix_len))
+        for one in numbers_on_bridge(options.bridge, plan, universe)
+        if not universe.contains(one.addr) and not (is_same_range and records.ident_at(one.addr))
+    ]
+    host = HostService(settings, IpamAddresses(ipam, plan), unknown, state)
+    ipam.ranges_changed.connect(host.set_local_ranges)
+    return host
+
+
+def numbers_on_bridge(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:
+    """Read the numbers that the node's bridge has, which the allocator needs at its start."""
+    state = bridges.read(bridge)
+    found = dict.fromkeys(
+        number
+        for each in (() if state is None else state.addresses)
+        if (number := plan.number(each)) and (number == each or universe.contains(int(number)))
+    )
+    return [
+        Allocation(int(each.ip), each.network.prefixlen, EXPOSE_IDENT, is_container=False)
+        for each in found
+        if each.network.prefixlen
+    ]

@@ -11,10 +11,9 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv4Interface
 
 from weftnet.base.errors import ConfigError
-from weftnet.host.gateways import list_gateways
+from weftnet.host.addresses.kernel import list_gateways
 from weftnet.host.overlap import HostRoute, host_routes
 from weftnet.ipam.addresses import EXPOSE_IDENT, exposed_bridge
-from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import StateStore, state_path
 
 
@@ -28,8 +27,7 @@ def third_party_routes(bridge: str, db_prefix: str | None = None) -> list[HostRo
     Raises:
         NetlinkError: netlink failed.
     """
-    with RouteSocket() as host:
-        ours = {(name, address.network) for name, address in list_gateways(host)}
+    ours = {(name, address.network) for name, address in list_gateways()}
     if db_prefix is not None:
         ours |= {(name, address.network) for name, address in _recorded_gateways(db_prefix)}
     return [each for each in host_routes((bridge,)) if (each.device, each.network) not in ours]

@@ -103,6 +103,12 @@ class Addresses(Protocol):
     def refused(self, ident: str) -> list[IPv4Interface]:
         """List the addresses of ``ident`` that the peer who owns them has allocated too."""
 
+    def owns(self, address: IPv4Address) -> bool:
+        """Return whether an address is in this peer's part of the ring, held or free."""
+
+    async def reassign(self, ident: str, address: IPv4Address, to: str) -> None:
+        """Make ``to`` the owner of an address of ``ident``. Raises as :meth:`free`."""
+
     async def free(self, ident: str, address: IPv4Address) -> None:
         """Release one address.
 

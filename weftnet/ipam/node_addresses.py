@@ -66,6 +66,14 @@ class IpamAddresses:
         """List the addresses of ``ident`` that the peer who owns them has allocated too."""
         return [IPv4Interface(tuple(each)) for each in self._service.allocator.refused(ident)]
 
+    def owns(self, address: IPv4Address) -> bool:
+        """Return whether an address is in this peer's part of the ring, held or free."""
+        return self._service.allocator.owns(int(address))
+
+    async def reassign(self, ident: str, address: IPv4Address, to: str) -> None:
+        """Make ``to`` the owner of an address of ``ident``. Raises as :meth:`free`."""
+        await self._service.reassign(ident, int(address), to)
+
     async def free(self, ident: str, address: IPv4Address) -> None:
         """Release one address."""
         await self._service.free(ident, int(address))

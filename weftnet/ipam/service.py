@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from ipaddress import IPv6Address
 from typing import Final
@@ -44,10 +44,9 @@ from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.ipam import events
 from weftnet.ipam.address import Cidr, Range
-from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
+from weftnet.ipam.addresses import GATEWAY_IDENT
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.channel import MeshChannel
-from weftnet.ipam.gateways import EVERYWHERE, KeptGateways
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.owned_ranges import OwnedTokens
 from weftnet.ipam.ring.ring import RingError
@@ -90,8 +89,6 @@ class IpamService:
         *,
         mesh: Mesh | None = None,
         disk_error: Callable[[], str | None] = lambda: None,
-        on_ranges: Callable[[list[Range]], None] = lambda _: None,
-        is_gateway: Callable[[int], Awaitable[bool]] | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
@@ -101,9 +98,7 @@ class IpamService:
         address on the bridge may have another owner in the store; then the store is right.
 
         Without a ``mesh`` no other peer is reachable.
-        ``disk_error`` returns the reason why nothing can be recorded now, or None. ``on_ranges``
-        receives the ranges that this peer owns, at the start and after every change of them.
-        ``is_gateway`` returns whether any container has an address as its gateway.
+        ``disk_error`` returns the reason why nothing can be recorded now, or None.
 
         Raises:
             ConfigError: the store cannot be read, or contradicts itself.
@@ -125,11 +120,10 @@ class IpamService:
         self.commits = self.failures = 0
         self._store_error: str | None = None
         self._disk_error = disk_error
-        self._on_ranges = on_ranges
-        #: A change is durable; ``on_ranges``, callers and peers learn of it afterwards.
+        #: The ranges that this peer owns, at the start and after every change of them.
+        self.ranges_changed = Signal[[list[Range]]]()
+        #: A change is durable; ``ranges_changed``, callers and peers learn of it afterwards.
         self.committed = Signal[[Change]]()
-        #: Former addresses of the bridge that containers need; see :mod:`weftnet.ipam.gateways`.
-        self.gateways = KeptGateways(self, is_gateway)
         self._requests: dict[int, _Request] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
         self._requested = Trigger()
@@ -169,8 +163,6 @@ class IpamService:
         timeout_s: float | None = None,
     ) -> Cidr:
         """Allocate an address; see :meth:`weftnet.ipam.addresses.Addresses.allocate`."""
-        if ident == EXPOSE_IDENT:
-            await self.gateways.restore((subnet or self.default_subnet).range)
         value = await self._submit(
             partial(
                 self.allocator.allocate,
@@ -194,8 +186,6 @@ class IpamService:
         timeout_s: float | None = None,
     ) -> None:
         """Claim a certain address; see :meth:`weftnet.ipam.addresses.Addresses.claim`."""
-        if ident == EXPOSE_IDENT:
-            await self.gateways.restore(Range(cidr.addr, cidr.addr + 1))
         await self._submit(
             partial(
                 self.allocator.claim,
@@ -216,23 +206,14 @@ class IpamService:
 
     async def free(self, ident: str, addr: int) -> None:
         """Release one address. Raises NotHeldError."""
-        if not await self.gateways.keep(ident, addr):
-            await self._submit(self.allocator.free, ident, addr)
+        await self._submit(self.allocator.free, ident, addr)
 
     async def reassign(self, ident: str, addr: int, to: str) -> None:
         """Make ``to`` the owner of an address of ``ident``. Raises NotHeldError."""
         await self._submit(self.allocator.reassign, ident, addr, to)
 
-    def owns(self, addr: int) -> bool:
-        """Return whether this peer owns an address, held or free."""
-        return self.allocator.owns(addr)
-
     async def delete(self, ident: str) -> None:
         """Release all addresses that ``ident`` holds. Raises NotHeldError."""
-        if ident == EXPOSE_IDENT and (held := await self.lookup(ident, EVERYWHERE)):
-            for one in held:
-                await self.free(ident, one.addr)
-            return
         await self._submit(self.allocator.delete, ident)
 
     async def prime(self, timeout_s: float | None = None) -> None:
@@ -366,7 +347,7 @@ class IpamService:
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; report the start once the restored state is durable."""
         await self._commit()
-        self._on_ranges(self._owned.ranges())
+        self.ranges_changed.emit(self._owned.ranges())
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._watch_waits)
             task_status.started()
@@ -401,7 +382,7 @@ class IpamService:
                 self.allocator.committed()
                 self.committed.emit(change)
                 if self._owned.apply(change):
-                    self._on_ranges(self._owned.ranges())
+                    self.ranges_changed.emit(self._owned.ranges())
         self._release()
 
     def _not_stored(self, reason: str) -> None:

@@ -107,7 +107,7 @@ class KubeService:
         self._range_check = RangeCheck(self._ranges, options.bridge, allowed)
         plugins = plugin_directory(settings.plugins)
         self._files = CniFiles(plugins, settings.networks, settings.conflist)
-        expose = None if ipam is None else host.expose
+        expose = None if ipam is None else host.addresses.expose
         self._setup = PodNetworkSetup(
             settings, self._files, expose, self._ring_wait, self._obstacle
         )

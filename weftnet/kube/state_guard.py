@@ -42,7 +42,7 @@ from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.identity import bridge_mac
 from weftnet.control.reset import Keep, clean
 from weftnet.control.run_lock import RunLock
-from weftnet.host.exposure import withdraw
+from weftnet.host.addresses.reconciler import withdraw
 from weftnet.host.files import HostFiles
 from weftnet.kube.addressing import cache as addressing
 from weftnet.kube.settings import KubeSettings

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from ipaddress import IPv4Interface
 from pathlib import Path
 
 import anyio
@@ -26,8 +25,7 @@ from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare, reconcile
 from weftnet.host.files import HostFiles
-from weftnet.host.gateways import add_gateway
-from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.host.service import HostService, HostSettings
 from weftnet.state.store import StateStore
 
 
@@ -42,22 +40,6 @@ class Disk(AttachmentStore):
         while self._hang.exists():
             time.sleep(0.02)
         super().put(record)
-
-
-class PlainExposure:
-    """Adds gateway addresses to bridges, without any firewall rules."""
-
-    own = "weave"
-
-    async def expose(self, bridge: str, address: IPv4Interface) -> None:
-        with RouteSocket() as host:
-            add_gateway(host, bridge, address)
-
-    async def publish(self) -> None:
-        """Do nothing: there is no packet filter."""
-
-    async def open(self, bridge: str, address: IPv4Interface) -> None:
-        pass
 
 
 async def main(directory: Path, universe: str, default: str) -> None:
@@ -78,7 +60,8 @@ async def main(directory: Path, universe: str, default: str) -> None:
         others = Leftovers(records, state, HostFiles())
         attachments = Attachments(store, attacher, allocator, others)
         await reconcile(found, attachments)
-        service = CniService(settings, attachments, records, PlainExposure(), readiness=readiness)
+        host = HostService(HostSettings(packet_filter=False), allocator)
+        service = CniService(settings, attachments, records, host, readiness=readiness)
         held.callback(service.close)
         async with anyio.create_task_group() as tasks:
             await tasks.start(service.run)

@@ -373,7 +373,7 @@ async def test_backend_none_removes_old_rules_and_installs_none() -> None:
         await tasks.start(host.run)
         assert sh("nft list ruleset; iptables-legacy -S") == before
         host.set_local_ranges([(0, 256)])
-        await host.expose_address(EXPOSED[0].address)
+        await host.addresses.add("weave", EXPOSED[0].address)
         await host.apply_ports(PORTS)
         await host.apply_gateway("storage", IPv4Interface("10.41.0.1/16"))
         assert host.view().counters["reconciles"] == 0

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 
 import anyio
+import httpx
 import pytest
 
-from tests.containers.attached_node import Node, on_a_host, running
+from tests.containers.attached_node import Node, hosted, on_a_host, running
 from tests.containers.wires import new_netns
+from tests.host.netns_host import sh
+from tests.http_clients import async_unix_transport
 from tests.waiting import until
+from weftnet.api.app import Services, build_app
+from weftnet.api.http_addr import listen_all
+from weftnet.api.server import ApiServer
 from weftnet.base.errors import ClaimConflictError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.host.address_spec import FromSubnet
 from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
-from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import Netns
 
@@ -34,25 +41,43 @@ async def attach_by_runtime(node: Node, container: str, netns: Netns) -> None:
     await node.attachments.attach(request)
 
 
+@asynccontextmanager
+async def client_of(services: Services, path: Path) -> AsyncIterator[httpx.AsyncClient]:
+    server = ApiServer(build_app(None, services))
+    client = httpx.AsyncClient(transport=async_unix_transport(path), base_url="http://weft")
+    with ExitStack() as held:
+        async with anyio.create_task_group() as tasks, client:
+            tasks.start_soon(server.serve, listen_all(str(path), held))
+            yield client
+            server.stop()
+
+
 @on_a_host
 async def test_a_gateway_is_kept_for_the_bridge_while_containers_need_it(tmp_path: Path) -> None:
-    async with running(tmp_path) as node, anyio.create_task_group() as tasks:
-        assert node.ipam is not None
-        gateways, addresses = node.ipam.gateways, IpamAddresses(node.ipam)
-        node.attachments.registry.watch(lambda _: gateways.request_check())
-        tasks.start_soon(gateways.run)
-        assert await addresses.allocate(EXPOSE_IDENT) == GATEWAY
+    """Weave Net's script allocates and releases the bridge's address through ``/ip``."""
+    sh("ip addr flush dev weave")
+    path = f"/ip/{EXPOSE_IDENT}"
+    async with (
+        running(tmp_path) as node,
+        hosted(node) as host,
+        client_of(Services(ipam=node.ipam, host=host), tmp_path / "api") as api,
+    ):
+        await host.addresses.reconcile()
+        assert (await api.post(path)).text == str(GATEWAY)
         with new_netns() as one, new_netns() as two, new_netns() as three:
             with Netns.open(f"/proc/self/fd/{one.fileno()}") as named:
                 await node.attach("c1", named)
-            await addresses.free(EXPOSE_IDENT, GATEWAY.ip)  # nobody needs it
+            assert (await api.delete(f"{path}/{GATEWAY.ip}")).is_success  # nobody needs it
             assert GATEWAY_IDENT not in node.owned()
             by_hand(one)
             await attach_by_runtime(node, "c2", two)
             for container in ("c2", "c1"):  # known by its record, and by its routes
-                assert await addresses.allocate(EXPOSE_IDENT) == GATEWAY
-                await addresses.delete(EXPOSE_IDENT)
-                await gateways.release_unused()
+                assert (await api.post(path)).text == str(GATEWAY)
+                assert (await api.delete(f"{path}/{GATEWAY.ip}")).is_success
+                assert GATEWAY_IDENT in node.owned()
+                assert (await api.put(f"{path}/{GATEWAY}")).is_success
+                assert (await api.delete(path)).is_success
+                await host.addresses.reconcile()
                 assert node.owned()[GATEWAY_IDENT] == [str(GATEWAY)]
                 with pytest.raises(ClaimConflictError):
                     await node.attach("c3", three, str(GATEWAY))
@@ -61,4 +86,3 @@ async def test_a_gateway_is_kept_for_the_bridge_while_containers_need_it(tmp_pat
                 await node.detach(container)
             await until(lambda: node.owned() == {})
             await node.attach("c3", three, str(GATEWAY))
-        tasks.cancel_scope.cancel()

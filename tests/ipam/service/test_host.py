@@ -16,6 +16,7 @@ from tests.waiting import until
 from weftnet.base.errors import ClaimConflictError, OutOfBoundsError
 from weftnet.base.names import PeerName
 from weftnet.host.address_spec import parse_specs
+from weftnet.host.addresses.actions import Use
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.ipam.database import IpamStore
@@ -28,6 +29,10 @@ NAME = PeerName.parse("ce:01:00:00:00:01")
 BRIDGE = "ip link add weave type bridge; ip link set weave up"
 
 
+async def unused(_: object) -> Use:
+    return Use.UNUSED
+
+
 @asynccontextmanager
 async def node(directory: str, init: str = f"seed={NAME}") -> AsyncIterator[Node]:
     settings = parse_ipam("10.32.0.0/16", "", init)
@@ -38,6 +43,8 @@ async def node(directory: str, init: str = f"seed={NAME}") -> AsyncIterator[Node
         )
         addresses = IpamAddresses(ipam)
         host = HostService(HostSettings(), addresses)
+        host.set_ports({})
+        host.addresses.read_use = unused
         async with anyio.create_task_group() as tasks:
             await tasks.start(ipam.run)
             await tasks.start(host.run)
@@ -51,10 +58,10 @@ class Node:
         self.addresses = addresses
 
     async def expose(self, *specs: str) -> list[str]:
-        return [str(each) for each in await self.host.expose(parse_specs(list(specs)))]
+        return [str(each) for each in await self.host.addresses.expose(parse_specs(list(specs)))]
 
     async def hide(self, *specs: str) -> list[str]:
-        return [str(each) for each in await self.host.hide(parse_specs(list(specs)))]
+        return [str(each) for each in await self.host.addresses.hide(parse_specs(list(specs)))]
 
     async def held(self) -> list[str]:
         found = await self.addresses.lookup(EXPOSE_IDENT, IPv4Network("0.0.0.0/0"))
@@ -128,10 +135,12 @@ async def test_a_containers_address_is_removed_from_the_bridge() -> None:
 
 @in_netns
 async def test_without_consensus() -> None:
-    """Row 510: what needs no new address does not wait."""
+    """A request that needs no new address does not wait, even behind one that does."""
     sh(BRIDGE)
     with tempfile.TemporaryDirectory() as directory:
-        async with node(directory, "observer") as it:
+        async with node(directory, "observer") as it, anyio.create_task_group() as tasks:
+            tasks.start_soon(it.expose)
+            await anyio.wait_all_tasks_blocked()
             assert await it.expose("10.2.0.1/16") == ["10.2.0.1/16"]
             assert await it.hide("10.2.0.1/16", "net:default") == ["10.2.0.1/16"]
             assert on_bridge() == []
@@ -139,6 +148,7 @@ async def test_without_consensus() -> None:
                 await it.expose()
             assert scope.cancelled_caught
             assert (await it.held(), on_bridge()) == ([], [])
+            tasks.cancel_scope.cancel()
 
 
 @in_netns

@@ -240,10 +240,9 @@ async def test_owned_ranges_are_reported_when_they_change(tmp_path: Path) -> Non
     settings = parse_ipam("10.32.0.0/16", "", "consensus=1")
     assert settings is not None
     with StateStore.open(f"{tmp_path}/weft-") as state:
-        service = IpamService(
-            settings.options(NAME, "host1", 1),
-            IpamStore(state),
-            on_ranges=lambda ranges: reported.append([str(each) for each in ranges]),
+        service = IpamService(settings.options(NAME, "host1", 1), IpamStore(state))
+        service.ranges_changed.connect(
+            lambda ranges: reported.append([str(each) for each in ranges])
         )
         service.allocator.set_targets(0, 0.0)
         async with anyio.create_task_group() as tasks:

@@ -222,13 +222,15 @@ def serve(world: World, prefix: str = "fd00:32::/56", **settings: Any) -> Served
 
 def expose(served: Served, *specs: str, masquerade: bool = True) -> list[str]:
     async def run() -> list[Interface]:
-        return await served.service.expose(parse_specs(list(specs)), masquerade=masquerade)
+        return await served.service.addresses.expose(
+            parse_specs(list(specs)), masquerade=masquerade
+        )
 
     return [str(each) for each in served.call(run)]
 
 
 def hide(served: Served, *specs: str) -> list[str]:
     async def run() -> list[Interface]:
-        return await served.service.hide(parse_specs(list(specs)))
+        return await served.service.addresses.hide(parse_specs(list(specs)))
 
     return [str(each) for each in served.call(run)]

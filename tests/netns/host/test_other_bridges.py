@@ -13,13 +13,13 @@ import pytest
 from tests.netns.host.hosted import OUTSIDE, SILENCE_S, Served, World
 from tests.waiting import until, until_sync
 from weftnet.base.errors import NftError
-from weftnet.host.exposure import HostExposure, withdraw
-from weftnet.host.gateways import add_gateway
+from weftnet.contract.warnings import NodeWarning
+from weftnet.host.addresses.kernel import add_gateway
+from weftnet.host.addresses.reconciler import withdraw
 from weftnet.host.service import HostSettings
 from weftnet.lab.lab import Lab
 from weftnet.lab.namespaces import Namespace
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.rtnetlink import RouteSocket
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 
@@ -32,12 +32,14 @@ def world() -> Iterator[World]:
         yield made
 
 
-def expose(served: Served) -> HostExposure:
+def expose(served: Served) -> None:
     """Give each bridge the gateway address of its containers."""
-    exposure = HostExposure(served.service, "weave")
     for bridge, address in BRIDGES.items():
-        served.call(exposure.expose, bridge, IPv4Interface(address))
-    return exposure
+        served.call(served.service.addresses.add, bridge, IPv4Interface(address))
+
+
+def filter_warnings(served: Served) -> list[NodeWarning]:
+    return [each for each in served.service.view().warnings if each.subject in BRIDGES]
 
 
 def containers(world: World) -> dict[str, Namespace]:
@@ -64,14 +66,12 @@ def test_the_default_route_leads_out(world: World) -> None:
     # started again, the node finds the bridges by their addresses, and watches over the rules
     served.stop()
     served = world.serve()
-    exposure = HostExposure(served.service, "weave")
-    served.start(exposure.run)
     world.sh("nft flush ruleset && iptables -P FORWARD DROP")
     for pod in pods.values():
         until_sync(partial(world.connect, pod, OUTSIDE, 80, 1), "outbound access again")
     served.stop()
     world.sh("ip link del storage")  # what was there for it goes all the same
-    world.serve().call(withdraw)
+    world.serve(settings=HostSettings(packet_filter=False)).call(withdraw)
     tables = json.loads(world.sh("nft -j list tables"))["nftables"]
     names = {each["table"]["name"] for each in tables if "table" in each}
     assert not {f"weave-{bridge}" for bridge in BRIDGES} & names
@@ -83,17 +83,15 @@ def test_rules_that_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -
     """The runtime gets the error, and operators see a warning until the rules are applied."""
     containers(world)
     served = world.serve()
-    exposure = HostExposure(served.service, "weave")
-    served.start(exposure.run)
     address = IPv4Interface(BRIDGES["storage"])
     with monkeypatch.context() as patch:
         refusal = NftError("change", "nftables", "no memory")
         patch.setattr(nft, "transact", Mock(side_effect=refusal))
         with pytest.raises(NftError, match="no memory"):
-            served.call(exposure.expose, "storage", address)
-        (warning,) = exposure.warnings()
+            served.call(served.service.addresses.add, "storage", address)
+        (warning,) = filter_warnings(served)
         assert warning.text.startswith("packet filter of bridge storage: ")
-    until_sync(lambda: not exposure.warnings(), "the rules")
+    until_sync(lambda: not filter_warnings(served), "the rules")
     assert "masquerade" in world.sh("nft list table ip weave-storage")
 
 
@@ -109,11 +107,10 @@ def test_an_address_of_the_nodes_own_bridge_that_nobody_exposed(world: World) ->
     pod = world.container(1, "10.32.0.2/12", gateway="10.32.0.1")
     server = world.listen(world.outside, OUTSIDE, 80)
     served = world.serve()
-    exposure = HostExposure(served.service, "weave")
     address = IPv4Interface("10.32.0.1/12")
     world.sh(f"ip addr add {address} dev weave")
     for _ in range(2):
-        served.call(exposure.open, "weave", address)
+        served.call(served.service.addresses.route, "weave", address)
     assert [each.address for each in served.service.exposed] == [address]
     assert world.source_seen(server, pod, OUTSIDE, 80) == "192.0.2.1"
 
@@ -123,8 +120,7 @@ async def test_a_node_takes_over_what_an_earlier_run_gave() -> None:
     """The node starts although there are routes into its range, and repairs the rules."""
 
     def give() -> None:
-        with RouteSocket() as kernel:
-            add_gateway(kernel, "storage", IPv4Interface(BRIDGES["storage"]))
+        add_gateway("storage", IPv4Interface(BRIDGES["storage"]))
 
     async def has_rules() -> bool:
         done = await host.run("nft", "list", "table", "ip", "weave-storage", check=False)

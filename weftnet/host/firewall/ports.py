@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from weftnet.base.ip import Address, Family, Interface, Network
+from weftnet.options.common import DEFAULT_BRIDGE
 
 
 class Port(msgspec.Struct, frozen=True):
@@ -14,6 +15,7 @@ class Port(msgspec.Struct, frozen=True):
 
     mac: str = ""
     addresses: tuple[Interface, ...] = ()
+    bridge: str = DEFAULT_BRIDGE
 
     def addresses_in(self, family: Family) -> list[Interface]:
         """Return the container's addresses of one family."""

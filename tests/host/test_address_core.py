@@ -1,0 +1,320 @@
+"""The core of the bridges' addresses in random interleavings, on a model of kernel and allocator.
+
+Between any two actions containers come and go, bridges are lost, and the node may crash.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+
+import pytest
+
+from weftnet.base.address_plan import parse_plan
+from weftnet.base.errors import (
+    ClaimConflictError,
+    NetlinkError,
+    NftError,
+    NoAddressError,
+    NotHeldError,
+    NotStoredError,
+    WeftError,
+)
+from weftnet.base.ip import Interface
+from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
+from weftnet.host.addresses import actions as do
+from weftnet.host.addresses.actions import Steps, Use
+from weftnet.host.addresses.core import AddressCore
+from weftnet.host.bridge import BridgeState
+from weftnet.host.firewall.ports import Port
+from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
+from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
+from weftnet.linux.errors import BridgeMissingError
+from weftnet.state.store import StateWriteError
+
+OWN, OTHER = "weave", "storage"
+RANGE = IPv4Network("10.32.0.0/24")
+#: Small subnets, so that a released number is soon allocated again.
+SUBNETS = {OWN: IPv4Network("10.32.0.0/29"), OTHER: IPv4Network("10.32.0.8/29")}
+IDENTS = {OWN: {EXPOSE_IDENT, GATEWAY_IDENT}, OTHER: {f"{EXPOSE_IDENT}:{OTHER}"}}
+FAULTS = {
+    do.Add: partial(NetlinkError, "add", OWN, "refused"),
+    do.Remove: partial(NetlinkError, "remove", OWN, "refused"),
+    do.ApplyRules: partial(NftError, "apply", OWN, "refused"),
+    do.Store: partial(StateWriteError, "disk full"),
+    do.Release: partial(NotStoredError, "disk full"),
+}
+#: The steps of a request, and the call that yields its next action.
+Task = tuple[Steps[object], Callable[[], do.Action]]
+
+
+class Host:
+    """Kernel, allocator, state file and containers, and the node that runs on them."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.seen = Counter[str]()
+        self.fault_rate = 0.04
+        self.bridges: dict[str, dict[Interface, bool]] = {OWN: {}, OTHER: {}}
+        self.index = 1
+        self.rules: dict[str, set[Interface]] = {OWN: set(), OTHER: set()}
+        self.records: dict[IPv4Address, str] = {}
+        self.settings: dict[str, str] = {}
+        self.ports: dict[str, Port] = {}
+        #: By container, the number that it routes through.
+        self.via: dict[str, IPv4Address] = {}
+        self.unreadable: set[str] = set()
+        self.restart()
+
+    # Events
+
+    def restart(self) -> None:
+        """Crash the node, and start it again, perhaps with other address families."""
+        plan = parse_plan("fd00:32::/56", self.rng.choice(["ipv4", "both", "ipv6"]))
+        self.mapping = AddressMapping(plan, RANGE, SUBNETS[OWN])
+        self.core = AddressCore(OWN, self.mapping)
+        #: The request that holds the lock, and those that wait for the lock or the allocator.
+        self.running: Task | None = None
+        self.queued: list[Task] = []
+        self.waiting: list[tuple[Steps[object], do.Action]] = []
+        self.last_use: dict[IPv4Address, Use] = {}
+        self.finish(self.core.start(self.settings, dict.fromkeys(self.bridges.get(OWN, ()), True)))
+
+    def recover(self) -> None:
+        self.core.ports = dict(self.ports)
+
+    def attach(self) -> None:
+        bridge = self.rng.choice([OWN, OWN, OTHER])
+        free = self.free(SUBNETS[bridge])
+        if self.core.ports is None or bridge not in self.bridges or len(free) < 3:
+            return
+        name = self.records[free[0]] = f"c{free[0]}"
+        self.ports[name] = Port("", self.mapping.addresses(IPv4Interface((free[0], 29))), bridge)
+        if self.bridges[bridge] and self.rng.random() < 0.7:
+            self.via[name] = min(numbers_of(self.bridges[bridge]))
+        if bridge == OWN and self.rng.random() < 0.3:
+            self.unreadable.add(name)
+        self.recover()
+
+    def detach(self) -> None:
+        if self.ports and self.core.ports is not None:
+            name = self.rng.choice(list(self.ports))
+            del self.records[number_of(self.ports.pop(name).addresses[0])]
+            self.via.pop(name, None)
+            self.unreadable.discard(name)
+            self.recover()
+
+    def lose_bridge(self) -> None:
+        """Flush a bridge, or delete it."""
+        bridge = self.rng.choice([OWN, OTHER])
+        self.bridges.get(bridge, {}).clear()
+        if self.rng.random() < 0.5:
+            self.bridges.pop(bridge, None)
+
+    def make_bridges(self) -> None:
+        self.index += OWN not in self.bridges
+        self.bridges = {OWN: {}, OTHER: {}} | self.bridges
+
+    def request(self) -> None:
+        core, rng = self.core, self.rng
+        number = IPv4Interface((SUBNETS[OWN][rng.randint(1, 3)], 29))
+        specs: list[AddressSpec] = [rng.choice([FromSubnet(None), FixedAddress(number)])]
+        requests = [
+            *[core.expose(specs, rng.random() < 0.7), core.hide(specs)] * 3,
+            core.route(OWN, number),
+            core.release(number.ip),
+            core.allocate(OTHER, SUBNETS[OTHER], None),
+            *self.round(),
+        ]
+        if len(self.queued) < 3:
+            steps = rng.choice(requests)
+            self.queued.append((steps, steps.__next__))
+
+    def round(self) -> list[Steps[None]]:
+        core = self.core
+        core.last_seen = self.state()
+        return [core.reconcile_exposed(), core.reconcile_gateways(), core.reconcile_retained()]
+
+    def grant(self) -> None:
+        """Let the allocator respond to a request that waits."""
+        if self.waiting:
+            self.queued.append(self.respond(*self.waiting.pop(0)))
+
+    def step(self) -> None:
+        """Perform one action of the request that holds the lock."""
+        if self.running is None and not self.queued:
+            return
+        steps, resume = self.running or self.queued.pop(self.rng.randrange(len(self.queued)))
+        self.running = None
+        try:
+            action = resume()
+        except (StopIteration, WeftError) as end:
+            self.seen[type(end).__name__] += 1
+            return
+        if isinstance(action, do.Wait):
+            self.waiting.append((steps, action.action))
+        else:
+            self.running = self.respond(steps, action)
+
+    def finish(self, *requests: Steps[object]) -> None:
+        """Run each of these requests to its end, together with all that are pending."""
+        for steps in requests:
+            self.queued.append((steps, steps.__next__))
+            while self.running or self.queued or self.waiting:
+                self.step()
+                self.grant()
+                self.check()
+
+    # The model
+
+    def respond(self, steps: Steps[object], action: do.Action) -> Task:
+        if type(action) in FAULTS and self.rng.random() < self.fault_rate:
+            return steps, partial(steps.throw, FAULTS[type(action)]())
+        try:
+            return steps, partial(steps.send, self.perform(action))
+        except WeftError as err:
+            return steps, partial(steps.throw, err)
+
+    def perform(self, action: do.Action) -> object:
+        match action:
+            case do.ReadBridge():
+                return self.state(), None
+            case do.ReadGateways():
+                return [(OTHER, each) for each in self.bridges.get(OTHER, ())]
+            case do.ReadUse(number):
+                known = {*(self.core.ports or ())}  # the registry is empty until recovery ends
+                use = Use.UNKNOWN if known & self.unreadable else Use.UNUSED
+                if number in map(self.via.get, known - self.unreadable):
+                    use = Use.USED
+                self.seen[use.name] += 1
+                self.last_use[number] = use
+                return use
+            case do.Add(bridge, address, of_range):
+                if bridge not in self.bridges:
+                    raise (NetlinkError if bridge == OWN else BridgeMissingError)("use", bridge, "")
+                is_new = address not in self.bridges[bridge]
+                self.bridges[bridge][address] = of_range
+                return is_new
+            case do.Remove(address):
+                self.bridges.get(OWN, {}).pop(address, None)
+            case do.ApplyRules(bridge):
+                self.rules[bridge] = set(self.core.routed[bridge])
+            case do.Store(settings):
+                self.settings |= settings
+            case do.Log(_, message):
+                self.seen[message] += 1
+        return self.allocator(action)
+
+    def allocator(self, action: do.Action) -> object:
+        match action:
+            case do.IsOwned():
+                return True
+            case do.Lookup(ident):
+                return [IPv4Interface((each, 29)) for each in self.held(ident)]
+            case do.Allocate(ident, subnet):
+                if not (found := self.held(ident) or self.free(subnet)):
+                    raise NoAddressError("full")
+                self.records[found[0]] = ident
+                return IPv4Interface((found[0], 29))
+            case do.Claim(cidr):
+                if self.records.setdefault(cidr.ip, EXPOSE_IDENT) != EXPOSE_IDENT:
+                    raise ClaimConflictError("in use")
+            case do.Release(ident, number, to):
+                if self.records.get(number) != ident:
+                    raise NotHeldError("not held")
+                del self.records[number]
+                if to:
+                    self.records[number] = to
+                else:
+                    assert self.last_use.pop(number, None) is Use.UNUSED, "released on unknown"
+        return None
+
+    def held(self, ident: str) -> list[IPv4Address]:
+        return [number for number, owner in self.records.items() if owner == ident]
+
+    def free(self, subnet: IPv4Network) -> list[IPv4Address]:
+        return [each for each in subnet.hosts() if each not in self.records]
+
+    def state(self) -> BridgeState | None:
+        if (found := self.bridges.get(OWN)) is None:
+            return None
+        unused = (True, "", 1376, False, False, True, True, None, ())
+        marked = frozenset(filter(found.get, found))
+        return BridgeState(self.index, "bridge", *unused, tuple(found), marked)
+
+    # Properties
+
+    def check(self) -> None:
+        """Check that no container can get a number that a bridge has or a route leads to."""
+        needed = [(name, each) for name, found in self.bridges.items() for each in found]
+        needed += [(self.ports[name].bridge, each) for name, each in self.via.items()]
+        for bridge, address in needed:
+            assert self.records.get(number_of(address)) in IDENTS[bridge], "an address twice"
+        assert self.core.ready <= self.rules[OWN], "a gateway without rules"
+
+    def check_convergence(self) -> None:
+        """Check that the node restores all addresses without faults, and leaks no number."""
+        self.fault_rate = 0
+        self.make_bridges()
+        self.recover()
+        self.finish(self.core.reconcile_retained())
+        self.finish(*self.round())
+        assert {*self.bridges[OWN]} == {*self.core.exposed}, "not restored"
+        # a crash or a full disk may have left a record, which the next start exposes
+        recorded = {*self.held(EXPOSE_IDENT)}
+        self.restart()
+        self.recover()
+        self.finish(*self.round())
+        assert numbers_of(self.bridges[OWN]) == {*self.held(EXPOSE_IDENT)} >= recorded
+        versions = {each.version for each in self.mapping.plan.families}
+        for name, number in self.via.items():
+            port = self.ports[name]
+            if port.bridge == OTHER and port.addresses[0].version in versions:
+                assert number in numbers_of(self.bridges[OTHER]), "gateway not restored"
+        assert all({*found} <= self.rules[name] for name, found in self.bridges.items())
+        self.finish(self.core.hide([FromSubnet(None)]))
+        while self.ports:
+            self.detach()
+        self.finish(*self.round())
+        assert {*self.records.values()} <= IDENTS[OTHER], "leaked"
+        assert not self.bridges[OWN]
+        assert not self.settings.get("gateways")
+
+
+EVENTS = {
+    Host.step: 100,
+    Host.request: 25,
+    Host.grant: 15,
+    Host.attach: 5,
+    Host.detach: 5,
+    Host.recover: 4,
+    Host.make_bridges: 5,
+    Host.lose_bridge: 2,
+    Host.restart: 2,
+}
+
+
+@pytest.mark.parametrize("first_seed", [0, 100])
+def test_no_address_is_duplicated_leaked_or_released_on_unknown(first_seed: int) -> None:
+    seen = Counter[str]()
+    for seed in range(first_seed, first_seed + 100):
+        host = Host(seed)
+        try:
+            for event in host.rng.choices([*EVENTS], [*EVENTS.values()], k=400):
+                event(host)
+                host.check()
+            host.check_convergence()
+        except AssertionError as err:
+            err.add_note(f"seed {seed}")
+            raise
+        seen += host.seen
+    assert seen.keys() >= {
+        *Use.__members__,
+        "RequestCancelledError",
+        "former gateway address kept",
+        "missing gateway address restored",
+        "address removed from the bridge",
+    }

@@ -1,0 +1,533 @@
+"""The addresses that the host's bridges should have, and all decisions about them; no I/O.
+
+- An *exposed* address is on the node's bridge, and connects host and overlay. A number of the range
+  and its mapped IPv6 address are exposed and hidden together.
+- A *retained* number was hidden while containers still route through it. Another container with
+  that number would receive their outbound packets, so it stays allocated under a separate ident.
+- A *gateway* is on a bridge that the user created. It is restored while that bridge has containers.
+
+An address is recorded, added, and given rules, in this order, and its record is the last to go. So
+after a crash at any step, the next start finds the record and exposes the address again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from errno import EACCES
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_interface
+from logging import INFO, WARNING
+from typing import Final
+
+import msgspec
+
+from weftnet.base.errors import (
+    AllocationError,
+    ClaimConflictError,
+    ConfigError,
+    NetlinkError,
+    NftError,
+    NotHeldError,
+    RequestCancelledError,
+)
+from weftnet.base.ip import Family, Interface
+from weftnet.base.log import kv
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, check_length
+from weftnet.host.addresses import actions as do
+from weftnet.host.addresses.actions import Steps, Use
+from weftnet.host.bridge import BridgeState
+from weftnet.host.firewall.ports import Ports
+from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT, expose_ident
+from weftnet.ipam.mapping import AddressMapping, number_of
+from weftnet.linux.errors import BridgeMissingError
+
+#: The setting with what the allocator does not record: IPv6 addresses that are not mapped, and the
+#: choice not to masquerade.
+_EXPOSED: Final = "exposed"
+#: By IP version, the setting with a word ``<bridge>=<address>`` for each gateway. Earlier releases
+#: read only the first, and only IPv4 in it.
+_GATEWAYS: Final = {4: "gateways", 6: "gateways6"}
+SETTINGS: Final = (_EXPOSED, *_GATEWAYS.values())
+
+#: How long to wait for another address when the bridge has lost one.
+_REPLACE_S: Final = 60.0
+
+
+class AddressCore:
+    """The desired addresses of all bridges; ``own`` is the node's bridge.
+
+    ``mapping`` is None if allocation is off. ``unknown`` are addresses of the bridge that are
+    outside of the range and have no record. Run :meth:`start` first, and then the steps of one
+    request at a time, up to their end or to a :class:`.actions.Wait`.
+    """
+
+    def __init__(
+        self, own: str, mapping: AddressMapping | None, unknown: Iterable[Interface] = ()
+    ) -> None:
+        self.own = own
+        self._allocates = mapping is not None
+        self._mapping = mapping or AddressMapping()
+        #: Observations, which may be set at any time: the host's containers, and the node's bridge
+        #: at its last check. None means unknown.
+        self.ports: Ports | None = None
+        self.last_seen: BridgeState | None = None
+        #: Whether each exposed address is masqueraded, in the order of exposure.
+        self.exposed: dict[Interface, bool] = {}
+        #: The same for each bridge: the addresses that need rules.
+        self.routed = {own: self.exposed}
+        #: The exposed addresses whose rules have been applied.
+        self.ready: set[Interface] = set()
+        self.stored_exposed: dict[Interface, bool] = {}
+        #: The interface index of the bridge that was last restored.
+        self._index = 0
+        self._refused: set[IPv4Interface] = set()
+        self._unknown = set(unknown)
+        #: Addresses from a former range that containers still use.
+        self._outdated: set[Interface] = set()
+        self._may_have_retained = True
+        #: The result of :meth:`_served` in the last round; None before the first.
+        self._last_served: dict[str, set[int]] | None = None
+        self._gateways: set[tuple[str, Interface]] = set()
+        self._stored_gateways: set[tuple[str, Interface]] = set()
+
+    def start(self, settings: Mapping[str, str], present: Mapping[Interface, bool]) -> Steps[None]:
+        """Load the settings; keep ``present`` addresses exposed, so that their rules stay."""
+        self.exposed.update(present)
+        for word in " ".join(settings.get(name, "") for name in _GATEWAYS.values()).split():
+            bridge, _, address = word.partition("=")
+            self._stored_gateways.add((bridge, ip_interface(address)))
+        self._gateways |= self._stored_gateways
+        try:
+            stored = msgspec.json.decode(settings.get(_EXPOSED) or "{}", type=dict[str, bool])
+            self.stored_exposed = {ip_interface(key): value for key, value in stored.items()}
+        except (msgspec.DecodeError, ValueError) as err:
+            yield do.Log(WARNING, "cannot read the exposed addresses", kv(err=err))
+
+    # Requests ------------------------------------------------------------------------------------
+
+    def expose(self, specs: Iterable[AddressSpec], masquerade: bool) -> Steps[list[Interface]]:
+        """Record and expose an address for each of ``specs``; return them in all families."""
+        done: list[Interface] = []
+        for spec in specs:
+            if isinstance(spec, FromSubnet):
+                number = yield from self.allocate(self.own, self._subnet(spec), None, masquerade)
+                done += self._mapping.addresses(number)
+                continue
+            known = (*self.exposed, *(yield do.Lookup(EXPOSE_IDENT)))
+            for each in self._mapping.addresses(spec.address):
+                check_length(each, known)
+                done.append(each)
+            yield from self.claim(spec.address, masquerade)
+        return done
+
+    def allocate(
+        self, bridge: str, subnet: IPv4Network, timeout_s: float | None, masquerade: bool = True
+    ) -> Steps[IPv4Interface]:
+        """Give a bridge a number of a subnet, and return the number."""
+        is_own = bridge == self.own
+        held = (yield from self.reclaim(subnet)) if is_own else set()
+        ident = expose_ident("" if is_own else bridge)
+        number: IPv4Interface = yield do.Wait(do.Allocate(ident, subnet, timeout_s))
+        if is_own:
+            yield from self._expose_recorded(number, masquerade, held)
+        else:
+            yield from self.add(bridge, number)
+        return number
+
+    def claim(self, address: Interface, masquerade: bool, confirmed: bool = False) -> Steps[None]:
+        """Record and expose a specific address."""
+        if self._allocates and (number := self._mapping.number(address)):
+            held = yield from self.reclaim(IPv4Network(number.ip))
+            yield do.Wait(do.Claim(number, confirmed))
+            yield from self._expose_recorded(address, masquerade, held)
+        else:
+            yield from self._expose(address, masquerade, store=True)
+
+    def add(self, bridge: str, address: Interface, masquerade: bool = True) -> Steps[None]:
+        """Give a bridge an address without the allocator."""
+        if bridge == self.own:
+            # a gateway in the IPv6 subnet of another IPAM must not return after a reboot
+            yield from self._expose(address, masquerade, store=bool(self._number_ip(address)))
+            return
+        for each in self._mapping.addresses(address):
+            yield do.Add(bridge, each)
+            self._gateways.add((bridge, each))
+            yield from self.route(bridge, each)
+
+    def route(self, bridge: str, address: Interface) -> Steps[None]:
+        """Apply the rules for an address that was seen on a bridge."""
+        if bridge != self.own:
+            self.routed.setdefault(bridge, {})[address] = True
+            yield do.ApplyRules(bridge)
+        elif address in self.exposed:
+            yield from self._apply_rules()
+        elif (yield from self._is_present(address)):  # else it was hidden, and may be released
+            yield from self.add(bridge, address)
+
+    def hide(self, specs: Iterable[AddressSpec]) -> Steps[list[Interface]]:
+        """Undo :meth:`expose`; return the hidden addresses."""
+        gone: list[Interface] = []
+        for spec in specs:
+            for address in (yield from self._matching(spec)):
+                if address not in gone:
+                    gone += self._with_siblings(address)
+                    yield from self.hide_address(address)
+        return gone
+
+    def hide_address(self, address: Interface) -> Steps[None]:
+        """Remove an address, its mapped address, rules and record."""
+        siblings = self._with_siblings(address)
+        yield from self._store({}, self._mapping.number(address) or address, *siblings)
+        yield from self._withdraw(siblings, address)
+
+    def reclaim(self, subnet: IPv4Network) -> Steps[set[IPv4Address]]:
+        """Give the bridge a retained number of a subnet in which it holds no other.
+
+        Return the numbers that the bridge held before.
+        """
+        held = {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}
+        retained = [each.ip for each in (yield do.Lookup(GATEWAY_IDENT)) if each.ip in subnet]
+        if retained and not any(each in subnet for each in held):
+            yield do.Release(GATEWAY_IDENT, retained[-1], to=EXPOSE_IDENT)
+        return held
+
+    def release(self, number: IPv4Address) -> Steps[None]:
+        """Free a number of the bridge; retain it if it may be in use and this peer allocates it."""
+        if (yield do.IsOwned(number)) and not (yield from self._is_unused(number)):
+            self._may_have_retained = True
+            yield do.Release(EXPOSE_IDENT, number, to=GATEWAY_IDENT)
+            reason = "containers use it as their gateway"
+            yield do.Log(INFO, "former gateway address kept", kv(addr=str(number), reason=reason))
+        else:
+            yield do.Release(EXPOSE_IDENT, number)
+
+    # Reconciliation ------------------------------------------------------------------------------
+
+    def differs(self, state: BridgeState | None, *, has_ipv6: bool = True) -> bool:
+        """Return whether the node's bridge is a new one, or has lost an address.
+
+        A network manager may flush addresses, and a bridge that goes down loses those of IPv6.
+        """
+        possible = (each for each in self.exposed if has_ipv6 or each.version == 4)
+        return state is not None and not (
+            state.index == self._index and all(map(state.has, possible))
+        )
+
+    def reconcile_exposed(self) -> Steps[None]:
+        """Restore the exposed addresses; then remove outdated ones that no container needs.
+
+        Outdated are addresses of a former range, and IPv4 on a network that has become IPv6-only.
+        """
+        is_restored = self._index and not self.differs(self.last_seen)
+        if is_restored and all(map(self._is_current, self.exposed)):
+            return  # containers come and go often, and reading the bridge takes time
+        state, no_ipv6 = yield do.ReadBridge()
+        if state is None or state.kind != "bridge":
+            return
+        if self.differs(state, has_ipv6=not no_ipv6):
+            yield from self._restore(state, has_ipv6=not no_ipv6)
+        if self.ports is None:
+            return
+        marked = (each for each in self.exposed if each in state.of_range or self._in_range(each))
+        outdated = [each for each in marked if not self._is_current(each)]
+        used = [each.ip for port in self.ports.values() for each in port.addresses]
+        self._outdated = {one for one in outdated if any(each in one.network for each in used)}
+        ranges = " or ".join(map(str, self._mapping.plan.networks(self._mapping.universe)))
+        for each in outdated:
+            if each not in self._outdated:
+                reason = f"it is from a former range, not from {ranges}"
+                yield from self._withdraw([each], each, reason)
+
+    def reconcile_retained(self) -> Steps[None]:
+        """Free the retained numbers that no container routes through any more."""
+        retained = (yield do.Lookup(GATEWAY_IDENT)) if self._may_have_retained else []
+        self._may_have_retained = bool(retained)
+        for each in retained:
+            if (yield from self._is_unused(each.ip)):
+                yield do.Release(GATEWAY_IDENT, each.ip)
+
+    def reconcile_gateways(self) -> Steps[None]:
+        """Restore the gateways of the user's bridges that have containers, and their rules."""
+        if self._last_served == self._served() == {} and not self._gateways | self._stored_gateways:
+            return
+        marked = {each for each in (yield do.ReadGateways()) if each[0] != self.own}
+        self._gateways |= marked
+        if self.ports is not None:
+            yield from self._restore_gateways(marked)
+        for bridge, address in sorted(marked, key=str):
+            if address not in self.routed.get(bridge, ()):
+                with suppress(NftError):
+                    yield from self.route(bridge, address)
+        if self.ports is not None:
+            yield from self._store_gateways()
+
+    def replace_refused(self, refused: Iterable[IPv4Interface], *, at_once: bool) -> Steps[None]:
+        """Replace numbers that their peer has allocated to another owner (Weave Net's issue 3620).
+
+        The ring may not have arrived yet, so a refusal counts only if it still stands at the next
+        call, or with ``at_once``.
+        """
+        before, self._refused = self._refused, set(refused)
+        subnets: dict[IPv4Network, bool] = {}
+        for number in self._refused if at_once else self._refused & before:
+            lost = [each for each in self.exposed if self._number_ip(each) == number.ip]
+            subnets |= {self._mapping.subnet(each.network): self.exposed[each] for each in lost}
+            yield from self._withdraw(lost, number, "a peer has allocated it to another owner")
+        for subnet, masquerade in subnets.items():
+            try:
+                yield from self.allocate(self.own, subnet, _REPLACE_S, masquerade)
+            except AllocationError as err:
+                fields = kv(subnet=subnet, err=err)
+                yield do.Log(WARNING, "no replacement address for the bridge", fields)
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield a warning for each exposed address that is probably stale."""
+        for addresses, why, advice in (
+            (
+                self._outdated,
+                "is from a range that this network had before, as are addresses of containers here",
+                "restart these, or",
+            ),
+            (
+                self._unknown - self._outdated,
+                "is outside the allocation range, and no request accounts for it",
+                "if nothing needs it any more,",
+            ),
+        ):
+            for each in sorted(addresses & self.exposed.keys(), key=_order):
+                text = f"{each} on bridge {self.own} {why}"
+                remedy = f"{advice} remove it with 'weft hide {each}'"
+                yield NodeWarning(WarningCode.STALE_BRIDGE_ADDRESS, text, remedy, str(each))
+
+    def _restore(self, state: BridgeState, *, has_ipv6: bool) -> Steps[None]:
+        """Make the bridge's addresses, the records and the rules agree."""
+        wanted = self._wanted(state, (yield do.Lookup(EXPOSE_IDENT)))
+        unmapped = [each for each in state.addresses if each not in wanted]
+        taken = []
+        for address in list(wanted):
+            try:
+                if self._allocates and (number := self._mapping.number(address)):
+                    yield from self.reclaim(IPv4Network(number.ip))
+                    yield do.Claim(number)
+            except ClaimConflictError:
+                del wanted[address]
+                taken.append(address)
+            except AllocationError as err:
+                fields = kv(addr=str(address), err=str(err))
+                yield do.Log(WARNING, "bridge address not yet claimed", fields)
+        yield from self._remove(unmapped, "the network no longer has such IPv6 addresses")
+        yield from self._remove(taken, "it is allocated to another owner")
+        for each, masquerade in wanted.items():
+            if has_ipv6 or each.version == 4:
+                yield do.Add(self.own, each, each in state.of_range or self._in_range(each))
+            self.exposed[each] = masquerade
+        self._index = state.index
+        if wanted:
+            yield do.Log(INFO, "addresses exposed again", kv(addr=" ".join(map(str, wanted))))
+        if wanted or unmapped or taken:
+            yield from self._apply_rules()
+
+    def _wanted(self, state: BridgeState, held: list[IPv4Interface]) -> dict[Interface, bool]:
+        """Return what is exposed, on the bridge or recorded, as mapped by the current plan."""
+        plan, wanted = self._mapping.plan, dict(self.exposed)
+        for address in state.addresses:
+            wanted.setdefault(address, True)
+        mapped: set[Interface] = {each for each in state.of_range if each.version == 6}
+        stored = {} if self._index else self.stored_exposed
+        plain = {
+            number_of(each.ip)
+            for each, masquerade in (*wanted.items(), *stored.items())
+            if not masquerade and (each.version == 4 or each in mapped)
+        }
+        wanted |= {one: stored[one] for one in stored if one.version == 6 and one not in wanted}
+        for each in mapped:
+            if Family.IPV6 not in plan.families or plan.number(each) is None:
+                del wanted[each]
+        present = [(self._mapping.number(each), each.version) for each in wanted]
+        for number in filter(None, (*(each for each, _ in present), *held)):
+            for each in self._mapping.addresses(number):
+                if (number, each.version) not in present:
+                    wanted[each] = number.ip not in plain
+        return wanted
+
+    def _served(self) -> dict[str, set[int]]:
+        """Return the user's bridges that have containers, with the containers' IP versions."""
+        served: dict[str, set[int]] = {}
+        for port in (self.ports or {}).values():
+            if port.bridge != self.own:
+                served.setdefault(port.bridge, set()).update(one.version for one in port.addresses)
+        return served
+
+    def _restore_gateways(self, marked: set[tuple[str, Interface]]) -> Steps[None]:
+        """Add missing gateways to their bridges and to ``marked``; forget those of idle bridges."""
+        served = self._served()
+        for bridge, versions in served.items() if served != self._last_served else ():
+            # earlier releases recorded gateways only in the allocator
+            held = self._mapping.of_all((yield do.Lookup(expose_ident(bridge))))
+            self._gateways |= {(bridge, each) for each in held if each.version in versions}
+        self._last_served = served
+        for bridge, address in sorted(self._gateways - marked, key=str):
+            with suppress(BridgeMissingError):
+                if bridge not in self._served():  # containers may have come in the meantime
+                    self._gateways.remove((bridge, address))
+                elif (yield do.Add(bridge, address)):
+                    marked.add((bridge, address))
+                    fields = kv(bridge=bridge, addr=str(address))
+                    yield do.Log(WARNING, "missing gateway address restored", fields)
+
+    def _store_gateways(self) -> Steps[None]:
+        served = self._served()
+        needed = {each for each in self._gateways if each[0] in served}
+        if needed != self._stored_gateways:
+            settings = {}
+            for version, name in _GATEWAYS.items():
+                words = (f"{bridge}={each}" for bridge, each in needed if each.version == version)
+                settings[name] = " ".join(sorted(words))
+            yield do.Store(settings)
+            self._stored_gateways = needed
+
+    # Changes of the node's bridge ----------------------------------------------------------------
+
+    def _expose_recorded(
+        self, address: Interface, masquerade: bool, held_before: Collection[IPv4Address]
+    ) -> Steps[None]:
+        """Expose an address after the wait for its record; undo a new record on failure."""
+        number = number_of(address.ip)
+        if number not in {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}:
+            # the address may have another owner by now
+            raise RequestCancelledError(f"{address} was hidden while it was being exposed")
+        try:
+            yield from self._expose(address, masquerade, store=True)
+        except NetlinkError:
+            if number not in held_before:
+                yield from self._withdraw([], address)
+            raise
+
+    def _expose(self, address: Interface, masquerade: bool, *, store: bool) -> Steps[None]:
+        together = self._mapping.addresses(address)
+        if any(each.version == 6 for each in together):
+            _, no_ipv6 = yield do.ReadBridge()
+            if no_ipv6:
+                raise NetlinkError("expose", str(address), str(no_ipv6), EACCES)
+        try:
+            for each in together:
+                if (yield do.Add(self.own, each, self._in_range(each))):
+                    yield do.Log(INFO, "address exposed", kv(addr=str(each), masquerade=masquerade))
+                self.exposed[each] = masquerade
+                self._unknown.discard(each)
+            if store:
+                key = self._mapping.number(address) or address
+                is_default = masquerade and key.version == 4
+                yield from self._store({} if is_default else {key: masquerade}, key)
+        except (NetlinkError, ConfigError):
+            yield from self._apply_rules()  # for the addresses that were added
+            raise
+        yield from self._apply_rules()
+
+    def _withdraw(
+        self, addresses: list[Interface], recorded: Interface, reason: str = ""
+    ) -> Steps[None]:
+        """Remove addresses and their rules, and then the record of ``recorded``.
+
+        The record stays while its number is exposed in a nested subnet or in the other family.
+        """
+        had_rules, failure = self.exposed.keys() & addresses, None
+        yield from self._remove(addresses, reason)
+        try:
+            if had_rules:
+                yield from self._apply_rules()
+        except NftError as err:
+            failure = err
+        number = self._number_ip(recorded)
+        if self._allocates and number and not self._is_exposed(number):
+            with suppress(NotHeldError):
+                yield from self.release(number)
+        if failure:
+            raise failure
+
+    def _remove(self, addresses: list[Interface], reason: str) -> Steps[None]:
+        """Remove addresses from the bridge; ``reason`` is "" if the user has asked for it."""
+        self.ready.difference_update(addresses)
+        for each in addresses:
+            yield do.Remove(each)
+            was_exposed = self.exposed.pop(each, None) is not None
+            if reason:
+                fields = kv(addr=str(each), reason=reason)
+                yield do.Log(WARNING, "address removed from the bridge", fields)
+            elif was_exposed:
+                yield do.Log(INFO, "address hidden", kv(addr=str(each)))
+        for other in self.exposed:  # the bridge had only the widest of nested IPv6 subnets
+            if other.version == 6 and any(each.ip == other.ip for each in addresses):
+                yield do.Add(self.own, other, self._in_range(other))
+
+    def _apply_rules(self) -> Steps[None]:
+        yield do.ApplyRules(self.own)
+        self.ready = set(self.exposed)
+
+    def _store(self, new: dict[Interface, bool], *obsolete: Interface) -> Steps[None]:
+        stored = {key: one for key, one in self.stored_exposed.items() if key not in obsolete} | new
+        if stored != self.stored_exposed:
+            text = msgspec.json.encode({str(key): one for key, one in stored.items()}).decode()
+            yield do.Store({_EXPOSED: text})
+            self.stored_exposed = stored
+
+    # Queries -------------------------------------------------------------------------------------
+
+    def _matching(self, spec: AddressSpec) -> Steps[list[Interface]]:
+        """List the addresses that ``spec`` names among the exposed, present and recorded ones."""
+        if isinstance(spec, FixedAddress):
+            is_known = (
+                self.exposed.keys() & self._with_siblings(spec.address)
+                or self._mapping.number(spec.address) in (yield do.Lookup(EXPOSE_IDENT))
+                or (yield from self._is_present(spec.address))
+            )
+            return [spec.address] if is_known else []
+        subnet = self._subnet(spec)
+        held = yield do.Lookup(EXPOSE_IDENT, subnet)
+        numbers = list(filter(None, map(self._mapping.number, self.exposed)))
+        # an address recorded with one prefix length may be exposed with others
+        found = [each for each in numbers if each.network == subnet]
+        found += [each for each in held if each in numbers or not self._is_exposed(each.ip)]
+        return [self._with_siblings(each)[0] for each in found]
+
+    def _is_present(self, address: Interface) -> Steps[bool]:
+        state, _ = yield do.ReadBridge()
+        return state is not None and address in state.addresses
+
+    def _is_unused(self, number: IPv4Address) -> Steps[bool]:
+        """Return True only if it is certain that neither bridge nor containers use a number."""
+        if self.ports is None or self._is_exposed(number):
+            return False
+        return (yield do.ReadUse(number)) is Use.UNUSED
+
+    def _subnet(self, spec: FromSubnet) -> IPv4Network:
+        if not self._allocates:
+            raise ConfigError("IP address allocation must be enabled to use 'net:'")
+        return self._mapping.subnet(spec.subnet or self._mapping.default_subnet)
+
+    def _number_ip(self, address: Interface) -> IPv4Address | None:
+        number = self._mapping.number(address)
+        return None if number is None else number.ip
+
+    def _is_exposed(self, number: IPv4Address) -> bool:
+        return number in map(self._number_ip, self.exposed)
+
+    def _in_range(self, address: Interface) -> bool:
+        number = self._number_ip(address)
+        return self._allocates and number is not None and number in self._mapping.universe
+
+    def _is_current(self, address: Interface) -> bool:
+        """Return whether an address fits the network's range and families, if it has a range."""
+        fits = self._in_range(address) and Family.of(address) in self._mapping.plan.families
+        return fits or not self._allocates
+
+    def _with_siblings(self, address: Interface) -> list[Interface]:
+        """List the exposed addresses of the same number, IPv4 first, or else only ``address``."""
+        number = self._mapping.number(address)
+        same = [each for each in self.exposed if number and self._mapping.number(each) == number]
+        return sorted(same, key=_order) or [address]
+
+
+def _order(address: Interface) -> tuple[int, int]:
+    return address.version, int(address)

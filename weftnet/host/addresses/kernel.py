@@ -1,0 +1,151 @@
+"""The netlink calls that add, remove and list the addresses of bridges, with their marks.
+
+A gateway on a bridge of the user's has the label ``<bridge>:weft``. The kernel keeps the label
+exactly as long as the address, and any program on the host can read it. An IPv6 address has no
+label, and is marked by its metric (:class:`weftnet.linux.addresses.Mark`).
+
+Every function blocks, and raises NetlinkError if the kernel refuses.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from ipaddress import IPv6Interface
+from typing import Any, Final
+
+from weftnet.base.errors import NetlinkError
+from weftnet.base.ip import Interface
+from weftnet.host.bridge import OF_THE_RANGE, covers
+from weftnet.linux import link_requests as req
+from weftnet.linux.addresses import Mark, add_marked, address_of, list_messages, mark_of
+from weftnet.linux.devices import index_of
+from weftnet.linux.errors import BridgeMissingError
+from weftnet.linux.iproute import netlink
+from weftnet.linux.links import find_link, find_link_of
+from weftnet.linux.rtnetlink import RouteSocket
+
+_MARK: Final = ":weft"
+#: The kernel has 16 bytes for a label, and one of them is the terminator.
+_LABEL_LEN_MAX: Final = 15
+
+
+def add_exposed(bridge: str, address: Interface, of_range: bool) -> bool:
+    """Add an address to the node's bridge; return False if the bridge has it already.
+
+    With ``of_range`` the address is marked as coming from the network's address range.
+    """
+    if not (index := index_of(bridge)):
+        raise NetlinkError("find", bridge, "no such bridge; is the router running?", errno.ENODEV)
+    if isinstance(address, IPv6Interface):
+        return _add_ipv6(index, address, Mark.MAPPED if of_range else Mark.FIXED)
+    with netlink("add address to", bridge) as ip:
+        is_marked = _list_ipv4(ip, index).get(address)
+        if is_marked is None or (of_range and not is_marked):
+            _put_ipv4(ip, index, address, of_range)
+        return is_marked is None
+
+
+def remove_exposed(bridge: str, address: Interface) -> None:
+    """Remove an address from the node's bridge, if both exist."""
+    with netlink("remove address from", bridge) as ip, RouteSocket() as host:
+        if (link := find_link(host, bridge)) is None:
+            return
+        index = link.index
+        before = _list_ipv4(ip, index)
+        gone = (errno.EADDRNOTAVAIL, errno.ENXIO, errno.EOPNOTSUPP)  # the address, or all of IPv6
+        host.one(req.delete_address(index, address), *gone)
+        # with the first address of a subnet the kernel removes the others, too
+        after = _list_ipv4(ip, index)
+        for other, of_range in before.items():
+            if other != address and other not in after:
+                _put_ipv4(ip, index, other, of_range)
+
+
+def _list_ipv4(ip: Any, index: int) -> dict[Interface, bool]:
+    """Return the IPv4 addresses of a link, and whether each is marked as one of the range."""
+    found = ip.get_addr(index=index, family=socket.AF_INET)
+    return {address_of(each): each.get_attr("IFA_PROTO") == OF_THE_RANGE for each in found}
+
+
+def _put_ipv4(ip: Any, index: int, address: Interface, of_range: bool) -> None:
+    mark = {"proto": OF_THE_RANGE} if of_range else {}
+    length = address.network.prefixlen
+    ip.addr("replace", index=index, address=str(address.ip), prefixlen=length, **mark)
+
+
+def _add_ipv6(index: int, address: IPv6Interface, mark: Mark) -> bool:
+    """Add an address, which a link can have with one prefix length only: the shortest stays."""
+    with RouteSocket() as host:
+        found = list_messages(host, index)
+        same = next((each for each in found if address_of(each).ip == address.ip), None)
+        if same is not None and covers(there := address_of(same), address):
+            if mark_of(same) is not mark and isinstance(there, IPv6Interface):
+                host.one(add_marked(index, there, mark))
+            return False
+        if same is not None:
+            host.one(req.delete_address(index, address_of(same)), errno.EADDRNOTAVAIL)
+        host.one(add_marked(index, address, mark))
+        return True
+
+
+def add_gateway(bridge: str, address: Interface) -> bool:
+    """Add a marked address to a bridge; return False if the bridge has it already.
+
+    An IPv4 address without the mark, as earlier releases added it, is replaced by a marked one.
+
+    Raises:
+        BridgeMissingError: the bridge does not exist.
+    """
+    with RouteSocket() as host:
+        link = find_link(host, bridge)
+        if link is None:
+            raise BridgeMissingError(
+                "use", bridge, f"no such bridge; create it: ip link add {bridge} type bridge"
+            )
+        there = _read(list_messages(host, link.index))
+        if (link.index, address, True) in there:
+            return False
+        if isinstance(address, IPv6Interface):
+            if any(each.ip == address.ip for _, each, _ in there):
+                return False
+            host.one(add_marked(link.index, address, Mark.GATEWAY))
+            return True
+        label = bridge[: _LABEL_LEN_MAX - len(_MARK)] + _MARK
+        add = req.add_address(link.index, address, label)
+        if (link.index, address, False) in there:
+            # with the first address of a subnet the kernel would remove the others, too
+            if sum(each.network == address.network for _, each, _ in there) > 1:
+                return False
+            host.one(req.delete_address(link.index, address), errno.EADDRNOTAVAIL)
+        host.one(add, errno.EEXIST)
+        return True
+
+
+def remove_gateway(bridge: str, address: Interface) -> None:
+    """Remove an address from a bridge, if both exist."""
+    with RouteSocket() as host:
+        if (link := find_link(host, bridge)) is not None:
+            host.one(req.delete_address(link.index, address), errno.EADDRNOTAVAIL)
+
+
+def list_gateways() -> list[tuple[str, Interface]]:
+    """List bridge and address of every marked gateway on this host."""
+    with RouteSocket() as host:
+        return [
+            (link.name, address)
+            for index, address, marked in _read(list_messages(host))
+            if marked and (link := find_link_of(host, index)) is not None
+        ]
+
+
+def _read(messages: list[Any]) -> list[tuple[int, Interface, bool]]:
+    """List each message's interface index and address, and whether the address has the mark."""
+    return [
+        (
+            message["index"],
+            address_of(message),
+            str(message.get_attr("IFA_LABEL")).endswith(_MARK) or mark_of(message) is Mark.GATEWAY,
+        )
+        for message in messages
+    ]

@@ -1,0 +1,297 @@
+"""The shell of :mod:`.core`: it alone adds, removes, allocates and releases bridge addresses."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import closing
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from typing import Final, TypeVar
+
+import anyio
+from anyio.abc import TaskStatus
+from anyio.to_thread import run_sync
+
+from weftnet.base.errors import NetlinkError, WeftError
+from weftnet.base.ip import Family, Interface
+from weftnet.base.log import kv
+from weftnet.base.names import Mac
+from weftnet.base.trigger import Trigger
+from weftnet.host import bridge as bridges
+from weftnet.host.address_spec import AddressSpec
+from weftnet.host.addresses import actions as do
+from weftnet.host.addresses import kernel
+from weftnet.host.addresses.actions import Steps, Use
+from weftnet.host.addresses.core import SETTINGS, AddressCore
+from weftnet.host.firewall.firewall import remove_rules
+from weftnet.host.firewall.ports import Ports
+from weftnet.host.firewall.ruleset import table_name
+from weftnet.ipam.addresses import EXPOSE_IDENT, Addresses
+from weftnet.ipam.mapping import AddressMapping
+from weftnet.linux.devices import index_of
+from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
+from weftnet.linux.packet_filter import nft
+from weftnet.linux.settings.ipv6 import ipv6_problem
+from weftnet.state.store import SET_SETTING, StateStore
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+#: The pause between two rounds: often many containers start or end at the same time.
+_PAUSE_S: Final = 0.4
+_RETRY_S: Final = 5.0
+#: Interval of checks for address conflicts that peers report; peers are queried as often.
+_CONFLICTS_S: Final = 5.0
+_GATEWAYS_FAILED: Final = "cannot check the gateway addresses of bridges"
+
+
+class BridgeAddresses:
+    """The addresses of all bridges; ``own`` and ``unknown`` are as for :class:`AddressCore`.
+
+    ``apply_rules`` updates the packet filter of a bridge, and ``require_rules`` raises while the
+    node's own is not applied. Requests are idempotent and may overlap. A request can be cancelled
+    only while it waits for the allocator, since address, rules and record belong together.
+
+    Requests raise:
+        ConfigError: the address does not fit the node's settings, or the state cannot be written.
+        AllocationError: the address cannot be allocated or released.
+        NetlinkError: there is no such bridge, or the kernel refused.
+        NftError: the rules could not be applied; another attempt follows.
+    """
+
+    def __init__(
+        self,
+        own: str,
+        allocator: Addresses | None,
+        state: StateStore | None,
+        apply_rules: Callable[[str], Awaitable[None]],
+        require_rules: Callable[[], Awaitable[None]],
+        unknown: Iterable[Interface] = (),
+    ) -> None:
+        self.own = own
+        self._core = AddressCore(own, AddressMapping.of(allocator) if allocator else None, unknown)
+        #: By bridge, the addresses that need rules, and whether each is masqueraded.
+        self.routed: Mapping[str, Mapping[Interface, bool]] = self._core.routed
+        self.warnings = self._core.warnings
+        #: Reads the containers' routes; without it the use of every address is unknown.
+        self.read_use: Callable[[IPv4Address], Awaitable[Use]] | None = None
+        self._allocator = allocator
+        self._state = state
+        self._apply_rules = apply_rules
+        self._require_rules = require_rules
+        self._announcer = ArpAnnouncer()
+        self._lock = anyio.Lock()
+        self._changed = Trigger()
+
+    # Requests ------------------------------------------------------------------------------------
+
+    async def expose(
+        self, specs: Iterable[AddressSpec], *, masquerade: bool = True
+    ) -> list[Interface]:
+        """Expose an address for each of ``specs``; wait for allocation if necessary."""
+        await self._grant(self.own, self._core.replace_refused(self._refused(), at_once=True))
+        return await self._drive(self._core.expose(specs, masquerade))
+
+    async def add(self, bridge: str, address: Interface, *, masquerade: bool = True) -> None:
+        """Give a bridge an address and its rules, without the allocator."""
+        await self._grant(bridge, self._core.add(bridge, address, masquerade))
+
+    async def allocate(
+        self, bridge: str, subnet: IPv4Network, timeout_s: float | None
+    ) -> IPv4Interface:
+        """Give a bridge a number of a subnet, and return the number."""
+        return await self._grant(bridge, self._core.allocate(bridge, subnet, timeout_s))
+
+    async def claim(self, number: IPv4Interface) -> None:
+        """Expose a number once the peer that owns it has agreed."""
+        await self._grant(self.own, self._core.claim(number, masquerade=True, confirmed=True))
+
+    async def route(self, bridge: str, address: IPv4Interface) -> None:
+        """Wait for the rules of an address on a bridge; for a known one, not for other requests."""
+        if bridge != self.own and address in self.routed.get(bridge, ()):
+            await self._apply_rules(bridge)
+        elif bridge != self.own or address not in self._core.ready:
+            await self._grant(bridge, self._core.route(bridge, address))
+
+    async def hide(self, specs: Iterable[AddressSpec]) -> list[Interface]:
+        """Undo :meth:`expose`; return the hidden addresses. Never waits for other peers."""
+        return await self._drive(self._core.hide(specs))
+
+    async def hide_address(self, address: Interface) -> None:
+        """Hide one address, also if it is not exposed."""
+        await self._drive(self._core.hide_address(address))
+
+    async def reclaim(self, subnet: IPv4Network) -> None:
+        """Take back a retained number before a client allocates for the bridge by itself."""
+        await self._drive(self._core.reclaim(subnet))
+
+    async def release(self, number: IPv4Address) -> None:
+        """Release only the record of a number, which is retained while it is in use."""
+        await self._drive(self._core.release(number))
+
+    # Observations and reconciliation -------------------------------------------------------------
+
+    async def adopt(self, present: Mapping[Interface, bool]) -> None:
+        """Load the state file, and take over the addresses that the previous process exposed."""
+        state = self._state
+        settings = {name: state.setting(name) or "" for name in SETTINGS} if state else {}
+        await self._drive(self._core.start(settings, present))
+
+    def set_ports(self, ports: Ports) -> None:
+        """Set the host's containers."""
+        self._core.ports = ports
+        self._changed.set()
+
+    def set_bridge(self, state: bridges.BridgeState | None) -> None:
+        """Set the result of a check of the node's bridge."""
+        self._core.last_seen = state
+        if self._core.differs(state):
+            self._changed.set()
+
+    def reconcile_soon(self) -> None:
+        """Request a round, because links, addresses or the routes of containers have changed."""
+        self._changed.set()
+
+    async def reconcile(self) -> bool:
+        """Run one round; return whether all of it has succeeded."""
+        core = self._core
+        done = await self._attempt(core.reconcile_exposed(), "bridge not configured", logging.ERROR)
+        done &= await self._attempt(core.reconcile_gateways(), _GATEWAYS_FAILED)
+        done &= await self._attempt(
+            core.reconcile_retained(), "former gateway address not released"
+        )
+        return done
+
+    async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
+        """Reconcile until cancelled; report the start once existing gateways have their rules."""
+        with closing(self._announcer):
+            done = await self._attempt(self._core.reconcile_gateways(), _GATEWAYS_FAILED)
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._watch_conflicts)
+                task_status.started()
+                while True:
+                    await self._changed.wait(None if done else _RETRY_S)
+                    done = await self.reconcile()
+                    await anyio.sleep(_PAUSE_S)
+
+    async def _watch_conflicts(self) -> None:
+        """Poll for refused numbers, apart from the rounds: a replacement may wait for peers."""
+        while True:
+            await anyio.sleep(_CONFLICTS_S)
+            steps = self._core.replace_refused(self._refused(), at_once=False)
+            await self._attempt(steps, "address of the bridge not released")
+
+    def _refused(self) -> list[IPv4Interface]:
+        return self._allocator.refused(EXPOSE_IDENT) if self._allocator else []
+
+    # Actions -------------------------------------------------------------------------------------
+
+    async def _grant(self, bridge: str, steps: Steps[_T]) -> _T:
+        """Run a request for an address, which must not open an unprotected host to the overlay."""
+        if bridge == self.own:
+            await self._require_rules()
+        return await self._drive(steps)
+
+    async def _attempt(
+        self, steps: Steps[None], message: str, level: int = logging.WARNING
+    ) -> bool:
+        try:
+            await self._drive(steps, shield=False)
+        except WeftError as err:
+            log.log(level, message, extra=kv(err=str(err)))
+            return False
+        return True
+
+    async def _drive(self, steps: Steps[_T], *, shield: bool = True) -> _T:
+        """Perform the actions of one request; hold the lock except during a ``Wait``."""
+
+        async def perform(action: do.Action) -> Callable[[], do.Action]:
+            try:
+                return partial(steps.send, await self._perform(action))
+            except WeftError as err:
+                return partial(steps.throw, err)
+
+        resume: Callable[[], do.Action] = steps.__next__
+        try:
+            while True:
+                with anyio.CancelScope(shield=shield):
+                    async with self._lock:
+                        while not isinstance(action := resume(), do.Wait):
+                            resume = await perform(action)
+                        waiting = action.action
+                resume = await perform(waiting)
+        except StopIteration as end:
+            result: _T = end.value
+            return result
+
+    async def _perform(self, action: do.Action) -> object:  # noqa: C901 - one case for each action
+        allocator = self._allocator
+        match action:
+            case do.ReadBridge():
+                return await run_sync(bridges.read, self.own), ipv6_problem(self.own)
+            case do.ReadGateways():
+                return await run_sync(kernel.list_gateways)
+            case do.ReadUse(number):
+                return await self.read_use(number) if self.read_use else Use.UNKNOWN
+            case do.Add(self.own, address, of_range):
+                is_new = await run_sync(kernel.add_exposed, self.own, address, of_range)
+                self._announce(address)
+                return is_new
+            case do.Add(bridge, address):
+                return await run_sync(kernel.add_gateway, bridge, address)
+            case do.Remove(address):
+                await run_sync(kernel.remove_exposed, self.own, address)
+            case do.ApplyRules(bridge):
+                await self._apply_rules(bridge)
+            case do.Store(settings):
+                await run_sync(self._store, settings)
+            case do.Log(level, message, fields):
+                log.log(level, message, extra=fields)
+            case do.Lookup(ident, subnet):
+                return await allocator.lookup(ident, subnet) if allocator else []
+            case do.IsOwned(number) if allocator:
+                return allocator.owns(number)
+            case do.Allocate(ident, subnet, timeout_s) if allocator:
+                return await allocator.allocate(ident, subnet, timeout_s=timeout_s)
+            case do.Claim(cidr, confirmed) if allocator:
+                await allocator.claim(EXPOSE_IDENT, cidr, no_error_on_unknown=not confirmed)
+            case do.Release(ident, number, "") if allocator:
+                await allocator.free(ident, number)
+            case do.Release(ident, number, to) if allocator:
+                await allocator.reassign(ident, number, to)
+            case _:
+                raise AssertionError(f"cannot perform {action}")
+        return None
+
+    def _store(self, settings: Mapping[str, str]) -> None:
+        if self._state is not None:
+            with self._state.change() as connection:
+                connection.executemany(SET_SETTING, settings.items())
+
+    def _announce(self, address: Interface) -> None:
+        try:
+            sock = announcing_socket(self.own)
+        except NetlinkError as err:  # the bridge is gone
+            log.debug("address not announced", extra=kv(addr=str(address), err=str(err)))
+            return
+        frame = announcement(Mac(sock.getsockname()[4]), address.ip)
+        self._announcer.announce(self.own, sock, [frame])
+
+
+async def withdraw() -> None:
+    """Remove the gateways of the user's bridges and their rules, also those of deleted bridges.
+
+    Raises:
+        PlatformError: the kernel or the packet filter refused.
+    """
+    gateways = await run_sync(kernel.list_gateways)
+    for gateway in gateways:
+        await run_sync(kernel.remove_gateway, *gateway)
+    chains = [each["chain"] for each in (await nft.list_chains() if nft.have_nft() else ())]
+    tables = {each["table"] for each in chains if each["family"] == Family.IPV4.nft}
+    prefix = table_name("")
+    names = {table.removeprefix(prefix) for table in tables if table.startswith(prefix)}
+    for bridge in sorted({*dict(gateways), *(name for name in names if not index_of(name))}):
+        await remove_rules(bridge)
