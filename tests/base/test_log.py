@@ -9,7 +9,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.base.fake_clock import FakeClock
 from weftnet.base.log import UNLIMITED, RateLimiter, kv, setup
 
 
@@ -72,29 +71,21 @@ def test_unknown_level_or_style() -> None:
 
 
 def test_repeats_are_limited_and_counted() -> None:
-    clock = FakeClock()
-    limiter = RateLimiter(burst=2, interval_s=10, clock=clock)
+    now = 1000.0
+    limiter = RateLimiter(burst=2, interval_s=10, clock=lambda: now)
 
     def record(text: str = "again") -> logging.LogRecord:
         return logging.LogRecord("x", logging.INFO, "", 0, text, None, None)
 
     assert [limiter.filter(record()) for _ in range(5)] == [True, True, False, False, False]
     assert limiter.filter(record("another message"))
-    clock.advance(10)
+    now += 10
     passing = record()
     assert limiter.filter(passing)
     assert vars(passing)["weft_suppressed"] == 3
     following = record()
     assert limiter.filter(following)
     assert not hasattr(following, "weft_suppressed")
-
-
-def test_fake_clock_never_goes_back() -> None:
-    clock = FakeClock(5.0)
-    clock.advance(1.5)
-    assert clock.now() == 6.5
-    with pytest.raises(ValueError):
-        clock.advance(-1)
 
 
 def test_records_that_are_bounded_otherwise_all_pass() -> None:

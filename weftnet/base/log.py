@@ -15,9 +15,8 @@ import json
 import logging
 import sys
 import time
+from collections.abc import Callable
 from typing import Any, Final, TextIO
-
-from weftnet.base.clock import Clock, MonotonicClock
 
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("kv", "json")
@@ -101,19 +100,19 @@ class RateLimiter(logging.Filter):
     """
 
     def __init__(
-        self, burst: int = 10, interval_s: float = 10.0, clock: Clock | None = None
+        self, burst: int = 10, interval_s: float = 10.0, clock: Callable[[], float] = time.monotonic
     ) -> None:
         super().__init__()
         self._burst = burst
         self._interval_s = interval_s
-        self._clock: Clock = clock or MonotonicClock()
+        self._clock = clock
         self._windows: dict[tuple[str, int, str], list[float]] = {}  # start_s, passed, suppressed
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return True if the record may be written."""
         if getattr(record, "weft_unlimited", False):
             return True
-        now = self._clock.now()
+        now = self._clock()
         key = (record.name, record.levelno, str(record.msg))
         window = self._windows.setdefault(key, [now, 0, 0])
         if now - window[0] >= self._interval_s:

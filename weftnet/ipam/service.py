@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 import random
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from ipaddress import IPv6Address
@@ -30,7 +31,6 @@ import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus
 
-from weftnet.base.clock import Clock, MonotonicClock
 from weftnet.base.errors import (
     AllocationError,
     ConfigError,
@@ -89,7 +89,6 @@ class IpamService:
         *,
         mesh: Mesh | None = None,
         disk_error: Callable[[], str | None] = lambda: None,
-        clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
         """Load the state from the store.
@@ -103,12 +102,11 @@ class IpamService:
         Raises:
             ConfigError: the store cannot be read, or contradicts itself.
         """
-        self._clock = clock or MonotonicClock()
         self._store = store
-        self.allocator = Allocator(options, self._clock.now(), rng or random.SystemRandom())
+        self.allocator = Allocator(options, time.monotonic(), rng or random.SystemRandom())
         stored = store.load()
         try:
-            self.allocator.restore(stored, in_use, self._clock.now(), on_bridge)
+            self.allocator.restore(stored, in_use, time.monotonic(), on_bridge)
         except RingError as err:
             raise ConfigError(
                 f"--db-prefix: the state file is damaged: {err}; move it away to start afresh"
@@ -142,7 +140,7 @@ class IpamService:
 
     def set_duplicate_name(self, exists: bool) -> None:
         """Set whether peers refuse this node for its name; while they do, nothing is allocated."""
-        self.allocator.set_duplicate_name(self._clock.now(), exists=exists)
+        self.allocator.set_duplicate_name(time.monotonic(), exists=exists)
         self._work.set()
 
     def set_fixed_ipv6(self, idents: Mapping[IPv6Address, str]) -> None:
@@ -222,7 +220,7 @@ class IpamService:
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
-        self.allocator.seed_ring(self._clock.now())
+        self.allocator.seed_ring(time.monotonic())
         self._work.set()
 
     async def take_over(self, peer: str, *, force: bool = False) -> int:
@@ -245,12 +243,12 @@ class IpamService:
 
     def container_died(self, ident: str) -> None:
         """Release the addresses of a container, unless it starts again soon."""
-        self.allocator.container_died(ident, self._clock.now())
+        self.allocator.container_died(ident, time.monotonic())
         self._work.set()
 
     def container_started(self, ident: str) -> None:
         """Keep the addresses of a container that runs, or runs again."""
-        self.allocator.container_started(ident, self._clock.now())
+        self.allocator.container_started(ident, time.monotonic())
         self._work.set()
 
     async def stop(self) -> None:
@@ -260,7 +258,7 @@ class IpamService:
             request.done.set()
 
     def _deadline(self, timeout_s: float | None) -> float | None:
-        return None if timeout_s is None else self._clock.now() + timeout_s
+        return None if timeout_s is None else time.monotonic() + timeout_s
 
     async def _submit(self, begin: Callable[..., None], *values: object) -> events.Value:
         """Submit a request to the allocator and wait for the result; cancellation withdraws it."""
@@ -269,7 +267,7 @@ class IpamService:
             self._requested.set()
         request = self._requests[number] = _Request()
         try:
-            begin(number, *values, self._clock.now())
+            begin(number, *values, time.monotonic())
             self._work.set()
             if not self._ending:
                 await request.done.wait()
@@ -282,7 +280,7 @@ class IpamService:
         finally:
             del self._requests[number]
             if request.result is None:
-                self.allocator.cancel(number, self._clock.now())
+                self.allocator.cancel(number, time.monotonic())
                 self._work.set()
         if request.result is None:
             if request.disk_error:
@@ -356,9 +354,9 @@ class IpamService:
     async def _serve(self) -> None:
         while True:
             deadline = self.allocator.next_deadline()
-            wait_s = None if deadline is None else max(0.0, deadline - self._clock.now())
+            wait_s = None if deadline is None else max(0.0, deadline - time.monotonic())
             await self._work.wait(wait_s)
-            now = self._clock.now()
+            now = time.monotonic()
             if deadline is not None and now >= deadline:
                 self.allocator.timeout(now)
             await self._commit()
@@ -413,7 +411,7 @@ class IpamService:
 
     def _send(self, peer: PeerName, data: bytes) -> None:
         if self._channel is None or not self._channel.send(peer, data):
-            self.allocator.send_failed(peer, self._clock.now())
+            self.allocator.send_failed(peer, time.monotonic())
             self._work.set()
 
 

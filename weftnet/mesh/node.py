@@ -27,7 +27,6 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup, TaskStatus
 
-from weftnet.base.clock import Clock, MonotonicClock
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
@@ -73,12 +72,10 @@ class MeshNode(Mesh):
         *,
         host: str = "",
         handler: Handler | None = None,
-        clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        now = (clock or MonotonicClock()).now
-        core = MeshCore(options, now(), rng or random.SystemRandom())
-        super().__init__(core, now, self._process_events)
+        core = MeshCore(options, time.monotonic(), rng or random.SystemRandom())
+        super().__init__(core, time.monotonic, self._process_events)
         #: The port to listen on; differs from the option only when that is 0.
         self.port = options.port
         self._host = "" if host == "::" else host

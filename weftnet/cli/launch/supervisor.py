@@ -32,6 +32,7 @@ import logging
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -41,7 +42,6 @@ import anyio
 import msgspec
 
 from weftnet.base.backoff import Backoff
-from weftnet.base.clock import Clock, MonotonicClock
 from weftnet.base.errors import StartRefusedError
 from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
@@ -271,7 +271,6 @@ class Supervisor:
         control_argv: Sequence[str],
         router_argv: Sequence[str],
         environ: Mapping[str, str] | None = None,
-        clock: Clock | None = None,
         lock: Lock | None = None,
         ready_file: Path | None = None,
         serves_pods: bool = False,
@@ -282,7 +281,6 @@ class Supervisor:
         self._control = _Slot("control", control_argv)
         self._router = _Slot("router", router_argv)
         self._environ = dict(os.environ if environ is None else environ)
-        self._clock: Clock = clock or MonotonicClock()
         self._notifier = Notifier(self._environ)
         self._watchdog_s = watchdog_interval_s(self._environ)
         self._control_ready = anyio.Event()
@@ -353,7 +351,7 @@ class Supervisor:
     async def _supervise(self, slot: _Slot, environ: Mapping[str, str]) -> None:
         """Run and restart a child, until cancelled or until it refuses to start."""
         while True:
-            started_s = self._clock.now()
+            started_s = time.monotonic()
             slot.listens = False
             try:
                 slot.child = slot.prepared or Child.start(slot.argv, environ)
@@ -366,7 +364,7 @@ class Supervisor:
                 slot.prepared = None
             log.debug("child started", extra=kv(child=slot.name, pid=slot.child.pid))
             status = await slot.child.wait()
-            uptime_s = self._clock.now() - started_s
+            uptime_s = time.monotonic() - started_s
             if status in _REFUSALS and not self._node_was_ready:
                 self._exit_code = status
                 self._scope.cancel()
