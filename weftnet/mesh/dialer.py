@@ -1,9 +1,9 @@
-"""The choice of addresses to dial, and the time: user's peers, discovered peers, back-off.
+"""The choice of addresses to dial, and the time: configured and discovered peers, back-off.
 
     waiting ──due──▶ attempting ──added──▶ connected
        ▲  ▲               │ failed            │ ended
        │  └───────────────┴───────────────────┘
-       └──valid again── suspended ◀──direct, but not to be tried now
+       └──valid again── suspended ◀──configured, but not to be tried now
 
 A *configured* peer is one that the user gave; its text identifies it. A name may have several
 addresses: all are tried until one of them is connected. The name is looked up again whenever a
@@ -15,8 +15,8 @@ up to six seconds if the dial failed, the passwords differ, or the connection wa
 
 At the connection limit only cached addresses of unreachable peers are dialled, which heals a
 partition. All other addresses are held back, without a timer, until there is room again. So is the
-address of a peer that is at its own limit (:mod:`weftnet.mesh.targets`). Of a peer with
-both families, :mod:`weftnet.mesh.targets` says which address is dialled when.
+address of a peer that is at its own limit. Of a peer with both families,
+:mod:`weftnet.mesh.targets` says which address is dialled when.
 
 In a thin mesh, :mod:`weftnet.mesh.thin.thin_mesh` chooses the targets instead of discovery.
 
@@ -340,13 +340,7 @@ class Dialer:
         own = list(own)
         valid: set[str] = set()
         configured = self._configured_addrs(own, valid, thin.relayed if thin else frozenset(), now)
-        if thin is not None:
-            self.discovered.clear()
-            self.found = thin.found
-        elif self.discovery or (full is not None and valid):
-            self.discovered.update((one.peer for one in own), peers, full=full is not None)
-            if self.discovery:
-                self.found = self._with_offered(self.discovered.found, {one.peer for one in own})
+        self._discover(own, peers, thin, full=full is not None, has_targets=bool(valid))
         cached = cached or {}
         found = self._usable(self.found)
         refusing = self.full_peers.update(peers)
@@ -360,25 +354,56 @@ class Dialer:
             valid |= found
         rivals = self._rivals(valid, configured, [cached, self.found if full is None else {}])
         valid -= {connection.addr for connection in own}
-        for addr in valid - self.targets.keys():
-            is_slow = thin is not None and addr in only_cached
-            self.targets[addr] = self._slow_target(now) if is_slow else Target(now)
+        self._add_targets(valid, only_cached if thin is not None else frozenset(), now)
         waiting = self._waiting(valid, configured, only_cached, now)
-        for addr, target in self.targets.items():
-            if addr in valid:
-                target.rivals = rivals.get(addr, ())
+        for addr in valid & self.targets.keys():
+            self.targets[addr].rivals = rivals.get(addr, ())
         if full is None:
-            self._release((self._held & valid) - refusing, now)
-            self._held = refusing
-            waiting = {addr: each for addr, each in waiting.items() if addr not in refusing}
+            self._hold_refusing(waiting, valid, refusing, now)
         else:
-            held = {addr for addr in waiting if addr not in lost and self._is_due(addr, now)}
-            for addr in held:
-                waiting.pop(addr).last_error = full
-            self._held = held | found
-        return self._start(
-            waiting, configured, self._limits(len(waiting), slow_above, own, now), now
-        )
+            self._held = self._hold_at_limit(waiting, lost, full, now) | found
+        limits = self._limits(len(waiting), slow_above, own, now)
+        return self._start(waiting, configured, limits, now)
+
+    def _discover(
+        self,
+        own: list[DialerConnection],
+        peers: Collection[Peer],
+        thin: ThinTargets | None,
+        *,
+        full: bool,
+        has_targets: bool,
+    ) -> None:
+        """Update ``found``, the addresses that discovery or the thin mesh adds as targets."""
+        if thin is not None:
+            self.discovered.clear()
+            self.found = thin.found
+        elif self.discovery or (full and has_targets):
+            self.discovered.update((one.peer for one in own), peers, full=full)
+            if self.discovery:
+                self.found = self._with_offered(self.discovered.found, {one.peer for one in own})
+
+    def _add_targets(self, valid: set[str], slow: AbstractSet[str], now: float) -> None:
+        for addr in valid - self.targets.keys():
+            self.targets[addr] = self._slow_target(now) if addr in slow else Target(now)
+
+    def _hold_refusing(
+        self, waiting: dict[str, Target], valid: set[str], refusing: set[str], now: float
+    ) -> None:
+        """Take the addresses of full peers out of ``waiting``, and release all other held ones."""
+        self._release((self._held & valid) - refusing, now)
+        self._held = refusing
+        for addr in refusing:
+            waiting.pop(addr, None)
+
+    def _hold_at_limit(
+        self, waiting: dict[str, Target], lost: set[str], error: str, now: float
+    ) -> set[str]:
+        """Take the due addresses out of ``waiting``, except those of lost peers; return them."""
+        held = {addr for addr in waiting if addr not in lost and self._is_due(addr, now)}
+        for addr in held:
+            waiting.pop(addr).last_error = error
+        return held
 
     def _slow_target(self, now: float) -> Target:
         """Make the target of a lost peer in a thin mesh, where dozens of nodes have its address."""
