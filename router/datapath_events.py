@@ -42,7 +42,7 @@ class DatapathEvents:
                 events.append(event)
         refused = {event.forwarder for event in events if event.kind == lib.WN_EVENT_PATH_MTU}
         for forwarder in refused:
-            if not self._connections.refused(forwarder):
+            if not self._connections.refresh_kernel_mtu(forwarder):
                 self._static_links.refused(forwarder)
         for event in events:
             if event.kind == lib.WN_EVENT_SPECIAL:

@@ -312,14 +312,15 @@ class SleeveConnections:
                 self._run_actions(name, sleeve, now)
                 self._notify(name)
 
-    def refresh_kernel_mtu(self, index: int) -> None:
-        """Read the kernel's path MTU for a forwarder; ignore one of a static link."""
+    def refresh_kernel_mtu(self, index: int) -> bool:
+        """Read the kernel's path MTU for a forwarder; return False if it is a static link's."""
         for name, sleeve in self._connections.items():
             if sleeve.index == index:
                 now = time.monotonic()
-                self._do(name, sleeve, ReadKernelMtu(), now)
+                self._read_kernel_mtu(name, sleeve, now)
                 self._run_actions(name, sleeve, now)
-                return
+                return True
+        return False
 
     def reprobe(self, name: bytes, *, test: bool) -> None:
         """Re-probe a neighbour's path MTU, as :meth:`Forwarder.reprobe` does."""
@@ -327,17 +328,6 @@ class SleeveConnections:
             now = time.monotonic()
             sleeve.forwarder.reprobe(now, test=test)
             self._run_actions(name, sleeve, now)
-
-    def refused(self, index: int) -> bool:
-        """Handle a datagram that was too long for its path; return False for a static link."""
-        for name, sleeve in self._connections.items():
-            if sleeve.index == index:
-                now = time.monotonic()
-                if (kernel_bytes := self._read_kernel_mtu(name, sleeve)) is not None:
-                    sleeve.forwarder.refused(kernel_bytes, now)
-                    self._run_actions(name, sleeve, now)
-                return True
-        return False
 
     # --- time ------------------------------------------------------------------------------------
 
@@ -407,8 +397,7 @@ class SleeveConnections:
             case SetMtu():
                 self._set_mtu(name, sleeve)
             case ReadKernelMtu():
-                if (kernel_bytes := self._read_kernel_mtu(name, sleeve)) is not None:
-                    sleeve.forwarder.handle_kernel_mtu(kernel_bytes, now)
+                self._read_kernel_mtu(name, sleeve, now)
             case Established():
                 self._unreached.pop(name, None)
                 log.info(
@@ -430,16 +419,16 @@ class SleeveConnections:
         self._box.seal(batch)
         self._udp.send(self._datapath, batch)
         if any(event.kind == lib.WN_EVENT_PATH_MTU for event in batch.events()):
-            kernel_bytes = self._read_kernel_mtu(name, sleeve)
-            if kernel_bytes is not None:
-                sleeve.forwarder.refused(kernel_bytes, now)
+            self._read_kernel_mtu(name, sleeve, now)
 
-    def _read_kernel_mtu(self, name: bytes, sleeve: SleeveConnection) -> int | None:
+    def _read_kernel_mtu(self, name: bytes, sleeve: SleeveConnection, now: float) -> None:
+        forwarder = sleeve.forwarder
         try:
-            return self._kernel_mtu(sleeve.forwarder.addr, sleeve.forwarder.port, sleeve.source)
+            kernel_bytes = self._kernel_mtu(forwarder.addr, forwarder.port, sleeve.source)
         except UnderlayError as err:
             log.debug("path MTU unknown", extra=kv(peer=PeerName(name), err=str(err)))
-            return None
+        else:
+            forwarder.handle_kernel_mtu(kernel_bytes, now)
 
 
 def _substitute(connection: Connection, addr: str) -> str:

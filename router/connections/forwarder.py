@@ -149,7 +149,6 @@ class Forwarder:
         self._began_at = now - ACK_WAIT_S if unreached_before else now
         self._expires_at = now + TIMEOUT_S
         self._heartbeat_at: float | None = now if addr else None
-        self._first_heartbeat_at: float | None = None
         self._frag_test_at: float | None = None
         self._frag_backoff = Backoff(FRAG_AGAIN_S, FRAG_TEST_S)
         self._frag_silent_since: float | None = None
@@ -266,12 +265,8 @@ class Forwarder:
 
     # --- from the kernel -------------------------------------------------------------------------
 
-    def refused(self, kernel_bytes: int, now: float) -> None:
-        """Handle a datagram too long for a path that takes ``kernel_bytes``."""
-        self.handle_kernel_mtu(kernel_bytes, now)
-
     def handle_kernel_mtu(self, kernel_bytes: int, now: float) -> None:
-        """Handle the kernel's path MTU, as requested by :class:`ReadKernelMtu`."""
+        """Handle the kernel's path MTU, read on request or after a datagram was too long."""
         if self.addr:
             self._sync_path(self.path.handle_kernel_mtu(kernel_bytes, now), now)
 
@@ -322,8 +317,6 @@ class Forwarder:
         self._actions.append(SendSpecial(lib.WN_PMTU_PROBE_LEN, df=True))
 
     def _send_heartbeat(self, now: float) -> None:
-        if self._first_heartbeat_at is None:
-            self._first_heartbeat_at = now
         self._send_heartbeat_frame()
         if self.state is State.ESTABLISHED:
             self._heartbeat_at = self._next_slow_heartbeat(now)

@@ -35,7 +35,15 @@ from weftnet.api import ui
 from weftnet.api.guard import Guard, read_body
 from weftnet.api.node_view import NodeView, Observe
 from weftnet.api.policy import DenialAccess
-from weftnet.api.routing import ERROR_HANDLERS, Endpoint, PeersForm, parse_peers, route
+from weftnet.api.routing import (
+    ERROR_HANDLERS,
+    JSON,
+    Endpoint,
+    PeersForm,
+    parse_peers,
+    route,
+    text_response,
+)
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.connections import path_records
 from weftnet.api.views.printable import json_bytes, printable
@@ -46,7 +54,6 @@ from weftnet.ipam.service import IpamService
 from weftnet.nameserver.service import NameService
 
 MACS_MAX: Final = 100_000
-_JSON: Final = "application/json"
 _FIXED: Final = "peers are fixed by the peers file (--static); change it and send SIGHUP"
 #: Paths of Docker's API. Weave Net's proxy served them on the socket that is now this API's.
 _DOCKER_PATH: Final = re.compile(r"/(_ping|version|info|v1\.[0-9]+/.*)")
@@ -214,9 +221,9 @@ def _status_handler(observe: Observe, text: Text, records: Records) -> Endpoint:
         view = await observe(0)
         code = 200 if view.is_ready else 503
         if _wants_json(request) and (found := records(view)) is not None:
-            return Response(json_bytes(found, indent=4), code, media_type=_JSON)
+            return Response(json_bytes(found, indent=4), code, media_type=JSON)
         body = text(view)
-        return await _not_found(request, None) if body is None else _text(body, code)
+        return await _not_found(request, None) if body is None else text_response(body, code)
 
     return handle
 
@@ -225,14 +232,14 @@ def _report_handler(observe: Observe) -> Endpoint:
     async def handle(request: Request) -> Response:
         if _wants_json(request):
             body = json_bytes(report.build(await observe(MACS_MAX)), indent=4)
-            return Response(body, media_type=_JSON)
+            return Response(body, media_type=JSON)
         formats = request.query_params.getlist("format")
         if len(formats) != 1:
-            return _text("error: must supply one format parameter\n", 400)
+            return text_response("error: must supply one format parameter\n", 400)
         template = Template(formats[0])
         data = report.for_template(await observe(MACS_MAX))
         try:
-            return _text(await anyio.to_thread.run_sync(template.render, data))
+            return text_response(await anyio.to_thread.run_sync(template.render, data))
         except RenderError as err:  # Weave Net gives the client no more detail
             raise RenderError("error during template execution") from err
 
@@ -256,7 +263,9 @@ def _connect(commands: Commands | None) -> Endpoint:
         errors = [_FIXED]
         if commands is not None:
             errors = await commands.connect(form.peers, replace=form.replace)
-        return _text("".join(f"{printable(error)}\n" for error in errors), 400 if errors else 200)
+        return text_response(
+            "".join(f"{printable(error)}\n" for error in errors), 400 if errors else 200
+        )
 
     return change
 
@@ -265,7 +274,7 @@ def _forget(commands: Commands | None) -> Endpoint:
     async def change(request: Request) -> Response:
         form = await _form(request)
         if commands is None:
-            return _text(f"{_FIXED}\n", 400)
+            return text_response(f"{_FIXED}\n", 400)
         await commands.forget(form.peers)
         return Response()
 
@@ -280,18 +289,13 @@ async def _form(request: Request) -> PeersForm:
 
 
 def _wants_json(request: Request) -> bool:
-    return any(_JSON in each for each in request.headers.getlist("accept"))
-
-
-def _text(text: str, code: int = 200) -> Response:
-    """Return a response in plain text; an empty one has no content type, as in Weave Net."""
-    return PlainTextResponse(text, code) if text else Response(status_code=code)
+    return any(JSON in each for each in request.headers.getlist("accept"))
 
 
 async def _not_found(request: Request, _: Exception | None) -> Response:
     path = request.scope["path"]
     if _DOCKER_PATH.fullmatch(path):  # clients would take a 404 for a missing image or container
-        return Response(json_bytes({"message": _NOT_DOCKER}), 400, media_type=_JSON)
+        return Response(json_bytes({"message": _NOT_DOCKER}), 400, media_type=JSON)
     # as in Weave Net, whether there is such an endpoint or not
     if path.startswith("/") and (clean := _cleaned(path)) != path:
         query = request.url.query
@@ -303,7 +307,7 @@ async def _not_found(request: Request, _: Exception | None) -> Response:
             headers={"Location": where},
             media_type="text/html" if request.method in ("GET", "HEAD") else None,
         )
-    return _text("404 page not found\n", 404)
+    return text_response("404 page not found\n", 404)
 
 
 def _cleaned(path: str) -> str:

@@ -17,7 +17,7 @@ refused, 503: no address, or the disk write failed: try again.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from starlette.requests import Request
@@ -26,7 +26,7 @@ from starlette.routing import Route
 
 from weftnet.api.caller import caller_of
 from weftnet.api.guard import RefusedError, read_body
-from weftnet.api.routing import Endpoint, route
+from weftnet.api.routing import CLIENT_GONE, JSON, Endpoint, route
 from weftnet.api.views.printable import json_bytes
 from weftnet.base.errors import ConfigError
 from weftnet.containers.attaching import AttachRequest
@@ -44,9 +44,6 @@ from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.options.common import DEFAULT_BRIDGE
-
-_JSON: Final = "application/json"
-_CLIENT_GONE: Final = 499
 
 
 class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -155,7 +152,7 @@ class _Endpoints:
                 wanted = Wanted(body.runtime, body.hosts, body.aliases)
                 made, problem = await persistent.attach(asked, wanted)
         if made is None:
-            return Response(status_code=_CLIENT_GONE)
+            return Response(status_code=CLIENT_GONE)
         requested = self._attachments.allocations.requested(made, specs)
         found = self._record(made) | {"Requested": list(map(str, requested))}
         return _json(found | {"NotLasting": problem} if problem else found)
@@ -233,4 +230,4 @@ def _route(path: str, endpoint: Endpoint, method: str) -> Route:
 
 
 def _json(value: Any) -> Response:
-    return Response(json_bytes(value), media_type=_JSON)
+    return Response(json_bytes(value), media_type=JSON)

@@ -26,12 +26,19 @@ from typing import Final
 
 import anyio.lowlevel
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response, StreamingResponse
+from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from weftnet.api.caller import caller_of
 from weftnet.api.guard import may_change, read_body
-from weftnet.api.routing import Endpoint, FormError, fields_of, route
+from weftnet.api.routing import (
+    JSON,
+    Endpoint,
+    FormError,
+    fields_of,
+    route,
+    text_response,
+)
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import (
@@ -53,7 +60,6 @@ TIMEOUT_S_MAX: Final = 24 * 3600.0
 _CANCELLED: Final = "cancelled"
 _CHUNK: Final = 1000
 _RING_POLL_S: Final = 0.2
-_JSON: Final = "application/json"
 
 
 def routes(
@@ -118,8 +124,8 @@ class _Handlers:
                 is_container=form.get("check-alive") == "true",
                 timeout_s=timeout_s,
             )
-            return _text(show(found))
-        return _text(_CANCELLED)
+            return text_response(show(found))
+        return text_response(_CANCELLED)
 
     async def claim(self, request: Request) -> Response:
         form = await _form(request)
@@ -140,12 +146,12 @@ class _Handlers:
             raise
         except AllocationError as err:
             raise ClaimConflictError(f"Unable to claim: {err}") from err
-        return _text(_CANCELLED)
+        return text_response(_CANCELLED)
 
     async def lookup(self, request: Request) -> Response:
         show = self._notation(request, request.query_params)
         found = await self._ipam.lookup(request.path_params["id"], self._subnet(request))
-        return _text(" ".join(map(show, found)))
+        return text_response(" ".join(map(show, found)))
 
     async def free(self, request: Request) -> Response:
         text = request.path_params["ip"]
@@ -173,17 +179,19 @@ class _Handlers:
     async def owned(self, _: Request) -> Response:
         # a copy: the allocator changes its own list while this is sent
         owned = list(self._ipam.owned())
-        return StreamingResponse(_owned_json(owned, self._mapping), media_type=_JSON)
+        return StreamingResponse(_owned_json(owned, self._mapping), media_type=JSON)
 
     async def default_subnet(self, request: Request) -> Response:
-        return _text(self._notation(request, request.query_params)(self._ipam.default_subnet))
+        return text_response(
+            self._notation(request, request.query_params)(self._ipam.default_subnet)
+        )
 
     async def tracker(self, _: Request) -> Response:
-        return _text(f"{self._tracker}\n")
+        return text_response(f"{self._tracker}\n")
 
     async def waiting(self, _: Request) -> Response:
         found = [{"For": one.ident, "Cause": one.cause} for one in self._ipam.waiting()]
-        return Response(json_bytes(found), media_type=_JSON)
+        return Response(json_bytes(found), media_type=JSON)
 
     async def prime(self, request: Request) -> Response:
         with caller_of(request).while_present(), suppress(RequestCancelledError):
@@ -214,7 +222,7 @@ class _Handlers:
         peer = request.path_params["id"]
         force = request.query_params.get("force") == "true"
         gained = await self._ipam.take_over(peer, force=force)
-        return _text(f"{gained} IPs taken over from {printable(peer)}\n")
+        return text_response(f"{gained} IPs taken over from {printable(peer)}\n")
 
     def _bridge_of(self, request: Request) -> BridgeAddresses | None:
         return self._bridge if request.path_params["id"] == EXPOSE_IDENT else None
@@ -260,7 +268,7 @@ def _route(path: str, handle: Endpoint, method: str) -> Route:
         try:
             return await handle(request)
         except RequestCancelledError:
-            return _text(_CANCELLED)
+            return text_response(_CANCELLED)
 
     return route(path, guarded, method)
 
@@ -337,8 +345,3 @@ def _owned_record(
             str(mapping.plan.mapped(one)) for one in numbers if one in mapping.universe
         ]
     return record
-
-
-def _text(text: str, code: int = 200) -> Response:
-    """Return a response in plain text; an empty one has no content type, as in Weave Net."""
-    return PlainTextResponse(text, code) if text else Response(status_code=code)

@@ -25,7 +25,7 @@ from starlette.routing import Route
 
 from weftnet.api.guard import read_body
 from weftnet.api.node_view import NodeView
-from weftnet.api.routing import fields_of, route
+from weftnet.api.routing import JSON, fields_of, route
 from weftnet.api.views.printable import NIL, json_text, printable
 from weftnet.base.address_plan import FAMILIES
 from weftnet.base.ip import Family
@@ -35,7 +35,6 @@ from weftnet.nameserver.service import NameService
 from weftnet.nameserver.status import NamesView
 from weftnet.state.store import StateWriteError
 
-_JSON: Final = "application/json"
 _REMARKS: Final = ("remarks", "true")
 _ID_SHOWN_LEN: Final = 12
 
@@ -79,7 +78,7 @@ class _Handlers:
             if check and await self._names.local.runs(container) is False:
                 await self._names.local.remove(container, name, address)
         except StateWriteError as err:
-            return _text(str(err), 503)
+            return _error(str(err), 503)
         return Response(status_code=204)
 
     async def name_container(self, request: Request) -> Response:
@@ -102,15 +101,15 @@ class _Handlers:
         try:
             await self._names.local.remove(container, fields.get("fqdn") or None, address)
         except StateWriteError as err:
-            return _text(str(err), 503)
+            return _error(str(err), 503)
         return Response(status_code=204)
 
     async def entries(self, request: Request) -> Response:
         """Return the entries, by default those of IPv4; the request has to ask for JSON."""
-        if request.headers.get("accept") != _JSON:
+        if request.headers.get("accept") != JSON:
             return Response(status_code=405)
         if (families := FAMILIES.get(request.query_params.get("family", "ipv4"))) is None:
-            return _text(f"family: give one of {', '.join(FAMILIES)}", 400)
+            return _error(f"family: give one of {', '.join(FAMILIES)}", 400)
         found = [
             {
                 "ContainerID": name.container,
@@ -131,17 +130,17 @@ class _Handlers:
     async def address(self, _: Request) -> Response:
         """Return the address that containers can query."""
         found = self._names.resolvers(any_port=True)
-        return PlainTextResponse(found[0]) if found else _text(self._names.no_address(), 503)
+        return PlainTextResponse(found[0]) if found else _error(self._names.no_address(), 503)
 
     async def address_port(self, _: Request) -> Response:
         """Return the address that containers can query, with its port."""
         found = self._names.view().addresses
-        return PlainTextResponse(found[0]) if found else _text(self._names.no_address(), 503)
+        return PlainTextResponse(found[0]) if found else _error(self._names.no_address(), 503)
 
     async def arguments(self, _: Request) -> Response:
         """Return the options that make this node a container's resolver."""
         if not (servers := [f"--dns={address}" for address in self._names.resolvers()]):
-            return _text(self._names.no_address(), 503)
+            return _error(self._names.no_address(), 503)
         search = [f"--dns-search={domain}" for domain in self._names.search()]
         return PlainTextResponse(" ".join((*servers, *search)))
 
@@ -158,10 +157,10 @@ def _only(
 
 
 def _bad_address(request: Request) -> Response:
-    return _text(f"invalid IP Address: {printable(request.path_params['ip'])}", 400)
+    return _error(f"invalid IP Address: {printable(request.path_params['ip'])}", 400)
 
 
-def _text(text: str, code: int) -> Response:
+def _error(text: str, code: int) -> Response:
     return PlainTextResponse(f"{printable(text)}\n", code)
 
 

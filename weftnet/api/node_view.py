@@ -13,7 +13,6 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.names import PeerName
 from weftnet.containers.attachments import AttachmentsView
 from weftnet.contract.ipc import (
-    ForwarderReport,
     PathMtuChanged,
     RouterReady,
     RouterReport,
@@ -78,7 +77,7 @@ class ConnectionView(msgspec.Struct, frozen=True):
     first attempt). ``sealed`` says whether datagrams are encrypted, None without a password.
     ``retry_in_s`` None with state "failed" means that there is no further attempt. ``fast`` says
     that the other end is a Weave Net router with its fast datapath. Overlay MTU, cipher, RTT and
-    what is degraded are in the router's report: see NodeView.forwarder.
+    what is degraded are in the router's report.
     """
 
     address: str
@@ -178,22 +177,6 @@ class NodeView(msgspec.Struct, frozen=True):
         if self.ipam is None or self.ipam.status.state is not State.ELECTING:
             return True
         return not (self.ipam.status.pending_allocates or self.ipam.status.pending_claims)
-
-    def forwarder(self, peer: bytes) -> ForwarderReport | None:
-        """Return the router's report on the datagrams to ``peer``, None if there is none."""
-        for forwarder in self.report.forwarders if self.report else ():
-            if forwarder.peer == peer:
-                return forwarder
-        return None
-
-    def nick(self, peer: bytes) -> str:
-        """Return the nickname of a peer, or its name as text if the peer is not known."""
-        if peer == self.snapshot.name:
-            return self.snapshot.nick
-        for known in self.snapshot.peers:
-            if known.name == peer:
-                return known.nick
-        return peer.hex(":")
 
 
 #: Returns the present state, with at most so many MAC addresses. Never fails: the view may lack a

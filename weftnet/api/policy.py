@@ -34,7 +34,7 @@ from starlette.routing import Route
 
 from weftnet.api.caller import caller_of
 from weftnet.api.guard import RefusedError, may_change
-from weftnet.api.routing import FormError, route
+from weftnet.api.routing import CLIENT_GONE, JSON, FormError, route
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.base.errors import ConfigError
 from weftnet.policy.status import DomainCounts, PolicyView
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
 
 _Part = TypeVar("_Part")
 
-_JSON: Final = "application/json"
 _ABSENT: Final = (
     "this node does not enforce network policy: it is not a pod of Kubernetes, or it was started "
     "with --expect-npc; 'weft policy explain --file FILE' needs no node"
@@ -58,7 +57,6 @@ TOKEN_S: Final = 8 * 3600
 #: How long a request for this node's denials waits for one.
 _WAIT_S: Final = 25.0
 _AFTER_LEN_MAX: Final = 18
-_CLIENT_GONE: Final = 499
 _REFUSAL: Final = (
     "the cluster's denials need the Unix socket, and this node's need root; run this in its pod"
 )
@@ -70,7 +68,7 @@ def routes(
     """Return the routes; on a node that enforces no policy each responds with that reason."""
 
     async def policies(_: Request) -> Response:
-        view = await enforcing(policy).view()
+        view = await _enforcing(policy).view()
         records = [
             {
                 "Policy": str(each.policy),
@@ -81,12 +79,12 @@ def routes(
             }
             for each in view.policies
         ]
-        return Response(msgspec.json.format(msgspec.json.encode(records)), media_type=_JSON)
+        return Response(msgspec.json.format(msgspec.json.encode(records)), media_type=JSON)
 
     return [route("/policy", policies), *_denial_routes(denials), *_query_routes(queries)]
 
 
-def enforcing(policy: _Part | None) -> _Part:
+def _enforcing(policy: _Part | None) -> _Part:
     """Return ``policy``. Raises ConfigError on a node that enforces none."""
     if policy is None:
         raise ConfigError(_ABSENT)
@@ -99,15 +97,15 @@ def _query_routes(queries: LiveQueries | None) -> list[Route]:
         if not query.get("source"):
             raise FormError("source: it is missing; name a pod, as in source=shop/web")
         names = ("source", "destination", "port", "namespace")
-        result = await enforcing(queries).explain(*(query.get(name, "") for name in names))
-        if _JSON in request.headers.get("accept", ""):
-            return Response(json_bytes(result, indent=2), media_type=_JSON)
+        result = await _enforcing(queries).explain(*(query.get(name, "") for name in names))
+        if JSON in request.headers.get("accept", ""):
+            return Response(json_bytes(result, indent=2), media_type=JSON)
         return PlainTextResponse("".join(f"{printable(line)}\n" for line in result.lines()))
 
     async def state(request: Request) -> Response:
         if not await may_change(request):
             raise RefusedError(403, _FOR_ROOT)
-        return StreamingResponse(await enforcing(queries).state(), media_type="application/jsonl")
+        return StreamingResponse(await _enforcing(queries).state(), media_type="application/jsonl")
 
     return [route("/policy/explain", explain), route("/policy/state", state)]
 
@@ -150,21 +148,21 @@ def _denial_routes(access: DenialAccess | None) -> list[Route]:
         after = request.query_params.get("after", "0")
         if not after.isdecimal() or len(after) > _AFTER_LEN_MAX:
             raise FormError(f"after: {after[:32]!r} is not a number")
-        found, caller = enforcing(access), caller_of(request)
+        found, caller = _enforcing(access), caller_of(request)
         if not found.admits(request) and (caller.uid is None or not await may_change(request)):
             raise RefusedError(403, _REFUSAL)
         with caller.while_present():
             return _json(await found.own.after(int(after), _WAIT_S), indent=2)
-        return Response(status_code=_CLIENT_GONE)
+        return Response(status_code=CLIENT_GONE)
 
     async def cluster(request: Request) -> Response:
-        found = enforcing(access)
+        found = _enforcing(access)
         if not found.admits(request):
             raise RefusedError(403, _REFUSAL)
         return _json(await found.cluster.after(request.query_params.get("after", "")[:32]))
 
     async def token(request: Request) -> Response:
-        found = enforcing(access)
+        found = _enforcing(access)
         if not _is_on_socket(request):  # or a token could renew itself
             raise RefusedError(403, _REFUSAL)
         return _json({"Token": found.token()})
@@ -178,7 +176,7 @@ def _denial_routes(access: DenialAccess | None) -> list[Route]:
 
 def _json(found: object, indent: int = 0) -> Response:
     headers = {"Cache-Control": "no-store"}
-    return Response(json_bytes(found, indent), headers=headers, media_type="application/json")
+    return Response(json_bytes(found, indent), headers=headers, media_type=JSON)
 
 
 def metrics(view: PolicyView) -> Iterator[Metric]:

@@ -32,6 +32,9 @@ from weftnet.base.errors import (
 )
 from weftnet.linux.errors import InterfaceExistsError
 
+JSON: Final = "application/json"
+#: The status of a request whose client has disconnected, as in nginx.
+CLIENT_GONE: Final = 499
 FIELDS_MAX: Final = 1000
 
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -112,6 +115,11 @@ def route(path: str, endpoint: Endpoint, method: str = "GET") -> Route:
     made = Route(path, endpoint, methods=[method])
     made.methods = {method}
     return made
+
+
+def text_response(text: str, code: int = 200) -> Response:
+    """Return a response in plain text; an empty one has no content type, as in Weave Net."""
+    return PlainTextResponse(text, code) if text else Response(status_code=code)
 
 
 async def error_response(request: Request, error: Exception) -> Response:

@@ -16,7 +16,6 @@ import socket
 import struct
 import time
 from collections.abc import Mapping
-from types import TracebackType
 from typing import Final, Self
 
 _CRED: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
@@ -129,10 +128,5 @@ class NotifyReceiver:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()

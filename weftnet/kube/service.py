@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from ipaddress import IPv4Network
 from typing import Final
 
@@ -89,9 +89,7 @@ class KubeService:
         mtu: Callable[[], int],
         observe: Observe,
     ) -> None:
-        self._observe = observe
         self._mtu = mtu
-        self._event_filter = EventFilter()
         settings = KubeSettings.of(os.environ, options)
         self._settings = settings
         self._expects_npc = options.expect_npc
@@ -116,7 +114,7 @@ class KubeService:
             self.api,
             settings.namespace,
             settings.node,
-            ClusterMember(mesh, ipam, self._events, mtu),
+            ClusterMember(mesh, ipam, observe, mtu),
             sync_targets=not options.peers,
             may_seed=not options.ipalloc_init,
         )
@@ -233,10 +231,6 @@ class KubeService:
         if self._settings.checks_pod_cidr and self._range:
             yield from other_pod_ranges(own, self._range, self._plan)
 
-    async def _events(self) -> list[NodeWarning]:
-        """Return the node's warnings that are worth an Event."""
-        return self._event_filter.select(warnings(await self._observe(0)))
-
 
 def _network(universe: Cidr) -> IPv4Network:
     return IPv4Network((universe.addr, universe.prefix_len), strict=False)
@@ -252,13 +246,14 @@ class ClusterMember:
         self,
         mesh: MeshService,
         ipam: IpamService | None,
-        warnings: Callable[[], Awaitable[list[NodeWarning]]],
+        observe: Observe,
         mtu: Callable[[], int],
     ) -> None:
         self._mtu = mtu
         self._mesh = mesh
         self._ipam = ipam
-        self._warnings = warnings
+        self._observe = observe
+        self._event_filter = EventFilter()
         self.peer = str(mesh.node.options.name)
 
     @property
@@ -268,7 +263,7 @@ class ClusterMember:
 
     async def warnings(self) -> list[NodeWarning]:
         """Return the warnings that are worth an Event."""
-        return await self._warnings()
+        return self._event_filter.select(warnings(await self._observe(0)))
 
     def has_ring(self) -> bool:
         """Return whether the node has a ring, or needs none."""

@@ -16,7 +16,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import FAST_DATAPATH, PORT, USUAL_NAME
 from weftnet.linux.listeners import is_port_taken
-from weftnet.migration.weave_file import DEFAULT_PATHS, is_weave_state
+from weftnet.migration.weave_file import at_default_paths
 
 
 def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
@@ -25,14 +25,14 @@ def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
         check_devices(None, net=net)
     except ConfigError:
         return True
-    return any(is_weave_state(Path(files.path(place))) for place in DEFAULT_PATHS)
+    return bool(at_default_paths(files))
 
 
 def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:
     """Refuse to take over while a router listens where this node will; call it before any change.
 
     Raises:
-        ConfigError: one does.
+        ConfigError: one of these ports is in use.
     """
     for address in (mesh, *(("127.0.0.1", port) for port in http_ports)):
         if is_port_taken(address):
@@ -59,10 +59,10 @@ def check_devices(
             "start with --adopt, which keeps its containers, or run `weave reset`, which does not"
         )
     port = net / PORT
-    place = (port / "master").resolve().name if (port / "master").exists() else bridge
-    if bridge and place and place != bridge and not _had_name(net / place, bridge):
+    master = (port / "master").resolve().name if (port / "master").exists() else bridge
+    if bridge and master and master != bridge and not _had_name(net / master, bridge):
         raise ConfigError(
-            f"--weave-bridge: this host has a node already, on the bridge {place}, and can have "
+            f"--weave-bridge: this host has a node already, on the bridge {master}, and can have "
             f"only one; stop that one first, or remove what is left of it: ip link delete {PORT}"
         )
     if capture != "packet" and port.exists() and not (port / "tun_flags").exists():

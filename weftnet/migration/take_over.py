@@ -54,6 +54,7 @@ from weftnet.migration.weave_file import (
     find,
     is_weave_state,
 )
+from weftnet.state.file import sync_directory
 from weftnet.state.store import SET_SETTING, StateStore, put_name, put_peers, state_path
 
 log = logging.getLogger(__name__)
@@ -89,26 +90,26 @@ class Adoption(msgspec.Struct, frozen=True):
     universe: Range | None
     has_pods: bool = False
 
-    def check(self, left: WeaveStateFile) -> None:
+    def check(self, file: WeaveStateFile) -> None:
         """Check that the state belongs to this node; otherwise nothing of it would be used.
 
         Raises:
             ConfigError: its name or its range is not this node's.
         """
-        state = left.state
+        state = file.state
         skip = f"or skip the file with {OPTION} ''"
         name = state.name
         if name is not None and (ours := self.name_for(name)) != name:
             raise OptionError(
                 "--name",
-                f"{left.path} belongs to Weave Net's peer {name}, this node would be "
+                f"{file.path} belongs to Weave Net's peer {name}, this node would be "
                 f"{ours}; give --name {name}, {skip}",
             )
         if state.ring is not None and self.universe not in (None, state.ring.universe):
             theirs = state.ring.universe.as_cidr_text()
             raise OptionError(
                 "--ipalloc-range",
-                f"{left.path} of Weave Net has the range {theirs}; give that, {skip}",
+                f"{file.path} of Weave Net has the range {theirs}; give that, {skip}",
             )
 
 
@@ -159,43 +160,43 @@ def _take_over(store: StateStore, adoption: Adoption) -> None:
     aside = adopted_path(store.path)
     if adoption.given is None and is_weave_state(aside):
         # an earlier take-over ended after the renaming
-        with WeaveStateFile.open(aside) as left:
-            adoption.check(left)
-            _import(store, left, adoption, renamed=aside)
+        with WeaveStateFile.open(aside) as file:
+            adoption.check(file)
+            _import(store, file, adoption, renamed=aside)
     elif (found := find(adoption.files, adoption.given)) is not None:
         _take_file_over(store, adoption, found)
 
 
 def _take_file_over(store: StateStore, adoption: Adoption, path: Path) -> None:
-    with WeaveStateFile.open(path) as left:
-        adoption.check(left)
+    with WeaveStateFile.open(path) as file:
+        adoption.check(file)
         _check_renaming(path)
-        _import(store, left, adoption)
+        _import(store, file, adoption)
         _finish_rename(store)
 
 
 def _open_in_place(prefix: str, adoption: Adoption) -> StateStore:
     path = state_path(prefix)
     aside = adopted_path(path)
-    with WeaveStateFile.open(path) as left, ExitStack() as undo:
-        adoption.check(left)
+    with WeaveStateFile.open(path) as file, ExitStack() as undo:
+        adoption.check(file)
         rename(path, aside)
         undo.callback(rename, aside, path)  # replaces our file, which is closed by then
         store = undo.enter_context(StateStore.open(prefix))
-        _import(store, left, adoption, renamed=aside)
+        _import(store, file, adoption, renamed=aside)
         undo.pop_all()
         return store
 
 
 def _import(
-    store: StateStore, left: WeaveStateFile, adoption: Adoption, renamed: Path | None = None
+    store: StateStore, file: WeaveStateFile, adoption: Adoption, renamed: Path | None = None
 ) -> None:
     """Store the router's state as this node's, all or nothing.
 
     ``renamed`` is the new path of the router's file. With None the file is still to be renamed, and
     the state gets a note of that.
     """
-    state = left.state
+    state = file.state
 
     def also_write(connection: sqlite3.Connection) -> None:
         if state.name is not None:
@@ -203,7 +204,7 @@ def _import(
         if peers:
             put_peers(connection, peers)
         for key in (_TAKEN,) if renamed is not None else (_TAKEN, _TO_RENAME):
-            connection.execute(SET_SETTING, (key, str(left.path)))
+            connection.execute(SET_SETTING, (key, str(file.path)))
 
     peers = () if store.peers() else state.peers
     change = Change(reset=True)
@@ -225,7 +226,7 @@ def _import(
             peer=state.name,
             entries=len(change.entries),
             addrs=len(change.allocations),
-            renamed=renamed or adopted_path(left.path),
+            renamed=renamed or adopted_path(file.path),
         ),
     )
 
@@ -253,11 +254,7 @@ def rename(path: Path, to: Path) -> None:
     """
     try:
         path.replace(to)
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(path.parent)
     except OSError as err:
         raise _not_renamed(path, err.strerror or str(err)) from err
 

@@ -188,7 +188,7 @@ def _passed_with_life(forwarder: Forwarder, until: float) -> list[tuple[float, A
 
 def test_fragments_are_tested_again_when_the_path_turns_out_narrower_than_believed() -> None:
     forwarder = _established()
-    forwarder.refused(1500, 1.0)
+    forwarder.handle_kernel_mtu(1500, 1.0)
     forwarder.control(MTU_ACK, (1438).to_bytes(2, "big"), 1.0)
     forwarder.control(FRAGMENTS_ACK, b"", 1.0)
     assert forwarder.take_actions()[-1] == SetMtu(1438, True)
@@ -252,7 +252,7 @@ def test_a_flood_of_tests_is_not_answered_for_ever() -> None:
 
 def test_the_path_mtu_is_searched_when_the_probe_is_refused() -> None:
     forwarder = _established()
-    forwarder.refused(1500, 1.0)
+    forwarder.handle_kernel_mtu(1500, 1.0)
     assert forwarder.take_actions() == [SetMtu(1438, False), SendSpecial(1452, df=True)]
     assert forwarder.degraded(1.0) == "searching for the path MTU"
     forwarder.control(MTU_ACK, b"\x05\x9e", 1.003)
@@ -263,7 +263,7 @@ def test_the_path_mtu_is_searched_when_the_probe_is_refused() -> None:
 
 def test_probes_measure_the_round_trip_unless_they_were_repeated() -> None:
     forwarder = _established()
-    forwarder.refused(1500, 0.0)
+    forwarder.handle_kernel_mtu(1500, 0.0)
     forwarder.control(MTU_ACK, b"\x05\x9e", 0.020)
     assert forwarder.rtt_s == pytest.approx(0.020)
     for number in range(1, 4):
@@ -355,9 +355,9 @@ def test_why_it_is_degraded() -> None:
 
 def test_a_path_too_narrow_for_tcp_is_named() -> None:
     forwarder = _established()
-    forwarder.refused(130, 0.0)
+    forwarder.handle_kernel_mtu(130, 0.0)
     assert "TCP" not in forwarder.degraded(1.0)
-    forwarder.refused(129, 1.0)
+    forwarder.handle_kernel_mtu(129, 1.0)
     assert forwarder.degraded(1.0) == ("path MTU 129 is too small for TCP: at least 130 are needed")
 
 
@@ -384,7 +384,7 @@ def test_two_forwarders_establish_a_connection(lost: float) -> None:
                     if (sent * 0.618) % 1 < lost:
                         continue
                     if action.length > 1452 and action.df:
-                        each.refused(1500, now)
+                        each.handle_kernel_mtu(1500, now)
                     elif action.uid is not None:
                         other.heartbeat(action.uid, *homes[each], now)
                     elif not action.df:
@@ -434,7 +434,7 @@ def test_nothing_that_a_neighbour_does_breaks_it(
             case "mtu":
                 forwarder.mtu_test(one, now)  # type: ignore[arg-type]
             case "refused":
-                forwarder.refused(one, now)  # type: ignore[arg-type]
+                forwarder.handle_kernel_mtu(one, now)  # type: ignore[arg-type]
             case "handle_kernel_mtu":
                 forwarder.handle_kernel_mtu(one, now)  # type: ignore[arg-type]
             case _:

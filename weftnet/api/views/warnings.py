@@ -10,14 +10,12 @@ from msgspec.structs import replace
 from weftnet.api.node_view import NodeView, Remedies
 from weftnet.api.views.connections import forwarders_by_peer
 from weftnet.base.names import format_peer
-from weftnet.contract.overlays import FAST
+from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, IpamView
 from weftnet.ipam.wire import ENTRIES_MAX
 
-#: The MTU of a bridge with Weave Net's fast datapath (docs/protocol/bridge.md#mtu).
-FAST_MTU: Final = 1376
 #: Most unreachable owners with a warning each.
 _OWNERS_MAX: Final = 3
 #: Addresses run low when less than this part of the range is free.
@@ -55,13 +53,13 @@ def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
         for each in view.membership.connections
         if each.fast and each.peer is not None and each.peer.octets not in probed
     ]
-    if fast and view.ready is not None and view.ready.mtu > FAST_MTU:
+    if fast and view.ready is not None and view.ready.mtu > WEAVE_NET_MTU:
         yield NodeWarning(
             WarningCode.PEER_MTU,
-            f"{', '.join(fast)}: with Weave's fast datapath a bridge takes packets of {FAST_MTU} "
-            f"bytes unless configured otherwise, and drops longer ones; this node sends up to "
-            f"{view.ready.mtu}",
-            view.remedies.set_mtu(FAST_MTU),
+            f"{', '.join(fast)}: with Weave's fast datapath a bridge takes packets of "
+            f"{WEAVE_NET_MTU} bytes unless configured otherwise, and drops longer ones; this node "
+            f"sends up to {view.ready.mtu}",
+            view.remedies.set_mtu(WEAVE_NET_MTU),
         )
 
 

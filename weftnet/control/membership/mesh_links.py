@@ -86,7 +86,7 @@ class Link:
         """True if a restarted router may continue with the connection."""
         return not self.key and self.established and self.acked
 
-    def connection(self, mtu: int) -> Connection:
+    def connection(self) -> Connection:
         """Return the connection as it is sent to the router."""
         return Connection(
             peer=self.peer.octets,
@@ -94,7 +94,6 @@ class Link:
             port=self.port,
             uid=self.uid,
             outbound=self.outbound,
-            mtu=mtu,
             conn=self.conn,
             established=self.established,
             acked=self.acked,
@@ -145,10 +144,6 @@ class MeshLinks:
         self._parents: dict[PeerName, PeerName] = {}
         self._kept: _Topology | None = None
         self.routes_changed()  # our own broadcasts have no receivers yet, which a report shows
-
-    def link(self, conn: int) -> Link | None:
-        """Return the sleeve side of a connection, None if there is none."""
-        return self._links.get(conn)
 
     # --- from the mesh ---------------------------------------------------------------------------
 
@@ -256,7 +251,7 @@ class MeshLinks:
         self._aborted.clear()
         return taken
 
-    def snapshot(self, *, mtu: int = 0) -> Snapshot:
+    def snapshot(self) -> Snapshot:
         """Return the current peers, connections and routes, which use existing connections only."""
         mesh = self._mesh
         topology = self._topology()
@@ -268,7 +263,7 @@ class MeshLinks:
             sealed=mesh.options.password is not None,
             peers=topology.peers,
             connections=tuple(
-                link.connection(mtu) for link in sorted(links, key=lambda link: link.peer)
+                link.connection() for link in sorted(links, key=lambda link: link.peer)
             ),
             unicast=topology.unicast,
             broadcast=topology.broadcast,
