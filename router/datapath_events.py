@@ -54,9 +54,8 @@ class DatapathEvents:
                     "kernel refuses UDP segments; datagrams are sent one by one",
                     extra=kv(addr=event.addr, err=event.err),
                 )
-                self._connections.refresh_kernel_mtu(
-                    event.forwarder
-                )  # the path's MTU may be the reason
+                # the path's MTU may be the reason
+                self._connections.refresh_kernel_mtu(event.forwarder)
 
     def handle_vxlan_heartbeat(self, fast: FastPath, event: Event) -> None:
         """Handle a heartbeat that the kernel has passed up."""

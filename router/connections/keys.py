@@ -65,7 +65,7 @@ class ForwarderKeys:
         return self._frame(message)
 
     def timeout(self, now: float) -> bytes:
-        """Do what is due; return the frame to send, or b""."""
+        """Advance the renewal at its deadline; return the frame to send, or b""."""
         if now < self.paused_until:
             return b""
         message = self.renewal.timeout(now)

@@ -7,7 +7,7 @@ is read
 - whenever a datagram is refused as too long (the sender then gets an ICMP error for each frame);
 - every RECHECK_S while it is lower than it was, because a path may grow again.
 
-Mesh connections find theirs by tests that the neighbour acknowledges
+Mesh connections find their MTU by tests that the neighbour acknowledges
 (:mod:`weftnet.router.connections.connections`).
 Ref: docs/protocol/sleeve.md#overhead, docs/protocol/sleeve.md#mtu-of-a-path.
 """

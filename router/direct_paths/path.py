@@ -37,7 +37,7 @@ FRAME_LEN: Final = _FRAME.size
 #: The first requests pass our own NAT and end behind it. If they reached the peer's NAT before its
 #: own datagrams have left, a NAT that accepts strangers would give these another port.
 PUNCH_TTL: Final = 2
-#: The time for which that holds. The answerer has to wait until its answer has arrived.
+#: The time for which requests have that TTL. The answerer has to wait until its answer has arrived.
 OFFERER_PUNCH_S: Final = 0.05
 ANSWERER_PUNCH_S: Final = 1.0
 #: The interval of requests without a response, and the time after which probing fails.
@@ -70,11 +70,11 @@ class Kind(enum.IntEnum):
 class Flag(enum.IntFlag):
     """What the sender of a message says about its end of the path."""
 
-    #: It accepts frames from the address to which it sends the message.
+    #: The sender accepts frames from the address to which it sends the message.
     USE = 1
-    #: Its kernel could forward the frames by VXLAN.
+    #: The sender's kernel could forward the frames by VXLAN.
     VXLAN = 2
-    #: VXLAN heartbeats arrive there.
+    #: VXLAN heartbeats arrive at the sender.
     HEARD = 4
 
 
@@ -105,7 +105,7 @@ class State(enum.Enum):
 
 
 class Outgoing(NamedTuple):
-    """A message to send; with ``ttl`` 0 it has the usual one."""
+    """A message to send; with ``ttl`` 0 it has the socket's TTL."""
 
     message: Message
     to: Endpoint
@@ -234,7 +234,7 @@ class Path:
         self.state = State.CLOSED
 
     def timeout(self, now: float) -> None:
-        """Do everything whose time has come."""
+        """Send the requests and MTU tests that are due, and close an idle or silent path."""
         if now >= self._used_at + IDLE_S:
             self.close()
         elif now >= self._give_up_at:

@@ -51,7 +51,7 @@ class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
 
     The network namespace is given by ``netns``, a path on the host, or by ``pid``. ``addresses``
     are SPECs; without any the container gets an address of the default subnet. ``bridge`` "" is the
-    node's. With ``runtime`` the attachment lasts; for it, ``hosts`` and ``aliases`` see
+    node's. With ``runtime`` the attachment is persistent; for that, ``hosts`` and ``aliases`` see
     :class:`weftnet.containers.persistent.entries.Entry`.
     """
 

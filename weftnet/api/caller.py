@@ -38,7 +38,7 @@ _STATE: Final = "weft_caller"
 _UCRED: Final = struct.Struct("3i")
 #: SO_PEERGROUPS of <asm-generic/socket.h>, which the socket module does not name.
 _SO_PEERGROUPS: Final = 59
-#: Python's getsockopt has room for so many; of a process in more only the first group counts.
+#: Python's getsockopt returns at most so many groups; with more, only the primary group counts.
 _GROUPS_MAX: Final = 256
 _GROUP: Final = struct.Struct("i")
 
@@ -115,7 +115,7 @@ class Caller:
         """The client's user on either kind of socket, None if it is not known."""
         return self.user if self.credentials is None else self.credentials.uid
 
-    def left(self) -> None:
+    def disconnected(self) -> None:
         """Cancel the waiting requests of a client that has disconnected."""
         self.gone = True
         for scope in self.scopes:
@@ -181,7 +181,7 @@ class CallerProtocol(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the client's waiting requests."""
-        self._caller.left()
+        self._caller.disconnected()
         super().connection_lost(exc)
 
 

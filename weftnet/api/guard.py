@@ -5,7 +5,7 @@ reaches it. So over TCP
 
 - a request must name an IP address or localhost as its host, which a page that rebinds its own name
   to 127.0.0.1 cannot;
-- a request that changes something must not come from a page (a form posted across sites carries
+- a request that changes something must not come from a web page (a form posted across sites has
   Origin), and on this host only root, our own user and members of ``--http-group`` may send it.
 
 Other hosts reach the API only if ``--http-addr`` names an address of the network. They may read

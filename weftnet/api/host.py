@@ -7,7 +7,7 @@
     GET    /expose                             JSON list of what is exposed
 
 An address is of either family, and one of the range stands for its mapped address, too.
-SPEC: see :mod:`host.address_spec`; none: the default subnet. A POST that waits for allocation is
+SPEC: see :mod:`weftnet.host.address_spec`; none: the default subnet. A POST that waits is
 withdrawn when its client disconnects. 400: the request is wrong; 503: the host or the allocator
 cannot do it now.
 

@@ -5,7 +5,7 @@ another reason (the container died, IPAM was shut down) gets status 200 with ``c
 clients of Weave Net expect.
 
     400  the request is wrong, or a claim or a release cannot be granted
-    503  nothing came within ``timeout`` seconds, or the disk did not take it: try again
+    503  no address within ``timeout`` seconds, or the disk write failed: try again
 
 Weave Net does not have ``timeout=SECONDS``, for requests that wait, ``force=true``, to take over a
 peer that is reachable, and ``lasting=true``, for a node that leaves until ``POST /peer``.

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 class MetricsPorts:
     """The addresses for metrics: ``sockets`` listen on the free ones, ``taken`` are the others.
 
-    In a pod, one is left out if ``--status-addr`` holds its port, since that serves metrics too.
+    In a pod, an address is left out if ``--status-addr``, which serves metrics too, has its port.
 
     Raises:
         ConfigError: an address is malformed, not one of this host, or taken outside of a pod.

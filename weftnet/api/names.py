@@ -8,7 +8,7 @@
     GET    /dns-args                 options for podman and Docker
 
 A name outside of the domain is ignored, and the status is 204 all the same. Weave Net does not have
-the second and the last request. 503: no address is served now, or the disk did not take the change.
+the second and the last request. 503: no address is served now, or the disk write failed.
 
 Source of truth: docs/reference/http-api.md#dns, vectors ``http_api_samples.json``.
 """

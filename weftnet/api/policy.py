@@ -111,9 +111,9 @@ def _query_routes(queries: LiveQueries | None) -> list[Route]:
 
 
 class DenialAccess:
-    """This node's denials and the cluster's, with the tokens for them; these end with the process.
+    """This node's denials and the cluster's, with access tokens that end with the process.
 
-    A token is its expiry and a MAC of that, so none is stored.
+    A token is its expiry and a MAC of the expiry, so no token is stored.
     """
 
     def __init__(self, own: Denials, cluster: ClusterWatch) -> None:

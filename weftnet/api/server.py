@@ -37,7 +37,7 @@ HEAD_TIMEOUT_S: Final = 30.0
 
 log = logging.getLogger(__name__)
 
-#: Time for which a client that was turned away is named in the status.
+#: Time for which a client that was refused is named in the status.
 SHOWN_S: Final = 600.0
 #: Refused connections that stay open until the client has read the response, and for how long.
 _LINGERING_MAX: Final = 8
@@ -141,7 +141,7 @@ class CountedProtocol(CallerProtocol):
             self._shares.refuse(transport)
 
     def data_received(self, data: bytes) -> None:
-        """Parse bytes; any of them stop uvicorn's timer for idle connections."""
+        """Parse bytes, and time the request's head, since any byte stops uvicorn's idle timer."""
         super().data_received(data)
         if self.cycle is None or self.cycle.response_complete:
             self._await_head()

@@ -46,8 +46,8 @@ def _timestamp(record: logging.LogRecord) -> str:
 
 def _origin(record: logging.LogRecord) -> str:
     """Return ``package.module`` of the logger, without the subpackages between the two."""
-    room, *inside = record.name.removeprefix("weftnet.").split(".")
-    return ".".join((room, *inside[-1:]))
+    package, *inside = record.name.removeprefix("weftnet.").split(".")
+    return ".".join((package, *inside[-1:]))
 
 
 def _quoted(value: object) -> str:

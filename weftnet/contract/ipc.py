@@ -81,8 +81,8 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     arrives. ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that
     are too long and sends no error; ``bridge_mtu`` is that bridge's likely MTU, 0 for no limit.
 
-    ``trusted`` are the subnets because of which a network with a password sends these datagrams in
-    clear. No address outside them may be used.
+    ``trusted`` are the subnets because of which a network with a password sends these datagrams
+    unencrypted. No address outside these subnets may be used.
 
     ``cipher`` is a label of :class:`weftnet.crypto.ciphers.Cipher` ("none", "secretbox",
     "aes-256-gcm") and ``key`` its 32 bytes, empty without encryption; ``repr`` does not show the
@@ -339,7 +339,7 @@ class RemoteAddress(msgspec.Struct, frozen=True, tag="address"):
 
 
 class PathWanted(msgspec.Struct, frozen=True, tag="path?"):
-    """An event: frames for ``peer`` are relayed. ``failures`` counts the last attempts in vain."""
+    """An event: frames for ``peer`` are relayed. ``failures`` counts failed attempts in a row."""
 
     peer: NameBytes
     failures: int = 0
@@ -364,7 +364,7 @@ class Listeners(msgspec.Struct, frozen=True, tag="listeners"):
 
 
 class AddressesClaimed(msgspec.Struct, frozen=True, tag="claimed"):
-    """An event: these numbers of our space were used with other MACs than the derived ones."""
+    """An event: these addresses of our space were used with other MACs than the derived ones."""
 
     numbers: tuple[_Uint32, ...]
 

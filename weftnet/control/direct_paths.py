@@ -57,7 +57,7 @@ _Addresses = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=ADDRESSES_MAX)
 #: The time for which an answer is awaited, and the number of offers before the router is notified.
 ANSWER_WAIT_S: Final = 2.0
 OFFERS_MAX: Final = 3
-#: The time after an agreement in which a request of the router may still be from before it.
+#: The time after an agreement in which a request of the router may predate the agreement.
 _CROSSING_S: Final = 0.5
 _PEERS_MAX: Final = 16_384
 _PROOF_LEN: Final = 8
@@ -193,7 +193,7 @@ class ReflexiveAddresses:
 
 
 class _Sent(NamedTuple):
-    """An offer that waits for its answer, and its number in a row."""
+    """An offer that waits for its answer, and the number of the attempt."""
 
     offer: Offer
     encoded: bytes
@@ -357,7 +357,7 @@ class PathOffers:
         """Return the password for a path; b"" if neither end has one.
 
         Raises:
-            RemoteProtocolError: the ends have different ones.
+            RemoteProtocolError: the ends have no password in common.
         """
         for each in self._passwords:
             if _proof(each, theirs.public) in theirs.passwords:

@@ -155,12 +155,12 @@ class Receivers:
             self._set_owner(entry.token, entry.peer)
 
     def set_peers(self, peers: Mapping[PeerName, PeerInfo]) -> None:
-        """Follow the records of the other peers; the caller gives the mapping up."""
+        """Follow the records of the other peers; the mapping is kept, not copied."""
         self._compare(self._peers, peers, _of_peer)
         self._peers = peers
 
     def set_lists(self, lists: Lists) -> None:
-        """Follow the lists of the channel ``WeftOutside``; the caller gives the mapping up."""
+        """Follow the lists of the channel ``WeftOutside``; the mapping is kept, not copied."""
         self._compare(self._lists, lists, _of_list)
         self._lists = lists
 
@@ -225,8 +225,8 @@ class FloodService:
         self._is_large = self._has_old_peers = False
         self._records_changed = self._lists_changed = True
         #: Whether the connected router can limit floods; None without one.
-        self._router_can: bool | None = None
-        #: What that router has; both None while it floods everything.
+        self._router_can_limit: bool | None = None
+        #: The state in that router; both None while it floods everything.
         self._settings: FloodSettings | None = None
         self._receivers: Receivers | None = None
         self._listeners = _STARTING
@@ -269,7 +269,7 @@ class FloodService:
 
     def set_router(self, can_limit: bool | None) -> None:
         """Follow the router's link: whether a new one can limit floods, or None when it is lost."""
-        self._router_can = can_limit
+        self._router_can_limit = can_limit
         self._settings = self._receivers = None
         self._listeners = _STARTING
         if can_limit is not None:
@@ -309,7 +309,7 @@ class FloodService:
         """Bring router and record in line with the inputs."""
         limit, count = self._options.flood_limit, len(self._mesh.peers)
         self._is_large = limit > 0 and count > (limit * 3 // 4 if self._is_large else limit)
-        if self._is_large and self._router_can:
+        if self._is_large and self._router_can_limit:
             self._update_router(count)
         elif self._settings is not None:
             log.info("floods are no longer limited", extra=kv(peers=count))
@@ -351,7 +351,7 @@ class FloodService:
             snoops=not self._why_not_snooping(),
         )
         if self._ipam is None:
-            return settings  # no address has a known host, so a rate limit would cut off all
+            return settings  # no address has a known host, so a rate limit would hit all requests
         start, end = self._ipam.universe.range
         prefix = self._plan.prefix
         return msgspec.structs.replace(
@@ -376,7 +376,9 @@ class FloodService:
             return "--flood-limit is 0"
         if not self._is_large:
             return f"the network has no more than {self._options.flood_limit} peers"
-        return "the router is older than control" if self._router_can is False else _STARTING.reason
+        if self._router_can_limit is False:
+            return "the router is older than control"
+        return _STARTING.reason
 
     def _why_multicast_flooded(self) -> str:
         if self._options.no_multicast_snooping:

@@ -1,7 +1,7 @@
-"""The link between the ring and the history of MAC addresses, here and at the peers of donations.
+"""The history of derived MAC addresses: kept in step with the ring, and sent with donations.
 
 The history is stored at a clean stop, with the versions of this peer's pieces of the ring. Every
-allocation raises one of these. So the history is void if any other run has allocated since, be it
+allocation raises such a version. So the history is void if any other run has allocated since, be it
 one that crashed or one of a release that gives containers random MAC addresses.
 
 Source of truth: docs/protocol/floods.md#mac-addresses.
@@ -70,7 +70,7 @@ class HistoryKeeper:
             connection.execute(SET_SETTING, (_SETTING, msgspec.json.encode(stored).decode()))
 
     def set_owned(self, ranges: list[Range]) -> None:
-        """Follow this peer's space; tell new owners of its parts which addresses are unused."""
+        """Follow this peer's space; notify new owners of the unused addresses in their parts."""
         if not (lost := RangeSet(self._macs.set_owned(ranges))):
             return
         by_owner: defaultdict[int, list[Range]] = defaultdict(list)

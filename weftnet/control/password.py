@@ -124,7 +124,7 @@ def find_password(file: Path | None, environ: Mapping[str, str]) -> Password:
 def check_password(
     options: ControlOptions, password: Password, *, was_encrypted: bool = False
 ) -> None:
-    """Check that a node which will not encrypt is meant not to.
+    """Check that a node runs unencrypted only if the user intends that.
 
     ``was_encrypted`` is evidence of an earlier password besides the node's record.
 
@@ -173,7 +173,7 @@ def is_guessable(value: bytes) -> bool:
 
 
 def _guessable(value: bytes, subject: str) -> tuple[NodeWarning, ...]:
-    """Warn of a guessable password. Every local user may read this, so the reason stays open."""
+    """Warn of a guessable password. Every local user may read this, so it names no reason."""
     if not is_guessable(value):
         return ()
     text = f"{subject} can be guessed: it is shorter than {_STRONG_LEN} characters, "

@@ -64,8 +64,8 @@ def clean(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
 
 
 async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
-    """Do the same as :func:`clean`, on an event loop."""
-    # links before rules: without those, a datapath of Weave Net would forward frames unencrypted
+    """Remove what a node has created for a bridge, like :func:`clean` but on an event loop."""
+    # links before rules: without its rules, Weave Net's datapath would forward frames unencrypted
     steps: list[Callable[[], Awaitable[list[str]]]] = [
         partial(anyio.to_thread.run_sync, _remove_flow_filters, bridge),
         partial(anyio.to_thread.run_sync, _remove_links, bridge, keep),
@@ -93,8 +93,8 @@ def _remove_flow_filters(bridge: str) -> list[str]:
     with netlink("remove filters of", bridge) as ip:
         found = find_link(ip, bridge)
         masters = (0, found["index"] if found else 0)
-        places = {link["index"] for link in ip.get_links() if _master(link) in masters}
-    remove_filters(lambda index, _: index in places)
+        indexes = {link["index"] for link in ip.get_links() if _master(link) in masters}
+    remove_filters(lambda index, _: index in indexes)
     return []
 
 

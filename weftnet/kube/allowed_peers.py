@@ -71,7 +71,7 @@ class Known(msgspec.Struct, frozen=True):
 
 
 class AllowedPeers:
-    """The rule. ``networks`` is the value of ``ALLOWED_PEERS``; ``now`` is always Unix time."""
+    """The rule for admission. ``networks`` is ``ALLOWED_PEERS``; ``now`` is always Unix time."""
 
     def __init__(self, networks: tuple[Network, ...] | None, known: Known) -> None:
         self.networks = networks
@@ -115,7 +115,7 @@ class AllowedPeers:
         self.keep(ip for ip in addresses if self._is_on_trial(ip, now))
 
     def keep(self, addresses: Iterable[str]) -> None:
-        """Keep outside peers for good; without the list of Nodes, none can be told from a Node."""
+        """Keep outside peers permanently, once the Nodes are listed and can be excluded."""
         if self._ever_nodes is not None:
             kept = self.known.kept
             new = sorted(set(addresses) - kept - self._ever_nodes)[: max(0, KEPT_MAX - len(kept))]

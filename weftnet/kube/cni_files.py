@@ -115,16 +115,16 @@ class CniFiles:
         self._write_list(into)
 
     def _provide_plugins(self) -> None:
-        """Restore plugins that were deleted since the init container ran; look for the user's."""
+        """Restore plugins that were deleted since the init container ran; check the extra ones."""
         if self._plugins.is_dir():  # always so in a pod, where it is a volume
             paths = (self._plugins / name for name in (*install.NAMES, *install.OTHERS))
             into = install.Installed()
             self._restore({path for path in paths if not _exists(path)}, into)
             for line in into.done:
                 log.info("missing CNI plugin installed", extra=kv(what=line))
-        places = [self._plugins, *map(Path, filter(None, _cni_path().split(":")))]
+        directories = [self._plugins, *map(Path, filter(None, _cni_path().split(":")))]
         for name in (one["type"] for one in self._options.extra):
-            if not any(_exists(place / name) for place in places):
+            if not any(_exists(each / name) for each in directories):
                 raise ConfigError(
                     f"CNI_EXTRA_PLUGINS: the plugin {name} is not in {self._plugins}; install it "
                     "on the host, or remove it from the variable"

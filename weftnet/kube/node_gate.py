@@ -77,7 +77,7 @@ ANNOTATION: Final = "weft/outside-peers"
 
 
 class Refusals:
-    """The recent refusals."""
+    """The connections that were recently refused for their address."""
 
     def __init__(self) -> None:
         self._named: dict[str, float] = {}
@@ -139,7 +139,7 @@ class NodeGate:
     async def accept(self, ip: str) -> bool:
         """Decide about an inbound connection; wait briefly for the Node of an unknown address."""
         if not self.admits(ip) and self._held < _HELD_MAX:
-            self._wants_sharing.set()  # other nodes may have kept it
+            self._wants_sharing.set()  # other nodes may have kept this peer
             self._held += 1
             with anyio.move_on_after(HOLD_S):
                 while not self.admits(ip):
@@ -153,7 +153,7 @@ class NodeGate:
         return False
 
     def source(self, ip: str) -> str:
-        """Return the Node's address if another Node would refuse the one of the host's route."""
+        """Return this Node's address if the Node at ``ip`` would refuse the route's source."""
         own = self._nodes.own
         if own is None or ip not in self._rule.known.nodes:
             return ""

@@ -66,7 +66,7 @@ class PolicyPart:
         state, resolvers = Path(options.db_prefix).parent, options.policy_resolvers.split(",")
         self.service = PolicyService(
             PolicySettings(kube.api, options.bridge, state, modes, canonical_addresses(resolvers)),
-            lambda on_news: PodChannel(mesh.node, on_news),
+            lambda on_update: PodChannel(mesh.node, on_update),
             self,
         )
         own = self.service.denials
@@ -121,7 +121,7 @@ class PolicyPart:
         """Delete the conntrack entries of new pods' addresses, and apply their ports' rules."""
         addresses = [address for pod in pods for each in pod for address in each.addresses]
         await anyio.to_thread.run_sync(delete_address_flows, addresses)
-        # last, because the host has begun with it by itself at the attachment
+        # last, since the attachment has already started to apply these rules
         await self._host.apply_ports(self._attachments.registry.ports())
 
     async def _end_connections(self) -> None:
@@ -145,7 +145,7 @@ class PolicyPart:
         self.service.set_attached(map(_attached, self._attachments.registry.records))
 
     def own_addresses(self) -> tuple[tuple[str, ...], list[str]]:
-        """Return its Node's address in each family, and the host's in the pod network."""
+        """Return this Node's address in each family, and the host's in the pod network."""
         first = self._kube.node_address
         own = (each for each in self._kube.nodes() if first and each.address == first)
         listed = canonical_addresses([first, *(one for each in own for one in each.addresses)])

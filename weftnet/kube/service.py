@@ -221,7 +221,7 @@ class KubeService:
             )
 
     def _cluster_warnings(self) -> Iterator[NodeWarning]:
-        """Yield the breaches of what the pod network needs of the cluster."""
+        """Yield warnings about overlapping ranges, and about this Node's address and podCIDR."""
         nodes = self._cluster.nodes
         yield from (each.warning for each in self._range_check.overlaps(nodes.values()))
         if (own := nodes.get(self._settings.node)) is None:

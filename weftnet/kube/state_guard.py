@@ -90,7 +90,7 @@ class StateGuard:
         self._event = ""
         self._confirmed = anyio.Event()
         if self._record is not None:
-            with ThreadPoolExecutor(1) as pool:  # this thread's event loop is busy with us
+            with ThreadPoolExecutor(1) as pool:  # this thread's event loop is blocked by this call
                 pool.submit(self._check_at_start, self._record).result()
 
     @property
@@ -126,7 +126,7 @@ class StateGuard:
                 events = NodeEvents(self._api, self._settings.node)
                 await events.record("StateSetAside", message, verdict.node_uid, warning=True)
             known = verdict.owner.authorities
-            while read_authorities(self._api.server) == known:  # noqa: ASYNC110  it is a file
+            while read_authorities(self._api.server) == known:  # noqa: ASYNC110  polls a file
                 await anyio.sleep(_POLL_S)
 
     def _check_at_start(self, record: _Record) -> None:
@@ -134,10 +134,10 @@ class StateGuard:
         timeout_s = _SUSPICIOUS_START_S if suspicion else _START_S
         verdict = None if record.foreign else anyio.run(self._ask, record.owner, timeout_s)
         if foreign := record.foreign if verdict is None else verdict.foreign:
-            place = set_aside(self._options, self._settings.networks)
+            directory = set_aside(self._options, self._settings.networks)
             self._record = None
-            self._event = f"the node starts afresh; its state was moved to {place}: {foreign}"
-            log.warning("state set aside", extra=kv(to=place, reason=foreign))
+            self._event = f"the node starts afresh; its state was moved to {directory}: {foreign}"
+            log.warning("state set aside", extra=kv(to=directory, reason=foreign))
         elif verdict is None:
             self._suspicion = suspicion
             for each in self.warnings():
@@ -209,7 +209,7 @@ def set_aside(options: ControlOptions, networks: Path) -> Path:
         _clear_host(options.bridge)
         with suppress(OSError):
             if install.is_managed((networks / install.CONFLIST).read_bytes()):
-                files.append(networks / install.CONFLIST)  # with it the Node would be Ready
+                files.append(networks / install.CONFLIST)  # or the Node would be Ready
     try:
         LastReady(options.control_socket.with_name(CNI_SOCKET)).forget()
         prefix = f"set-aside-{datetime.now(UTC):%Y%m%d}-"

@@ -152,7 +152,7 @@ def _hosts(view: NodeView, traffic: Mapping[str, Traffic]) -> list[Host]:
 
 
 def _describe(peer_path: PeerPath) -> Iterator[tuple[str, str]]:
-    """Yield how frames reach a peer, unless its connection says it all."""
+    """Yield how frames reach a peer, if they do not take its connection."""
     if peer_path.path is not None:
         yield "Direct path", "through a NAT" if peer_path.path.nat else "to the host's own address"
     if peer_path.via is not None:

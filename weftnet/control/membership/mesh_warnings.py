@@ -34,7 +34,7 @@ _EACH_MAX: Final = 3
 ESTABLISHED_WITHIN_S: Final = 5.0
 #: Longest time between two connections; a peer that stays down longer has another problem.
 _EXPIRY_S: Final = 30.0
-#: Most peers that an old router bears, since it connects to all.
+#: Most peers that an old router can handle, since it connects to all.
 OLD_ROUTER_PEERS_MAX: Final = 200
 
 _PREFIX_OPTION: Final = "--ipalloc-range6"

@@ -374,7 +374,7 @@ def identify(table: StaticPeers, file: str, name: str | None, nick: str) -> Stat
 
 
 def connection_uid(one: PeerName, other: PeerName) -> int:
-    """Return a 64-bit number for a link, the same at both ends; heartbeats carry it."""
+    """Return a 64-bit number for a link, the same at both ends; heartbeats contain it."""
     low, high = sorted((one, other))
     digest = hashlib.sha256(b"weft static link" + low.octets + high.octets).digest()
     return int.from_bytes(digest[:8], "big")

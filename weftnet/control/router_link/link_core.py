@@ -317,7 +317,7 @@ class LinkCore:
         return self._to_router(encode(message)) if knows_paths else []
 
     def send_floods(self, message: FloodUpdate) -> list[Action]:
-        """Pass an update on, if the router knows such; none may be lost."""
+        """Pass an update on, if the router can limit floods; no update may be lost."""
         if self._router is None or not self.limits_floods:
             return []
         return [Send(self._router, encode(message))]

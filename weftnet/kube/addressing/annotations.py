@@ -44,9 +44,9 @@ _POD: Final = "the pod"
 
 #: For this long after its pod has gone, no other pod gets the address by asking for it.
 EXCLUSIVE_S: Final = 60.0
-#: For this long it is not allocated.
+#: For this long after its pod has gone, the allocator skips the address.
 RESERVED_S: Final = 3600.0
-#: The limit of leases without a pod in one namespace, since no quota counts these.
+#: The limit of leases without a pod in one namespace, since no quota counts such leases.
 VACANT_MAX: Final = 256
 
 

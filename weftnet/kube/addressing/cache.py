@@ -175,7 +175,7 @@ class AnnotationCache:
         """Return the annotations of a namespace.
 
         Raises:
-            ApiError: it is not known, cannot be requested, and others have annotations.
+            ApiError: the request for an unknown namespace failed, and other ones have annotations.
         """
         if (known := self._namespaces.items.get(name)) is not None:
             return known

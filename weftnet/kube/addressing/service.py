@@ -2,7 +2,8 @@
 
 The ring makes a fixed address unique: the pod's node claims it from its owner, who refuses while it
 is in use. Only the pod that has the address's lease may do without the consent of a dead owner.
-Kubernetes has one pod of a name at a time, so its predecessor was deleted, and no two nodes do so.
+Kubernetes has one pod of a name at a time, so the pod's predecessor was deleted, and no two nodes
+claim the address in this way.
 
 A pod gets the prefix length and the gateway of all pods, whatever its subnet. So the pod network
 stays one link, and routes, Services and masquerading need nothing for a subnet.
@@ -152,7 +153,7 @@ class AnnotatedPods:
         """Check that the pod ``key`` may claim an address; return whether its owner is dead.
 
         Raises:
-            ClaimConflictError: it may not.
+            ClaimConflictError: the address is, or may be, in use elsewhere.
         """
         addresses = spellings(addr, self._plan)
         for node in self._nodes():

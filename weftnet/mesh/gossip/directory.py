@@ -41,7 +41,7 @@ BROADCASTS_S: Final = (0.0, 2.0, 15.0, 75.0)
 #: Pauses before the requests to a peer without a record, and before it counts as an old router.
 #: The first leaves time for its broadcasts.
 PATIENCE_S: Final = (3.0, 3.0, 6.0, 3.0)
-#: Pause after which a peer is asked once more, in case it was only cut off for a while.
+#: Pause after which a peer is asked once more, in case it was only unreachable for a while.
 LAST_CALL_S: Final = 75.0
 #: Pause between rounds of requests or responses, and the most of each in a round.
 ROUND_S: Final = 0.5

@@ -60,7 +60,7 @@ class LoopGuard:
     def is_looping_broadcast(self, payload: bytes, now: float) -> bool:
         """Count a copy of a broadcast; return True if there were too many.
 
-        The neighbour tells nothing here, since some channels replace the data at every hop.
+        The neighbour proves nothing here, since some channels replace the data at every hop.
         """
         return not self._broadcasts.allow(str(hash(payload)), now)
 

@@ -1,6 +1,6 @@
 """The connections that a thin mesh gives up, and the channel ``WeftThin`` on which both ends agree.
 
-Each end tells the other what it needs the connection for, whenever that changes. So a connection
+Each end announces what it needs the connection for, whenever that changes. So a connection
 stays while the two see different topologies, or have different limits, and is not dialled again.
 
 Source of truth: docs/protocol/mesh.md#surplus-connections.
@@ -60,7 +60,7 @@ class Surplus:
         self._pause_s = _PAUSE_S
 
     def declare(self, connection: Connection, peer: PeerName, need: Need) -> None:
-        """Tell the other end what we need a connection for, unless it knows."""
+        """Announce what we need a connection for, if that has changed."""
         if self._ours.get(connection.ident, Need.MESH) is not need:
             envelope = Envelope(CHANNEL, self._peers.ourself.name, need.value, peer)
             if connection.queue.add_message(Tag.GOSSIP_UNICAST, encode_envelope(envelope)):

@@ -168,7 +168,7 @@ class ThinMesh:
         return distance if self.is_thin else checksum
 
     def plan(self, now: float) -> ThinTargets | None:
-        """Tell the neighbours what we need them for; return the targets, None in a full mesh."""
+        """Announce our need of each connection; return the targets, None in a full mesh."""
         size, was_thin = len(self._peers), self.is_thin
         self.is_thin = 0 < self.limit < size or (was_thin and size >= FULL_AGAIN * self.limit)
         if not self.is_thin:

@@ -141,7 +141,7 @@ class Matcher:
         return self._ranges(self._peer, "b", BLOCKS[self._family], ranges)
 
     def _own_host(self, blocks: list[Block]) -> Iterator[Match]:
-        """Yield the conditions for any address of this host; see :mod:`policy.rules.nodes`."""
+        """Yield the conditions for this host's addresses (:mod:`weftnet.policy.rules.nodes`)."""
         node = preferred(self._hosts.own, self._family)
         judged = [(each, judge_own_host(each, node, self._family)) for each in blocks]
         if any(has_all for _, has_all in judged):
