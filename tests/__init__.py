@@ -1,1 +1,1 @@
-"""Tests, laid out like the rooms they test."""
+"""Tests, laid out like the packages they test."""

@@ -1,4 +1,4 @@
-"""Which file is found, and which is refused."""
+"""The state file of Weave Net: its content, and the search for it."""
 
 from __future__ import annotations
 
@@ -8,11 +8,108 @@ from pathlib import Path
 
 import pytest
 
-from tests.migration.bolt_file import VALUES
+from tests.migration.bolt_file import CONTAINER, VALUES, VECTOR, bolt_file, owned
 from tests.migration.shapes import decoded, leave, names
 from weftnet.base.errors import ConfigError
+from weftnet.base.go import gob
+from weftnet.base.names import PeerName
 from weftnet.host.files import HostFiles
-from weftnet.migration.weave_file import WeaveStateFile, find, is_weave_state
+from weftnet.ipam.address import Cidr
+from weftnet.ipam.store import Allocation, Entry
+from weftnet.migration.bolt import BoltError
+from weftnet.migration.weave_file import WeaveState, WeaveStateFile, find, is_weave_state
+
+
+def held(cidr: str, ident: str, *, is_container: bool = False) -> Allocation:
+    addr, prefix_len = Cidr.parse(cidr)
+    return Allocation(addr, prefix_len, ident, is_container)
+
+
+def test_all_that_weave_net_stored() -> None:
+    first, second = 0xCE0100000001, 0xCE0200000002
+    state = decoded()
+    assert state.name == PeerName.parse(VECTOR["name"])
+    assert state.peers == ("192.0.2.1",)
+    assert state.ring is not None
+    assert state.ring.universe == Cidr.parse(VECTOR["range"]).range
+    assert state.ring.seeds == (first,)
+    assert state.ring.entries == (
+        Entry(Cidr.parse("10.40.0.0/32").addr, first, 5, 49149),
+        Entry(Cidr.parse("10.40.192.0/32").addr, second, 3, 2056),
+        Entry(Cidr.parse("10.40.200.9/32").addr, first, 1, 0),
+        Entry(Cidr.parse("10.40.200.10/32").addr, second, 0, 14326),
+    )
+    assert set(state.allocations) == {
+        held("10.40.0.1/16", "weave:expose"),
+        held("10.40.0.2/16", CONTAINER),
+        held("10.40.0.3/16", "10.40.0.3"),
+        held("10.40.200.9/24", "foo"),
+    }
+
+
+def test_our_writer_writes_what_weave_net_does() -> None:
+    assert set(decoded(ownedAddresses=owned(list(decoded().allocations))).allocations) == set(
+        decoded().allocations
+    )
+
+
+def test_several_addresses_and_containers_that_docker_knew() -> None:
+    allocations = [
+        held("10.40.0.9/16", "a", is_container=True),
+        held("192.168.7.1/24", "a", is_container=True),
+        held("0.0.0.0/0", "b"),
+    ]
+    assert list(decoded(ownedAddresses=owned(allocations)).allocations) == allocations
+
+
+def test_an_address_has_one_owner() -> None:
+    twice = owned([held("10.40.0.9/16", "a"), held("10.40.0.9/24", "b")])
+    assert list(decoded(ownedAddresses=twice).allocations) == [held("10.40.0.9/16", "a")]
+
+
+def test_without_a_ring_nothing_is_allocated() -> None:
+    fields = [("Start", gob.UINT), ("End", gob.UINT), ("Peer", gob.UINT)]
+    kind = gob.FIRST_TYPE_ID
+    numbers = map(gob.encode_uint, (0x0A280000, 0x0A290000, 0xCE0100000001))
+    empty = gob.define_struct(kind, "Ring", fields)
+    empty += gob.message(kind, gob.encode_fields(numbers))
+    for state in (decoded(ring=None), decoded(ring=empty)):
+        assert (state.ring, state.allocations) == (None, ())
+        assert state.name is not None
+
+
+@pytest.mark.parametrize("values", [{}, {b"version": b"\1\0"}])
+def test_a_router_that_never_had_peers_or_addresses(values: dict[bytes, bytes]) -> None:
+    assert WeaveState.decode(bolt_file(values)) == WeaveState()
+
+
+def test_a_missing_name_is_taken_from_the_ring() -> None:
+    assert decoded(peername=None) == decoded()
+
+
+def test_addresses_that_are_no_list() -> None:
+    kinds = gob.define_map(65, gob.STRING, 66, "") + gob.define_struct(
+        66, "", [("IsContainer", gob.BOOL), ("Cidrs", gob.INT)]
+    )
+    one = gob.encode_string("a") + gob.encode_fields((None, gob.encode_int(7)))
+    with pytest.raises(gob.GobError, match="expected a list of addresses"):
+        decoded(ownedAddresses=kinds + gob.message(65, b"\0\1" + one))
+
+
+@pytest.mark.parametrize("version", [None, b"", b"\2\0"])
+def test_an_unknown_format_is_refused(version: bytes | None) -> None:
+    with pytest.raises(BoltError, match="format"):
+        decoded(version=version)
+
+
+@pytest.mark.parametrize("key", ["ring", "peername", "directPeers", "ownedAddresses"])
+@pytest.mark.parametrize(
+    "value", [b"", b"\xff", gob.bytes_value(b"x"), gob.int_value(-3), gob.uint_value(1 << 60)]
+)
+def test_values_of_the_wrong_type_are_refused(key: str, value: bytes) -> None:
+    with pytest.raises(gob.GobError):
+        decoded(**{key: value})
+
 
 VOLUME = "var/lib/docker/volumes"
 

@@ -1,4 +1,4 @@
-"""Warnings about neighbours: as long as it is so, and no longer."""
+"""Warnings about peers, and about recent events."""
 
 from __future__ import annotations
 
@@ -8,9 +8,17 @@ from tests.sim.mesh.net import Net, name_of
 from tests.sim.mesh.thin import start
 from weftnet.base.names import PeerName
 from weftnet.cli.commands.ipam import silent_targets
-from weftnet.contract.warnings import WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership import mesh_warnings
-from weftnet.control.membership.mesh_warnings import SilentNeighbours, old_routers
+from weftnet.control.membership.mesh_warnings import (
+    REFUSED_MAX,
+    SAME_PASSWORD,
+    WARNING_S,
+    WARNINGS_MAX,
+    RecentWarnings,
+    SilentNeighbours,
+    old_routers,
+)
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
 
@@ -79,3 +87,52 @@ def test_rmpeer_names_the_unreachable_targets() -> None:
 
 def test_a_node_without_connections_has_no_silent_targets() -> None:
     assert silent_targets({"Connections": None, "Targets": None}) == []
+
+
+def add(recent, text, now):
+    recent.add(NodeWarning(WarningCode.NAME_COLLISION, text), now)
+
+
+def texts(recent, now):
+    return [str(each) for each in recent.current(now)]
+
+
+def test_a_warning_expires_after_its_last_event():
+    recent = RecentWarnings()
+    add(recent, "once", 0.0)
+    add(recent, "again", 0.0)
+    add(recent, "again", 100.0)
+    assert texts(recent, WARNING_S - 1) == ["once", "again"]
+    assert texts(recent, WARNING_S) == ["again"]
+    assert texts(recent, WARNING_S + 100) == []
+
+
+def test_the_number_of_warnings_is_limited():
+    recent = RecentWarnings()
+    for number in range(100):
+        add(recent, f"text {number}", 0.0)
+    assert len(texts(recent, 1.0)) == WARNINGS_MAX
+    add(recent, "later", WARNING_S)
+    assert texts(recent, WARNING_S) == ["later"]
+
+
+def test_peers_with_another_password_share_one_warning():
+    recent = RecentWarnings()
+    assert recent.refused("192.0.2.7", 0.0)
+    assert not recent.refused("192.0.2.7", 1.0)
+    assert recent.refused("192.0.2.10", 2.0)
+    assert texts(recent, 3.0) == [
+        f"refused for another password, or for none: 192.0.2.10, 192.0.2.7; {SAME_PASSWORD}"
+    ]
+    assert texts(recent, WARNING_S + 2) == []
+
+
+def test_many_rejected_peers_do_not_hide_other_warnings():
+    recent = RecentWarnings()
+    add(recent, "something else", 0.0)
+    new = [recent.refused(f"192.0.2.{number}", 0.0) for number in range(100)]
+    assert sum(new) == REFUSED_MAX
+    other, refused = texts(recent, 1.0)
+    assert other == "something else"
+    assert refused.endswith(f" and others; {SAME_PASSWORD}")
+    assert refused.count("192.0.2.") == REFUSED_MAX

@@ -1,4 +1,4 @@
-"""Which status each error has on which page, as clients know them."""
+"""Which status each error has at which endpoint, as clients know them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Address allocation on pages: status, report and metrics in the original's words."""
+"""Address allocation in status, report and metrics in the original's words."""
 
 from __future__ import annotations
 

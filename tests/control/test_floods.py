@@ -1,12 +1,39 @@
-"""The router gets only the changed entries of its table of receivers."""
+"""The groups that a peer publishes, and the router's table of receivers."""
 
 from __future__ import annotations
 
+import random
+
 from weftnet.base.names import PeerName
 from weftnet.contract.floods import Receives
-from weftnet.control.floods import CHANNEL, Receivers, encode_groups
+from weftnet.control.floods import BURST, CHANNEL, NARROWING_S, OwnGroups, Receivers, encode_groups
 from weftnet.ipam.store import Change, Entry
 from weftnet.mesh.gossip.peer_info import PeerInfo
+
+
+def test_joins_are_published_at_once_and_leaves_later() -> None:
+    own = OwnGroups()
+    for count in range(BURST + 1):
+        own.update(frozenset(range(count)), 0)
+        assert own.published == set(range(count))
+    own.update(frozenset(), 1)
+    assert (own.published, own.deadline) == (set(range(BURST)), NARROWING_S)
+    own.update(frozenset({99}), 2)
+    assert own.published is None
+    own.update(frozenset({99}), own.deadline)
+    assert own.published == {99}
+
+
+def test_no_container_makes_the_record_change_without_bound() -> None:
+    own, rng, changes, minutes = OwnGroups(), random.Random(1), 0, 10
+    for tick in range(minutes * 60 * 20):
+        wanted = None if rng.random() < 0.001 else frozenset(rng.sample(range(9), rng.randrange(3)))
+        before = own.published
+        own.update(wanted, tick / 20)
+        changes += own.published != before
+        assert own.published is None or (wanted is not None and wanted <= own.published)
+    assert minutes < changes <= BURST + 10 * minutes
+
 
 ONE, TWO = (PeerName.from_int(number) for number in (1, 2))
 

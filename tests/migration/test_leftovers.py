@@ -1,23 +1,28 @@
-"""Removal of rules that a stopped Weave Net left; similar rules of others stay."""
+"""Removal of what a stopped Weave Net left, and its order; similar rules of others stay."""
 
 from __future__ import annotations
 
 import re
+from functools import partial
 
 import anyio
 import pytest
 from pyroute2 import IPSet
 
 from tests import weave_host
-from tests.host.firewall.weave_rules import FILTER, NAT
-from tests.host.netns_host import sh
+from tests.host.netns_host import in_netns, sh
+from tests.migration.weave_rules import FILTER, NAT
 from tests.native.namespace import in_new_netns
-from weftnet.base.errors import NetlinkError
+from tests.waiting import until
+from weftnet.base.errors import NetlinkError, NftError
 from weftnet.control import reset
 from weftnet.doctor import examination as doctor
 from weftnet.doctor.check import WARN
 from weftnet.doctor.examination import DoctorOptions
+from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.ruleset import HostRules
 from weftnet.migration import leftovers
+from weftnet.migration.leftovers import clean_up
 
 #: Somebody else's.
 OTHERS = """
@@ -149,3 +154,26 @@ def test_a_set_that_others_use_is_named_and_the_rest_goes() -> None:
     with pytest.raises(NetlinkError, match="ipsets weaver-no-masq-local: a rule still uses"):
         reset.clean("weave")
     assert sh("ipset list -name").split() == ["weaver-no-masq-local"]
+
+
+@in_netns
+async def test_ipsec_waits_for_the_router_and_masquerade_for_the_nodes_own() -> None:
+    weave_host.add_rules(weave_host.HOST)
+    weave_host.add_ipsec()
+    router_ready = anyio.Event()
+    refused = Firewall(HostRules(docker_bridge="far too long for an interface"))
+    with pytest.raises(NftError):
+        await refused.reconcile()
+    assert refused.problem
+    async with anyio.create_task_group() as tasks:
+        run = partial(clean_up, "weave", router_ready, [refused.applied.wait], filters=True)
+        tasks.start_soon(run)
+        await anyio.sleep(0.5)
+        assert "WEAVE-IPSEC-OUT-MARK" in sh("iptables-save")
+        router_ready.set()
+        await until(lambda: sh("ip xfrm policy") == "", "the policy goes")
+        await anyio.sleep(0.5)
+        assert "0x20000" not in sh("iptables-save")
+        assert "MASQUERADE" in sh("iptables-save")
+        await refused.apply(HostRules())
+    assert "WEAVE" not in sh("iptables-save")

@@ -1,4 +1,4 @@
-"""A page that anybody may request costs a bounded share of the CPU time."""
+"""A response that anybody may request costs a bounded share of the CPU time."""
 
 from __future__ import annotations
 

@@ -1,1 +1,0 @@
-"""Tests of the negotiation of direct paths."""
