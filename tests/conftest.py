@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import gc
 import os
+import pkgutil
+import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -18,6 +20,10 @@ from hypothesis import settings
 
 from tests.tiers.suites import SYSTEM_DIRECTORIES
 from tests.tree import ROOT
+
+# Failed assertions show their values in support modules too. Imported ones cannot be rewritten.
+_MODULES = {each.name for each in pkgutil.iter_modules([str(ROOT / "tests")], "tests.")}
+pytest.register_assert_rewrite(*(_MODULES - sys.modules.keys()))
 
 # programs that the set-up has unpacked, behind those of the machine
 os.environ["PATH"] += f"{os.pathsep}{ROOT / 'build' / 'bin'}"
