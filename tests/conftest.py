@@ -9,6 +9,7 @@ Async tests carry ``@pytest.mark.anyio`` and run on plain asyncio and on uvloop.
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import pkgutil
 import sys
@@ -48,6 +49,16 @@ def _collected() -> Iterator[None]:
     """Collect a test's garbage at its end, so that warnings about it do not hit a later test."""
     yield
     gc.collect()
+
+
+@pytest.fixture(autouse=True)
+def _restore_root_logger() -> Iterator[None]:
+    """Undo the set-up of logging by a command that ran in this process."""
+    root = logging.getLogger()
+    handlers, level = root.handlers[:], root.level
+    yield
+    root.handlers[:] = handlers
+    root.setLevel(level)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
