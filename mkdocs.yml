@@ -108,6 +108,7 @@ nav:
           - design/cipher.md
           - design/mesh.md
           - design/ipam.md
+          - design/liveness.md
           - design/cluster.md
           - design/lab.md
       - Protocols:

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import anyio
 import msgspec
@@ -40,6 +40,7 @@ from weftnet.cni.config import (
 )
 from weftnet.cni.delegate import DelegateError
 from weftnet.cni.environment import parse_environment
+from weftnet.cni.orphans import Orphans
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.readiness import LastReady, Readiness
 from weftnet.cni.releases import PendingRelease, PendingReleases
@@ -77,21 +78,11 @@ Admission = Callable[[Request], Awaitable[None]]
 Precondition = Callable[[], Awaitable[None]]
 
 
-class OrphanWatch(Protocol):
-    """A watch of containers that may end without a DEL."""
-
-    def begin(self, request: Request, netns_fd: int | None) -> None:
-        """Watch the container of a successful ADD."""
-
-    def end(self, request: Request) -> None:
-        """Stop watching the container of a DEL."""
-
-
 class Dispatcher:
     """Runs CNI calls on their plugins.
 
     ``plugins`` maps the name by which a runtime calls the stub to the plugin. ``readiness`` returns
-    the node's problem, if it has one.
+    the node's problem, if it has one. ``locks`` has a container's lock during each call for it.
     ``admission`` is awaited before the response to a successful ADD, after which the container's
     programs start. ``precondition`` is awaited before an ADD changes anything.
     """
@@ -102,7 +93,8 @@ class Dispatcher:
         pending: PendingReleases,
         served: LastReady,
         readiness: Readiness | None,
-        watches: Sequence[OrphanWatch],
+        orphans: Orphans,
+        locks: KeyedLocks,
         admission: Admission | None = None,
         precondition: Precondition | None = None,
     ) -> None:
@@ -112,8 +104,8 @@ class Dispatcher:
         self._pending = pending
         self._served = served
         self._readiness = readiness
-        self._watches = watches
-        self._locks = KeyedLocks()
+        self._orphans = orphans
+        self._locks = locks
 
     async def handle(self, request: Request, netns_fd: int | None) -> Response:
         """Serve one call; an error becomes a response, too."""
@@ -173,11 +165,10 @@ class Dispatcher:
             return Response(0)
         call = Call(environment, base, netns_fd)
         result = await self._in_order(plugin, call, request)
-        for watch in self._watches:
-            if environment.command == "ADD":
-                watch.begin(request, netns_fd)
-            elif environment.command == "DEL":
-                watch.end(request)
+        if environment.command == "ADD":
+            self._orphans.begin(request, netns_fd)
+        elif environment.command == "DEL":
+            self._orphans.end(request)
         stdout = b"" if result is None else _json(encode(result, base.version))
         return Response(0, stdout, "".join(f"{note}\n" for note in call.notes).encode())
 

@@ -1,7 +1,7 @@
 """host-local as the IPAM of another plugin, such as ``bridge``, whose containers we do not attach.
 
 Each interface has a record on disk, which names the directory of its addresses. With that record
-they are released after a reboot, which no container survives (:mod:`weftnet.cni.leftovers`).
+they are released after a reboot, which no container survives (:mod:`weftnet.cni.orphans`).
 Addresses that host-local allocates from the node's own range are claimed from the allocator, too.
 
 Source of truth: docs/protocol/cni.md#host-local.

@@ -4,268 +4,247 @@ Each ADD is stored as the DEL that undoes it. Once the container is gone, that f
 pending releases (:mod:`weftnet.cni.releases`).
 
 - ``weave-ipam`` and ``weft-host-local`` allocate addresses for interfaces that other plugins
-  create, so the node has neither a port nor a record of the container. It polls the container's
-  network namespace (:class:`NetnsWatch`).
+  create, so the node has no port of the container. It watches the network namespace.
 - containerd never calls GC, and a DEL can be lost: in a crash of the runtime, or with its state. If
-  something keeps the namespace alive then, such as its mount, the interface stays as well, and no
-  event shows that the pod has ended. So the node polls the runtimes for their sandboxes
-  (:class:`SandboxWatch`).
+  something keeps the namespace alive then, such as its mount, the interface stays as well. So the
+  node watches the sandboxes of pods.
 
-For all other containers that weave-net attaches, :mod:`weftnet.containers.ended` watches the port.
-
-Source of truth: docs/protocol/cni.md#pending-releases.
+Source of truth: docs/protocol/cni.md#pending-releases, #records, #host-local.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import anyio
 import anyio.to_thread
 
-from weftnet.base.errors import ConfigError, RemoteProtocolError
-from weftnet.base.importing import code_directory
+from weftnet.base.errors import NotHeldError, RemoteProtocolError, WeftError
 from weftnet.base.log import kv
+from weftnet.cni.cni_record import CniRecord, published_ports
+from weftnet.cni.config import BUILT_IN_IPAM
+from weftnet.cni.hostlocal.config import DEFAULT_DIRECTORY
+from weftnet.cni.hostlocal.store import HostLocalStore
+from weftnet.cni.ipams import HOST_LOCAL_TYPES
+from weftnet.cni.records import AddressRecords
 from weftnet.cni.releases import file_name, store_as_del
 from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request
-from weftnet.containers.ended import ENDED_S
-from weftnet.containers.runtimes.names import cri_sockets
+from weftnet.containers.liveness.core import State
+from weftnet.containers.liveness.service import Liveness, Source, Verdict
+from weftnet.containers.liveness.sources import boot_state, namespaces, netns_ident
+from weftnet.containers.records import Attachment, Key
 from weftnet.host.files import HostFiles
-from weftnet.options.common import PROC
+from weftnet.ipam.addresses import Addresses
+from weftnet.linux.boot import boot_id
+from weftnet.state.store import SET_SETTING, StateStore
 
 log = logging.getLogger(__name__)
 
 
 _WATCHED_PLUGINS: Final = ("weave-ipam", "weft-host-local")
-#: The time between two polls of namespaces, since the kernel does not report that one is gone.
-_NETNS_POLL_S: Final = 10.0
 #: The variable of a recorded request that identifies the namespace by device and inode.
 _IDENT: Final = "WEFT_NETNS_ID"
 #: The directory of pods' recorded DELs, inside the directory of the node's state.
 PODS_DIRECTORY: Final = "cni-pods"
-#: The time for which a sandbox has to be missing before its pod is released.
-GRACE_S: Final = 60.0
-#: The time between two polls of the runtimes, while no sandbox is missing.
-POLL_S: Final = 180.0
-_FIRST_S: Final = 10.0
-_LIST_TIMEOUT_S: Final = 30.0
+_FIRST_LIST_S: Final = 10.0
 #: The part of CNI_ARGS that only containerd and CRI-O send.
 _MARK: Final = "K8S_POD_UID="
+_BOOT_SETTING: Final = "boot"
 
 
-#: Returns the ids of all sandboxes, None if the list may be incomplete.
-ListSandboxes = Callable[[], Awaitable[set[str] | None]]
+class Orphans:
+    """The stored DELs below the directory ``state``, each with a watch under its file's name.
 
-
-class NetnsWatch:
-    """A watch of the network namespaces of other plugins' containers.
-
-    ``directory`` holds one recorded DEL for each interface, ``pending`` the pending releases.
+    ``is_busy`` returns whether a call for a container is in progress.
 
     Raises:
-        OSError: the directory cannot be created or read.
+        OSError: a directory cannot be created or read.
     """
 
-    def __init__(self, directory: Path, pending: Path, files: HostFiles) -> None:
-        self._directory = directory
-        self._pending = pending
+    def __init__(
+        self,
+        state: Path,
+        liveness: Liveness,
+        files: HostFiles,
+        sandboxes: Source[str],
+        is_busy: Callable[[str], bool],
+    ) -> None:
+        self.pending = state / "pending-del"
+        self._calls, self._pods = state / "cni-calls", state / PODS_DIRECTORY
+        for directory in (self.pending, self._calls, self._pods):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._files = files
+        self._is_busy = is_busy
         #: File → path of the namespace, and its device and inode.
-        self._watched: dict[str, tuple[str, str]] = {}
-        #: File → time since which its namespace has been gone.
-        self._gone: dict[str, float] = {}
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in directory.glob("[!.]*"):
+        self._netns: dict[str, tuple[str, str]] = {}
+        for path in self._calls.glob("[!.]*"):
             try:
                 variables = decode_request(path.read_bytes()[:REQUEST_LEN_MAX]).variables
-                self._watched[path.name] = variables["CNI_NETNS"], variables[_IDENT]
+                self._netns[path.name] = variables["CNI_NETNS"], variables[_IDENT]
             except (RemoteProtocolError, KeyError) as err:
                 log.error(
                     "file ignored, it does not hold a CNI call", extra=kv(file=path.name, err=err)
                 )
+        self.namespaces = liveness.subscribe(namespaces(files, self._netns), self._on_netns_gone)
+        self.namespaces.set_keys(self._netns)
+        self.namespaces.request_check()
+        self.sandboxes = liveness.subscribe(sandboxes, self._on_sandbox_gone)
+        self.sandboxes.set_keys([path.name for path in self._pods.glob("[!.]*@*")])
+        self.sandboxes.request_check(delay_s=_FIRST_LIST_S)
 
     def begin(self, request: Request, netns_fd: int | None) -> None:
-        """Watch the container of a successful ADD, if this process can see its namespace."""
-        if request.personality not in _WATCHED_PLUGINS:
-            return
-        netns = request.variables.get("CNI_NETNS", "")
-        ident = self._ident(netns)
-        if ident is None:
-            return
-        if netns_fd is not None and ident != _text(os.fstat(netns_fd)):
-            return  # the path leads to another namespace here than in the runtime's file system
-        try:
-            name = store_as_del(self._directory, request, **{_IDENT: ident})
-        except OSError as err:  # then only a DEL or a reboot releases the address
-            log.warning(
-                "cannot watch for the container's end", extra=kv(file=file_name(request), err=err)
-            )
-            return
-        self._watched[name] = netns, ident
-        self._gone.pop(name, None)
+        """Watch the container of a successful ADD. If that fails, a DEL still releases it."""
+        if request.personality in _WATCHED_PLUGINS:
+            self._watch_netns(request, netns_fd)
+        if _MARK in request.variables.get("CNI_ARGS", ""):
+            try:
+                self.sandboxes.add(store_as_del(self._pods, request))
+            except OSError as err:
+                fields = kv(file=file_name(request), err=err)
+                log.warning("cannot watch for the pod's end", extra=fields)
 
     def end(self, request: Request) -> None:
         """Stop watching the container of a DEL, which is complete or is pending."""
-        if self._watched and self._watched.pop(name := file_name(request), None) is not None:
-            (self._directory / name).unlink(missing_ok=True)
+        name = file_name(request)
+        self._netns.pop(name, None)
+        for watches, directory in ((self.namespaces, self._calls), (self.sandboxes, self._pods)):
+            if name in watches:
+                watches.discard(name)
+                (directory / name).unlink(missing_ok=True)
 
-    async def run(self) -> None:
-        """Check for ended containers every few seconds, until cancelled."""
-        while True:
-            await self.poll(anyio.current_time())
-            await anyio.sleep(_NETNS_POLL_S)
-
-    async def poll(self, now: float) -> None:
-        """Release the addresses of containers that have been gone for long enough."""
-        if not self._watched:
-            return
-        watched = dict(self._watched)
-        gone = await anyio.to_thread.run_sync(
-            lambda: [name for name, netns in watched.items() if self._is_gone(*netns)]
-        )
-        self._gone = {name: self._gone.get(name, now) for name in gone}
-        for name, since in self._gone.items():
-            if now - since >= ENDED_S and self._watched.get(name) == watched[name]:
-                try:
-                    (self._directory / name).replace(self._pending / name)
-                except FileNotFoundError:
-                    pass
-                except OSError as err:
-                    log.warning("cannot release address", extra=kv(file=name, err=err))
-                    continue
-                del self._watched[name]
-                log.info("container has ended, its address is released", extra=kv(file=name))
-
-    def _is_gone(self, netns: str, ident: str) -> bool:
-        found = self._ident(netns)
-        if found is not None:
-            return found != ident
-        # a missing directory means that this process sees other files than before
-        directory = Path(self._files.path(netns)).parent
-        return netns.startswith(f"{PROC}/") or directory.is_dir()
-
-    def _ident(self, netns: str) -> str | None:
-        """Return device and inode of the namespace that a path leads to; None if there is none."""
+    def _watch_netns(self, request: Request, netns_fd: int | None) -> None:
+        netns = request.variables.get("CNI_NETNS", "")
+        ident = netns_ident(self._files, netns)
+        if not ident or (netns_fd is not None and ident != netns_ident(self._files, netns_fd)):
+            return  # this process does not see the namespace at the runtime's path
         try:
-            return _text(os.stat(self._files.path(netns))) if netns else None  # noqa: PTH116
-        except OSError:
-            return None
+            name = store_as_del(self._calls, request, **{_IDENT: ident})
+        except OSError as err:
+            fields = kv(file=file_name(request), err=err)
+            log.warning("cannot watch for the container's end", extra=fields)
+            return
+        self._netns[name] = netns, ident
+        self.namespaces.add(name)
+
+    async def _on_netns_gone(self, verdict: Verdict[str]) -> bool:
+        name = verdict.key
+        if is_done := self._make_pending(self._calls / name, "cannot release address"):
+            self.namespaces.discard(name)
+            del self._netns[name]
+            log.info("container has ended, its address is released", extra=kv(file=name))
+        return is_done
+
+    async def _on_sandbox_gone(self, verdict: Verdict[str]) -> bool:
+        name = verdict.key
+        if is_done := self._make_pending(self._pods / name, "cannot release pod"):
+            self.sandboxes.discard(name)
+            fields = kv(pod=name.partition("@")[0])
+            log.warning("pod ended without a DEL, its addresses are released", extra=fields)
+        return is_done
+
+    def _make_pending(self, stored: Path, failure: str) -> bool:
+        if self._is_busy(stored.name.partition("@")[0]):
+            return False  # the DEL would run after an ADD that is in progress, and undo it
+        try:
+            stored.replace(self.pending / stored.name)
+        except OSError as err:
+            if os.path.lexists(stored) or not isinstance(err, FileNotFoundError):
+                log.warning(failure, extra=kv(file=stored.name, err=err))
+                return False
+        return True
 
 
-def _text(status: os.stat_result) -> str:
-    return f"{status.st_dev}:{status.st_ino}"
-
-
-class SandboxWatch:
-    """A watch of the sandboxes of pods.
-
-    Every few minutes the runtimes are polled for their sandboxes. A sandbox that is missing in two
-    responses in a row, a minute apart, is released. One response is not enough, since it may have
-    missed a sandbox that was being created.
-
-    ``directory`` holds one recorded DEL for each interface, ``pending`` the pending releases.
+class CniAddresses:
+    """The :class:`weftnet.containers.allocations.OtherIpams` of CNI, with their ``records``.
 
     Raises:
-        OSError: the directory cannot be created or read.
+        ConfigError: the records in ``directory``, that of the node's state, cannot be read.
     """
 
-    def __init__(self, directory: Path, pending: Path, list_sandboxes: ListSandboxes) -> None:
-        self._directory = directory
-        self._pending = pending
-        self._list = list_sandboxes
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        #: Names of the files; the id of the sandbox stands before the "@".
-        self._names = {path.name for path in directory.glob("[!.]*@*")}
-        #: File → time since which no runtime has had its sandbox.
-        self._missing: dict[str, float] = {}
+    def __init__(self, directory: Path, state: StateStore, files: HostFiles) -> None:
+        self.records = AddressRecords(directory)
+        self.idents = self.records.given.idents
+        self.ipv6_addresses = self.records.given.ipv6_addresses
+        self.published_ports = published_ports
+        self._state = state
+        self._files = files
 
-    def begin(self, request: Request, _: int | None) -> None:
-        """Watch the sandbox of a successful ADD, if that was for a pod."""
-        if _MARK not in request.variables.get("CNI_ARGS", ""):
-            return
-        try:
-            name = store_as_del(self._directory, request)
-        except OSError as err:  # then only a DEL of its runtime releases the pod
-            log.warning(
-                "cannot watch for the pod's end", extra=kv(file=file_name(request), err=err)
-            )
-            return
-        self._names.add(name)
-        self._missing.pop(name, None)
+    def serve(self, record: Attachment) -> bool:
+        """Return whether an attachment has its addresses from another IPAM."""
+        return CniRecord.of(record).ipam_type not in BUILT_IN_IPAM
 
-    def end(self, request: Request) -> None:
-        """Stop watching the sandbox of a DEL, which is complete or is pending."""
-        if self._names and (name := file_name(request)) in self._names:
-            self._names.remove(name)
-            (self._directory / name).unlink(missing_ok=True)
+    def release(self, gone: Iterable[Attachment]) -> set[Key]:
+        """Release host-local addresses; return the keys of those that have to be tried again."""
+        directories: dict[Path, set[Key]] = {}
+        for record in gone:
+            cni_record = CniRecord.of(record)
+            if cni_record.ipam_type in HOST_LOCAL_TYPES:
+                # CNI records of older releases name no directory
+                directory = Path(cni_record.directory or Path(DEFAULT_DIRECTORY, record.network))
+                directories.setdefault(directory, set()).add(record.key)
+        return self._release_all(directories)
 
-    async def run(self) -> None:
-        """Check for pods that are gone every few minutes, until cancelled."""
-        await anyio.sleep(_FIRST_S)
-        while True:
-            await self.poll(anyio.current_time())
-            await anyio.sleep(GRACE_S if self._missing else POLL_S)
+    async def release_earlier_boots(self, addresses: Addresses | None) -> None:
+        """Release the addresses that other plugins' containers had before a reboot.
 
-    async def poll(self, now: float) -> None:
-        """Release pods whose sandboxes have been missing for long enough."""
-        names = set(self._names)
-        sandboxes = await self._list() if names else None
-        if sandboxes is None:
-            return
-        missing = {name for name in names & self._names if _sandbox(name) not in sandboxes}
-        self._missing = {name: self._missing.get(name, now) for name in missing}
-        for name in [name for name, since in self._missing.items() if now - since >= GRACE_S]:
+        Raises:
+            ConfigError: the state file cannot be read or written.
+        """
+        await anyio.to_thread.run_sync(self._release_standalone)
+        stored = await anyio.to_thread.run_sync(self._state.setting, _BOOT_SETTING)
+        if boot_state(stored) is State.GONE:
+            if addresses is None:
+                return  # left to the next run in which this node allocates addresses
+            for record in self.records.given.all():
+                try:
+                    with suppress(NotHeldError):
+                        await addresses.delete(record.ident)
+                    self.records.given.remove(record.key)
+                except (OSError, WeftError) as err:
+                    fields = kv(file=f"{record.key}.ipam", err=err)
+                    log.warning("cannot release address", extra=fields)
+        if stored != boot_id():
+            await anyio.to_thread.run_sync(self._store_boot)
+
+    def _store_boot(self) -> None:
+        with self._state.change() as connection:
+            connection.execute(SET_SETTING, (_BOOT_SETTING, boot_id()))
+
+    def _release_standalone(self) -> None:
+        """Release other plugins' ``weft-host-local`` addresses of earlier boots."""
+        directories: dict[Path, set[Key]] = {}
+        gone = [one for one in self.records.lent.all() if boot_state(one.boot) is State.GONE]
+        for record in gone:
+            key = (record.container, record.ifname)
+            directories.setdefault(Path(record.directory), set()).add(key)
+        failed = self._release_all(directories)
+        for record in gone:
+            if (record.container, record.ifname) not in failed:
+                self.records.lent.remove(record.key)
+
+    def _release_all(self, directories: dict[Path, set[Key]]) -> set[Key]:
+        """Release the addresses of all keys; return the keys for which that failed."""
+        failed: set[Key] = set()
+        for directory, keys in directories.items():
             try:
-                (self._directory / name).replace(self._pending / name)
-            except OSError as err:
-                log.warning("cannot release pod", extra=kv(file=name, err=err))
-                continue
-            self._names.discard(name)
-            del self._missing[name]
-            log.warning(
-                "pod ended without a DEL, its addresses are released", extra=kv(pod=_sandbox(name))
-            )
+                self._release(directory, keys)
+            except (OSError, WeftError) as err:
+                log.warning("cannot release addresses", extra=kv(directory=str(directory), err=err))
+                failed |= keys
+        return failed
 
-
-def _sandbox(name: str) -> str:
-    return name.partition("@")[0]
-
-
-async def query_sandboxes(seen: Callable[[str], str]) -> set[str] | None:
-    """Query the runtimes of this host for the ids of all sandboxes; None if that fails.
-
-    :mod:`weftnet.containers.runtimes.cri.sandboxes` does the work in a process of its own. ``seen``
-    returns where this process sees a path of the host.
-    """
-    try:
-        sockets = cri_sockets(seen)
-    except ConfigError as err:
-        log.warning("cannot list sandboxes", extra=kv(reason=err))
-        return None
-    if not sockets:
-        return None
-    argv = [
-        sys.executable,
-        "-P",
-        "-m",
-        "weftnet.containers.runtimes.cri.sandboxes",
-        *map(str, sockets),
-    ]
-    try:
-        with anyio.fail_after(_LIST_TIMEOUT_S):
-            done = await anyio.run_process(
-                argv, check=False, env={**os.environ, "PYTHONPATH": code_directory()}
-            )
-    except (OSError, TimeoutError) as err:
-        log.warning("cannot list sandboxes", extra=kv(reason=err or "no response"))
-        return None
-    if done.returncode != 0:
-        reason = done.stderr.decode(errors="replace").strip()[-200:]
-        log.warning("cannot list sandboxes", extra=kv(reason=reason))
-        return None
-    return set(done.stdout.decode().split())
+    def _release(self, directory: Path, keys: set[Key]) -> None:
+        store = HostLocalStore.open_existing(Path(self._files.path(str(directory))))
+        if store is None:
+            return
+        with store:
+            names = [name for name, *owner in store.records() if (*owner,) in keys]
+            store.remove(names)
+        log.info(
+            "host-local addresses released", extra=kv(directory=str(directory), addrs=len(names))
+        )

@@ -2,7 +2,7 @@
 
 ::
 
-    cni = CniService(settings, attachments, records, exposure)
+    cni = CniService(settings, attachments, liveness, records, exposure)
     async with anyio.create_task_group() as tasks:
         await tasks.start(cni.run)     # pending releases have been tried, the socket is served
 
@@ -28,6 +28,7 @@ from anyio.abc import TaskStatus
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import ConfigError, PlatformError
+from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
@@ -39,7 +40,7 @@ from weftnet.cni.netavark.front import NetavarkFront
 from weftnet.cni.netavark.messages import DRIVER
 from weftnet.cni.netavark.plugin import PodmanNet
 from weftnet.cni.network_lists import NETWORKS
-from weftnet.cni.orphans import PODS_DIRECTORY, NetnsWatch, SandboxWatch, query_sandboxes
+from weftnet.cni.orphans import Orphans
 from weftnet.cni.plugin import Plugin
 from weftnet.cni.pod_addressing import PodAddressing
 from weftnet.cni.readiness import LastReady, Readiness
@@ -49,6 +50,8 @@ from weftnet.cni.server import CniServer
 from weftnet.cni.weave_ipam import WeaveIpam
 from weftnet.cni.weave_net import Naming, WeaveNet
 from weftnet.containers.attachments import Attachments
+from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.sources import query_sandboxes, sandboxes
 from weftnet.host.service import HostService
 from weftnet.linux.unix_sockets import listen_unix
 
@@ -95,6 +98,7 @@ class CniService:
         self,
         settings: CniSettings,
         attachments: Attachments,
+        liveness: Liveness,
         records: AddressRecords,
         host: HostService,
         readiness: Readiness | None = None,
@@ -107,23 +111,16 @@ class CniService:
     ) -> None:
         self._held = ExitStack()
         with self._held:
-            pending = settings.state / "pending-del"
+            files, locks = attachments.host.files, KeyedLocks()
+            pods = sandboxes(partial(query_sandboxes, files.path))
             try:
-                pending.mkdir(mode=0o700, parents=True, exist_ok=True)
-                self._ended = NetnsWatch(
-                    settings.state / "cni-calls", pending, attachments.host.files
-                )
-                self._pods = SandboxWatch(
-                    settings.state / PODS_DIRECTORY,
-                    pending,
-                    partial(query_sandboxes, attachments.host.files.path),
-                )
+                orphans = Orphans(settings.state, liveness, files, pods, locks.is_held)
             except OSError as err:
                 raise ConfigError(
                     f"--db-prefix: cannot use {settings.state}: {err.strerror}"
                 ) from err
+            pending = orphans.pending
             self._pending = PendingReleases(pending)
-            files = attachments.host.files
             local = HostLocal(files)
             addresses = attachments.allocations.allocator
             weave = None
@@ -145,7 +142,8 @@ class CniService:
                 self._pending,
                 LastReady(settings.socket),
                 readiness,
-                (self._ended, self._pods),
+                orphans,
+                locks,
                 admission,
                 precondition=precondition,
             )
@@ -167,8 +165,6 @@ class CniService:
             left = await self._dispatcher.drain()
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(CniServer(self._front).serve, self._socket)
-                tasks.start_soon(self._ended.run)
-                tasks.start_soon(self._pods.run)
                 task_status.started()
                 await self._retry_pending(watch, left)
 

@@ -16,12 +16,15 @@ import httpx
 import msgspec
 
 from tests.api.views import US, node, sample, samples
+from tests.containers.runtimes.fake_docker import docker_at
 from tests.host.netns_host import in_netns
 from tests.waiting import until
 from weftnet.api import names as pages
 from weftnet.api.app import Services, build_app
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
+from weftnet.containers.liveness.service import Liveness
+from weftnet.control.names import watch_unmanaged
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.nameserver.domain import Domain
@@ -256,3 +259,23 @@ async def test_the_reverse_name_is_the_own_name_of_a_container() -> None:
             assert await reverse() == "renamed.weave.local."
         with StateStore.open(f"{directory}/") as state:
             assert NameStore(state).load()["c"].primary == "renamed.weave.local."
+
+
+@in_netns
+async def test_names_of_unmanaged_containers_end_with_them() -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        await _end_unmanaged(Path(directory, "docker.sock"))
+
+
+async def _end_unmanaged(socket: Path) -> None:
+    runs, gone = "1" * 64, "2" * 64
+    async with served() as api:
+        watches = watch_unmanaged(api.names.local, Liveness(), [socket])
+        for name, ident in (("runs", runs), ("gone", gone), ("other", "by-hand")):
+            await api.client.put(f"/name/{ident}/10.32.0.7", data={"fqdn": name})
+        await watches.check()
+        assert len(api.rows()) == 3, "no runtime has responded"
+        with docker_at(socket, {runs: {"State": {"Pid": 7}}}):
+            await watches.check()
+        assert {row.split()[0] for row in api.rows()} == {"runs", "other"}
+        assert gone not in watches

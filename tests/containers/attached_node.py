@@ -6,6 +6,7 @@ The test's thread is in a namespace of its own, which is the host; so are the wo
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
@@ -19,17 +20,17 @@ from tests.native.namespace import in_new_netns
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import NetlinkError
 from weftnet.base.names import PeerName
-from weftnet.cni.cni_record import published_ports
-from weftnet.cni.leftovers import Leftovers
+from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.records import AddressRecords
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Audit, audit
-from weftnet.containers.host_updates import connect_host
 from weftnet.containers.interfaces import Attacher
-from weftnet.containers.monitor import AttachmentMonitor
+from weftnet.containers.liveness.origins import Origin
+from weftnet.containers.persistent.entries import Entry
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare
+from weftnet.containers.service import ContainerService
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.files import HostFiles
 from weftnet.host.service import HostService, HostSettings
@@ -38,8 +39,10 @@ from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
 from weftnet.linux.netns import Netns
+from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
 
+NAME = PeerName.parse("ce:01:00:00:00:01")
 RANGE = "10.32.0.0/16"
 DEFAULT_SUBNET = "10.32.1.0/24"
 BRIDGE_ADDRESS = "10.32.1.254/16"
@@ -63,10 +66,12 @@ class Node:
     def __init__(
         self,
         state: StateStore,
-        containers: AttachmentMonitor,
+        containers: ContainerService,
         ipam: IpamService | None,
         records: AddressRecords,
+        host: HostService,
     ) -> None:
+        self.host = host
         self.state = state
         self.records = records
         self.containers = containers
@@ -139,51 +144,44 @@ async def running(
     ipam: bool = True,
     persistent: tuple[tuple[str, str], ...] = (),
     plan: AddressPlan = IPV4_ONLY,
+    clock: Callable[[], float] = time.monotonic,
 ) -> AsyncIterator[Node]:
     """Start a node on the state file in ``directory``; at the end it stops as if it were killed."""
     with StateStore.open(str(directory / "weft-")) as state, closing(Attacher()) as attacher:
         store = AttachmentStore(state)
         found = prepare(store, attacher, "weave")
+        found.persistent = dict.fromkeys(persistent, Entry(Origin(), "", ()))
         service: IpamService | None = None
         if ipam:
             settings = parse_ipam(RANGE, DEFAULT_SUBNET, init)
             assert settings is not None
-            options = settings.options(PeerName.parse("ce:01:00:00:00:01"), "host1", 1)
+            options = settings.options(NAME, "host1", 1)
             service = IpamService(
                 options,
                 IpamStore(state),
                 found.addresses_in_use(settings.mapping(plan)),
             )
             service.allocator.set_targets(0, 0.0)
+        others = CniAddresses(directory, state, HostFiles())
         addresses = None if service is None else IpamAddresses(service, plan)
-        records = AddressRecords(directory)
-        others = Leftovers(records, state, HostFiles())
-        containers = AttachmentMonitor(
-            Attachments(store, attacher, addresses, others),
-            found,
-            state,
-            "weave",
-            checked=IpamStore(state).containers,
-            persistent=persistent,
+        host = HostService(HostSettings(packet_filter=False), addresses, state=state)
+        containers = ContainerService(
+            ControlOptions(), NAME, plan, found, state, service, host, others, lambda: False, clock
         )
         async with anyio.create_task_group() as tasks:
             if service is not None:
                 await tasks.start(service.run)
             await tasks.start(containers.run)
-            yield Node(state, containers, service, records)
+            yield Node(state, containers, service, others.records, host)
             tasks.cancel_scope.cancel()
 
 
 @asynccontextmanager
 async def hosted(node: Node) -> AsyncIterator[HostService]:
     """Run the host service of a node, without a packet filter."""
-    allocator = node.attachments.allocations.allocator
-    host = HostService(HostSettings(packet_filter=False), allocator, state=node.state)
-    connect_host(host, node.attachments, node.ipam, published_ports, tuple)
-    host.links_changed.connect(node.containers.links_changed)
     async with anyio.create_task_group() as tasks:
-        await tasks.start(host.run)
-        yield host
+        await tasks.start(node.host.run)
+        yield node.host
         tasks.cancel_scope.cancel()
 
 

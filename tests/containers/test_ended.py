@@ -8,12 +8,18 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.base.fake_clock import FakeClock
 from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import addresses_in, links_here, make_bridge, new_netns
 from tests.waiting import until
 from weftnet.base.errors import NetlinkError
-from weftnet.containers import ended as attachment_ended
-from weftnet.containers.ended import ENDED_S
+from weftnet.containers import releases
+from weftnet.containers.liveness import sources
+from weftnet.containers.liveness.sources import ENDED_S
+
+
+async def check(node: Node) -> None:
+    await node.containers.releases.watches.check()
 
 
 async def is_left_with(node: Node, *containers: str) -> None:
@@ -30,7 +36,7 @@ async def is_left_with(node: Node, *containers: str) -> None:
 async def test_every_address_of_a_container_is_released(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attachment_ended, "ENDED_S", 0.0)
+    monkeypatch.setattr(sources, "ENDED_S", 0.0)
     make_bridge("blue")
     async with running(tmp_path) as node:
         with new_netns() as alive:
@@ -49,24 +55,27 @@ async def test_every_address_of_a_container_is_released(
 
 @on_a_host
 async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
-    async with running(tmp_path) as node:
-        ended = node.containers.ended
-        now = anyio.current_time()
+    clock = FakeClock()
+    async with running(tmp_path, clock=clock.now) as node:
         with new_netns() as one:
             await node.attach("c1", one)
         await until(lambda: len(links_here()) == 2)
-        await ended.check(now)
-        await ended.check(now + ENDED_S - 1)
+        await check(node)
+        clock.advance(ENDED_S - 1)
+        await check(node)
         assert node.owned() == {"c1": ["10.32.1.1/24"]}
         with new_netns() as one:
             await node.attach("c1", one)
-            await ended.check(now + ENDED_S + 1)
+            clock.advance(2)
+            await check(node)
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
             await node.clean()
         await until(lambda: len(links_here()) == 2)
-        await ended.check(now + ENDED_S + 2)  # it has ended anew
+        clock.advance(1)
+        await check(node)  # it has ended anew
         assert node.owned() == {"c1": ["10.32.1.1/24"]}
-        await ended.check(now + 2 * ENDED_S + 2)
+        clock.advance(ENDED_S)
+        await check(node)
         assert node.owned() == {}
         await node.clean()
 
@@ -76,14 +85,14 @@ async def test_a_container_whose_port_was_renamed_has_not_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Keep the address of a running container, since others would get it otherwise."""
-    monkeypatch.setattr(attachment_ended, "ENDED_S", 0.0)
+    monkeypatch.setattr(sources, "ENDED_S", 0.0)
     async with running(tmp_path) as node:
         with new_netns() as one:
             await node.attach("c1", one)
             port = node.attachments.registry.records[0].host_ifname
             rename = ("ip", "link", "set", port, "down", "name", "renamed", "up")
             await anyio.run_process(rename)
-            await node.containers.ended.check(anyio.current_time())
+            await check(node)
             assert port in links_here()
             assert "renamed" not in links_here()
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
@@ -97,15 +106,16 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
     def refuse(*_: object) -> None:
         raise NetlinkError("rename", "port", "injected")
 
-    monkeypatch.setattr(attachment_ended, "ENDED_S", 0.0)
+    monkeypatch.setattr(sources, "ENDED_S", 0.0)
     async with running(tmp_path) as node:
         with new_netns() as one:
             await node.attach("c1", one)
             port = node.attachments.registry.records[0].host_ifname
             await anyio.run_process(("ip", "link", "set", port, "down", "name", "renamed", "up"))
             with monkeypatch.context() as broken:
-                broken.setattr(attachment_ended, "restore_names", refuse)
-                await node.containers.ended.check(anyio.current_time())
+                for module in (sources, releases):
+                    broken.setattr(module, "restore_names", refuse)
+                await check(node)
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
 
 
@@ -119,15 +129,16 @@ async def ask_for_more(node: Node, container: str, *, check_alive: bool) -> None
 async def test_check_alive_ends_with_the_container_and_a_persistent_address_does_not(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path, persistent=(("c3", "ethwe"),)) as node:
+    clock = FakeClock()
+    async with running(tmp_path, clock=clock.now, persistent=(("c3", "ethwe"),)) as node:
         for container in ("c1", "c2", "c3"):
             with new_netns() as one:
                 await node.attach(container, one)
                 await ask_for_more(node, container, check_alive=container != "c2")
         await until(lambda: len(links_here()) == 2)
-        now = anyio.current_time()
         for later_s in (0, ENDED_S + 1, 3 * ENDED_S):
-            await node.containers.ended.check(now + later_s)
+            clock.advance(later_s)
+            await check(node)
         assert node.owned() == {"c2": ["10.32.2.2/24"], "c3": ["10.32.1.3/24"]}
 
 

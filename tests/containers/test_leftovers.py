@@ -11,7 +11,7 @@ import pytest
 from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import interface, new_netns
 from tests.waiting import until
-from weftnet.cni import leftovers as attachment_leftovers
+from weftnet.cni import orphans
 from weftnet.cni.hostlocal.store import HostLocalStore
 from weftnet.cni.records import AddressRecords, IpamRecord, LentRecord
 from weftnet.containers.attaching import AttachRequest
@@ -29,7 +29,7 @@ def boot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], obj
     path = tmp_path / "boot_id"
     path.write_text("first")
     monkeypatch.setattr(boots, "BOOT_ID", path)
-    monkeypatch.setattr(attachment_leftovers, "DEFAULT_DIRECTORY", str(tmp_path / "networks"))
+    monkeypatch.setattr(orphans, "DEFAULT_DIRECTORY", str(tmp_path / "networks"))
     return path.write_text
 
 

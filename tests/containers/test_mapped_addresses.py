@@ -26,11 +26,11 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.host_updates import gateway_use
+from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.default_route import set_default_routes
 from weftnet.containers.persistent.entries import Entry, EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment
-from weftnet.containers.runtimes.origin import Origin
 from weftnet.host.address_spec import FromSubnet, parse_specs
 from weftnet.host.addresses.actions import Use
 from weftnet.linux.netns import Netns
@@ -167,7 +167,9 @@ async def test_a_restarted_container_gets_what_it_had(tmp_path: Path) -> None:
         async with running(tmp_path, plan=DUAL) as node:
             record = await node.attach("web", first, "net:default", had[3])
             entries = {key: Entry(Origin(socket="/none"), "", ()).following(record)}
-            persistent = PersistentAttachments(node.attachments, EntryStore(node.state), entries)
+            persistent = PersistentAttachments(
+                node.attachments, EntryStore(node.state), entries, node.containers.liveness
+            )
             for netns in (second, third):
                 again = AttachRequest("web", netns, addresses=tuple(parse_specs(had[3:])))
                 assert (await persistent.attach(again, Wanted()))[0].addresses == record.addresses

@@ -131,14 +131,14 @@ async def test_a_recreated_bridge(tmp_path: Path) -> None:
             problems = (await node.audit()).problems
             assert "c1 ethwe: bridge weave is missing" in problems
             make_bridge("weave", BRIDGE_ADDRESS)
-            node.containers.request_repair()
+            node.containers.router_started()
             await until(node.is_clean)
             assert responds_to_ping(one, "10.32.1.254")
             await node.clean()
             ip("link", "del", "weave")
         make_bridge("weave", BRIDGE_ADDRESS)
         async with running(tmp_path) as node:
-            node.containers.request_repair()
+            node.containers.router_started()
 
             async def repaired() -> bool:
                 return not (await node.audit()).problems

@@ -12,7 +12,8 @@ from tests.migration.bolt_file import CONTAINER, VALUES, owned
 from tests.migration.shapes import OTHER, RANGE, decoded, leave, names, wanted
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
-from weftnet.cni.orphans import GRACE_S, PODS_DIRECTORY
+from weftnet.cni.orphans import PODS_DIRECTORY
+from weftnet.containers.liveness.sources import SANDBOX_GRACE_S
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
@@ -273,12 +274,11 @@ def test_addresses_of_removed_sandboxes_are_released(tmp_path: Path) -> None:
         Allocation(number, 12, ident, False) for number, ident in enumerate((GONE, LIVES))
     ]
     record_pods(tmp_path, [*allocations, Allocation(9, 12, ENDED, False)])
-    (tmp_path / PODS_DIRECTORY).rename(tmp_path / "pods")
     one = Watched(tmp_path)
     one.sandboxes = {LIVES}
     one.calls.end(call(ENDED))  # the runtime's own DEL is of the same pod
     assert one.poll(0) == []
-    assert one.poll(GRACE_S) == [GONE]
+    assert one.poll(SANDBOX_GRACE_S) == [GONE]
 
 
 def test_only_pods_are_recorded(tmp_path: Path) -> None:

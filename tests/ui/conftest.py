@@ -15,8 +15,7 @@ from tests.ui.network import Network, container
 from weftnet.api.attach import ContainerHost
 from weftnet.api.guard import RefusedError
 from weftnet.api.node_view import NodeView
-from weftnet.cni.leftovers import Leftovers
-from weftnet.cni.records import AddressRecords
+from weftnet.cni.orphans import CniAddresses
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
@@ -64,7 +63,7 @@ def serve(tmp_path: Path) -> Iterator[Callable[[Network], Site]]:
                 AttachmentStore(state),
                 attacher,
                 None,
-                Leftovers(AddressRecords(tmp_path), state, HostFiles()),
+                CniAddresses(tmp_path, state, HostFiles()),
             )
             attachments.registry.open(CONTAINERS)
             site = Site(tmp_path, network, attachments)

@@ -33,10 +33,10 @@ from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Owned, audit
 from weftnet.containers.inventory import read_addresses
+from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment, has_link
-from weftnet.containers.runtimes.origin import Origin
 from weftnet.host.address_spec import parse_specs
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import DEFAULT_IFNAME

@@ -14,6 +14,7 @@ from weftnet.base.errors import (
 from weftnet.base.ip import Interface
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.address_spec import AddressSpec, FixedAddress
+from weftnet.host.firewall.ports import Published
 from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
 
@@ -24,12 +25,18 @@ _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 class OtherIpams(Protocol):
     """The addresses that containers have from other IPAMs, or by other plugins.
 
-    Methods that are not async block.
+    :meth:`release` blocks.
     """
 
     @property
     def idents(self) -> Collection[str]:
         """The idents under which the node's allocator holds addresses for other plugins."""
+
+    def ipv6_addresses(self) -> Iterable[tuple[str, Interface]]:
+        """List ident and address of the IPv6 addresses that other plugins have from the node."""
+
+    def published_ports(self, records: list[Attachment], /) -> Iterable[Published]:
+        """List the ports that plugins have published for these attachments."""
 
     def serve(self, record: Attachment) -> bool:
         """Return whether an attachment has its addresses from another IPAM."""
@@ -37,17 +44,8 @@ class OtherIpams(Protocol):
     def release(self, gone: Iterable[Attachment]) -> set[Key]:
         """Release the addresses of these attachments; return the keys of those that failed."""
 
-    def release_standalone(self) -> None:
-        """Release other plugins' ``weft-host-local`` addresses of earlier boots."""
-
-    def rebooted(self) -> bool:
-        """Return whether the host was rebooted since the last call of :meth:`store_boot`."""
-
-    def store_boot(self) -> None:
-        """Store the current boot's identifier, once all addresses of earlier boots are released."""
-
-    async def release_recorded(self, addresses: Addresses) -> None:
-        """Release the addresses that other plugins' containers have from the node's allocator."""
+    async def release_earlier_boots(self, addresses: Addresses | None) -> None:
+        """Release the addresses that other plugins' containers had before a reboot."""
 
 
 class Allocations:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable
 from functools import partial
 from ipaddress import IPv4Address, ip_address
 
 from weftnet.base.errors import WeftError
-from weftnet.base.ip import Address, Interface
+from weftnet.base.ip import Address
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment, has_link
 from weftnet.host.addresses.actions import Use
 from weftnet.host.files import HostFiles
-from weftnet.host.firewall.ports import Published
 from weftnet.host.service import HostService
 from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.ipam.service import IpamService
@@ -22,29 +20,20 @@ from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 
 
-def connect_host(
-    host: HostService,
-    attachments: Attachments,
-    ipam: IpamService | None,
-    published: Callable[[list[Attachment]], Iterable[Published]],
-    lent: Callable[[], Iterable[tuple[str, Interface]]],
-) -> None:
-    """Keep the host service up to date, and IPAM's list of IPv6 addresses outside the range.
-
-    ``published`` returns the published ports of attachments. ``lent`` lists ident and address of
-    what IPAM has given to other CNI plugins.
-    """
-    registry = attachments.registry
+def connect_host(host: HostService, attachments: Attachments, ipam: IpamService | None) -> None:
+    """Keep the host service up to date, and IPAM's list of IPv6 addresses outside the range."""
+    registry, others = attachments.registry, attachments.allocations.other_ipams
 
     def list_fixed_ipv6(*_: object) -> None:
         if ipam is not None:
-            further = (*((EXPOSE_IDENT, each.address) for each in host.exposed), *lent())
+            exposed = ((EXPOSE_IDENT, each.address) for each in host.exposed)
+            further = (*exposed, *others.ipv6_addresses())
             ipam.set_fixed_ipv6(attachments.allocations.fixed_ipv6(registry.records, further))
 
     host.addresses.read_use = partial(gateway_use, attachments, host.addresses.own)
     host.links_changed.connect(list_fixed_ipv6)
     registry.watch(host.set_ports)
-    registry.watch(lambda _: host.set_published(published(registry.records)))
+    registry.watch(lambda _: host.set_published(others.published_ports(registry.records)))
     registry.watch(list_fixed_ipv6)
 
 

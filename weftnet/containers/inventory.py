@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import ipaddress
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,11 +19,14 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Interface, Network
+from weftnet.base.log import kv
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import HOST_PREFIX, Alias, host_ifname
 from weftnet.linux.links import Link, find_link, find_link_of, read_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
+
+log = logging.getLogger(__name__)
 
 
 def is_host_end(link: Link, wanted: Alias) -> bool:
@@ -97,6 +101,7 @@ def restore_names(host: RouteSocket, names: Mapping[tuple[str, str], str]) -> li
         if name is not None and link.name != name:
             for request in req.rename(link.index, name):
                 host.one(request)
+            log.warning("container interface was renamed, name restored", extra=kv(ifname=name))
             restored.append(name)
     return restored
 

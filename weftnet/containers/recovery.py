@@ -35,7 +35,6 @@ from weftnet.base.log import kv
 from weftnet.containers.adoption import OwnerLookup, recognise, rename_plugin_ends
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.inventory import (
     HostEnd,
@@ -44,12 +43,12 @@ from weftnet.containers.inventory import (
     host_ends,
     restore_names,
 )
-from weftnet.containers.records import Attachment, AttachmentStore, Key
+from weftnet.containers.persistent.entries import Entry
+from weftnet.containers.records import Attachment, AttachmentStore, Key, has_link
 from weftnet.ipam.addresses import expose_ident
 from weftnet.ipam.mapping import AddressMapping, numbers_of
 from weftnet.ipam.store import Allocation
 from weftnet.linux import link_requests as req
-from weftnet.linux.devices import index_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 log = logging.getLogger(__name__)
@@ -59,16 +58,17 @@ class Recovered(msgspec.Struct):
     """The attachments that :func:`prepare` has found, for :func:`reconcile`.
 
     ``alive`` has records of the existing attachments, ``gone`` records of those that no longer
-    exist. ``adopted`` has the keys of existing attachments that had no record, ``kept`` the keys of
-    records that the next start needs again. ``store`` has their records. ``gateways`` has those
+    exist. ``adopted`` has the keys of existing attachments that had no record, ``persistent`` the
+    entries of persistent attachments. ``store`` has their records. ``gateways`` has those
     addresses of the node's own bridge that are allocated to the ident of another bridge.
     """
 
     store: AttachmentStore
+    attacher: Attacher
     alive: list[Attachment] = msgspec.field(default_factory=list)
     gone: list[Attachment] = msgspec.field(default_factory=list)
     adopted: set[Key] = msgspec.field(default_factory=set)
-    kept: set[Key] = msgspec.field(default_factory=set)
+    persistent: dict[Key, Entry] = msgspec.field(default_factory=dict)
     gateways: list[IPv4Interface] = msgspec.field(default_factory=list)
 
     def addresses_in_use(self, mapping: AddressMapping) -> list[Allocation]:
@@ -102,9 +102,10 @@ def prepare(
     """
     records = {record.key: record for record in store.load()}
     by_link = {record.host_ifname: record for record in records.values()}
-    _restore_names(attacher.host, records.values())
+    if lost := {key: one.host_ifname for key, one in records.items() if not has_link(one)}:
+        restore_names(attacher.host, lost)  # they may have been renamed while the node was down
     rename_plugin_ends(attacher.host, bridge)
-    found = Recovered(store, gateways=_own_gateways(attacher.host, bridge, owner_of))
+    found = Recovered(store, attacher, gateways=_own_gateways(attacher.host, bridge, owner_of))
     ends: dict[Key, HostEnd] = {}
     others: list[HostEnd] = []
     for end in host_ends(attacher.host):
@@ -162,28 +163,6 @@ def _own_gateways(host: RouteSocket, bridge: str, owner_of: OwnerLookup) -> list
     ]
 
 
-def _restore_names(host: RouteSocket, records: Iterable[Attachment]) -> None:
-    """Restore the names of host ends that were renamed while the node was down."""
-    lost = {each.key: each.host_ifname for each in records if not index_of(each.host_ifname)}
-    for name in restore_names(host, lost) if lost else ():
-        log.warning("container interface was renamed, name restored", extra=kv(ifname=name))
-
-
-async def release_leftovers(found: Recovered, host: HostAccess, allocations: Allocations) -> None:
-    """Release the addresses that other IPAMs and plugins gave to containers that are gone.
-
-    This comes before :func:`reconcile`, which deletes the records of these containers.
-    """
-    others = allocations.other_ipams
-    found.kept = await host.run(others.release, found.gone)
-    await host.run(others.release_standalone)
-    if await host.run(others.rebooted):
-        if allocations.allocator is None:
-            return  # left to the next run in which this node allocates addresses
-        await others.release_recorded(allocations.allocator)
-    await host.run(others.store_boot)
-
-
 async def reconcile(found: Recovered, attachments: Attachments) -> None:
     """Release and claim addresses, write the records, and open the registry.
 
@@ -193,6 +172,7 @@ async def reconcile(found: Recovered, attachments: Attachments) -> None:
         ConfigError: the records cannot be written.
     """
     host, allocations = attachments.host, attachments.allocations
+    failed = await host.run(allocations.other_ipams.release, found.gone)
     for record in found.gone:
         log.info("container is gone, releasing its addresses", extra=_fields(record))
         try:
@@ -200,7 +180,7 @@ async def reconcile(found: Recovered, attachments: Attachments) -> None:
         except AllocationError as err:
             log.warning("cannot release address", extra=_fields(record, err))
             continue
-        if record.key not in found.kept:
+        if record.key not in failed:  # otherwise the next start needs the record again
             await host.run(found.store.delete, record)
     for record in found.alive:
         await _claim(allocations, record)

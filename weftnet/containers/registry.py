@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 import anyio
 
 from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.signals import Signal
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.host.firewall.ports import Port, Ports
@@ -26,6 +27,9 @@ class AttachmentRegistry:
         self._store = store
         self._host = host
         self._records: dict[Key, Attachment] = {}
+        self._idents: set[str] = set()
+        #: The record with this key is new, replaced or deleted.
+        self.changed = Signal[[Key]]()
         self._opened = anyio.Event()
         self._locks = KeyedLocks()
         self._watchers: list[Callable[[Ports], None]] = []
@@ -34,7 +38,7 @@ class AttachmentRegistry:
         """Load the recovered attachments, and start to grant locks."""
         self._records = {record.key: record for record in records}
         self._opened.set()
-        self._notify()
+        self._notify(*self._records)
 
     @property
     def records(self) -> list[Attachment]:
@@ -47,7 +51,7 @@ class AttachmentRegistry:
 
     def has_ident(self, ident: str) -> bool:
         """Return whether an attachment has its addresses under this ident."""
-        return any(record.ident == ident for record in self._records.values())
+        return ident in self._idents
 
     def macs(self, bridge: str) -> list[bytes]:
         """Return the MAC addresses of all containers on a bridge."""
@@ -90,7 +94,10 @@ class AttachmentRegistry:
         """Return whether a task holds the lock of this container or waits for it."""
         return self._locks.is_held(container)
 
-    def _notify(self) -> None:
+    def _notify(self, *keys: Key) -> None:
+        self._idents = {record.ident for record in self._records.values()}
+        for key in keys:
+            self.changed.emit(key)
         ports = self.ports()
         for watcher in self._watchers:
             watcher(ports)
@@ -131,7 +138,7 @@ class LockedContainer:
         """Show a staged record to readers, and notify the watchers."""
         registry = self._checked(record)
         registry._records[record.key] = record
-        registry._notify()
+        registry._notify(record.key)
 
     async def roll_back(self, staged: Attachment) -> None:
         """Replace a staged record on disk by the published one; delete it if there is none."""
@@ -151,7 +158,7 @@ class LockedContainer:
         registry = self._checked(record)
         await registry._host.run(registry._store.delete, record)
         del registry._records[record.key]
-        registry._notify()
+        registry._notify(record.key)
 
     def _checked(self, record: Attachment) -> AttachmentRegistry:
         if not self._is_open or record.container != self.container:

@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
-import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
@@ -24,28 +23,14 @@ from weftnet.api.app import Services
 from weftnet.api.attach import ContainerHost
 from weftnet.api.http_addr import loopback_ports
 from weftnet.api.node_view import Membership, NodeView
-from weftnet.cni.cni_record import published_ports
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
-from weftnet.cni.leftovers import Leftovers
 from weftnet.cni.network_lists import NETWORKS
+from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.pod_addressing import PodAddressing
 from weftnet.cni.readiness import Problem
-from weftnet.cni.records import AddressRecords
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
-from weftnet.containers.attachments import Attachments
-from weftnet.containers.derived_macs import DerivedMacs
-from weftnet.containers.host_updates import connect_host
-from weftnet.containers.interfaces import Attacher
-from weftnet.containers.mac_announcer import MacAnnouncer
-from weftnet.containers.monitor import AttachmentMonitor
-from weftnet.containers.persistent.entries import EntryStore
-from weftnet.containers.persistent.follower import Follower
-from weftnet.containers.persistent.operations import PersistentAttachments, revive
-from weftnet.containers.records import AttachmentStore
-from weftnet.containers.recovery import prepare
-from weftnet.containers.runtimes.events import RuntimeEvents
-from weftnet.containers.runtimes.unmanaged import UnmanagedContainers, sockets_of
+from weftnet.containers.service import ContainerService, find_containers
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
@@ -57,12 +42,10 @@ from weftnet.control.membership.mesh_service import (
 )
 from weftnet.control.names import make_names
 from weftnet.docker.driver import DockerDriver
-from weftnet.docker.pools import Pools
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.service import make_host, numbers_on_bridge
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_allocation
@@ -95,18 +78,10 @@ class MeshControl(Control):
         super().__init__(options, self.mesh.snapshot(), self.mesh.handle_router_message)
         self._held = held
         self._store = store
-        self._router_ready = anyio.Event()
-        self.runtime_events = RuntimeEvents()
 
         ipam_store = IpamStore(store)
         save_bridge(store, options.bridge)
-        attacher = Attacher(self._has_flow_cache)
-        held.callback(attacher.close)
-        attached = AttachmentStore(store)
-        found = prepare(attached, attacher, options.bridge, ipam_store.ident_at)
-        entry_store = EntryStore(store)
-        entries = entry_store.load()
-        revive(found, entries)
+        found = find_containers(store, options.bridge, self._has_flow_cache, held)
         self.ipam: IpamService | None = None
         if allocation is not None:
             ours = self.mesh.node.options
@@ -120,46 +95,21 @@ class MeshControl(Control):
             )
         addresses = None if self.ipam is None else IpamAddresses(self.ipam, plan)
         self.host = make_host(options, plan, self.ipam, store, loopback_ports(options.http_addr))
-        records = self._records = AddressRecords(store.path.parent)
-        macs = DerivedMacs(
-            self.mesh.node.options.name, options.bridge, AddressMapping.of(addresses)
+        self._cni = CniAddresses(store.path.parent, store, files)
+        name = self.mesh.node.options.name
+        containers = self._containers = ContainerService(
+            options, name, plan, found, store, self.ipam, self.host, self._cni, self._router_answers
         )
-        # the admission of network policy waits for the ports' rules, for many pods at once
-        awaits_ports = options.port_security and (options.expect_npc or not options.kubernetes)
-        attachments = self.attachments = Attachments(
-            attached,
-            attacher,
-            addresses,
-            Leftovers(records, store, files),
-            files,
-            legacy_names=options.legacy_veth_names,
-            macs=macs,
-            require_rules=partial(self.host.require_rules, up_to_date=awaits_ports),
-        )
-        self._containers = AttachmentMonitor(
-            attachments,
-            found,
-            store,
-            options.bridge,
-            checked=ipam_store.containers,
-            persistent=entries,
-        )
+        self.attachments = containers.attachments
         self.names = make_names(
             options,
             self.mesh.node,
             store,
-            lambda: attachments.registry.records,
-            files,
+            containers,
             None if addresses is None else addresses.universe,
             plan,
         )
-        rename = None if self.names is None else self.names.rename_container
-        self._persistent = PersistentAttachments(attachments, entry_store, entries, rename)
-        self._follower = Follower(self._persistent, self.runtime_events)
-        stored = attached.load()
-        self._announcer = MacAnnouncer(
-            options.bridge, lambda: attachments.registry.macs(options.bridge), self._router_answers
-        )
+        macs, stored = containers.macs, containers.stored
         self._floods = FloodService(
             options, plan, self.mesh.node, self.ipam, macs, self.host.has_lan, self.link.send_floods
         )
@@ -169,44 +119,11 @@ class MeshControl(Control):
             self.ipam.ranges_changed.connect(self._mac_history.set_owned)
         self._docker: DockerDriver | None = None
         if self.ipam is not None and self.host.settings.docker_driver:
-            pools = Pools(IpamAddresses(self.ipam, plan), partial(owned_by, self.ipam))
-            self._docker = DockerDriver(
-                attachments,
-                pools,
-                self.names,
-                store,
-                self.runtime_events,
-                options.bridge,
-                self._router_ready,
-            )
-        connect_host(
-            self.host, attachments, self.ipam, published_ports, records.given.ipv6_addresses
-        )
-        self._persistent.gateway_left.connect(self.host.addresses.reconcile_soon)
-        self.host.set_published(published_ports(stored))  # no gap during recovery
-        self._ipam_parts = self._make_ipam_parts(ipam_store)
-        self.host.links_changed.connect(self._containers.links_changed)
-        self.host.links_changed.connect(self._follower.links_changed)
+            self._docker = DockerDriver(containers, self.ipam, plan, self.names, store)
         self._connect(signals)
 
-    def _make_ipam_parts(self, store: IpamStore) -> list[Part]:
-        if (ipam := self.ipam) is None:
-            return []
-        attachments = self.attachments
-        runtimes = UnmanagedContainers(
-            ipam,
-            store.containers,
-            attachments.registry.has_ident,
-            sockets_of(attachments.host.files),
-        )
-        return [
-            Part(ipam.run, awaited=True, stop=ipam.stop),
-            Part(runtimes.run),
-        ]
-
     def _connect(self, signals: MeshSignals) -> None:
-        """Connect the services to the changes of router, mesh and attachments."""
-        registry = self.attachments.registry
+        """Connect the services to the changes of router and mesh."""
         self.router_changed.connect(self._on_router)
         signals.snapshot_changed.connect(self._on_snapshot)
         signals.overlay_message.connect(self.link.send_overlay)
@@ -224,22 +141,18 @@ class MeshControl(Control):
             signals.topology_changed.connect(lambda _: names.topology_changed())
             signals.peer_timed_out.connect(names.peer_timed_out)
             signals.directory_changed.connect(names.directory_changed)
-            registry.watch(lambda _: names.reconcile_soon())
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""
-        docker = self._docker
+        ipam, docker = self.ipam, self._docker
         return [
-            *self._ipam_parts,
+            *([] if ipam is None else [Part(ipam.run, awaited=True, stop=ipam.stop)]),
             Part(self.host.run, awaited=True),
             Part(self._floods.run),
-            Part(self._announcer.run),
-            Part(self.runtime_events.run),
             Part(self._containers.run, awaited=True),
             *([] if self.names is None else [Part(self.names.run, awaited=True)]),
             *self._policy_parts(),
-            Part(self._follow_containers),
-            Part(partial(self._containers.mtus.run, self._container_mtu)),
+            Part(partial(self._containers.maintain, self._container_mtu)),
             Part(self._serve_cni, awaited=True),
             *([] if docker is None else [Part(docker.run, awaited=True, stop=docker.stop)]),
             api,
@@ -255,7 +168,7 @@ class MeshControl(Control):
             plan=self.plan,
             tracker="no-masq-local" if self.options.no_masq_local else "",
             containers=ContainerHost(
-                self.attachments, self.options.bridge, owned, self._persistent
+                self.attachments, self.options.bridge, owned, self._containers.persistent
             ),
             host=self.host,
             names=self.names,
@@ -291,11 +204,7 @@ class MeshControl(Control):
             plan=self.plan,
             floods=self._floods.view(),
             host=replace(host, warnings=(*host.warnings, *docker)),
-            containers=replace(
-                containers,
-                attached=containers.attached - len(self._persistent.stopped()),
-                warnings=(*containers.warnings, *self._follower.warnings()),
-            ),
+            containers=containers,
             names=None if self.names is None else self.names.view(),
         )
 
@@ -326,7 +235,9 @@ class MeshControl(Control):
         """Remove what Weave Net has left, once our rules and ``replacements`` are applied."""
         options = self.options
         ours = None if options.expect_npc else [self.host.rules_applied, *replacements]
-        await clean_up(options.bridge, self._router_ready, ours, filters=filters(options))
+        await clean_up(
+            options.bridge, self._containers.bridge_ready, ours, filters=filters(options)
+        )
 
     def _has_flow_cache(self) -> bool:
         return (ready := self.link.core.ready) is None or ready.flow_cache
@@ -351,7 +262,8 @@ class MeshControl(Control):
                 networks,
             ),
             self.attachments,
-            self._records,
+            self._containers.liveness,
+            self._cni.records,
             self.host,
             self.cni_problem,
             mtu,
@@ -368,21 +280,14 @@ class MeshControl(Control):
         self._held.callback(cni.close)
         await cni.run(task_status=task_status)
 
-    async def _follow_containers(self) -> None:
-        """Attach restarted containers again, once the router has made the bridge."""
-        await self._router_ready.wait()
-        await self._follower.run()
-
     def _on_router(self, ready: bool) -> None:
         if ready:
-            self._router_ready.set()
             self.mesh.node.describe(mtu=self.bridge_mtu())
-            self._announcer.router_started()
-            self._containers.request_repair()  # the router has created the bridge, or found it
+            self._containers.router_started()
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self.link.publish(snapshot)
-        self._announcer.peers_changed(frozenset(route.dst for route in snapshot.unicast))
+        self._containers.peers_changed(frozenset(route.dst for route in snapshot.unicast))
         self._list_routers()
 
     def _router_answers(self) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from functools import partial
 from ipaddress import IPv4Network, ip_address
@@ -16,25 +15,25 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.go.durations import parse_duration
 from weftnet.base.ip import Family, split_host_port
 from weftnet.cni.cni_record import CniRecord
+from weftnet.containers.liveness.core import State
+from weftnet.containers.liveness.service import Liveness, Verdict, Watches
+from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runtimes, sockets_of
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.hostnames import fetch_hostnames
-from weftnet.containers.runtimes.unmanaged import runs, sockets_of
+from weftnet.containers.service import ContainerService
 from weftnet.docker.endpoints import is_endpoint
-from weftnet.host.files import HostFiles
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
-from weftnet.nameserver.local import Attached
+from weftnet.nameserver.local import Attached, LocalNames
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
 from weftnet.options.node import ControlOptions, NameOptions
 from weftnet.state.store import StateStore
 
-#: The form of ids that runtimes generate. Any other id is a name.
-_GENERATED_ID: Final = re.compile("[0-9a-f]{64}")
 _DOCKER_BRIDGE: Final = "docker0"
 
 
@@ -77,21 +76,21 @@ class Containers:
             namespace, slash, pod = record.label.partition("/")
             if slash:
                 return (pod, f"{pod}.{namespace}")
-        if _GENERATED_ID.fullmatch(ident):
+        if RUNTIME_ID.fullmatch(ident):
             return fetch_hostnames(self._sockets, ident)
         return () if ident.startswith(HOST_PREFIX) else (ident,)
 
     def runs(self, ident: str) -> bool | None:
         """Return whether a container of Docker or podman runs; None: unknown."""
-        return runs(self._sockets, ident) if _GENERATED_ID.fullmatch(ident) else None
+        state = runtime_state(self._sockets, ident)
+        return None if state is State.UNKNOWN else state is State.RUNNING
 
 
 def make_names(
     options: ControlOptions,
     mesh: Mesh,
     state: StateStore,
-    records: Callable[[], Iterable[Attachment]],
-    files: HostFiles,
+    containers: ContainerService,
     universe: IPv4Network | None,
     plan: AddressPlan,
 ) -> NameService | None:
@@ -105,9 +104,30 @@ def make_names(
         return None
     if universe is not None:
         settings = replace(settings, networks=plan.networks(universe), plan=plan)
-    containers = Containers(records, options.bridge, sockets_of(files))
+    registry, files = containers.attachments.registry, containers.attachments.host.files
+    host = Containers(lambda: registry.records, options.bridge, sockets_of(files))
     resolver_file = partial(files.path, options.resolv_conf)
-    return NameService(settings, mesh, NameStore(state), containers, resolver_file)
+    names = NameService(settings, mesh, NameStore(state), host, resolver_file)
+    registry.watch(lambda _: names.reconcile_soon())
+    containers.persistent.on_rename.append(names.rename_container)
+    watch_unmanaged(names.local, containers.liveness, sockets_of(files))
+    return names
+
+
+def watch_unmanaged(names: LocalNames, liveness: Liveness, sockets: list[Path]) -> Watches[str]:
+    """Let names end with their containers, if other programs have attached these."""
+
+    async def forget(verdict: Verdict[str]) -> bool:
+        await names.forget(verdict.key)
+        return verdict.key not in watches
+
+    def set_owners(idents: list[str]) -> None:
+        watches.set_keys([*filter(RUNTIME_ID.fullmatch, idents)])
+
+    watches: Watches[str] = liveness.subscribe(runtimes(sockets), forget)
+    names.unmanaged_changed.connect(set_owners)
+    names.registered.connect(watches.add)
+    return watches
 
 
 def parse_names(options: NameOptions, bridge: str, docker_bridge: str) -> NameSettings:

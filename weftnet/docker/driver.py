@@ -9,6 +9,7 @@ import contextlib
 import logging
 import socket
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,12 +17,12 @@ import anyio
 from anyio.abc import TaskGroup, TaskStatus
 
 from weftnet.api.server import ApiServer
+from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.log import kv
-from weftnet.containers.attachments import Attachments
-from weftnet.containers.runtimes.events import RuntimeEvents
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.containers.runtimes.path_watch import PathWatch
+from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.app import build_app
 from weftnet.docker.endpoints import Endpoints
@@ -31,6 +32,8 @@ from weftnet.docker.networks import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.docker.sync import EngineSync
+from weftnet.ipam.node_addresses import IpamAddresses, owned_by
+from weftnet.ipam.service import IpamService
 from weftnet.linux.unix_sockets import listen_unix
 from weftnet.nameserver.service import NameService
 from weftnet.state.store import StateStore
@@ -43,26 +46,21 @@ _STOP_S: Final = 3
 
 
 class DockerDriver:
-    """The driver for the containers on ``bridge``, which exists once ``router_ready`` is set."""
+    """The driver that attaches Docker's endpoints to the node's own bridge."""
 
     def __init__(
         self,
-        attachments: Attachments,
-        pools: Pools,
+        containers: ContainerService,
+        ipam: IpamService,
+        plan: AddressPlan,
         names: NameService | None,
         state: StateStore,
-        events: RuntimeEvents,
-        bridge: str,
-        router_ready: anyio.Event,
     ) -> None:
-        self._attachments = attachments
-        self._pools = pools
+        self._containers = containers
+        self._pools = Pools(IpamAddresses(ipam, plan), partial(owned_by, ipam))
         self._names = names
-        self._networks = Networks(state, pools)
-        self._events = events
-        self._bridge = bridge
-        self._router_ready = router_ready
-        files = attachments.host.files
+        self._networks = Networks(state, self._pools)
+        files = containers.attachments.host.files
         self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None
@@ -138,18 +136,17 @@ class DockerDriver:
         return listener.socket
 
     async def _start(self, tasks: TaskGroup) -> ApiServer:
-        attachments, names, pools = self._attachments, self._names, self._pools
+        containers, names, pools = self._containers, self._names, self._pools
+        attachments, liveness = containers.attachments, containers.liveness
         registry = attachments.registry
         sandboxes = Sandboxes(attachments.host, None if names is None else names.embedded, tasks)
-        endpoints = Endpoints(
-            attachments, pools, self._networks, sandboxes, self._bridge, self._router_ready, tasks
-        )
+        endpoints = Endpoints(containers, pools, self._networks, sandboxes, tasks)
         rename = None if names is None else names.rename_container
-        sync = EngineSync(self._engine, registry, pools, endpoints, rename, tasks)
+        sync = EngineSync(self._engine, registry, liveness, pools, endpoints, rename, tasks)
         self._sync, self._sandboxes = sync, sandboxes
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()
         registry.watch(sandboxes.keep_only)
-        self._events.subscribe(self._engine.socket, sync.notify)
+        liveness.events.subscribe(self._engine.socket, sync.notify)
         tasks.start_soon(sync.run)
         return ApiServer(build_app(pools, self._networks, endpoints))

@@ -23,10 +23,10 @@ from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.base.ip import Family, Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.containers.attaching import AttachRequest
-from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
+from weftnet.containers.service import ContainerService
 from weftnet.docker.messages import EndpointInterface, EndpointRequest, Reply, parsed
 from weftnet.docker.networks import Network, Networks
 from weftnet.docker.pools import WAIT_S, Pools
@@ -54,30 +54,28 @@ def is_endpoint(record: Attachment) -> bool:
 
 
 class Endpoints:
-    """The endpoints on ``bridge``, which exists once ``router_ready`` is set.
+    """The endpoints on the node's own bridge.
 
     Methods raise WeftError if a request is invalid, or the kernel, allocator or disk fails.
     """
 
     def __init__(
         self,
-        attachments: Attachments,
+        containers: ContainerService,
         pools: Pools,
         networks: Networks,
         sandboxes: Sandboxes,
-        bridge: str,
-        router_ready: anyio.Event,
         tasks: TaskGroup,
     ) -> None:
-        self._attachments = attachments
+        attachments = self._attachments = containers.attachments
         self._registry = attachments.registry
         self._host = attachments.host
         self._pools = pools
         self._plan = pools.addresses.plan
         self._networks = networks
         self._sandboxes = sandboxes
-        self._bridge = bridge
-        self._router_ready = router_ready
+        self._bridge = containers.bridge
+        self._bridge_ready = containers.bridge_ready
         self._tasks = tasks
         self._locks = KeyedLocks()
         self._deleting: dict[str, anyio.Event] = {}
@@ -101,7 +99,7 @@ class Endpoints:
         ident = self._pools.ident_for(number)
         try:
             with anyio.move_on_after(WAIT_S):
-                await self._router_ready.wait()
+                await self._bridge_ready.wait()
             async with self._locks.hold(port_of(endpoint)):
                 for each in dict.fromkeys(filter(None, map(self._plan.number, addresses))):
                     if each != number:  # by --ip6, or from a pool of its own

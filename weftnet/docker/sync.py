@@ -9,8 +9,10 @@ Source of truth: docs/protocol/docker.md#recovery.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Final, ParamSpec, TypeVar
 
 import anyio
@@ -23,8 +25,11 @@ from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
+from weftnet.containers.liveness.core import Observation, Rule
+from weftnet.containers.liveness.service import Liveness, Source, Verdict
+from weftnet.containers.liveness.sources import presence
 from weftnet.containers.registry import AttachmentRegistry
-from weftnet.containers.runtimes.activation import Activation
+from weftnet.containers.runtimes.api_client import StoppedError
 from weftnet.containers.runtimes.events import Connected, Event, Notice
 from weftnet.containers.runtimes.hostnames import Rename, hostnames
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -77,6 +82,7 @@ class EngineSync:
         self,
         engine: Engine,
         registry: AttachmentRegistry,
+        liveness: Liveness,
         pools: Pools,
         endpoints: Endpoints,
         rename: Rename | None,
@@ -90,13 +96,16 @@ class EngineSync:
         self._rename = rename
         self._tasks = tasks
         self._limiter = anyio.CapacityLimiter(_REQUESTS_MAX)
+        # each comparison checks these watches, so they need no timers
+        source = Source(self._query_endpoints, Rule(retry_s=(math.inf, math.inf)))
+        self._unlisted = liveness.subscribe(source, self._remove_lost)
         self._trigger = Trigger()
         self._is_connected = False
         #: Whether the connection has not had its first comparison, which does more than others.
         self._is_new = False
         #: Why the network "weave" cannot serve.
         self._problem: NodeWarning | None = None
-        #: Whether it is older than the prefix; it is then created again if the user removes it.
+        #: Whether "weave" is older than the IPv6 prefix; it is then recreated once it is removed.
         self._lacks_ipv6 = False
 
     def notify(self, notice: Notice) -> None:
@@ -119,11 +128,10 @@ class EngineSync:
 
     async def run(self) -> None:
         """Compare until cancelled."""
-        activation = Activation(self._engine.socket)
         while True:
             await self._trigger.wait(COMPARE_S)
             await _logged(self._end_leases)
-            if self._is_connected and not await activation.is_stopping():
+            if self._is_connected:
                 await _logged(self._compare)
 
     async def remove_networks(self) -> None:
@@ -143,9 +151,8 @@ class EngineSync:
             await self._pools.end_lease(ident, is_attached=self._registry.has_ident(ident))
 
     async def _compare(self) -> None:
-        listed_at = time.time()
         networks = await self._ask(self._engine.networks)
-        await self._compare_endpoints(networks, listed_at)
+        await self._compare_endpoints(networks)
         warnings = [_own_ipam(each) for each in networks if each.ipam.driver == "default"]
         if self._is_new or self._lacks_ipv6 or self._problem is not None:
             self._problem = await self._create_default_network()
@@ -156,23 +163,31 @@ class EngineSync:
                     self._tasks.start_soon(_logged, self._retry_start, container)
             self._is_new = False
 
-    async def _compare_endpoints(self, networks: list[NetworkInfo], listed_at: float) -> None:
-        containers = {
-            port_of(member.endpoint): container
-            for network in networks
-            for container, member in (network.containers or {}).items()
-        }
+    async def _compare_endpoints(self, networks: list[NetworkInfo]) -> None:
+        containers = _containers_by_port(networks)
+        ours = {one.host_ifname for one in self._registry.records if is_endpoint(one)}
+        self._unlisted.set_keys(ours - containers.keys())
+        await self._unlisted.check()  # now, since a container that is started may need the address
         for record in self._registry.records:
             container = containers.get(record.host_ifname)
-            if container is None:
-                if is_endpoint(record) and abs(listed_at - record.made_at_s) > _FRESH_S:
-                    log.info("Docker has lost an endpoint", extra=kv(container=record.container))
-                    await self._endpoints.remove(record.host_ifname)
-            elif not container.startswith("ep-") and (
-                self._is_new or container != record.container
-            ):
+            if container is None or container.startswith("ep-"):
+                continue
+            if self._is_new or container != record.container:
                 await _logged(self._identify, container)
         await self._endpoints.remove_unclaimed()
+
+    async def _query_endpoints(self, _ports: list[str]) -> dict[str, Observation]:
+        """Return whether Docker lists each port; a new one is UNKNOWN."""
+        now, records = time.time(), self._registry.records
+        ports = [one.host_ifname for one in records if abs(now - one.made_at_s) > _FRESH_S]
+        listed = _containers_by_port(await self._ask(self._engine.networks))
+        return {port: presence(port in listed) for port in ports}
+
+    async def _remove_lost(self, verdict: Verdict[str]) -> bool:
+        if (record := self._endpoints.find(verdict.key)) is not None:
+            log.info("Docker has lost an endpoint", extra=kv(container=record.container))
+            await _logged(self._endpoints.remove, verdict.key)
+        return self._endpoints.find(verdict.key) is None
 
     async def _identify(self, container: str) -> None:
         """Record a container in the attachments of its endpoints, and register its names."""
@@ -259,6 +274,11 @@ class EngineSync:
         )
 
 
+def _containers_by_port(networks: list[NetworkInfo]) -> dict[str, str]:
+    members = (each for network in networks for each in (network.containers or {}).items())
+    return {port_of(member.endpoint): container for container, member in members}
+
+
 def _read(container: dict[str, Any]) -> _Container:
     try:
         return msgspec.convert(container, _Container)
@@ -279,6 +299,7 @@ def _own_ipam(network: NetworkInfo) -> NodeWarning:
 async def _logged(step: Callable[..., Awaitable[None]], *args: str) -> None:
     """Run a step; a failure is only logged, since the next comparison makes up for it."""
     try:
-        await step(*args)
+        with suppress(StoppedError):
+            await step(*args)
     except WeftError as err:
         log.warning("cannot synchronise with Docker", extra=kv(err=err))

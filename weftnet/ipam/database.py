@@ -112,14 +112,14 @@ class IpamStore:
         found = self._state.rows("SELECT ident FROM ipam_owned WHERE address = ?", (addr,))
         return str(found[0][0]) if found else None
 
-    def containers(self) -> list[str]:
-        """List the containers that hold addresses, as of the last commit.
+    def containers(self) -> dict[int, str]:
+        """Return the ident of each address that ends with its container, as of the last commit.
 
         Raises:
             ConfigError: the state cannot be read.
         """
-        found = self._state.rows("SELECT DISTINCT ident FROM ipam_owned WHERE is_container = 1")
-        return [str(ident) for (ident,) in found]
+        found = self._state.rows("SELECT address, ident FROM ipam_owned WHERE is_container = 1")
+        return {int(addr): str(ident) for addr, ident in found}
 
     def identity(self) -> Identity | None:
         """Return the node name and range that the state belongs to; None before the first commit.

@@ -122,6 +122,8 @@ class IpamService:
         self.ranges_changed = Signal[[list[Range]]]()
         #: A change is durable; ``ranges_changed``, callers and peers learn of it afterwards.
         self.committed = Signal[[Change]]()
+        #: An ident allocates or claims an address, maybe one that it has already.
+        self.requested = Signal[[str]]()
         self._requests: dict[int, _Request] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
         self._requested = Trigger()
@@ -161,6 +163,7 @@ class IpamService:
         timeout_s: float | None = None,
     ) -> Cidr:
         """Allocate an address; see :meth:`weftnet.ipam.addresses.Addresses.allocate`."""
+        self.requested.emit(ident)
         value = await self._submit(
             partial(
                 self.allocator.allocate,
@@ -184,6 +187,7 @@ class IpamService:
         timeout_s: float | None = None,
     ) -> None:
         """Claim a certain address; see :meth:`weftnet.ipam.addresses.Addresses.claim`."""
+        self.requested.emit(ident)
         await self._submit(
             partial(
                 self.allocator.claim,

@@ -17,7 +17,7 @@ it, from before it is read until it is renamed.
 
 Weave Net keeps the address of every pod whose DEL was lost, and of all pods of a host that was
 restarted: after some months these are a good part of its range. So each pod with an address from
-Weave Net is recorded as if this node had attached it. :mod:`weftnet.cni.releases` then asks the
+Weave Net is recorded as if this node had attached it. :mod:`weftnet.cni.orphans` then asks the
 container runtime which sandboxes exist, and releases the addresses of all other pods.
 
 Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/reference/host.md#names

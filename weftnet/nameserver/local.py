@@ -6,9 +6,8 @@ The names of a container end with its interfaces, however the container has ende
 from __future__ import annotations
 
 import logging
-import socket
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
 import anyio
 import anyio.to_thread
@@ -17,15 +16,14 @@ from anyio.abc import TaskGroup
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
+from weftnet.base.signals import Signal
+from weftnet.linux.devices import index_of
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.registry import NameRegistry, Row
 from weftnet.nameserver.store import NameStore
 
 log = logging.getLogger(__name__)
-
-#: Time between two polls of the containers that other programs have attached.
-OTHERS_S: Final = 30.0
 
 
 class Attached(msgspec.Struct, frozen=True):
@@ -58,6 +56,10 @@ class LocalNames:
     def __init__(
         self, channels: Sequence[NameChannel], domain: Domain, store: NameStore, host: Host
     ) -> None:
+        #: The owners of names that other programs have attached, after each change.
+        self.unmanaged_changed = Signal[[list[str]]]()
+        #: An owner registers a name, maybe one that it has already.
+        self.registered = Signal[[str]]()
         self._channels = channels
         self._domain = domain
         self._store = store
@@ -78,15 +80,12 @@ class LocalNames:
         self._apply()
         await self._try_to_save()
 
-    async def poll_unmanaged(self) -> None:
-        """Remove the names of containers that others have attached and that have ended."""
-        while True:
-            await anyio.sleep(OTHERS_S)
-            for ident in self._registry.others():
-                if await self.runs(ident) is False:
-                    self._registry.forget(ident)
-                    self._apply()
-                    await self._try_to_save()
+    async def forget(self, ident: str) -> None:
+        """Remove the names of an ended container, unless this node has attached it meanwhile."""
+        if ident not in self._host.attached():
+            self._registry.forget(ident)
+            self._apply()
+            await self._try_to_save()
 
     async def runs(self, ident: str) -> bool | None:
         """Return whether a container runs; None if that is unknown."""
@@ -124,6 +123,7 @@ class LocalNames:
         """
         if (full := self._domain.of_user(name)) is None:
             return False
+        self.registered.emit(ident)
         row = Row(full, address)
         if not self._registry.has(ident, row):
             self._registry.add(ident, row)
@@ -178,8 +178,9 @@ class LocalNames:
 
     def _apply(self) -> None:
         """Bring this host's part of the tables up to date."""
+        self.unmanaged_changed.emit(self._registry.others())
         attached = self._host.attached().items()
-        ended = {ident for ident, one in attached if not any(map(_is_there, one.links))}
+        ended = {ident for ident, one in attached if not any(map(index_of, one.links))}
         active = self._registry.active(ended, self._exposed)
         for channel in self._channels:
             self._announce(channel, [each for each in active if each[2] in channel.table.numbers])
@@ -200,10 +201,3 @@ class LocalNames:
                 if (primary := self._registry.primary(name.container))
             }
         )
-
-
-def _is_there(link: str) -> bool:
-    try:
-        return bool(socket.if_nametoindex(link))
-    except OSError:
-        return False

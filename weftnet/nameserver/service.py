@@ -131,7 +131,6 @@ class NameService:
                 tasks.start_soon(self._gossip_updates)
                 tasks.start_soon(self._forwarder.run)
                 tasks.start_soon(self._watch_links, links)
-                tasks.start_soon(self.local.poll_unmanaged)
                 task_status.started()
                 while True:
                     is_idle = self._is_settled() and not self._listeners.problems

@@ -16,12 +16,12 @@ import anyio
 from tests.cni.calls.file_ipam import FileIpam
 from weftnet.base import log
 from weftnet.cni.codes import Code
-from weftnet.cni.leftovers import Leftovers
+from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.readiness import Problem
-from weftnet.cni.records import AddressRecords
 from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
+from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.containers.recovery import prepare, reconcile
 from weftnet.host.files import HostFiles
@@ -56,14 +56,17 @@ async def main(directory: Path, universe: str, default: str) -> None:
         held.callback(attacher.close)
         found = prepare(store, attacher, "weave")
         settings = CniSettings(directory / "cni.sock", directory / "state", directory / "net.d")
-        records = AddressRecords(settings.state)
-        others = Leftovers(records, state, HostFiles())
+        others = CniAddresses(settings.state, state, HostFiles())
         attachments = Attachments(store, attacher, allocator, others)
         await reconcile(found, attachments)
         host = HostService(HostSettings(packet_filter=False), allocator)
-        service = CniService(settings, attachments, records, host, readiness=readiness)
+        liveness = Liveness()
+        service = CniService(
+            settings, attachments, liveness, others.records, host, readiness=readiness
+        )
         held.callback(service.close)
         async with anyio.create_task_group() as tasks:
+            tasks.start_soon(liveness.run)
             await tasks.start(service.run)
             print("ready", flush=True)
 

@@ -9,11 +9,10 @@ import anyio
 import pytest
 
 from tests.cni.calls.runtime import Node, Pod
-from weftnet.cni.orphans import NetnsWatch
+from tests.cni.calls.watched import Watched
 from weftnet.cni.releases import PendingReleases
 from weftnet.cni.request import Request
-from weftnet.containers.ended import ENDED_S
-from weftnet.host.files import HostFiles
+from weftnet.containers.liveness.sources import ENDED_S
 
 
 def call(netns: Path, container: str = "c1", plugin: str = "weave-ipam") -> Request:
@@ -26,62 +25,56 @@ def call(netns: Path, container: str = "c1", plugin: str = "weave-ipam") -> Requ
     return Request(plugin, variables, b'{"name": "net"}')
 
 
-def watching(directory: Path) -> NetnsWatch:
-    return NetnsWatch(directory / "calls", directory / "pending", HostFiles())
-
-
 def released(directory: Path) -> list[tuple[str, str]]:
     """Command and container of the releases that wait."""
-    entries = anyio.run(PendingReleases(directory / "pending").entries)
+    entries = anyio.run(PendingReleases(directory / "pending-del").entries)
     found = [entry.request.variables for entry in entries]
     return sorted((each["CNI_COMMAND"], each["CNI_CONTAINERID"]) for each in found)
 
 
 def test_addresses_are_released_after_the_netns_is_gone(tmp_path: Path) -> None:
-    (tmp_path / "pending").mkdir()
     netns = [tmp_path / name for name in ("one", "two", "three")]
     for path in netns:
         path.touch()
-    ended = watching(tmp_path)
+    ended = Watched(tmp_path)
     for number, path in enumerate(netns):
-        ended.begin(call(path, f"c{number}"), None)
-    ended.begin(call(netns[0], "ours", "weave-net"), None)
-    ended.end(call(netns[2], "c2"))
+        ended.calls.begin(call(path, f"c{number}"), None)
+    ended.calls.begin(call(netns[0], "ours", "weave-net"), None)
+    ended.calls.end(call(netns[2], "c2"))
     netns[0].unlink()
     netns[2].unlink()
-    anyio.run(ended.poll, 100.0)
-    anyio.run(ended.poll, 99.0 + ENDED_S)
+    ended.poll(100.0)
+    ended.poll(99.0 + ENDED_S)
     assert released(tmp_path) == []
-    anyio.run(ended.poll, 100.0 + ENDED_S)
+    ended.poll(100.0 + ENDED_S)
     assert released(tmp_path) == [("DEL", "c0")]
     # also after a restart, and where another namespace has the path
-    again = watching(tmp_path)
+    again = Watched(tmp_path)
     (tmp_path / "other").touch()
     (tmp_path / "other").replace(netns[1])
-    anyio.run(again.poll, 0.0)
-    anyio.run(again.poll, ENDED_S)
+    again.poll(0.0)
+    again.poll(ENDED_S)
     assert released(tmp_path) == [("DEL", "c0"), ("DEL", "c1")]
-    assert not list((tmp_path / "calls").iterdir())
+    assert not list((tmp_path / "cni-calls").iterdir())
 
 
 def test_an_invisible_netns_is_not_watched(tmp_path: Path) -> None:
-    (tmp_path / "pending").mkdir()
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "one").touch()
     (tmp_path / "other").touch()
-    ended = watching(tmp_path)
+    ended = Watched(tmp_path)
     fd = os.open(tmp_path / "other", os.O_RDONLY)
     try:
-        ended.begin(call(tmp_path / "run" / "one"), fd)
+        ended.calls.begin(call(tmp_path / "run" / "one"), fd)
     finally:
         os.close(fd)
-    ended.begin(call(tmp_path / "nowhere"), None)
-    assert not list((tmp_path / "calls").iterdir())
+    ended.calls.begin(call(tmp_path / "nowhere"), None)
+    assert not list((tmp_path / "cni-calls").iterdir())
     # a node that is started in another container may lack the whole directory
-    ended.begin(call(tmp_path / "run" / "one"), None)
+    ended.calls.begin(call(tmp_path / "run" / "one"), None)
     (tmp_path / "run").rename(tmp_path / "elsewhere")
-    anyio.run(ended.poll, 0.0)
-    anyio.run(ended.poll, ENDED_S)
+    ended.poll(0.0)
+    ended.poll(ENDED_S)
     assert released(tmp_path) == []
 
 

@@ -12,7 +12,7 @@ from tests.cni.calls.runtime import Node, Pod
 from tests.cni.calls.watched import POD, Watched, call
 from tests.containers.runtimes.cri.served import FakeRuntime, hosted
 from tests.waiting import until_sync
-from weftnet.cni.orphans import GRACE_S, query_sandboxes
+from weftnet.containers.liveness.sources import SANDBOX_GRACE_S, query_sandboxes
 from weftnet.containers.runtimes.names import CRI_VARIABLE
 
 
@@ -25,13 +25,13 @@ def test_a_sandbox_missing_in_two_polls_is_released(tmp_path: Path) -> None:
     one.sandboxes = {"lives"}
     assert one.poll(0) == []
     one.sandboxes = {"lives", "back"}
-    assert one.poll(GRACE_S - 1) == []
-    assert one.poll(GRACE_S) == ["gone"]
+    assert one.poll(SANDBOX_GRACE_S - 1) == []
+    assert one.poll(SANDBOX_GRACE_S) == ["gone"]
     # also what an earlier control has written
     again = Watched(tmp_path)
     again.sandboxes = {"lives"}
     assert again.poll(0) == ["gone"]
-    assert again.poll(GRACE_S) == ["back", "gone"]
+    assert again.poll(SANDBOX_GRACE_S) == ["back", "gone"]
 
 
 def test_a_failed_poll_releases_nothing(tmp_path: Path) -> None:
@@ -39,7 +39,22 @@ def test_a_failed_poll_releases_nothing(tmp_path: Path) -> None:
     one.calls.begin(call("gone"), None)
     assert one.poll(0) == []
     one.sandboxes = None
-    assert one.poll(10 * GRACE_S) == []
+    assert one.poll(10 * SANDBOX_GRACE_S) == []
+
+
+def test_a_pod_is_not_released_during_a_call_and_a_failed_release_is_retried(
+    tmp_path: Path,
+) -> None:
+    one = Watched(tmp_path)
+    one.calls.begin(call("gone"), None)
+    one.poll(0)
+    one.busy.add("gone")
+    assert one.poll(SANDBOX_GRACE_S) == []
+    one.busy.clear()
+    one.calls.pending.rmdir()
+    one.poll(SANDBOX_GRACE_S)
+    one.calls.pending.mkdir()
+    assert one.poll(SANDBOX_GRACE_S) == ["gone"]
 
 
 def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

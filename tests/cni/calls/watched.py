@@ -1,4 +1,4 @@
-"""Pods whose sandboxes a node watches."""
+"""Containers whose namespaces or sandboxes a node watches."""
 
 from __future__ import annotations
 
@@ -6,9 +6,13 @@ from pathlib import Path
 
 import anyio
 
-from weftnet.cni.orphans import SandboxWatch
+from tests.base.fake_clock import FakeClock
+from weftnet.cni.orphans import Orphans
 from weftnet.cni.releases import PendingReleases
 from weftnet.cni.request import Request
+from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.sources import sandboxes
+from weftnet.host.files import HostFiles
 
 POD = "IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=web;K8S_POD_UID=1-2-3"
 
@@ -27,17 +31,25 @@ class Watched:
     """A node's pods, and the sandboxes that its runtimes report."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory = directory
         self.sandboxes: set[str] | None = set()
-        (directory / "pending").mkdir(exist_ok=True)
-        self.calls = SandboxWatch(directory / "pods", directory / "pending", self._list)
+        self.busy: set[str] = set()
+        self._clock = FakeClock(0)
+        self.calls = Orphans(
+            directory,
+            Liveness(self._clock.now),
+            HostFiles(),
+            sandboxes(self._list),
+            self.busy.__contains__,
+        )
 
     async def _list(self) -> set[str] | None:
         return self.sandboxes
 
     def poll(self, now: float) -> list[str]:
         """Poll, and return the containers with pending releases."""
-        anyio.run(self.calls.poll, now)
-        entries = anyio.run(PendingReleases(self._directory / "pending").entries)
+        self._clock.advance(now - self._clock.now())
+        anyio.run(self.calls.sandboxes.check)
+        anyio.run(self.calls.namespaces.check)
+        entries = anyio.run(PendingReleases(self.calls.pending).entries)
         assert {entry.request.variables["CNI_COMMAND"] for entry in entries} <= {"DEL"}
         return sorted(entry.request.variables["CNI_CONTAINERID"] for entry in entries)

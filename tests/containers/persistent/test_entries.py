@@ -6,9 +6,10 @@ import os
 from ipaddress import IPv4Interface
 from pathlib import Path
 
+from weftnet.containers.liveness.core import Observation, State
+from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.entries import Entry, EntryStore
 from weftnet.containers.records import Attachment
-from weftnet.containers.runtimes.origin import ContainerState, Origin
 from weftnet.host.files import HostFiles
 from weftnet.state.store import SET_SETTING, StateStore
 
@@ -37,10 +38,10 @@ def test_podmans_files(tmp_path: Path) -> None:
     ident, pid_file = "0123" * 16, tmp_path / "pidfile"
     directory = tmp_path / "containers" / ident / "userdata"
     origin = Origin(pid_file=str(pid_file), directory=str(directory))
-    assert origin.state(HostFiles(), ident) == ContainerState(0)  # the storage is not mounted
+    assert origin.observe(HostFiles(), ident) == Observation(State.STOPPED)  # storage not mounted
     directory.mkdir(parents=True)
     for text in ("", "x", "4194305", str(os.getpid())):  # the last: the id was used again
         pid_file.write_text(text)
-        assert origin.state(HostFiles(), ident) == ContainerState(0)
+        assert origin.observe(HostFiles(), ident) == Observation(State.STOPPED)
     directory.rmdir()
-    assert origin.state(HostFiles(), ident) is None
+    assert origin.observe(HostFiles(), ident) == Observation(State.GONE)

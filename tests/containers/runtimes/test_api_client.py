@@ -5,11 +5,14 @@ from __future__ import annotations
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
+import anyio
 import pytest
 
 from weftnet.base.errors import WeftError
+from weftnet.containers.liveness.core import State
+from weftnet.containers.liveness.sources import runtime_state
+from weftnet.containers.runtimes.api_client import open_stream
 from weftnet.containers.runtimes.hostnames import fetch_hostnames
-from weftnet.containers.runtimes.unmanaged import runs
 from weftnet.docker.engine import Engine
 
 IDENT = "c" * 64
@@ -52,10 +55,12 @@ def unit(request, tmp_path):
 
 
 def test_no_poll_connects_to_a_stopped_docker(unit):
-    assert runs([unit.path], IDENT) is None
+    assert runtime_state([unit.path], IDENT) is State.UNKNOWN
     assert fetch_hostnames([unit.path], IDENT) == ()
     with pytest.raises(WeftError, match="Docker is stopped"):
         Engine(unit.path).networks()
+    with pytest.raises(WeftError, match="Docker is stopped"):
+        anyio.run(open_stream, unit.path)
     unit.assert_nobody_waits()
 
 
@@ -67,10 +72,10 @@ def test_requests_share_one_connection_for_each_run_of_docker(unit):
             served = pool.submit(unit.serve, NO_NETWORKS, b"HTTP/1.1 204 \r\n\r\n", RUNNING)
             assert engine.networks() == []
             engine.start(IDENT)
-            assert runs([unit.path], IDENT)
+            assert runtime_state([unit.path], IDENT) is State.RUNNING
             served.result()
     unit.invocation.unlink()
-    assert runs([unit.path], IDENT) is None
+    assert runtime_state([unit.path], IDENT) is State.UNKNOWN
     unit.assert_nobody_waits()
 
 
@@ -78,4 +83,4 @@ def test_requests_share_one_connection_for_each_run_of_docker(unit):
 def test_podman_starts_on_demand(unit):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(unit.serve, RUNNING)
-        assert runs([unit.path], IDENT)
+        assert runtime_state([unit.path], IDENT) is State.RUNNING

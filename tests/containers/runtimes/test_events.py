@@ -10,7 +10,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from weftnet.containers.runtimes.activation import Activation
+from weftnet.containers.runtimes.api_client import Activation
 from weftnet.containers.runtimes.events import (
     EVENT_LEN_MAX,
     Connected,

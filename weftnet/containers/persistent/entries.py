@@ -14,9 +14,9 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.log import kv
+from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.records import Attachment, Key
-from weftnet.containers.runtimes.origin import Origin
 from weftnet.state.store import SET_SETTING, StateStore
 
 log = logging.getLogger(__name__)

@@ -11,30 +11,32 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.errors import ConfigError, NetlinkError, WeftError
 from weftnet.base.ip import Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
+from weftnet.base.trigger import Trigger
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import addresses_on, is_other_end_in
+from weftnet.containers.liveness.core import Observation, State
+from weftnet.containers.liveness.origins import Origin, OriginWatch
+from weftnet.containers.liveness.service import Liveness, Verdict
 from weftnet.containers.persistent.default_route import set_default_routes
 from weftnet.containers.persistent.entries import Entry, EntryStore
 from weftnet.containers.persistent.hosts_file import HostsOptions, open_hosts, rewrite
 from weftnet.containers.records import Attachment, Key, has_link
-from weftnet.containers.recovery import Recovered
 from weftnet.containers.runtimes.hostnames import Rename
-from weftnet.containers.runtimes.origin import ContainerState, Origin
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.address_spec import AddressSpec, FixedAddress
 from weftnet.ipam.mapping import numbers_of
 from weftnet.linux.errors import NetnsGoneError
@@ -45,7 +47,7 @@ log = logging.getLogger(__name__)
 
 #: Longest wait for an address that the node no longer holds for a container.
 _CLAIM_TIMEOUT_S: Final = 5.0
-_INSPECTIONS_MAX: Final = 8
+_ID_SHOWN_LEN: Final = 12
 _OF_PROCESS: Final = re.compile("/proc/([0-9]+)/ns/net")
 
 
@@ -57,17 +59,11 @@ class Wanted(msgspec.Struct, frozen=True):
     aliases: tuple[str, ...] | None = None
 
 
-def revive(found: Recovered, entries: dict[Key, Entry]) -> None:
-    """Keep the records of stopped containers, which recovery would release."""
-    found.alive += [entries[one.key].revived(one) for one in found.gone if one.key in entries]
-    found.gone = [one for one in found.gone if one.key not in entries]
-
-
 class PersistentAttachments:
     """The persistent attachments, beginning with the stored ``entries``.
 
-    ``changed`` is emitted with a container whose entries have changed, ``gateway_left`` after a
-    default route was removed. Call all methods in the event loop's thread.
+    ``gateway_left`` is emitted after a default route was removed. The functions in ``on_rename``
+    are awaited after a container was renamed. Call all methods in the event loop's thread.
     """
 
     def __init__(
@@ -75,19 +71,41 @@ class PersistentAttachments:
         attachments: Attachments,
         store: EntryStore,
         entries: dict[Key, Entry],
-        rename: Rename | None = None,
+        liveness: Liveness,
     ) -> None:
         self.attachments = attachments
         self.entries = entries
-        self.changed = Signal[[str]]()
+        self.on_rename: list[Rename] = []
         self.gateway_left = Signal[[]]()
         self._registry, self._host = attachments.registry, attachments.host
         self._store = store
-        self._rename = rename
         #: Held around the registry's locks, and never while a user's request waits for an address.
         self._locks = KeyedLocks()
-        #: Not the threads of other attaches, which a slow runtime would take away.
-        self._inspections = anyio.CapacityLimiter(_INSPECTIONS_MAX)
+        self._origins = OriginWatch(liveness, self._host.files, self._on_state, self._on_error)
+        for key, entry in entries.items():
+            self._origins.follow(key, entry.origin)
+        self._links = Trigger()
+        #: Why containers cannot be attached again.
+        self._problems: dict[Key, str] = {}
+
+    async def run(self) -> None:
+        """Attach restarted containers again, until cancelled. The bridge has to exist."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._origins.run)
+            await self._watch_links()
+
+    def links_changed(self) -> None:
+        """Check for lost interfaces, and for other addresses of the bridges."""
+        self._links.set()
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield a warning for each container that cannot be attached again."""
+        for key, problem in self._problems.items():
+            if key in self._origins.watches and (record := self._registry.get(*key)) is not None:
+                name = record.label or record.container[:_ID_SHOWN_LEN]
+                text = f"container {name} cannot be attached as before: {problem}"
+                remedy = f"the node keeps trying until 'weft detach --all --name {key[1]} {name}'"
+                yield NodeWarning(WarningCode.REATTACH_FAILED, text, remedy, name)
 
     def stopped(self) -> list[Attachment]:
         """Return the records of persistent attachments that have no interface now."""
@@ -97,7 +115,7 @@ class PersistentAttachments:
     # --- requests --------------------------------------------------------------------------------
 
     async def attach(self, request: AttachRequest, wanted: Wanted) -> tuple[Attachment, str]:
-        """Attach a container; return the record, and the reason if it cannot last as wanted.
+        """Attach a container; return the record, and the reason if it cannot be persistent.
 
         Raises:
             WeftError: as :meth:`Attachments.attach`, or the hosts file cannot be written.
@@ -118,7 +136,7 @@ class PersistentAttachments:
         with anyio.CancelScope(shield=True):
             async with self._locks.hold(request.container):
                 if self._registry.get(*key) is not None:
-                    await self._keep(record, netns, request.mtu, wanted, lasts=not problem)
+                    await self._keep(record, netns, request.mtu, wanted, persists=not problem)
                     await self._follow_name(record, "" if before is None else before.label)
         return record, "" if key in self.entries else problem
 
@@ -138,17 +156,17 @@ class PersistentAttachments:
             return ""
         wanted.origin.check()
         try:
-            state = await self._state_of(container, wanted.origin)
+            seen = await self._origins.observe(wanted.origin, container)
         except WeftError as err:
             return f"the node cannot follow its runtime: {err}"
-        return "" if state is not None and state.pid else "the node does not see its process"
+        return "" if seen.state is State.RUNNING else "the node does not see its process"
 
     async def _keep(
-        self, record: Attachment, netns: Netns, mtu: int | None, wanted: Wanted, *, lasts: bool
+        self, record: Attachment, netns: Netns, mtu: int | None, wanted: Wanted, *, persists: bool
     ) -> None:
         """Store the entry of an attachment that was just made, and apply it."""
         entry = self.entries.get(record.key)
-        if entry is None and lasts and wanted.origin is not None and not record.network:
+        if entry is None and persists and wanted.origin is not None and not record.network:
             entry = Entry(wanted.origin, "", ())
         if entry is None:
             await self._host.run(self._write_hosts, record, wanted.hosts, netns)
@@ -196,33 +214,56 @@ class PersistentAttachments:
 
     # --- the runtime -----------------------------------------------------------------------------
 
-    async def reconcile(self, key: Key) -> bool:
-        """Make an attachment match its container's state; return False if it is busy.
+    async def _watch_links(self) -> None:
+        stopped: set[Key] = set()
+        addresses: dict[str, tuple[Interface, ...]] = {}
+        while True:
+            await self._links.wait()
+            records = [one for key in self.entries if (one := self._registry.get(*key))]
+            before, stopped = stopped, {record.key for record in self.stopped()}
+            self._origins.watches.request_check(stopped - before)
+            with contextlib.suppress(NetlinkError):  # the next change of a link repeats the check
+                now = {
+                    bridge: await self._host.run(addresses_on, self._host.netlink, bridge)
+                    for bridge in {record.bridge for record in records}
+                }
+                self._origins.watches.request_check(
+                    one.key for one in records if now[one.bridge] != addresses.get(one.bridge)
+                )
+                addresses = now
 
-        Raises:
-            WeftError: the runtime does not respond, or the container cannot be attached.
-        """
-        container, files = key[0], self._host.files
-        async with self._locks.hold(container):
-            if (entry := self.entries.get(key)) is None:
-                return True
-            if self._registry.is_locked(container):
+    async def _on_state(self, verdict: Verdict[Key]) -> bool:
+        key = verdict.key
+        async with self._locks.hold(key[0]):
+            if not verdict.is_current() or self._registry.is_locked(key[0]):
                 return False
-            state = await self._state_of(container, entry.origin)
-            if self._registry.is_locked(container):
+            try:
+                await self._reconcile(key, verdict.seen)
+            except WeftError as err:
+                self._on_error(key, err)
                 return False
-            record = self._registry.get(*key)
-            if state is None or record is None:
-                await self._end(key, record)
-                return True
-            label = state.name or record.label
-            if label != record.label:
-                await self._relabel(record, label)
-            with contextlib.suppress(NetnsGoneError):  # it has just stopped
-                if state.pid:
-                    with files.netns(f"/proc/{state.pid}/ns/net") as netns:
-                        await self._start(record, entry, netns, label)
+            self._problems.pop(key, None)
             return True
+
+    def _on_error(self, key: Key, err: WeftError) -> None:
+        if key in self.entries and self._problems.get(key) != str(err):
+            self._problems[key] = str(err)
+            fields = kv(container=key[0], ifname=key[1], err=err)
+            log.warning("cannot attach container again, will retry", extra=fields)
+
+    async def _reconcile(self, key: Key, seen: Observation) -> None:
+        """Make an attachment match its container's state."""
+        record = self._registry.get(*key)
+        if seen.state is State.GONE or record is None:
+            await self._end(key, record)
+            return
+        label = seen.name or record.label
+        if label != record.label:
+            await self._relabel(record, label)
+        with contextlib.suppress(NetnsGoneError):  # the container has just stopped
+            if seen.state is State.RUNNING:
+                with self._host.files.netns(f"/proc/{seen.pid}/ns/net") as netns:
+                    await self._start(record, self.entries[key], netns, label)
 
     async def _start(self, record: Attachment, entry: Entry, netns: Netns, label: str) -> None:
         """Give a running container all that it had. A failing hosts file does not cost the rest."""
@@ -288,30 +329,23 @@ class PersistentAttachments:
     async def _follow_name(self, record: Attachment, old: str) -> None:
         """Replace the DNS name of a renamed container."""
         entry = self.entries.get(record.key)
-        if self._rename is None or entry is None or entry.aliases is None:
+        if entry is None or entry.aliases is None:
             return
         if old and old != record.label:
-            await self._rename(record.container, [record.label], {old} - {*entry.aliases})
+            for rename in self.on_rename:
+                await rename(record.container, [record.label], {old} - {*entry.aliases})
 
     # --- inside ----------------------------------------------------------------------------------
-
-    async def _state_of(self, container: str, origin: Origin) -> ContainerState | None:
-        return await anyio.to_thread.run_sync(
-            origin.state,
-            self._host.files,
-            container,
-            abandon_on_cancel=True,
-            limiter=self._inspections,
-        )
 
     async def _put(self, key: Key, entry: Entry | None) -> None:
         if entry is None:
             await self._host.run(self._store.delete, key)
             del self.entries[key]
+            self._problems.pop(key, None)
         elif entry != self.entries.get(key):
             await self._host.run(self._store.put, key, entry)
             self.entries[key] = entry
-        self.changed.emit(key[0])
+        self._origins.follow(key, None if entry is None else entry.origin)
 
     async def _route(self, record: Attachment, netns: Netns) -> None:
         def apply() -> bool:

@@ -26,7 +26,7 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
-from weftnet.containers.runtimes.activation import Activation
+from weftnet.containers.runtimes.api_client import Activation, open_stream
 from weftnet.containers.runtimes.path_watch import PathWatch
 
 log = logging.getLogger(__name__)
@@ -152,8 +152,7 @@ class _Stream:
                 delay_s = None
                 if os.access(self._socket, os.F_OK) and not activation.is_dormant():
                     began = anyio.current_time()
-                    if not await activation.is_stopping():
-                        await self._follow()
+                    await self._follow()
                     if anyio.current_time() - began > _STABLE_S:
                         backoff.reset()
                     await activation.settle()
@@ -168,12 +167,12 @@ class _Stream:
         head = f"GET /events?since={time.time():.6f}000 HTTP/1.1\r\nHost: localhost\r\n\r\n"
         decoder = EventDecoder()
         try:
-            async with await anyio.connect_unix(self._socket) as stream:
+            async with await open_stream(self._socket) as stream:
                 await stream.send(head.encode())
                 while not decoder.ended:
                     for notice in decoder.feed(await stream.receive()):
                         self._notify(notice)
-        except (OSError, anyio.EndOfStream, anyio.BrokenResourceError, StreamError) as err:
+        except (OSError, anyio.EndOfStream, anyio.BrokenResourceError, WeftError) as err:
             log.debug("no events from a runtime", extra=kv(addr=self._socket, err=repr(err)))
         if self.connected:
             self._notify(Disconnected())

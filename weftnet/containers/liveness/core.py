@@ -1,0 +1,163 @@
+"""The watches on one source: when to query it, and what follows from its responses. Sans-IO.
+
+    take_queries ──▶ source ──▶ handle_state ──▶ subscriber ──▶ handle_outcome
+
+A wrong verdict gives an address to two containers. So a verdict always rests on the response that
+has just arrived, never on a timer or on UNKNOWN, and a new attach voids all earlier observations.
+Nothing is stored: after a restart subscribers add their watches again, with new grace periods.
+
+Source of truth: docs/design/liveness.md.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Hashable, Iterable, KeysView
+from typing import Generic, TypeVar
+
+import msgspec
+
+from weftnet.base.backoff import Backoff
+
+K = TypeVar("K", bound=Hashable)
+
+
+class State(enum.Enum):
+    """The state of a container. A source that cannot tell STOPPED from GONE reports GONE."""
+
+    RUNNING = enum.auto()
+    STOPPED = enum.auto()
+    GONE = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+class Observation(msgspec.Struct, frozen=True):
+    """A source's response about one container. Only runtimes know ``pid`` and ``name``."""
+
+    state: State
+    pid: int = 0
+    name: str = ""
+
+
+class Rule(msgspec.Struct, frozen=True, kw_only=True):
+    """The timing of a source's watches, and the responses that are verdicts."""
+
+    poll_s: float = math.inf
+    #: The time between the first response that shows a container's end and the confirming query.
+    grace_s: float = 0.0
+    #: The first and the longest delay after a failure of the subscriber or of a confirming query.
+    retry_s: tuple[float, float]
+    #: Each container is queried on request until its state is known, and each state is a verdict.
+    #: Otherwise all containers are polled together, and only an end or a return is a verdict.
+    by_events: bool = False
+
+
+class _Watch(msgspec.Struct):
+    backoff: Backoff
+    due_at: float = math.inf
+    #: Whether the source or the subscriber is at work on a query.
+    is_busy: bool = False
+    #: The time of the first response that showed the end; None while the container runs.
+    ended_at: float | None = None
+    #: Whether the last verdict that the subscriber has completed was an end.
+    is_released: bool = False
+
+
+class Query(msgspec.Struct, Generic[K], frozen=True):
+    """One query about ``key``, which is void once ``watch`` is replaced or discarded."""
+
+    key: K
+    watch: _Watch
+    began_at: float
+
+
+class LivenessCore(Generic[K]):
+    """The watches of containers by key. ``now`` is monotonic time in seconds."""
+
+    def __init__(self, rule: Rule) -> None:
+        self._rule = rule
+        self._watches: dict[K, _Watch] = {}
+        self._deadline = math.inf
+
+    @property
+    def keys(self) -> KeysView[K]:
+        """The keys of all watches."""
+        return self._watches.keys()
+
+    def add(self, key: K, now: float) -> None:
+        """Watch a container that was just attached, and forget all that was observed of it."""
+        due_at = now if self._rule.by_events else now + self._rule.poll_s
+        if (old := self._watches.get(key)) is not None:
+            due_at = now if old.is_busy else min(due_at, old.due_at)
+        watch = self._watches[key] = _Watch(Backoff(*self._rule.retry_s))
+        self._schedule(watch, due_at)
+
+    def discard(self, key: K) -> None:
+        """End the watch of a container, if there is one."""
+        self._watches.pop(key, None)
+
+    def request_check(self, keys: Iterable[K], due_at: float) -> None:
+        """Have the watched ones of these containers queried at ``due_at``, or earlier."""
+        for watch in filter(None, map(self._watches.get, keys)):
+            watch.backoff.reset()
+            self._schedule(watch, due_at)
+
+    def next_deadline(self) -> float:
+        """Return the time at which to call :meth:`take_queries`; infinity if there is none."""
+        return self._deadline if self._watches else math.inf
+
+    def take_queries(self, now: float) -> list[Query[K]]:
+        """Return the queries that are due. Each has to end in :meth:`handle_state`."""
+        if now < self._deadline:
+            return []
+        idle = {key: watch for key, watch in self._watches.items() if not watch.is_busy}
+        due = {key: watch for key, watch in idle.items() if watch.due_at <= now}
+        if due and not self._rule.by_events:
+            due = idle
+        for watch in due.values():
+            watch.is_busy, watch.due_at = True, math.inf
+        self._deadline = min((watch.due_at for watch in idle.values()), default=math.inf)
+        return [Query(key, watch, now) for key, watch in due.items()]
+
+    def is_current(self, query: Query[K]) -> bool:
+        """Return whether the container was neither attached nor detached since the query began."""
+        return self._watches.get(query.key) is query.watch
+
+    def handle_state(self, query: Query[K], state: State, now: float) -> bool:
+        """Take a response; return True if it is a verdict, which ends in :meth:`handle_outcome`."""
+        if not self.is_current(query):
+            return False
+        rule, watch = self._rule, query.watch
+        if state is State.UNKNOWN:
+            is_awaited = rule.by_events or (watch.ended_at is not None and not watch.is_released)
+            self._finish(watch, now + (watch.backoff.next_delay() if is_awaited else rule.poll_s))
+            return False
+        if state is State.RUNNING:
+            watch.ended_at = None
+        elif watch.ended_at is None:
+            watch.ended_at = now
+        due_at = now + rule.poll_s
+        ended_at = watch.ended_at
+        if ended_at is not None and rule.grace_s and query.began_at < ended_at + rule.grace_s:
+            due_at = min(due_at, ended_at + rule.grace_s)
+        elif rule.by_events or watch.is_released != (ended_at is not None):
+            return True
+        self._finish(watch, due_at)
+        return False
+
+    def handle_outcome(self, query: Query[K], now: float, *, is_done: bool) -> None:
+        """Take the outcome of a verdict. A retry begins with a new query."""
+        watch = query.watch
+        if is_done:
+            watch.is_released = watch.ended_at is not None
+        self._finish(watch, now + (self._rule.poll_s if is_done else watch.backoff.next_delay()))
+
+    def _finish(self, watch: _Watch, due_at: float) -> None:
+        watch.is_busy = False
+        self._schedule(watch, due_at)
+
+    def _schedule(self, watch: _Watch, due_at: float) -> None:
+        watch.due_at = min(watch.due_at, due_at)
+        if not watch.is_busy:
+            self._deadline = min(self._deadline, watch.due_at)

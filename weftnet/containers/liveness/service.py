@@ -1,0 +1,163 @@
+"""The service that knows whether a container lives: the shell around the cores of all sources.
+
+::
+
+    watches = liveness.subscribe(sources.ports(registry, host), release)
+    watches.add(key)        # after each attach
+    watches.discard(key)    # after a detach
+
+Queries run in tasks of their own, so a source that hangs delays no other.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from functools import partial
+from typing import Any, Generic
+
+import anyio
+import msgspec
+from anyio.abc import TaskGroup
+
+from weftnet.base.errors import WeftError
+from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
+from weftnet.containers.liveness.core import K, LivenessCore, Observation, Query, Rule, State
+from weftnet.containers.runtimes.events import RuntimeEvents
+
+log = logging.getLogger(__name__)
+
+
+class Source(msgspec.Struct, Generic[K], frozen=True):
+    """A source of containers' states. A key that ``query`` omits is UNKNOWN, as after a WeftError.
+
+    With ``one_by_one`` each key has a call of its own, since a single container may hang.
+    """
+
+    query: Callable[[list[K]], Awaitable[Mapping[K, Observation]]]
+    rule: Rule
+    one_by_one: bool = False
+
+
+class Verdict(msgspec.Struct, Generic[K], frozen=True):
+    """An observation to act on. A subscriber that has waited for a lock checks ``is_current``."""
+
+    key: K
+    seen: Observation
+    is_current: Callable[[], bool]
+
+
+#: Acts on a verdict, and returns False if that has to be retried.
+Subscriber = Callable[[Verdict[K]], Awaitable[bool]]
+
+
+class Watches(Generic[K]):
+    """The containers that one subscriber watches. Call the methods in the event loop's thread."""
+
+    def __init__(
+        self,
+        source: Source[K],
+        on_ended: Subscriber[K],
+        on_running: Subscriber[K] | None,
+        clock: Callable[[], float],
+    ) -> None:
+        self._source = source
+        self._on_ended, self._on_running = on_ended, on_running
+        self._now = clock
+        self._core = LivenessCore[K](source.rule)
+        self._timer = Trigger()
+        self._wakes_at = self._core.next_deadline()
+
+    def __contains__(self, key: K) -> bool:
+        return key in self._core.keys
+
+    def add(self, key: K) -> None:
+        """Watch a container that was just attached, and forget all that was observed of it."""
+        self._core.add(key, self._now())
+        self._rearm()
+
+    def discard(self, key: K) -> None:
+        """End the watch of a container, if there is one."""
+        self._core.discard(key)
+        self._rearm()
+
+    def set_keys(self, keys: Collection[K]) -> None:
+        """Watch exactly these containers; existing watches continue."""
+        for key in self._core.keys - keys:
+            self.discard(key)
+        for key in keys - self._core.keys:
+            self.add(key)
+
+    def request_check(self, keys: Iterable[K] | None = None, delay_s: float = 0.0) -> None:
+        """Query the source about these containers, by default all, within ``delay_s``."""
+        self._core.request_check(self._core.keys if keys is None else keys, self._now() + delay_s)
+        self._rearm()
+
+    async def check(self) -> None:
+        """Query the source now, and wait until the subscriber has acted."""
+        self.request_check()
+        async with anyio.create_task_group() as tasks:
+            self._start_queries(tasks)
+
+    async def run(self, tasks: TaskGroup) -> None:
+        """Start the queries in ``tasks`` when they are due, until cancelled."""
+        while True:
+            self._start_queries(tasks)
+            self._wakes_at = self._core.next_deadline()
+            await self._timer.wait(self._wakes_at - self._now())
+
+    def _rearm(self) -> None:
+        if self._core.next_deadline() != self._wakes_at:
+            self._timer.set()
+
+    def _start_queries(self, tasks: TaskGroup) -> None:
+        if queries := self._core.take_queries(self._now()):
+            for batch in ([one] for one in queries) if self._source.one_by_one else [queries]:
+                tasks.start_soon(self._query, batch)
+
+    async def _query(self, queries: list[Query[K]]) -> None:
+        core = self._core
+        try:
+            found = await self._source.query([query.key for query in queries])
+        except WeftError as err:
+            log.warning("cannot poll the runtimes for ended containers", extra=kv(err=err))
+            found = {}
+        responded_at = self._now()
+        for query in queries:
+            seen = found.get(query.key, Observation(State.UNKNOWN))
+            if core.handle_state(query, seen.state, responded_at):
+                act = self._on_running if seen.state is State.RUNNING else self._on_ended
+                verdict = Verdict(query.key, seen, partial(core.is_current, query))
+                is_done = act is None or await act(verdict)
+                core.handle_outcome(query, self._now(), is_done=is_done)
+        self._rearm()
+
+
+class Liveness:
+    """All watches of a node, and the ``events`` of its runtimes."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.events = RuntimeEvents()
+        self._clock = clock
+        self._unstarted: list[Watches[Any]] = []
+        self._subscribed = Trigger()
+
+    def subscribe(
+        self, source: Source[K], on_ended: Subscriber[K], on_running: Subscriber[K] | None = None
+    ) -> Watches[K]:
+        """Return an empty set of watches. ``on_ended`` gets the verdicts STOPPED and GONE."""
+        watches = Watches(source, on_ended, on_running, self._clock)
+        self._unstarted.append(watches)
+        self._subscribed.set()
+        return watches
+
+    async def run(self) -> None:
+        """Serve all subscribers until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self.events.run)
+            while True:
+                while self._unstarted:
+                    tasks.start_soon(self._unstarted.pop().run, tasks)
+                await self._subscribed.wait()

@@ -1,0 +1,185 @@
+"""The sources that are polled: ports, network namespaces, Docker and podman, the CRI, the boot id.
+
+Source of truth: docs/design/liveness.md#sources.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import anyio
+import anyio.to_thread
+
+from weftnet.base.errors import ConfigError, NetlinkError
+from weftnet.base.importing import code_directory
+from weftnet.base.log import kv
+from weftnet.containers.host_access import HostAccess
+from weftnet.containers.inventory import restore_names
+from weftnet.containers.liveness.core import Observation, Rule, State
+from weftnet.containers.liveness.service import Source
+from weftnet.containers.records import Key, has_link
+from weftnet.containers.registry import AttachmentRegistry
+from weftnet.containers.runtimes.docker import InspectError, NoResponseError, inspect_by_socket
+from weftnet.containers.runtimes.names import DOCKER_SOCKET, PODMAN_SOCKET, cri_sockets
+from weftnet.host.files import HostFiles
+from weftnet.linux.boot import boot_id
+from weftnet.options.common import PROC
+
+log = logging.getLogger(__name__)
+
+#: Time for which an ended container keeps its addresses, since it may only be restarting.
+ENDED_S: Final = 30.0
+#: Time for which a sandbox has to be missing; one list may lack a sandbox that is being created.
+SANDBOX_GRACE_S: Final = 60.0
+#: The form of Docker's and podman's container ids. Any other ident was chosen by a user.
+RUNTIME_ID: Final = re.compile("[0-9a-f]{64}")
+_INSPECTIONS_MAX: Final = 4
+_LIST_TIMEOUT_S: Final = 30.0
+
+
+def presence(exists: bool) -> Observation:
+    """Return the observation of a source that knows only whether a container exists."""
+    return Observation(State.RUNNING if exists else State.GONE)
+
+
+def boot_state(boot: str | None) -> State:
+    """Return the state of all containers of the boot with this id: none survives a reboot."""
+    return State.UNKNOWN if boot in (None, boot_id()) else State.GONE
+
+
+def ports(registry: AttachmentRegistry, host: HostAccess) -> Source[Key]:
+    """Return the source for attachments, whose ports the kernel deletes with their namespaces."""
+    #: Missing ports that were not just renamed. To find that out lists all links, so it is kept.
+    deleted: set[Key] = set()
+    registry.changed.connect(deleted.discard)
+
+    async def query(keys: list[Key]) -> dict[Key, Observation]:
+        records = [record for key in keys if (record := registry.get(*key)) is not None]
+        present = await host.run(lambda: {one.key for one in records if has_link(one)})
+        known = present | deleted
+        if lost := [one for one in records if one.key not in known]:
+            names = {one.key: one.host_ifname for one in lost}
+            try:
+                restored = await host.run(restore_names, host.netlink, names)
+            except NetlinkError as err:
+                log.warning("cannot check for renamed container interfaces", extra=kv(err=err))
+            else:
+                unchanged = (one for one in lost if registry.get(*one.key) is one)
+                deleted.update(one.key for one in unchanged if one.host_ifname not in restored)
+        return {key: presence(key in present) for key in present | deleted}
+
+    return Source(query, Rule(poll_s=60, grace_s=ENDED_S, retry_s=(5, 5)))
+
+
+def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str]]) -> Source[str]:
+    """Return the source for namespaces; ``watched`` has each key's path and :func:`netns_ident`."""
+    limiter = anyio.CapacityLimiter(1)
+
+    def observe(path: str, ident: str) -> Observation:
+        found = netns_ident(files, path)
+        if found or path.startswith(f"{PROC}/") or Path(files.path(path)).parent.is_dir():
+            return presence(found == ident)
+        return Observation(State.UNKNOWN)  # this process sees other directories than before
+
+    async def query(keys: list[str]) -> dict[str, Observation]:
+        asked = {key: watched[key] for key in keys if key in watched}
+        return await anyio.to_thread.run_sync(
+            lambda: {key: observe(*netns) for key, netns in asked.items()}, limiter=limiter
+        )
+
+    return Source(query, Rule(poll_s=10, grace_s=ENDED_S, retry_s=(10, 10)))
+
+
+def netns_ident(files: HostFiles, netns: str | int) -> str:
+    """Return device and inode of the namespace at a path or descriptor; "" if there is none."""
+    try:
+        status = os.stat(files.path(netns) if isinstance(netns, str) else netns)  # noqa: PTH116
+    except OSError:
+        return ""
+    return f"{status.st_dev}:{status.st_ino}"
+
+
+def runtimes(
+    sockets: Sequence[Path], is_attached: Callable[[str], bool] = lambda _: False
+) -> Source[str]:
+    """Return the source for ids of Docker and podman. An attached container counts as running."""
+    limiter = anyio.CapacityLimiter(_INSPECTIONS_MAX)
+
+    async def query(idents: list[str]) -> dict[str, Observation]:
+        (ident,) = idents
+        if is_attached(ident):
+            return {ident: presence(True)}
+        state = await anyio.to_thread.run_sync(
+            runtime_state, sockets, ident, abandon_on_cancel=True, limiter=limiter
+        )
+        return {ident: Observation(state)}
+
+    return Source(query, Rule(poll_s=30, retry_s=(30, 30)), one_by_one=True)
+
+
+def sockets_of(files: HostFiles) -> list[Path]:
+    """Return the paths of the sockets of this host's podman and Docker."""
+    return [Path(files.path(str(each))) for each in (PODMAN_SOCKET, DOCKER_SOCKET)]
+
+
+def runtime_state(sockets: Iterable[Path], ident: str) -> State:
+    """Return the state of a container that any of these runtimes may have. This blocks."""
+    state = State.UNKNOWN
+    for socket in filter(Path.exists, sockets if RUNTIME_ID.fullmatch(ident) else ()):
+        try:
+            if (state := inspect(socket, ident).state) is not State.GONE:
+                break
+        except (NoResponseError, InspectError):
+            return State.UNKNOWN  # the container may belong to this runtime
+    return state
+
+
+def inspect(socket: Path, ident: str) -> Observation:
+    """Query one runtime about a container. Blocks, and raises as :func:`inspect_by_socket`."""
+    if (found := inspect_by_socket(socket, ident)) is None:
+        return Observation(State.GONE)
+    state = found.get("State")
+    pid = state.get("Pid") if isinstance(state, dict) else None
+    pid = max(pid, 0) if isinstance(pid, int) else 0
+    name = str(found.get("Name") or "").lstrip("/")
+    name = name if name.isprintable() else ""
+    return Observation(State.RUNNING if pid else State.STOPPED, pid, name)
+
+
+def sandboxes(list_ids: Callable[[], Awaitable[set[str] | None]]) -> Source[str]:
+    """Return the source for pods, by keys ``SANDBOX@…``; see :func:`query_sandboxes`."""
+
+    async def query(keys: list[str]) -> dict[str, Observation]:
+        if (listed := await list_ids()) is None:
+            return {}
+        return {key: presence(key.partition("@")[0] in listed) for key in keys}
+
+    return Source(query, Rule(poll_s=180, grace_s=SANDBOX_GRACE_S, retry_s=(60, 60)))
+
+
+async def query_sandboxes(seen: Callable[[str], str]) -> set[str] | None:
+    """Query the runtimes of this host for the ids of all sandboxes; None if that fails.
+
+    ``seen`` returns where this process sees a path of the host.
+    """
+    program = [sys.executable, "-P", "-m", "weftnet.containers.runtimes.cri.sandboxes"]
+    environ = {**os.environ, "PYTHONPATH": code_directory()}
+    try:
+        if not (sockets := cri_sockets(seen)):
+            return None
+        with anyio.fail_after(_LIST_TIMEOUT_S):
+            done = await anyio.run_process([*program, *sockets], check=False, env=environ)
+    except (ConfigError, OSError) as err:
+        reason = str(err) or "no response"
+    else:
+        if done.returncode == 0:
+            return set(done.stdout.decode().split())
+        reason = done.stderr.decode(errors="replace").strip()[-200:]
+    log.warning("cannot list sandboxes", extra=kv(reason=reason))
+    return None

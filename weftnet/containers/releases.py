@@ -1,0 +1,162 @@
+"""Release of the addresses of containers that ended without a detach.
+
+Nobody runs ``weft detach`` for a container that ends by itself, and a runtime may crash before it
+can report the end. :mod:`weftnet.containers.liveness` finds such containers while the node runs,
+:mod:`weftnet.containers.recovery` at its start.
+
+Source of truth: docs/protocol/attachments.md#records-and-recovery,
+docs/protocol/addresses.md#requests.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Sequence
+from pathlib import Path
+
+import anyio
+
+from weftnet.base.errors import WeftError
+from weftnet.base.log import kv
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.detaching import Detaching
+from weftnet.containers.inventory import restore_names
+from weftnet.containers.liveness import sources
+from weftnet.containers.liveness.service import Liveness, Verdict
+from weftnet.containers.records import Attachment, Key, has_link
+from weftnet.ipam.mapping import numbers_of
+from weftnet.ipam.service import IpamService
+from weftnet.ipam.store import Change
+
+log = logging.getLogger(__name__)
+
+
+class AttachmentReleases:
+    """Releases the addresses of attachments whose port is gone, except ``persistent`` ones.
+
+    ``checked`` has the idents that have requested addresses with ``check-alive``.
+    """
+
+    def __init__(
+        self,
+        attachments: Attachments,
+        liveness: Liveness,
+        checked: Container[str],
+        persistent: Container[Key],
+    ) -> None:
+        self._registry, self._host = attachments.registry, attachments.host
+        self._allocations = attachments.allocations
+        self._checked = checked
+        self._persistent = persistent
+        self.watches = liveness.subscribe(sources.ports(self._registry, self._host), self._release)
+        self._registry.changed.connect(self._on_record)
+
+    async def release_further(self, container: str, records: Iterable[Attachment]) -> None:
+        """Release a container's ``check-alive`` addresses, unless ``records`` has a port of it.
+
+        The addresses of the attachments themselves stay. Raises WeftError if the disk fails.
+        """
+        if container not in self._checked or container in self._allocations.other_ipams.idents:
+            return
+        own = [record for record in records if record.container == container]
+        if not any(map(has_link, own)):
+            attached = numbers_of(each for record in own for each in record.addresses)
+            for address in await self._allocations.held(container):
+                if address.ip not in attached:
+                    await self._allocations.release(container, address)
+
+    def _on_record(self, key: Key) -> None:
+        if self._registry.get(*key) is None:
+            self.watches.discard(key)
+        else:
+            self.watches.add(key)
+
+    async def _release(self, verdict: Verdict[Key]) -> bool:
+        container, ifname = key = verdict.key
+        host = self._host
+        if self._registry.is_locked(container):
+            return False
+        async with self._registry.lock(container) as locked:
+            record = locked.get(ifname)
+            if record is None or not verdict.is_current() or has_link(record):
+                return False
+            addresses = " ".join(map(str, record.addresses))
+            try:
+                if await host.run(restore_names, host.netlink, {key: record.host_ifname}):
+                    return False  # the container still runs; only its port was renamed
+                await self.release_further(container, self._registry.records)
+                if key in self._persistent:
+                    return True
+                if await host.run(self._allocations.other_ipams.release, [record]):
+                    return False
+                with anyio.CancelScope(shield=True):
+                    await Detaching(locked, host, self._allocations).remove(record)
+            except WeftError as err:
+                log.warning(
+                    "cannot release the addresses of an ended container, will retry",
+                    extra=kv(container=container, addrs=addresses, err=err),
+                )
+                return False
+            log.info(
+                "container has ended, its addresses are free",
+                extra=kv(container=container, ifname=ifname, addrs=addresses),
+            )
+            return True
+
+
+class CheckAlive:
+    """Notifies the allocator when containers end that other programs have attached.
+
+    Weave Net's script and plugin request addresses with ``check-alive=true`` and make the interface
+    themselves, so only the runtimes at ``sockets`` know such a container. ``stored`` has the ident
+    of each such address, and ``idents`` counts the addresses of each ident.
+    """
+
+    def __init__(
+        self,
+        ipam: IpamService,
+        stored: dict[int, str],
+        liveness: Liveness,
+        sockets: Sequence[Path],
+        is_attached: Callable[[str], bool],
+    ) -> None:
+        self.idents = Counter(stored.values())
+        self._ident_at = stored
+        self._ipam = ipam
+        self._is_attached = is_attached
+        source = sources.runtimes(sockets, is_attached)
+        self.watches = liveness.subscribe(source, self._on_ended, self._on_running)
+        for ident in self.idents:
+            self._watch(ident)
+        ipam.committed.connect(self._on_commit)
+        ipam.requested.connect(self._watch)
+
+    def _watch(self, ident: str) -> None:
+        if ident in self.idents and sources.RUNTIME_ID.fullmatch(ident):
+            self._ipam.container_started(ident)  # a new watch presumes that its container runs
+            self.watches.add(ident)
+
+    def _on_commit(self, change: Change) -> None:
+        changed = (*change.addrs_gone, *(one.addr for one in change.allocations))
+        for addr in tuple(self._ident_at) if change.reset else changed:
+            if (ident := self._ident_at.pop(addr, None)) is not None:
+                self.idents[ident] -= 1
+                if not self.idents[ident]:
+                    del self.idents[ident]
+                    self.watches.discard(ident)
+        for one in change.allocations:
+            if one.is_container:
+                self._ident_at[one.addr] = one.ident
+                self.idents[one.ident] += 1
+                self._watch(one.ident)
+
+    async def _on_ended(self, verdict: Verdict[str]) -> bool:
+        if self._is_attached(verdict.key):
+            return False
+        self._ipam.container_died(verdict.key)
+        return True
+
+    async def _on_running(self, verdict: Verdict[str]) -> bool:
+        self._ipam.container_started(verdict.key)
+        return True

@@ -1,0 +1,172 @@
+"""The containers of a node as one subsystem: its parts, made and connected, and their tasks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Container
+from contextlib import ExitStack, closing
+from functools import partial
+
+import anyio
+from anyio.abc import TaskStatus
+from msgspec.structs import replace
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.names import PeerName
+from weftnet.containers.allocations import OtherIpams
+from weftnet.containers.attachments import Attachments, AttachmentsView
+from weftnet.containers.derived_macs import DerivedMacs
+from weftnet.containers.host_updates import connect_host
+from weftnet.containers.interfaces import Attacher, logged
+from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.sources import sockets_of
+from weftnet.containers.mac_announcer import MacAnnouncer
+from weftnet.containers.mtus import MtuKeeper
+from weftnet.containers.persistent.entries import EntryStore
+from weftnet.containers.persistent.operations import PersistentAttachments
+from weftnet.containers.records import AttachmentStore
+from weftnet.containers.recovery import Recovered, prepare, reconcile
+from weftnet.containers.releases import AttachmentReleases, CheckAlive
+from weftnet.containers.watch import PortWatch
+from weftnet.host.files import HostFiles
+from weftnet.host.service import HostService
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.mapping import AddressMapping
+from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.service import IpamService
+from weftnet.linux.devices import index_of
+from weftnet.options.node import ControlOptions
+from weftnet.state.store import StateStore
+
+
+def find_containers(
+    state: StateStore, bridge: str, has_flow_cache: Callable[[], bool], held: ExitStack
+) -> Recovered:
+    """Find the existing attachments, before IPAM is restored. Blocks; raises as :func:`prepare`."""
+    attacher = held.enter_context(closing(Attacher(has_flow_cache)))
+    found = prepare(AttachmentStore(state), attacher, bridge, IpamStore(state).ident_at)
+    entries = found.persistent = EntryStore(state).load()
+    # a persistent attachment keeps its record while the container is stopped
+    found.alive += [entries[one.key].revived(one) for one in found.gone if one.key in entries]
+    found.gone = [one for one in found.gone if one.key not in entries]
+    return found
+
+
+class ContainerService:
+    """The containers of the node ``name``, beginning with those ``found``. Run each object once.
+
+    For ``router_answers`` see :class:`MacAnnouncer`.
+    """
+
+    def __init__(
+        self,
+        options: ControlOptions,
+        name: PeerName,
+        plan: AddressPlan,
+        found: Recovered,
+        state: StateStore,
+        ipam: IpamService | None,
+        host_service: HostService,
+        other_ipams: OtherIpams,
+        router_answers: Callable[[], bool],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        own_bridge = self.bridge = options.bridge
+        addresses = None if ipam is None else IpamAddresses(ipam, plan)
+        self._found = found
+        #: The records on disk before recovery.
+        self.stored = found.store.load()
+        #: Set once the router has made the bridge.
+        self.bridge_ready = anyio.Event()
+        self.macs = DerivedMacs(name, own_bridge, AddressMapping.of(addresses))
+        # the admission of network policy waits for the ports' rules, for many pods at once
+        awaits_ports = options.port_security and (options.expect_npc or not options.kubernetes)
+        attachments = self.attachments = Attachments(
+            found.store,
+            found.attacher,
+            addresses,
+            other_ipams,
+            HostFiles.of(options.host_root, options.proc_path),
+            legacy_names=options.legacy_veth_names,
+            macs=self.macs,
+            require_rules=partial(host_service.require_rules, up_to_date=awaits_ports),
+        )
+        registry, host = attachments.registry, attachments.host
+        liveness = self.liveness = Liveness(clock)
+        entries = found.persistent
+        self.persistent = PersistentAttachments(attachments, EntryStore(state), entries, liveness)
+        checked: Container[str] = ()
+        if ipam is not None:
+            stored, sockets = IpamStore(state).containers(), sockets_of(host.files)
+            checked = CheckAlive(ipam, stored, liveness, sockets, registry.has_ident).idents
+        self.releases = AttachmentReleases(attachments, liveness, checked, entries)
+        macs = partial(registry.macs, own_bridge)
+        self._announcer = MacAnnouncer(own_bridge, macs, router_answers)
+        self._ports = PortWatch(registry, host)
+        self.mtus = MtuKeeper(registry, host, state, own_bridge)
+        #: Name → index of each bridge that containers are on.
+        self._bridges: dict[str, int] = {}
+        connect_host(host_service, attachments, ipam)
+        # without this, published ports would be closed during recovery
+        host_service.set_published(other_ipams.published_ports(self.stored))
+        host_service.links_changed.connect(self.links_changed)
+        self.persistent.gateway_left.connect(host_service.addresses.reconcile_soon)
+
+    async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
+        """Work until cancelled. The task counts as started when containers can be attached.
+
+        Raises:
+            ConfigError: the records of existing attachments cannot be written.
+        """
+        allocations = self.attachments.allocations
+        await allocations.other_ipams.release_earlier_boots(allocations.allocator)
+        records = (*self._found.alive, *self._found.gone)
+        for container in {record.container for record in self._found.gone}:
+            with logged("cannot release address"):
+                await self.releases.release_further(container, records)
+        await reconcile(self._found, self.attachments)
+        self.releases.watches.request_check()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._ports.run)
+            tasks.start_soon(self.liveness.run)
+            tasks.start_soon(self._announcer.run)
+            task_status.started()
+
+    async def maintain(self, mtu: Callable[[], int]) -> None:
+        """Keep containers at the MTU of new ones, and attach restarted ones, until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self.mtus.run, mtu)
+            await self.bridge_ready.wait()
+            await self.persistent.run()
+
+    def peers_changed(self, reachable: frozenset[bytes]) -> None:
+        """Announce the containers' MAC addresses if one of the reachable routers is new."""
+        self._announcer.peers_changed(reachable)
+
+    def router_started(self) -> None:
+        """Handle a new router, which may have recreated the bridge without its ports."""
+        self.bridge_ready.set()
+        self._announcer.router_started()
+        self._ports.request_check()
+        self.mtus.request_check()
+
+    def view(self) -> AttachmentsView:
+        """Return the numbers of attachments and operations, with all warnings about them."""
+        view, repairs, persistent = self.attachments.view(), self._ports.repairs, self.persistent
+        now = time.monotonic()
+        warnings = (*repairs.warnings(now), *self.mtus.warnings(), *persistent.warnings())
+        attached = view.attached - len(persistent.stopped())
+        return replace(view, attached=attached, repairs=repairs.count, warnings=warnings)
+
+    def links_changed(self) -> None:
+        """Check ports and ended containers after links or addresses have changed.
+
+        Ports are checked only if a bridge is new.
+        """
+        names = {record.bridge for record in self.attachments.registry.records}
+        found = {name: index_of(name) for name in names}
+        if any(index not in (0, self._bridges.get(name)) for name, index in found.items()):
+            self._ports.request_check()
+        self._bridges = found
+        self.releases.watches.request_check()
+        self.persistent.links_changed()
