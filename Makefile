@@ -21,7 +21,7 @@ Build; ARCH=arm64 for that CPU family
   wheel            the Python package, dist/weftnet-*.whl
   install          for this host, without a package: PREFIX=/usr/local (root); also uninstall
   docs             the manual as a site with search, build/site/index.html
-  reference        write the manual's pages of commands, metrics, counters and warnings again
+  reference        rewrite the generated parts of the manual and of the Helm chart
   clean            remove everything that the others made in this tree
   clean-cache      remove the downloads and builds in ~/.cache/weftnet
 Test: docs/internals/testing.md

@@ -52,6 +52,7 @@ from weftnet.ipam.store import Allocation
 from weftnet.linux.devices import PORT
 from weftnet.linux.link_events import LinkEvents
 from weftnet.linux.packet_filter import nft
+from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
 from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
 
@@ -82,9 +83,9 @@ class HostSettings(msgspec.Struct, frozen=True):
     false, another program manages the packet filter, and the node does not touch it.
     """
 
-    bridge: str = "weave"
-    router_port: int = 6783
-    control_ports: tuple[int, ...] = (6784,)
+    bridge: str = DEFAULT_BRIDGE
+    router_port: int = DEFAULT_PORT
+    control_ports: tuple[int, ...] = (DEFAULT_HTTP_PORT,)
     no_masq_local: bool = False
     expect_npc: bool = False
     pods_to_router: bool = False
