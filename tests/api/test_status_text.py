@@ -18,7 +18,7 @@ from weftnet.base.names import PeerName
 from weftnet.containers.attachments import AttachmentsView, Durations
 from weftnet.contract.ipc import PathMtuChanged
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.host.status import HostView
+from weftnet.host.service import HostView
 
 STRANGER = PeerName.parse("ce:03::3")
 

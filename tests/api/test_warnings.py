@@ -12,7 +12,7 @@ from weftnet.api.views.printable import json_text
 from weftnet.api.views.warnings import warnings
 from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
 from weftnet.control.password import NO_PASSWORD
-from weftnet.host.status import HostView
+from weftnet.host.service import HostView
 from weftnet.ipam.status import Waiting, WaitReason
 from weftnet.kube.remedies import PodRemedies
 

@@ -11,6 +11,7 @@ import anyio
 import anyio.to_thread
 
 from tests.containers.fake_addresses import FakeAddresses
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.address_spec import AddressSpec, FromSubnet
 from weftnet.host.service import HostService, HostSettings
 
@@ -27,6 +28,10 @@ async def running(
         await tasks.start(host.run)
         yield host
         tasks.cancel_scope.cancel()
+
+
+def filter_problems(host: HostService) -> list[NodeWarning]:
+    return [one for one in host.view().warnings if one.code is WarningCode.PACKET_FILTER_FAILED]
 
 
 class Elsewhere(FakeAddresses):

@@ -318,3 +318,23 @@ def test_no_address_is_duplicated_leaked_or_released_on_unknown(first_seed: int)
         "missing gateway address restored",
         "address removed from the bridge",
     }
+
+
+def test_a_round_reads_nothing_while_the_bridge_is_in_order() -> None:
+    host = Host(0)
+    host.fault_rate = 0
+    host.recover()
+    host.finish(host.core.expose([FromSubnet(None)], masquerade=True), *host.round())
+    assert [action for steps in host.round() for action in steps] == []
+
+
+def test_a_gateway_is_restored_that_no_round_has_seen_with_its_container() -> None:
+    host, gateway = Host(0), IPv4Interface("192.0.2.1/24")
+    host.fault_rate = 0
+    host.records[gateway.ip] = f"{EXPOSE_IDENT}:{OTHER}"
+    host.recover()
+    host.finish(host.core.add(OTHER, gateway), *host.round())
+    host.core.ports = {"c1": Port(bridge=OTHER)}  # without addresses, so the record does not help
+    host.bridges[OTHER].clear()
+    host.finish(*host.round())
+    assert [*host.bridges[OTHER]] == [gateway]

@@ -13,8 +13,7 @@ from weftnet.base.ip import Family
 from weftnet.host import bridge as bridges
 from weftnet.host import service as module
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
-from weftnet.host.kernel_tables import kernel_tables
-from weftnet.host.needed_settings import warnings_of
+from weftnet.host.needed_settings import kernel_tables, warnings_of
 from weftnet.host.service import HostService, HostSettings
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
 

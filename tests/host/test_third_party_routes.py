@@ -14,8 +14,7 @@ from tests.native.namespace import in_new_netns
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.ranges import resolve_range
 from weftnet.host.addresses.kernel import add_gateway, list_gateways, remove_gateway
-from weftnet.host.overlap import OverlapError
-from weftnet.host.third_party_routes import third_party_routes
+from weftnet.host.overlap import OverlapError, third_party_routes
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.state.own_bridge import save_bridge
 from weftnet.state.store import StateStore, state_path

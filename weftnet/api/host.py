@@ -37,7 +37,7 @@ from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Family, Interface
 from weftnet.host.address_spec import parse_cidr, parse_specs
 from weftnet.host.addresses.reconciler import BridgeAddresses
-from weftnet.host.status import HostView
+from weftnet.host.service import HostView
 from weftnet.ipam.address import AddressError, Cidr
 
 _JSON: Final = "application/json"

@@ -19,7 +19,7 @@ from weftnet.contract.ipc import (
     Snapshot,
 )
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.host.status import HostView
+from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamStatus, IpamView, State
 from weftnet.nameserver.status import NamesView
 from weftnet.policy.status import PolicyView

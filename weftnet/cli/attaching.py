@@ -115,8 +115,7 @@ def _warn_of_overlap(addresses: list[str], bridge: str) -> None:
     specs = parse_specs(addresses)
     if not (fixed := [spec.address for spec in specs if isinstance(spec, FixedAddress)]):
         return
-    from weftnet.host.overlap import OverlapError, check_address
-    from weftnet.host.third_party_routes import third_party_routes
+    from weftnet.host.overlap import OverlapError, check_address, third_party_routes
 
     routes = third_party_routes(bridge)
     for address in fixed:

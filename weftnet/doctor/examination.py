@@ -37,9 +37,8 @@ from weftnet.host.files import HostFiles
 from weftnet.host.firewall import bridge_netfilter, firewalld, reverse_path, ruleset, third_party
 from weftnet.host.firewall.chain_analysis import Scope
 from weftnet.host.firewall.chain_flows import Overlay
-from weftnet.host.kernel_tables import kernel_tables
-from weftnet.host.needed_settings import closed_forwarding, sysctl
-from weftnet.host.third_party_routes import third_party_routes
+from weftnet.host.needed_settings import closed_forwarding, kernel_tables, sysctl
+from weftnet.host.overlap import third_party_routes
 from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, PORT
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use

@@ -1,5 +1,10 @@
 """Checks of host settings that a node needs but does not change.
 
+Two kinds of the kernel's tables grow with the number of containers. For each address family the
+whole machine, containers included, has one table of neighbours; when it is full, further containers
+cannot be reached. Conntrack entries are counted per network namespace, bridged ones for the host;
+when that table is full, packets of new connections are dropped.
+
 Source of truth: docs/reference/host.md#bridge-settings, docs/protocol/bridge.md#kernel-facts.
 """
 
@@ -7,13 +12,81 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from pathlib import Path
+from typing import Final
+
+import msgspec
 
 from weftnet.base.ip import Family
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.host.kernel_tables import kernel_tables
 from weftnet.linux.settings import forwarding
 from weftnet.linux.settings.ipv6 import ipv6_problem, setting_name
 from weftnet.linux.settings.sysctl import NET, read
+
+_PROC: Final = Path("/proc/thread-self/net")
+#: Family → file with the counters of the table, which covers the whole machine and exists only in
+#: the first network namespace, and file with the neighbours of one namespace.
+_NEIGHBOURS: Final = {"ipv4": ("stat/arp_cache", "arp"), "ipv6": ("stat/ndisc_cache", "")}
+_CONNECTIONS: Final = "netfilter/nf_conntrack"
+#: Fraction of the limit above which a table is too small.
+_FULL: Final = 0.8
+_LIMIT_MIN: Final = 8192
+
+
+class KernelTable(msgspec.Struct, frozen=True):
+    """A table of the kernel.
+
+    ``what`` names its content; it holds ``entries`` of at most ``limit`` entries. The last of
+    ``settings`` is the sysctl with the limit; the others should be half as large.
+    """
+
+    what: str
+    entries: int
+    limit: int
+    settings: tuple[str, ...]
+
+    @property
+    def is_small(self) -> bool:
+        """True if the table is nearly full."""
+        return self.entries >= self.limit * _FULL
+
+    @property
+    def detail(self) -> str:
+        """The table's size and limit, as part of a sentence."""
+        return f"the kernel's table of {self.what} holds {self.entries} of {self.limit}"
+
+    @property
+    def remedy(self) -> str:
+        """The command that makes the table large enough for some time."""
+        limit = max(_LIMIT_MIN, 1 << (self.entries * 3).bit_length())
+        *halves, whole = self.settings
+        words = [f"{setting}={limit // 2}" for setting in halves] + [f"{whole}={limit}"]
+        return f"run 'sysctl -w {' '.join(words)}', and keep it in /etc/sysctl.d"
+
+
+def kernel_tables(settings: Path = NET, proc: Path = _PROC) -> Iterator[KernelTable]:
+    """Read all tables whose size and limit this kernel shows."""
+    for family, (counters, listing) in _NEIGHBOURS.items():
+        limit = _number(settings / family / "neigh/default/gc_thresh3")
+        lines = (read(proc / counters) or "").splitlines()
+        if len(lines) > 1:
+            entries = int(lines[1].split()[0], 16)
+        elif listing:
+            entries = max(0, len((read(proc / listing) or "").splitlines()) - 1)
+        else:
+            continue
+        if limit is not None:
+            setting = f"net.{family}.neigh.default.gc_thresh"
+            name = f"IP{family.removeprefix('ip')} neighbours"
+            yield KernelTable(name, entries, limit, (f"{setting}2", f"{setting}3"))
+    count = _number(settings / f"{_CONNECTIONS}_count")
+    limit = _number(settings / f"{_CONNECTIONS}_max")
+    if count is not None and limit:  # 0: no limit
+        yield KernelTable("connections", count, limit, ("net.netfilter.nf_conntrack_max",))
+
+
+def _number(path: Path) -> int | None:
+    text = read(path)
+    return int(text) if text is not None and text.isdigit() else None
 
 
 def sysctl(name: str, settings: Path = NET) -> str | None:

@@ -1,21 +1,27 @@
 """Check of the overlay's address ranges against networks that this host already reaches.
 
 Routes with a destination count, in every table but that of local addresses. Routes by the network's
-own bridge never count. Source of truth: docs/reference/host.md#overlap-check.
+own bridge never count, nor do those of the gateways that the node adds to the user's bridges. Other
+routes over a user's bridge are third-party routes, even that of another program's address.
+
+Source of truth: docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from ipaddress import ip_network
+from ipaddress import IPv4Address, IPv4Interface, ip_network
 from typing import Any, Final
 
 import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Interface, Network
+from weftnet.host.addresses.kernel import list_gateways
+from weftnet.ipam.addresses import EXPOSE_IDENT, exposed_bridge
 from weftnet.linux.iproute import netlink
 from weftnet.linux.settings.ipv6 import kernel_families
+from weftnet.state.store import StateStore, state_path
 
 _TABLE_LOCAL: Final = 255
 #: unicast, blackhole, unreachable, prohibit, throw, nat
@@ -186,3 +192,35 @@ def _device(route: Any) -> int:
         hops = route.get_attr("RTA_MULTIPATH") or ()
         index = hops[0]["oif"] if hops else 0
     return int(index)
+
+
+def third_party_routes(bridge: str, db_prefix: str | None = None) -> list[HostRoute]:
+    """List the host's third-party routes; ``bridge`` is the node's own bridge.
+
+    ``db_prefix`` is the location of the state file of a node that is not running. Earlier releases
+    recorded only there which addresses they had added to bridges. The call blocks, so do not make
+    it on an event loop's thread.
+
+    Raises:
+        NetlinkError: netlink failed.
+    """
+    ours = {(name, address.network) for name, address in list_gateways()}
+    if db_prefix is not None:
+        ours |= {(name, address.network) for name, address in _recorded_gateways(db_prefix)}
+    return [each for each in host_routes((bridge,)) if (each.device, each.network) not in ours]
+
+
+def _recorded_gateways(db_prefix: str) -> list[tuple[str, IPv4Interface]]:
+    """Read bridge and address of each gateway from the node's state file."""
+    if not state_path(db_prefix).exists():
+        return []
+    query = "SELECT ident, address, prefix_len FROM ipam_owned WHERE ident LIKE ?"
+    try:
+        with StateStore.open(db_prefix) as state:
+            rows = state.rows(query, (f"{EXPOSE_IDENT}:%",))
+    except ConfigError:
+        return []  # in use, or not the node's file: the next program to open it reports that
+    return [
+        (exposed_bridge(ident) or "", IPv4Interface((IPv4Address(address), prefix_len)))
+        for ident, address, prefix_len in rows
+    ]

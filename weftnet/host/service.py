@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Iterable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network
 from typing import Final
@@ -41,8 +41,6 @@ from weftnet.host.firewall.third_party import BACKEND_VARIABLE, Backend
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.joined_lans import JoinedLans
 from weftnet.host.needed_settings import warnings_of
-from weftnet.host.publishing import Publisher
-from weftnet.host.status import HostView
 from weftnet.ipam.address import Range
 from weftnet.ipam.addresses import EXPOSE_IDENT, Addresses
 from weftnet.ipam.database import IpamStore
@@ -52,6 +50,8 @@ from weftnet.ipam.store import Allocation
 from weftnet.linux.devices import PORT
 from weftnet.linux.link_events import LinkEvents
 from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.conntrack import delete_flows
+from weftnet.linux.settings import sysctl
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
 from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
@@ -73,6 +73,57 @@ _CONFLICT: Final = NodeWarning(
     "packet filter: another program keeps reverting the node's rules",
     "to see which one, run: nft monitor",
 )
+
+
+class Publisher:
+    """The published ports of the containers on one bridge; ``desired`` may be set at any time.
+
+    Besides their rules, they need this state of the kernel (docs/protocol/cni.md#published-ports):
+
+    - A connection from 127.0.0.1 may leave by the bridge only with ``route_localnet``. That also
+      lets containers reach the host's loopback addresses, so it is on only while rules prevent it.
+    - The kernel translates a UDP flow as it did the first datagram. So the flows of a port are
+      deleted when its target changes.
+    """
+
+    def __init__(self, bridge: str) -> None:
+        self.desired: tuple[Published, ...] = ()
+        self._localnet = sysctl.NET / "ipv4" / "conf" / bridge / "route_localnet"
+        self._applied: Collection[Published] | None = None
+        #: False if another program, such as the CNI plugin portmap, has set route_localnet.
+        self._owns_localnet = True
+        self._lock = anyio.Lock()
+
+    @asynccontextmanager
+    async def applying(self) -> AsyncIterator[tuple[Published, ...]]:
+        """Yield the ports whose rules the block has to apply; adjust the kernel around it."""
+        async with self._lock:
+            ports = self.desired
+            # the previous process has left the rules of the first call in the kernel
+            before = ports if self._applied is None else self._applied
+            if ports and not before:
+                self._owns_localnet = sysctl.read(self._localnet) != "1"
+            elif before and not ports and self._owns_localnet:
+                sysctl.ensure(self._localnet, "0")
+            yield ports
+            self._applied = ports
+            if ports:
+                sysctl.ensure(self._localnet, "1")
+            changed = [each for each in {*ports} ^ {*before} if each.protocol == "udp"]
+            if numbers := {port for each in changed for port in each.host_ports}:
+                await anyio.to_thread.run_sync(delete_flows, *numbers)
+
+
+class HostView(msgspec.Struct, frozen=True):
+    """The state of :class:`HostService` at one moment.
+
+    ``exposed`` are the bridge's own addresses with prefix lengths. ``counters`` maps names to
+    values for the metrics.
+    """
+
+    exposed: tuple[str, ...]
+    counters: dict[str, int]
+    warnings: tuple[NodeWarning, ...] = ()
 
 
 class HostSettings(msgspec.Struct, frozen=True):

@@ -30,8 +30,7 @@ from weftnet.base.log import kv
 from weftnet.base.text import list_some
 from weftnet.cluster.nodes import ClusterNode
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.host.overlap import HostRoute, free_ranges, is_allowed
-from weftnet.host.third_party_routes import third_party_routes
+from weftnet.host.overlap import HostRoute, free_ranges, is_allowed, third_party_routes
 from weftnet.ipam.status import IpamStatus
 from weftnet.options.variables import RANGES
 

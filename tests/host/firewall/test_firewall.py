@@ -9,6 +9,7 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
 import anyio
 import pytest
 
+from tests.host.exposing import filter_problems
 from tests.host.firewall.programs import watched
 from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.host.netns_host import ruleset as text
@@ -375,11 +376,11 @@ async def test_backend_none_removes_old_rules_and_installs_none() -> None:
         host.set_local_ranges([(0, 256)])
         await host.addresses.add("weave", EXPOSED[0].address)
         await host.apply_ports(PORTS)
-        await host.apply_gateway("storage", IPv4Interface("10.41.0.1/16"))
+        await host.addresses.route("storage", IPv4Interface("10.41.0.1/16"))
         assert host.view().counters["reconciles"] == 0
         assert sh("nft list ruleset; iptables-legacy -S") == before
         tasks.cancel_scope.cancel()
-    assert host.filter_problems() == {}
+    assert filter_problems(host) == []
 
 
 @in_netns

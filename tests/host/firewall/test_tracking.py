@@ -10,7 +10,6 @@ import pytest
 from tests.host.netns_host import in_netns, rule_comments, sh
 from weftnet.base.ip import Family
 from weftnet.host.firewall import firewall as firewall_module
-from weftnet.host.firewall import tracking
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import HostRules
 
@@ -88,7 +87,7 @@ async def test_vxlan_over_ipv6_is_known_by_its_header() -> None:
     assert not is_untracked(6784, b"a reply to a client")
     assert not is_untracked(6783, vxlan)
     sh("iptables-nft -P INPUT ACCEPT; ip6tables-legacy -P INPUT DROP")
-    assert await tracking.tracked_families("weave") == {Family.IPV6}
+    assert await firewall_module.tracked_families("weave") == {Family.IPV6}
 
 
 @pytest.mark.parametrize("how", CLOSED)
@@ -115,6 +114,6 @@ def test_other_rules_change_nothing(how: str) -> None:
     @in_netns
     async def run() -> None:
         sh(OPEN[how])
-        assert not await tracking.tracked_families("weave")
+        assert not await firewall_module.tracked_families("weave")
 
     run()

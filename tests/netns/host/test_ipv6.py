@@ -10,6 +10,7 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Interface
 import pytest
 
 from tests.advertisement import advertise
+from tests.host.exposing import filter_problems
 from tests.netns.host.hosted import SILENCE_S, World, expose, hide, serve
 from tests.waiting import until_sync
 from weftnet.base.ip import Family
@@ -239,12 +240,12 @@ def test_a_reverse_path_filter_is_reported_until_the_host_is_exposed(world: Worl
         "nft 'add table inet x; add chain inet x p { type filter hook prerouting priority 10; };"
         " add rule inet x p meta nfproto ipv6 fib saddr . mark . iif oif missing drop'"
     )
-    until_sync(lambda: "run 'weft expose'" in str(served.service.filter_problems()), "reported")
+    until_sync(lambda: "run 'weft expose'" in str(filter_problems(served.service)), "reported")
     assert not world.connect(other, POD, 80, SILENCE_S)
     expose(served)
     assert world.connect(other, POD, 80)
     world.sh("nft add chain inet x y")  # any change makes the node check
-    until_sync(lambda: not served.service.filter_problems(), "no longer reported")
+    until_sync(lambda: not filter_problems(served.service), "no longer reported")
 
 
 @pytest.mark.parametrize("by", ["kube-init", "the remedy", "sysctl alone"])

@@ -19,8 +19,13 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError, OptionError, PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
-from weftnet.host.overlap import HostRoute, OverlapError, check_range, parse_allowed
-from weftnet.host.third_party_routes import third_party_routes
+from weftnet.host.overlap import (
+    HostRoute,
+    OverlapError,
+    check_range,
+    parse_allowed,
+    third_party_routes,
+)
 from weftnet.linux.settings.ipv6 import ipv6_problem
 from weftnet.options.common import DEFAULT_PREFIX, DEFAULT_RANGE
 from weftnet.state.own_bridge import last_bridge
@@ -39,7 +44,7 @@ def resolve_range(
 ) -> str:
     """Return the address range after checking it; the default if ``given`` is None.
 
-    Routes of the node itself do not count (:mod:`weftnet.host.third_party_routes`), and routes
+    Routes of the node itself do not count (:mod:`weftnet.host.overlap`), and routes
     inside of ``allowed`` are accepted. ``bridge`` is the node's own bridge, ``db_prefix`` the
     prefix of its state file. The call blocks and must not run on an event loop.
 

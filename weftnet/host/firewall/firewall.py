@@ -31,11 +31,14 @@ from weftnet.host.firewall import (
     reverse_path,
     ruleset,
     third_party,
-    tracking,
 )
+from weftnet.host.firewall.chain_analysis import Chain, third_party_chains
+from weftnet.host.firewall.chain_editors import by_table, read_table
 from weftnet.host.firewall.chain_flows import Overlay
+from weftnet.host.firewall.chain_openings import plan
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.nft_events import FAMILIES, TableChange
 from weftnet.linux.packet_filter.own_changes import OwnChanges
@@ -45,6 +48,7 @@ from weftnet.options.common import DEFAULT_BRIDGE
 
 log = logging.getLogger(__name__)
 
+_HOOKS: Final = ("input", "output")
 RECONCILE_S: Final = 60.0
 #: So many repairs within two intervals mean that another program reverts each of them.
 _REPAIRS_MAX: Final = 20
@@ -209,7 +213,7 @@ class Firewall:
         """Decide whether to track VXLAN, but not after each change: kube-proxy makes many."""
         if time.monotonic() >= self._tracking_due_s:
             self._tracking_due_s = time.monotonic() + RECONCILE_S
-            tracked = await tracking.tracked_families(self.rules.bridge)
+            tracked = await tracked_families(self.rules.bridge)
             self.rules = replace(self.rules, untracked=frozenset(Family) - tracked)
 
     async def _open_third_party(self) -> list[str]:
@@ -352,3 +356,32 @@ async def _remove_table(family: str, name: str) -> list[str]:
         return []
     await nft.transact(ruleset.delete_table(family, name))
     return [f"table {family} {name}"]
+
+
+async def tracked_families(bridge: str) -> set[Family]:
+    """Return the families in which a third-party chain may drop the host's packets by default.
+
+    The source port of VXLAN datagrams differs for each connection of a container, so each would
+    take two more conntrack entries, and the node exempts them from tracking. But such a chain may
+    accept the port only in the state "new", which an untracked datagram does not have.
+    """
+    try:
+        chains = third_party_chains(await nft.list_chains("filter"), _HOOKS)
+    except NftError:
+        return set(Family)
+    for family in Family:
+        if legacy_in_use(family.nft):
+            chains += [Chain(family.nft, "filter", one.upper(), one, True) for one in _HOOKS]
+    found: set[Family] = set()
+    for group in by_table(chains):
+        if not found.issuperset(group[0].ip_families) and await _may_drop(group, bridge):
+            found.update(group[0].ip_families)
+    return found
+
+
+async def _may_drop(chains: list[Chain], bridge: str) -> bool:
+    try:
+        editor = await read_table(chains)
+    except NftError:
+        return True
+    return any(plan(each, editor.table, Overlay(bridge)).drops for each in chains)

@@ -119,7 +119,7 @@ class HostRules:
     - ``revoked_flows``: true if packets of revoked flows are rejected; see
       :mod:`weftnet.linux.packet_filter.revoked_flows`.
     - ``untracked``: the families in which VXLAN datagrams are not tracked; see
-      :mod:`weftnet.host.firewall.tracking`.
+      :mod:`weftnet.host.firewall.firewall`.
     """
 
     bridge: str = DEFAULT_BRIDGE
