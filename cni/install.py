@@ -27,6 +27,7 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.files import replace_file, sync_directory
 from weftnet.cni.result import SUPPORTED, at_least
 from weftnet.options.common import DEFAULT_BRIDGE
 
@@ -136,10 +137,11 @@ def install_plugins(directory: Path, version: str, into: Installed, stub: Path =
             fresh.symlink_to(target.name)
             fresh.replace(link)
         except OSError as err:
-            _discard(fresh)
+            with suppress(OSError):  # a read-only file system refuses the removal, too
+                fresh.unlink()
             raise _refused("--plugin-dir", link, err) from err
         into.done.append(f"{link} now links to {target.name}")
-    _sync(directory)
+    sync_directory(directory)
     for old in _plugins_in(directory):
         if old != target:
             old.unlink(missing_ok=True)
@@ -329,7 +331,7 @@ def write_conflist(directory: Path, shape: Mapping[str, Any], into: Installed) -
     if old.exists() and not old.is_symlink():
         old.unlink()
         into.done.append(f"{old} removed")
-        _sync(directory)
+        sync_directory(directory)
 
 
 def is_managed(content: bytes) -> bool:
@@ -465,19 +467,9 @@ def _is_same(path: Path, content: bytes, mode: int) -> bool:
 
 
 def _write(path: Path, content: bytes, mode: int, option: str) -> None:
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        fresh.unlink(missing_ok=True)
-        fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode)
-        with os.fdopen(fd, "wb") as file:
-            os.fchmod(fd, mode)
-            file.write(content)
-            file.flush()
-            os.fsync(fd)
-        fresh.replace(path)
-        _sync(path.parent)
+        replace_file(path, content, mode, writer=os.getpid())
     except OSError as err:
-        _discard(fresh)
         raise _refused(option, path, err) from err
     if not _is_same(path, content, mode):
         raise ConfigError(
@@ -485,23 +477,10 @@ def _write(path: Path, content: bytes, mode: int, option: str) -> None:
         )
 
 
-def _discard(unfinished: Path) -> None:
-    with suppress(OSError):  # a read-only file system has no such file, and refuses to remove it
-        unfinished.unlink()
-
-
 def _remove(path: Path, into: Installed) -> None:
     try:
         path.unlink(missing_ok=True)
-        _sync(path.parent)
+        sync_directory(path.parent)
     except OSError as err:
         raise _refused("setup-cni", path, err) from err
     into.done.append(f"{path} removed")
-
-
-def _sync(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

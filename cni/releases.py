@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request, encode_request
 
@@ -118,26 +119,8 @@ class PendingReleases:
 
     def _write(self, name: str, body: bytes) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        fresh = self.directory / f".{name}.control"
-        try:
-            with fresh.open("wb") as file:
-                os.chmod(file.fileno(), 0o600)  # noqa: PTH101
-                file.write(body)
-                file.flush()
-                os.fsync(file.fileno())
-            fresh.replace(self.directory / name)
-            self._sync()
-        except OSError:
-            fresh.unlink(missing_ok=True)
-            raise
+        replace_file(self.directory / name, body, writer="control")
 
     async def done(self, entry: PendingRelease) -> None:
         """Remove a completed release; without fsync, since repeating it does no harm."""
         await anyio.to_thread.run_sync(lambda: entry.path.unlink(missing_ok=True))
-
-    def _sync(self) -> None:
-        fd = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)

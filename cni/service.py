@@ -12,25 +12,21 @@ docs/protocol/cni.md#stub-and-node, #pending-releases.
 
 from __future__ import annotations
 
-import ctypes
 import logging
-import os
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final
 
 import anyio
 import msgspec
 from anyio.abc import TaskStatus
 
 from weftnet.base.backoff import Backoff
-from weftnet.base.errors import ConfigError, PlatformError
+from weftnet.base.errors import ConfigError
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
-from weftnet.base.readiness import wait_readable
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
 from weftnet.cni.gateway import Bridges, Gateways
 from weftnet.cni.hostlocal.plugin import HostLocal
@@ -52,6 +48,7 @@ from weftnet.cni.weave_net import Naming, WeaveNet
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import query_sandboxes, sandboxes
+from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.host.service import HostService
 from weftnet.linux.unix_sockets import listen_unix
 
@@ -60,11 +57,6 @@ CNI_SOCKET: Final = "cni.sock"
 _BACKLOG: Final = 1024
 _RETRY_FIRST_S: Final = 5.0
 _RETRY_MAX_S: Final = 60.0
-_IN_MOVED_TO: Final = 0x80
-_IN_CLOEXEC: Final = os.O_CLOEXEC
-_IN_NONBLOCK: Final = os.O_NONBLOCK
-_EVENTS_LEN: Final = 65536
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 log = logging.getLogger(__name__)
 
@@ -161,14 +153,15 @@ class CniService:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; try the pending releases before the first call."""
-        with DirectoryWatch(self._pending.directory) as watch:
+        with closing(PathWatch()) as watch:
+            watch.watch_arrivals(self._pending.directory)
             left = await self._dispatcher.drain()
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(CniServer(self._front).serve, self._socket)
                 task_status.started()
                 await self._retry_pending(watch, left)
 
-    async def _retry_pending(self, watch: DirectoryWatch, left: int) -> None:
+    async def _retry_pending(self, watch: PathWatch, left: int) -> None:
         backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         while True:
             with anyio.move_on_after(backoff.next_delay() if left else None):
@@ -178,46 +171,3 @@ class CniService:
                 log.warning("releases failed, will retry", extra=kv(count=left))
             else:
                 backoff.reset()
-
-
-class DirectoryWatch:
-    """A watch for files that are renamed into ``directory``, which has to exist.
-
-    It uses inotify, so nothing wakes up until there is a file.
-
-    Raises:
-        PlatformError: the kernel refused the watch.
-    """
-
-    def __init__(self, directory: Path) -> None:
-        self._fd = _libc.inotify_init1(_IN_CLOEXEC | _IN_NONBLOCK)
-        if self._fd < 0:
-            raise _refused(directory)
-        if _libc.inotify_add_watch(self._fd, os.fsencode(directory), _IN_MOVED_TO) < 0:
-            error = _refused(directory)
-            os.close(self._fd)
-            raise error
-
-    async def wait(self) -> None:
-        """Wait until at least one file has appeared since the last call."""
-        await wait_readable(self._fd)
-        try:
-            os.read(self._fd, _EVENTS_LEN)
-        except BlockingIOError:
-            pass
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        os.close(self._fd)
-
-
-def _refused(directory: Path) -> PlatformError:
-    number = ctypes.get_errno()
-    return PlatformError("watch", str(directory), os.strerror(number), number)

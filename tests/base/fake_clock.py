@@ -1,4 +1,4 @@
-"""A test double for :class:`weftnet.base.clock.Clock`."""
+"""A clock that tests set."""
 
 from __future__ import annotations
 

@@ -7,12 +7,12 @@ from changing the node's links. For a node outside of containers the operator do
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Final, Protocol
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError
+from weftnet.base.files import replace_file
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.linux.settings import forwarding
@@ -72,9 +72,7 @@ def _install_drop_ins(files: HostFiles, into: Report) -> None:
             continue
         shown = f"{directory}/{target}"
         try:
-            fresh = place / f".{target}.weft"
-            shutil.copyfile(source, fresh)
-            fresh.replace(path)
+            replace_file(path, source.read_bytes(), 0o644, writer="weft")
         except OSError as err:
             into.warnings.append(f"{shown} cannot be written: {err.strerror}")
             continue

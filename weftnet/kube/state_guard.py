@@ -30,6 +30,7 @@ import msgspec
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import ConfigError, PlatformError
+from weftnet.base.files import sync_directory
 from weftnet.base.log import kv
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import BACKOFF_S, ApiError
@@ -50,7 +51,7 @@ from weftnet.migration.weave_file import at_default_paths
 from weftnet.options.node import ControlOptions
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
-from weftnet.state.file import sync_directory, wal_path
+from weftnet.state.file import wal_path
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import SET_SETTING, StateStore, state_path
 

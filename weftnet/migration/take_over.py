@@ -38,6 +38,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import ConfigError, OptionError
+from weftnet.base.files import sync_directory
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.cni.orphans import PODS_DIRECTORY
@@ -54,7 +55,6 @@ from weftnet.migration.weave_file import (
     find,
     is_weave_state,
 )
-from weftnet.state.file import sync_directory
 from weftnet.state.store import SET_SETTING, StateStore, put_name, put_peers, state_path
 
 log = logging.getLogger(__name__)

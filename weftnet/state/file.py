@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.files import sync_directory
 
 _OTHERS_WRITE: Final = stat.S_IWGRP | stat.S_IWOTH
 #: The magic number of a bbolt file, such as Weave Net's state. It follows a header of 16 bytes.
@@ -83,15 +84,6 @@ def new_file(path: Path) -> Iterator[Path]:
         sync_directory(path.parent)
     finally:
         new.unlink(missing_ok=True)
-
-
-def sync_directory(directory: Path) -> None:
-    """Make the entries of a directory durable. Raises OSError."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def file_at(path: Path) -> tuple[int, int]:

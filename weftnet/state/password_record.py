@@ -10,7 +10,8 @@ import os
 from pathlib import Path
 
 from weftnet.base.errors import ConfigError
-from weftnet.state.file import make_directory, make_private, sync_directory
+from weftnet.base.files import sync_directory
+from weftnet.state.file import make_directory, make_private
 
 
 class PasswordRecord:

@@ -17,12 +17,12 @@ from typing import Any, Final
 import typer
 
 from weftnet.base.errors import ConfigError, StartRefusedError
+from weftnet.base.files import replace_file
 from weftnet.cli.launch import service
 from weftnet.cli.launch.env_file import ARGS, SECRETS, EnvFile, split_words
 from weftnet.options.common import DEFAULT_PREFIX
 from weftnet.options.declaration import declared, words_by_field
 from weftnet.options.node import LaunchOptions
-from weftnet.state.file import make_private, sync_directory
 
 ENV_FILE: Final = Path("/etc/weft/weft.env")
 #: For a node in namespaces of its own, as in a lab, which shares /etc with the host's node.
@@ -226,18 +226,8 @@ def _replace(path: Path, content: bytes) -> None:
         path.unlink(missing_ok=True)
         return
     path.parent.mkdir(exist_ok=True, mode=0o700 if path == GUEST_FILE else 0o755)
-    new = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        make_private(new)  # the operator may add a password
-        with new.open("wb") as file:
-            if path.exists():
-                old = path.stat()
-                os.fchown(file.fileno(), old.st_uid, old.st_gid)
-                os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode))
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        new.replace(path)
-    finally:
-        new.unlink(missing_ok=True)
-    sync_directory(path.parent)
+    mode, owner = 0o600, None  # the operator may add a password
+    if path.exists():
+        old = path.stat()
+        mode, owner = stat.S_IMODE(old.st_mode), (old.st_uid, old.st_gid)
+    replace_file(path, content, mode, owner=owner, writer=os.getpid())

@@ -19,6 +19,7 @@ import anyio
 
 #: IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_ONLYDIR.
 _MASK: Final = 0x8 | 0x40 | 0x80 | 0x100 | 0x200 | 0x400 | 0x01000000
+_IN_MOVED_TO: Final = 0x80
 _IN_IGNORED: Final = 0x8000
 #: struct inotify_event: watch, mask, cookie, length of the name that follows.
 _EVENT: Final = struct.Struct("iIII")
@@ -34,7 +35,7 @@ class PathWatch:
 
     def __init__(self) -> None:
         self._fd = -1
-        #: The names that matter in each watched directory.
+        #: The names that matter in each watched directory; an empty set stands for all names.
         self._names: dict[int, set[bytes]] = {}
         self._blind = False
 
@@ -50,6 +51,12 @@ class PathWatch:
             self._add(path)
         for watch in old.keys() - self._names.keys():
             _libc.inotify_rm_watch(self._fd, watch)
+
+    def watch_arrivals(self, directory: Path) -> None:
+        """Replace the watched paths by all files that are renamed into an existing directory."""
+        self.watch(())
+        watch = _libc.inotify_add_watch(self._fd, os.fsencode(directory), _IN_MOVED_TO)
+        self._names, self._blind = {watch: set()}, watch < 0
 
     def _add(self, path: Path) -> None:
         """Watch the parent of ``path``, or else the place where that will appear."""
@@ -89,7 +96,7 @@ class PathWatch:
             names = self._names.get(watch)
             if names is None and mask & _IN_IGNORED:
                 continue  # the echo of a watch that was removed here
-            if not name or name in (names or ()):
+            if not name or (names is not None and (not names or name in names)):
                 return True
         return False
 

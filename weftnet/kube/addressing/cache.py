@@ -20,6 +20,7 @@ import anyio.to_thread
 import msgspec
 
 from weftnet.base.address_plan import AddressPlan
+from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.cluster.api import Api
@@ -40,7 +41,6 @@ from weftnet.kube.addressing.annotations import (
     renew,
     reserved_by,
 )
-from weftnet.policy.knowledge.snapshot import replace_file
 from weftnet.policy.rules.objects import NAMESPACES, PODS
 
 log = logging.getLogger(__name__)

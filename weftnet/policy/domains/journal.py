@@ -15,11 +15,11 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.linux.boot import boot_id
 from weftnet.policy.domains.learned import Entry
 from weftnet.policy.domains.resolvers import Resolvers
-from weftnet.policy.knowledge.snapshot import replace_file
 from weftnet.policy.rules.addresses import canonical_address, families_of
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import operator
-import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, TypeGuard, TypeVar
@@ -19,6 +18,7 @@ from typing import Final, TypeGuard, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from weftnet.base.files import replace_file
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.policy.knowledge.pod_addresses import PodRef
@@ -166,14 +166,3 @@ def _changed(
     return replace(
         state, pods=pods, nodes=nodes, policies=policies, cluster_policies=cluster_policies
     )
-
-
-def replace_file(path: Path, content: bytes) -> None:
-    """Replace a file atomically by one that only its owner reads. Blocks, and raises OSError."""
-    fresh = path.with_name(f".{path.name}")
-    descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    fresh.replace(path)
