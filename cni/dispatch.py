@@ -38,8 +38,8 @@ from weftnet.cni.config import (
     status_grace_of,
     timeout_of,
 )
-from weftnet.cni.delegate import DelegateError
 from weftnet.cni.environment import parse_environment
+from weftnet.cni.ipams import DelegateError
 from weftnet.cni.orphans import Orphans
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.readiness import LastReady, Readiness

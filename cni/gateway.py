@@ -36,7 +36,7 @@ from weftnet.cni import fields
 from weftnet.cni.codes import Code, unsupported
 from weftnet.cni.config import BUILT_IN_IPAM, allocation_timeout, parse_weave_ipam
 from weftnet.cni.fields import Address, Interface, Network
-from weftnet.cni.hostlocal.ranges import parse_address
+from weftnet.cni.hostlocal.config import parse_address
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, Ipams, no_allocation
 from weftnet.cni.plugin import Call
 from weftnet.cni.records import ExposeRecord, Records

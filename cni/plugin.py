@@ -1,8 +1,9 @@
-"""The interface of a CNI plugin, and the validated call that it receives."""
+"""The interfaces of a CNI plugin and of a cluster's pod addressing, and the call they receive."""
 
 from __future__ import annotations
 
 import time
+from ipaddress import IPv4Network
 from typing import Protocol
 
 import msgspec
@@ -14,6 +15,8 @@ from weftnet.cni.environment import (
     Environment,
 )
 from weftnet.cni.result import Result
+from weftnet.containers.records import Attachment
+from weftnet.host.address_spec import AddressSpec
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -58,3 +61,25 @@ class Plugin(Protocol):
 
     async def status(self, call: Call) -> None:
         """Check that an ADD could be served now (STATUS)."""
+
+
+class Attach(Protocol):
+    """A callable that attaches the pod of a call."""
+
+    async def __call__(self, spec: AddressSpec, *, owner_is_dead: bool = False) -> Attachment:
+        """Attach with this address; see :class:`weftnet.containers.attaching.AttachRequest`."""
+
+
+class PodAddressing(Protocol):
+    """A callable that attaches those pods whose address the cluster chooses."""
+
+    async def __call__(
+        self, call: Call, network: IPv4Network | None, attach: Attach
+    ) -> Attachment | None:
+        """Attach the pod of an ADD; return None, and do nothing, if any address will do.
+
+        ``network`` is the subnet of all pods. It is None if another IPAM or the runtime chooses.
+
+        Raises:
+            WeftError: the pod cannot get the address that it should have.
+        """

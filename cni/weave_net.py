@@ -44,8 +44,7 @@ from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
 from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
 from weftnet.cni.network_lists import may_add_qdisc
-from weftnet.cni.plugin import Call
-from weftnet.cni.pod_addressing import PodAddressing
+from weftnet.cni.plugin import Call, PodAddressing
 from weftnet.cni.readiness import Readiness
 from weftnet.cni.result import Ip, Result, merge
 from weftnet.containers.attaching import AttachRequest

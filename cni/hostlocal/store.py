@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from weftnet.cni.fields import Address
-from weftnet.cni.hostlocal.ranges import parse_address
+from weftnet.cni.hostlocal.config import parse_address
 
 _SEPARATOR: Final = "\r\n"
 _EMPTY_AGE_S: Final = 60

@@ -25,8 +25,7 @@ from weftnet.cni.config import (
 )
 from weftnet.cni.environment import parse_environment
 from weftnet.cni.fields import Network
-from weftnet.cni.hostlocal.config import read_resolver
-from weftnet.cni.hostlocal.ranges import parse_set
+from weftnet.cni.hostlocal.config import parse_set, read_resolver
 from weftnet.cni.request import (
     Request,
     Response,

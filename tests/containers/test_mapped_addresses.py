@@ -25,12 +25,12 @@ from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.containers.attaching import AttachRequest
-from weftnet.containers.host_updates import gateway_use
 from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.default_route import set_default_routes
 from weftnet.containers.persistent.entries import Entry, EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment
+from weftnet.containers.service import gateway_use
 from weftnet.host.address_spec import FromSubnet, parse_specs
 from weftnet.host.addresses.actions import Use
 from weftnet.linux.netns import Netns

@@ -13,8 +13,7 @@ from tests.containers.attached_node import BRIDGE_ADDRESS, Node, on_a_host, runn
 from tests.containers.wires import BRIDGE_MTU, ip_json, make_bridge, new_netns, responds_to_ping
 from tests.waiting import until
 from weftnet.containers import watch as attachment_watch
-from weftnet.containers.ports import PortEvents, list_ports
-from weftnet.containers.repairs import OFTEN, Repairs
+from weftnet.containers.watch import OFTEN, PortEvents, Repairs, list_ports
 from weftnet.host.needed_settings import sysctl
 from weftnet.linux.links import Link, find_link
 from weftnet.linux.netns import Netns

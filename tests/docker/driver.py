@@ -6,7 +6,7 @@ import json
 
 import httpx
 
-from weftnet.docker.app import build_app
+from weftnet.docker.driver import build_app
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.networks import Networks
 from weftnet.docker.pools import Pools

@@ -10,10 +10,10 @@ import pytest
 from tests.containers.fake_addresses import FakeAddresses
 from tests.docker.driver import ID, Driver
 from weftnet.base.address_plan import parse_plan
-from weftnet.docker import pairing
+from weftnet.docker import pools
 from weftnet.docker.engine import Ipam, NetworkInfo, Subnet
 from weftnet.docker.networks import MTU
-from weftnet.docker.specs import default_spec, defect, with_our_ipam
+from weftnet.docker.sync import default_spec, defect, with_our_ipam
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -69,7 +69,7 @@ async def test_endpoints_that_start_together_get_their_own_mapped_addresses(driv
 
 
 async def test_an_endpoint_that_docker_gives_up_delays_others_only_briefly(driver, monkeypatch):
-    monkeypatch.setattr(pairing, "HOLD_S", 0.01)
+    monkeypatch.setattr(pools, "HOLD_S", 0.01)
     await address(driver, POOL)
     assert await address(driver, POOL) == "10.40.3.2/24"
     assert await address(driver, POOL6) == "fd00:32::a28:302/120"

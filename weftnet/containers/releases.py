@@ -19,8 +19,7 @@ import anyio
 
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
-from weftnet.containers.attachments import Attachments
-from weftnet.containers.detaching import Detaching
+from weftnet.containers.attachments import Attachments, Detaching
 from weftnet.containers.inventory import restore_names
 from weftnet.containers.liveness import sources
 from weftnet.containers.liveness.service import Liveness, Verdict

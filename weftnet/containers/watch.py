@@ -11,31 +11,146 @@ docs/protocol/attachments.md#records-and-recovery.
 from __future__ import annotations
 
 import logging
+import socket
 import time
+from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 import anyio
+import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
 from weftnet.containers.host_access import HostAccess
-from weftnet.containers.ports import PortEvents, list_ports
 from weftnet.containers.records import Attachment
 from weftnet.containers.registry import AttachmentRegistry
-from weftnet.containers.repairs import Repairs
 from weftnet.containers.verify import guard_port, is_as_desired, repair_host_end
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
-from weftnet.linux.links import Link
+from weftnet.linux.event_socket import EventSocket
+from weftnet.linux.interface_names import HOST_PREFIX
+from weftnet.linux.links import Link, read_link
+from weftnet.linux.netlink import split
+from weftnet.linux.rtnetlink import NEWLINK, RouteSocket
 
 log = logging.getLogger(__name__)
 
+
+#: With this many repairs of one port within a minute, some other program keeps changing the port.
+OFTEN: Final = 5
+_PERIOD_S: Final = 60.0
+#: Shortest time between two repairs of such a port.
+_REST_S: Final = 5.0
+_LINK_GROUP: Final = 0x1
+#: Enough for notifications about some thousand links at once.
+_BUFFER_LEN: Final = 8 << 20
 #: Time between two checks of all ports.
 CHECK_INTERVAL_S: Final = 60.0
 #: Pause after each check, because notifications come in bursts.
 _DEBOUNCE_S: Final = 0.05
 #: Pause before another check of a container that is being attached or detached.
 _BUSY_S: Final = 0.5
+
+
+class _Port(msgspec.Struct):
+    container: str
+    what: str
+    repaired_s: deque[float] = msgspec.field(default_factory=lambda: deque(maxlen=OFTEN))
+
+    def is_undone(self, now: float) -> bool:
+        return len(self.repaired_s) == OFTEN and now - self.repaired_s[0] < _PERIOD_S
+
+
+class Repairs:
+    """The repairs of all ports. ``count`` is their number so far."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._ports: dict[str, _Port] = {}
+
+    def note(self, port: str, container: str, what: str, now: float) -> None:
+        """Record a repair; ``what`` describes it for people."""
+        self.count += 1
+        known = self._ports.setdefault(port, _Port(container, what))
+        known.container, known.what = container, what
+        known.repaired_s.append(now)
+
+    def due_at(self, port: str, now: float) -> float:
+        """Return the earliest time at which a port may be repaired again."""
+        known = self._ports.get(port)
+        if known is None or not known.is_undone(now):
+            return now
+        return max(now, known.repaired_s[-1] + _REST_S)
+
+    def warnings(self, now: float) -> tuple[NodeWarning, ...]:
+        """Return a warning about ports whose repairs are undone repeatedly."""
+        for port, known in list(self._ports.items()):
+            if now - known.repaired_s[-1] >= _PERIOD_S:
+                del self._ports[port]
+        undone = [(port, known) for port, known in self._ports.items() if known.is_undone(now)]
+        if not undone:
+            return ()
+        port, known = undone[0]
+        more = f" and {len(undone) - 1} more" if len(undone) > 1 else ""
+        text = (
+            f"port {port} of container {known.container}{more}: another program keeps changing it, "
+            f"and the node keeps repairing it (last: {known.what})"
+        )
+        remedy = "have NetworkManager or systemd-networkd leave vethwe* alone"
+        return (NodeWarning(WarningCode.PORT_CHANGED, text, remedy, port),)
+
+
+def list_ports() -> list[Link]:
+    """List the host ends of all containers in the caller's namespace.
+
+    Raises:
+        NetlinkError: the kernel refused to list its links.
+    """
+    with RouteSocket() as host:
+        return list(filter(_is_port, host.listed(req.list_links(), read_link)))
+
+
+def _is_port(link: Link) -> bool:
+    return link.name.startswith(HOST_PREFIX)
+
+
+class PortEvents(EventSocket):
+    """A socket for notifications about containers' ports.
+
+    Raises:
+        NetlinkError: the socket cannot be opened.
+    """
+
+    def __init__(self) -> None:
+        try:
+            super().__init__(socket.NETLINK_ROUTE, _LINK_GROUP, buffer_bytes=_BUFFER_LEN)
+        except OSError as err:
+            raise _watch_error(err) from err
+
+    async def wait(self) -> dict[str, Link] | None:
+        """Wait for changes; return the current state of the changed ports, by name.
+
+        None means that notifications were lost, so that any port may have changed.
+        """
+        try:
+            datagrams, lost = await self.receive()
+        except OSError as err:
+            raise _watch_error(err) from err
+        if lost:
+            return None
+        links = (
+            read_link(message)
+            for datagram in datagrams
+            for kind, _, _, message in split(datagram)
+            if kind == NEWLINK
+        )
+        return {link.name: link for link in links if _is_port(link)}
+
+
+def _watch_error(err: OSError) -> NetlinkError:
+    return NetlinkError("watch", "links", err.strerror or str(err), err.errno or 0)
 
 
 class PortWatch:

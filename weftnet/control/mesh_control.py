@@ -27,7 +27,7 @@ from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
 from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.orphans import CniAddresses
-from weftnet.cni.pod_addressing import PodAddressing
+from weftnet.cni.plugin import PodAddressing
 from weftnet.cni.readiness import Problem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
 from weftnet.containers.service import ContainerService, find_containers

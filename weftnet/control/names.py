@@ -19,7 +19,7 @@ from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness, Verdict, Watches
 from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runtimes, sockets_of
 from weftnet.containers.records import Attachment
-from weftnet.containers.runtimes.hostnames import fetch_hostnames
+from weftnet.containers.runtimes.description import fetch_hostnames
 from weftnet.containers.service import ContainerService
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.linux.interface_names import HOST_PREFIX

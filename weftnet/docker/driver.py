@@ -8,13 +8,18 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import anyio
+import msgspec
 from anyio.abc import TaskGroup, TaskStatus
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
 
 from weftnet.api.server import ApiServer
 from weftnet.base.address_plan import AddressPlan
@@ -24,12 +29,18 @@ from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.docker.app import build_app
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.engine import Engine
-from weftnet.docker.messages import DRIVERS
+from weftnet.docker.messages import (
+    DRIVERS,
+    AddressRequest,
+    EndpointRequest,
+    NetworkRequest,
+    PoolRequest,
+    Reply,
+)
 from weftnet.docker.networks import Networks
-from weftnet.docker.pools import Pools
+from weftnet.docker.pools import SPACES, Pools
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.docker.sync import EngineSync
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
@@ -40,9 +51,26 @@ from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
+
 #: Where Docker searches for the sockets of drivers.
 PLUGINS: Final = "/run/docker/plugins"
 _STOP_S: Final = 3
+#: The calls whose response is always the same. Docker takes "not found" for "not needed" only for
+#: those about external connectivity, which are left out.
+_CONSTANT: Final[dict[str, Reply]] = {
+    "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
+    "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
+    "NetworkDriver.EndpointOperInfo": {"Value": {}},
+    "NetworkDriver.DiscoverNew": {},
+    "NetworkDriver.DiscoverDelete": {},
+    "IpamDriver.GetCapabilities": {"RequiresMACAddress": False, "RequiresRequestReplay": False},
+    "IpamDriver.GetDefaultAddressSpaces": {
+        "LocalDefaultAddressSpace": SPACES[0],
+        "GlobalDefaultAddressSpace": SPACES[1],
+    },
+    "IpamDriver.ReleasePool": {},
+    "IpamDriver.ReleaseAddress": {},
+}
 
 
 class DockerDriver:
@@ -150,3 +178,36 @@ class DockerDriver:
         liveness.events.subscribe(self._engine.socket, sync.notify)
         tasks.start_soon(sync.run)
         return ApiServer(build_app(pools, self._networks, endpoints))
+
+
+def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlette:
+    """Build the HTTP application; each call is a POST with a JSON body."""
+    calls: dict[str, tuple[type, Callable[[Any], Awaitable[Reply]]]] = {
+        "IpamDriver.RequestPool": (PoolRequest, pools.request_pool),
+        "IpamDriver.RequestAddress": (AddressRequest, pools.request_address),
+        "NetworkDriver.CreateNetwork": (NetworkRequest, networks.create),
+        "NetworkDriver.DeleteNetwork": (NetworkRequest, networks.delete),
+        "NetworkDriver.CreateEndpoint": (EndpointRequest, endpoints.create),
+        "NetworkDriver.DeleteEndpoint": (EndpointRequest, endpoints.delete),
+        "NetworkDriver.Join": (EndpointRequest, endpoints.join),
+        "NetworkDriver.Leave": (EndpointRequest, endpoints.leave),
+    }
+
+    async def serve(request: Request) -> Response:
+        call = request.path_params["call"]
+        if call in _CONSTANT:
+            return JSONResponse(_CONSTANT[call])
+        if call not in calls:
+            return JSONResponse({"Err": "the driver does not have this call"}, 404)
+        kind, handler = calls[call]
+        try:
+            message: object = msgspec.json.decode(await request.body(), type=kind)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as err:
+            return JSONResponse({"Err": f"invalid request: {err}"}, 400)
+        try:
+            return JSONResponse(await handler(message))
+        except WeftError as err:
+            log.warning("request of Docker failed", extra=kv(call=call, err=err))
+            return JSONResponse({"Err": str(err)}, 500)
+
+    return Starlette(routes=[Route("/{call}", serve, methods=["POST"])])

@@ -26,13 +26,16 @@ from weftnet.base.errors import ConfigError, NotHeldError
 from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
+from weftnet.base.trigger import Notification
 from weftnet.containers.audit import Owned
 from weftnet.docker.messages import AddressRequest, PoolRequest, Reply, parsed
-from weftnet.docker.pairing import HOLD_S, Pairing
 from weftnet.ipam.addresses import Addresses
 
 log = logging.getLogger(__name__)
 
+
+#: Time after which others no longer wait for an endpoint that Docker may have given up.
+HOLD_S: Final = 3.0
 #: The address spaces by which the network driver recognises the pools of this one.
 SPACES: Final = ("weavelocal", "weaveglobal")
 #: Longest wait for the ring, or for space from other peers; Docker itself would wait forever.
@@ -42,6 +45,37 @@ _IDENT_PREFIX: Final = "docker:"
 _GATEWAY: Final = "com.docker.network.gateway"
 #: Docker repeats a request without a subnet for as long as the result overlaps a route of the host.
 _REPEATS_MAX: Final = 8
+
+
+class Pairing:
+    """Docker's latest number, until Docker has the mapped address or creates the endpoint.
+
+    Docker requests an endpoint's addresses one after the other, IPv4 first, and names the endpoint
+    in neither request. So only one endpoint at a time may be between the two. A MAC address could
+    tell them apart, but Docker reads the capability for that only once, maybe before the node has a
+    prefix.
+    """
+
+    def __init__(self) -> None:
+        self._number: IPv4Address | None = None
+        self._until = 0.0
+        self._ended = Notification()
+
+    async def begin(self, number: IPv4Address) -> None:
+        """Wait for the endpoint before, and keep this one's number."""
+        while self._number is not None and anyio.current_time() < self._until:
+            with anyio.CancelScope(deadline=self._until):
+                await self._ended.wait()
+        self._number, self._until = number, anyio.current_time() + HOLD_S
+
+    def take(self, subnet: IPv4Network) -> IPv4Address | None:
+        """Return the number and let the next endpoint begin; None if there is none in a subnet."""
+        number = self._number
+        if number is None or number not in subnet:
+            return None
+        self._number = None
+        self._ended.notify_all()
+        return number
 
 
 class Pools:

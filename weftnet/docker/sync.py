@@ -1,4 +1,4 @@
-"""What the driver learns from Docker's API, and what it asks of it.
+"""Reconciliation of the driver with Docker: endpoints, containers' names, and networks.
 
 Docker's events trigger the work. Whatever was missed while the node or dockerd was down is found by
 a comparison of all endpoints, after each connection and then now and again.
@@ -8,20 +8,23 @@ Source of truth: docs/protocol/docker.md#recovery.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from ipaddress import IPv4Network, ip_network
 from typing import Any, Final, ParamSpec, TypeVar
 
 import anyio
 import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
+from msgspec.structs import replace
 
 from weftnet.base.errors import WeftError
-from weftnet.base.ip import Family
+from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
@@ -30,25 +33,37 @@ from weftnet.containers.liveness.service import Liveness, Source, Verdict
 from weftnet.containers.liveness.sources import presence
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.api_client import StoppedError
+from weftnet.containers.runtimes.description import Rename, hostnames
 from weftnet.containers.runtimes.events import Connected, Event, Notice
-from weftnet.containers.runtimes.hostnames import Rename, hostnames
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoints import Endpoints, is_endpoint, port_of
-from weftnet.docker.engine import Engine, EngineError, Member, NetworkInfo
+from weftnet.docker.engine import (
+    Engine,
+    EngineError,
+    Ipam,
+    Member,
+    NetworkInfo,
+    NetworkSpec,
+    Subnet,
+)
 from weftnet.docker.messages import DRIVERS
+from weftnet.docker.networks import MULTICAST, is_dockers_choice
 from weftnet.docker.pools import Pools
-from weftnet.docker.specs import DEFAULT_NETWORK, default_spec, defect, with_our_ipam
+from weftnet.ipam.addresses import Addresses
+
+log = logging.getLogger(__name__)
+
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
-log = logging.getLogger(__name__)
 
 COMPARE_S: Final = scaled(30.0)
 #: Time that Docker has to list an endpoint after the driver has created it.
 _FRESH_S: Final = scaled(20.0)
 #: A request about a container that is starting occupies its thread until the start is over.
 _REQUESTS_MAX: Final = 8
+DEFAULT_NETWORK: Final = "weave"
 
 
 class _Settings(msgspec.Struct, rename="pascal"):
@@ -141,17 +156,17 @@ class EngineSync:
             WeftError: Docker refused, or does not respond.
         """
         self._is_new, self._lacks_ipv6, self._problem = False, False, None
-        for network in await self._ask(self._engine.networks) if self._is_connected else ():
+        for network in await self._request(self._engine.networks) if self._is_connected else ():
             for container in network.containers or ():
-                await self._ask(self._engine.disconnect, network.id, container)
-            await self._ask(self._engine.remove_network, network.id)
+                await self._request(self._engine.disconnect, network.id, container)
+            await self._request(self._engine.remove_network, network.id)
 
     async def _end_leases(self) -> None:
         for ident in self._pools.expired():
             await self._pools.end_lease(ident, is_attached=self._registry.has_ident(ident))
 
     async def _compare(self) -> None:
-        networks = await self._ask(self._engine.networks)
+        networks = await self._request(self._engine.networks)
         await self._compare_endpoints(networks)
         warnings = [_own_ipam(each) for each in networks if each.ipam.driver == "default"]
         if self._is_new or self._lacks_ipv6 or self._problem is not None:
@@ -159,7 +174,7 @@ class EngineSync:
         self.warnings = warnings if self._problem is None else [self._problem, *warnings]
         if self._is_new:
             for network in networks:
-                for container in await self._ask(self._engine.stopped_on, network.name):
+                for container in await self._request(self._engine.stopped_on, network.name):
                     self._tasks.start_soon(_logged, self._retry_start, container)
             self._is_new = False
 
@@ -180,7 +195,7 @@ class EngineSync:
         """Return whether Docker lists each port; a new one is UNKNOWN."""
         now, records = time.time(), self._registry.records
         ports = [one.host_ifname for one in records if abs(now - one.made_at_s) > _FRESH_S]
-        listed = _containers_by_port(await self._ask(self._engine.networks))
+        listed = _containers_by_port(await self._request(self._engine.networks))
         return {port: presence(port in listed) for port in ports}
 
     async def _remove_lost(self, verdict: Verdict[str]) -> bool:
@@ -191,7 +206,7 @@ class EngineSync:
 
     async def _identify(self, container: str) -> None:
         """Record a container in the attachments of its endpoints, and register its names."""
-        if (found := await self._ask(self._engine.container, container)) is None:
+        if (found := await self._request(self._engine.container, container)) is None:
             return
         seen = _read(found)
         name, settings = seen.name.lstrip("/"), seen.network_settings
@@ -213,13 +228,13 @@ class EngineSync:
 
         Docker does not try again after a failed start, whatever the restart policy says.
         """
-        if (found := await self._ask(self._engine.container, container)) is not None:
+        if (found := await self._request(self._engine.container, container)) is not None:
             seen = _read(found)
             if seen.state.error and seen.host_config.restart_policy.name not in ("", "no"):
                 log.info(
                     "starting a container that Docker could not", extra=kv(container=seen.name)
                 )
-                await self._ask(self._engine.start, container)
+                await self._request(self._engine.start, container)
 
     async def _create_default_network(self) -> NodeWarning | None:
         """Create the network "weave" unless it exists; return a warning if it cannot serve."""
@@ -227,13 +242,13 @@ class EngineSync:
         families = addresses.plan.families
         self._lacks_ipv6 = False
         try:
-            found = await self._ask(self._engine.network, DEFAULT_NETWORK)
+            found = await self._request(self._engine.network, DEFAULT_NETWORK)
             if found is None or found.name != DEFAULT_NETWORK:
-                needs_ipv4 = Family.IPV4 not in families and await self._ask(
+                needs_ipv4 = Family.IPV4 not in families and await self._request(
                     self._engine.needs_ipv4
                 )
                 spec = default_spec(addresses, needs_ipv4=needs_ipv4)
-                await self._ask(self._engine.create_network, spec)
+                await self._request(self._engine.create_network, spec)
                 log.info("Docker network created", extra=kv(name=DEFAULT_NETWORK))
                 if needs_ipv4:
                     log.warning("Docker before 28 requires IPv4, so containers get an unused /32")
@@ -254,13 +269,13 @@ class EngineSync:
         ``docker network create -d weave`` leaves the addresses to Docker, whose daemons would all
         hand out the same ones, and the protocol gives a driver no means to overrule that.
         """
-        found = await self._ask(self._engine.network, network)
+        found = await self._request(self._engine.network, network)
         if found is None or found.ipam.driver != "default":
             return
         try:
-            await self._ask(self._replace, found)
+            await self._request(self._replace, found)
         finally:
-            self._trigger.set()  # if it stays, the comparison warns of it
+            self._trigger.set()  # if the old network stays, the comparison warns of it
         log.info("Docker network recreated with the node's IPAM", extra=kv(name=found.name))
 
     def _replace(self, found: NetworkInfo) -> None:
@@ -268,7 +283,7 @@ class EngineSync:
         self._engine.remove_network(found.id)
         self._engine.create_network(spec)
 
-    async def _ask(self, call: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    async def _request(self, call: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         return await anyio.to_thread.run_sync(
             lambda: call(*args, **kwargs), abandon_on_cancel=True, limiter=self._limiter
         )
@@ -303,3 +318,66 @@ async def _logged(step: Callable[..., Awaitable[None]], *args: str) -> None:
             await step(*args)
     except WeftError as err:
         log.warning("cannot synchronise with Docker", extra=kv(err=err))
+
+
+def default_spec(addresses: Addresses, *, needs_ipv4: bool) -> NetworkSpec:
+    """Return the network "weave". ``needs_ipv4``: this Docker has no networks without it."""
+    plan, numbers = addresses.plan, addresses.default_subnet
+    subnets = dict.fromkeys((*([numbers] if needs_ipv4 else ()), *plan.networks(numbers)))
+    return NetworkSpec(
+        DEFAULT_NETWORK,
+        DRIVERS[1],
+        Ipam(DRIVERS[1], [Subnet(str(each)) for each in subnets]),
+        options={MULTICAST: "true"},
+        ipv4=numbers in subnets,
+        ipv6=Family.IPV6 in plan.families,
+    )
+
+
+def with_our_ipam(found: NetworkInfo, addresses: Addresses) -> NetworkSpec:
+    """Return a network that has Docker's IPAM as it would be with ours."""
+    config = {
+        # the first address is what Docker makes up if the user names no gateway
+        subnet: replace(each, gateway="") if each.gateway == str(subnet[1]) else each
+        for subnet, each in _subnets(found).items()
+        if _is_ours(subnet, addresses) or not is_dockers_choice(subnet)
+    }
+    numbers = [each for each in map(addresses.plan.number, config) if each is not None]
+    numbers = numbers or [addresses.default_subnet]
+    versions = {each.version for each in config}
+    if found.ipv4 and 4 not in versions:
+        config |= {each: Subnet(str(each)) for each in numbers}
+    if found.ipv6 and 6 not in versions:
+        config |= {mapped: Subnet(str(mapped)) for mapped in map(addresses.plan.mapped, numbers)}
+    kept = (found.internal, found.attachable, found.options, found.labels, found.ipv4, found.ipv6)
+    return NetworkSpec(found.name, found.driver, Ipam(found.driver, [*config.values()]), *kept)
+
+
+def defect(found: NetworkInfo, addresses: Addresses) -> str:
+    """Return why a network cannot serve as the network "weave"; "" if it can."""
+    if found.driver not in DRIVERS:
+        return f'has the driver "{found.driver}"'
+    subnets = _subnets(found)
+    for each in subnets:
+        if each.version == 6 and not _is_ours(each, addresses):
+            return f"has the subnet {each}, in which the node has no addresses"
+    if not any(_is_ours(each, addresses) for each in subnets):
+        return f"is outside the address range {addresses.universe}"
+    if not found.ipv4 and Family.IPV4 in addresses.plan.families:
+        return "has no IPv4"
+    return ""
+
+
+def _is_ours(subnet: Network, addresses: Addresses) -> bool:
+    plan = addresses.plan
+    numbers = plan.number(subnet)
+    is_served = isinstance(subnet, IPv4Network) or Family.IPV6 in plan.families
+    return is_served and numbers is not None and numbers.overlaps(addresses.universe)
+
+
+def _subnets(network: NetworkInfo) -> dict[Network, Subnet]:
+    found = {}
+    for each in network.ipam.config or ():
+        with contextlib.suppress(ValueError):
+            found[ip_network(each.subnet, strict=False)] = each
+    return found

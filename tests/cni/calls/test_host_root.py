@@ -10,9 +10,9 @@ import pytest
 
 from weftnet.base.errors import CniError
 from weftnet.cni.config import parse_base
-from weftnet.cni.delegate import DelegatedIpam
 from weftnet.cni.environment import parse_environment
 from weftnet.cni.hostlocal.plugin import HostLocal
+from weftnet.cni.ipams import DelegatedIpam
 from weftnet.cni.plugin import Call
 from weftnet.host.files import HostFiles
 

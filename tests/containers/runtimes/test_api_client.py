@@ -12,7 +12,7 @@ from weftnet.base.errors import WeftError
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.sources import runtime_state
 from weftnet.containers.runtimes.api_client import open_stream
-from weftnet.containers.runtimes.hostnames import fetch_hostnames
+from weftnet.containers.runtimes.description import fetch_hostnames
 from weftnet.docker.engine import Engine
 
 IDENT = "c" * 64

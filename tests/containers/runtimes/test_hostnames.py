@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.containers.runtimes.fake_docker import docker_at
-from weftnet.containers.runtimes.hostnames import fetch_hostnames, hostnames
+from weftnet.containers.runtimes.description import fetch_hostnames, hostnames
 
 IDENT = "0123456789ab" + "c" * 52
 

@@ -35,7 +35,7 @@ from weftnet.containers.persistent.default_route import set_default_routes
 from weftnet.containers.persistent.entries import Entry, EntryStore
 from weftnet.containers.persistent.hosts_file import HostsOptions, open_hosts, rewrite
 from weftnet.containers.records import Attachment, Key, has_link
-from weftnet.containers.runtimes.hostnames import Rename
+from weftnet.containers.runtimes.description import Rename
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.address_spec import AddressSpec, FixedAddress
 from weftnet.ipam.mapping import numbers_of

@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
+from weftnet.containers.runtimes.description import hostnames
 from weftnet.containers.runtimes.docker import (
     InspectError,
     NoResponseError,
@@ -27,7 +28,6 @@ from weftnet.containers.runtimes.docker import (
     inspect_by_podman,
     inspect_by_socket,
 )
-from weftnet.containers.runtimes.hostnames import hostnames
 from weftnet.linux.interface_names import check_container_id
 
 NAMED: Final = Path("/var/run/netns")
@@ -199,8 +199,7 @@ def _search_pods(search: _Search) -> Container | None:
     sockets = cri_sockets()
     if not sockets:
         return None
-    from weftnet.containers.runtimes.cri.client import CriError
-    from weftnet.containers.runtimes.cri.lookup import find_pod
+    from weftnet.containers.runtimes.cri.client import CriError, find_pod
 
     for socket in sockets:
         try:

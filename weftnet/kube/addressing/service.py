@@ -29,8 +29,7 @@ from weftnet.cluster.events import PodEvents
 from weftnet.cluster.nodes import ClusterNode
 from weftnet.cni import fields
 from weftnet.cni.codes import Code, invalid
-from weftnet.cni.plugin import Call
-from weftnet.cni.pod_addressing import Attach
+from weftnet.cni.plugin import Attach, Call
 from weftnet.containers.records import Attachment
 from weftnet.host.address_spec import FixedAddress, FromSubnet
 from weftnet.ipam.address import Cidr
@@ -49,7 +48,7 @@ _HOLD_DOWN_MAX_S: Final = 10.0
 
 
 class AnnotatedPods:
-    """A :class:`weftnet.cni.pod_addressing.PodAddressing` for the Node ``node``.
+    """A :class:`weftnet.cni.plugin.PodAddressing` for the Node ``node``.
 
     ``nodes`` returns all Nodes. ``directory`` is that of the node's state. The constructor blocks.
     """

@@ -8,8 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.containers.runtimes.cri.served import NETNS, SILENCE, FakeRuntime, encode, hosted
-from weftnet.containers.runtimes.cri.client import RESPONSE_LEN_MAX, CriClient, CriError
-from weftnet.containers.runtimes.cri.lookup import FoundPod, find_pod
+from weftnet.containers.runtimes.cri.client import (
+    RESPONSE_LEN_MAX,
+    CriClient,
+    CriError,
+    FoundPod,
+    find_pod,
+)
 from weftnet.containers.runtimes.cri.pods import Pod
 
 #: For what must come; a time-out that is waited for is short.
