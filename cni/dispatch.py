@@ -252,7 +252,8 @@ class Dispatcher:
         for entry in await self._pending.entries():
             container_id = entry.request.variables.get("CNI_CONTAINERID", "")
             async with self._locks.hold(container_id):
-                left += not await self._release(entry)
+                if entry.path.exists():  # otherwise an ADD has run the release meanwhile
+                    left += not await self._release(entry)
         return left
 
     async def _release(self, entry: PendingRelease) -> bool:

@@ -12,6 +12,11 @@ from tests.cni.calls.runtime import Node, Pod
 from tests.cni.calls.watched import POD, Watched, call
 from tests.containers.runtimes.cri.served import FakeRuntime, hosted
 from tests.waiting import until_sync
+from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.cni.dispatch import Dispatcher
+from weftnet.cni.readiness import LastReady
+from weftnet.cni.releases import PendingReleases
+from weftnet.cni.request import Request
 from weftnet.containers.liveness.sources import SANDBOX_GRACE_S, query_sandboxes
 from weftnet.containers.runtimes.names import CRI_VARIABLE
 
@@ -55,6 +60,35 @@ def test_a_pod_is_not_released_during_a_call_and_a_failed_release_is_retried(
     one.poll(SANDBOX_GRACE_S)
     one.calls.pending.mkdir()
     assert one.poll(SANDBOX_GRACE_S) == ["gone"]
+
+
+@pytest.mark.anyio
+async def test_a_release_that_an_add_has_completed_does_not_undo_the_add(tmp_path: Path) -> None:
+    commands = []
+
+    class Recorder:
+        async def add(self, call):
+            commands.append(f"ADD {call.container_id}")
+
+        async def delete(self, given):
+            commands.append(f"DEL {given.container_id}")
+            if given.container_id == "slow":  # "back" returns after the releases were listed
+                await dispatcher.handle(request("ADD", "back"), None)
+
+    def request(command: str, container: str) -> Request:
+        more = {"CNI_COMMAND": command, "CNI_NETNS": "/none", "CNI_PATH": "/none"}
+        config = b'{"cniVersion": "1.0.0", "name": "weave", "type": "weave-net"}'
+        return Request("weave-net", {**call(container).variables, **more}, config)
+
+    orphans = Watched(tmp_path).calls
+    pending = PendingReleases(orphans.pending)
+    plugins, served = {"weave-net": Recorder()}, LastReady(tmp_path / "cni.sock")
+    dispatcher = Dispatcher(plugins, pending, served, None, orphans, KeyedLocks())
+    await pending.write(request("DEL", "slow"))
+    os.utime(next(pending.directory.iterdir()), (0, 0))
+    await pending.write(request("DEL", "back"))
+    assert await dispatcher.drain() == 0
+    assert commands == ["DEL slow", "DEL back", "ADD back"]
 
 
 def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
