@@ -34,11 +34,13 @@ from weftnet.base.trigger import Trigger
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.contract.floods import GROUPS_MAX, Receives
 from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.control.router_link.link import LinkServer
+from weftnet.host.service import HostService
 from weftnet.ipam.address import Range
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change, Entry
 from weftnet.mesh.gossip.peer_info import PeerInfo
-from weftnet.mesh.interface import Mesh
 from weftnet.options.node import ControlOptions
 
 #: The name of the channel, and of the feature: the peer's router takes directed frames.
@@ -199,28 +201,25 @@ def _of_list(key: tuple[int, int], addresses: frozenset[int]) -> set[bytes]:
 
 
 class FloodService:
-    """The flood limits of one node; ``ipam`` is None without a range.
-
-    ``has_lan`` returns whether the bridge has a port that leads to other hosts or bridges.
-    """
+    """The flood limits of one node; ``ipam`` is None without a range."""
 
     def __init__(
         self,
         options: ControlOptions,
         plan: AddressPlan,
-        mesh: Mesh,
+        mesh: MeshService,
+        link: LinkServer,
         ipam: IpamService | None,
+        host: HostService,
         macs: DerivedMacs,
-        has_lan: Callable[[], bool],
-        to_router: Callable[[FloodUpdate], None],
     ) -> None:
         self._options = options
         self._plan = plan
-        self._mesh = mesh
+        self._mesh = mesh.node
         self._ipam = ipam
         self._macs = macs
-        self._has_lan = has_lan
-        self._to_router = to_router
+        self._has_lan = host.has_lan
+        self._to_router = link.send_floods
         self._changed = Trigger()
         self._is_large = self._has_old_peers = False
         self._records_changed = self._lists_changed = True
@@ -232,6 +231,11 @@ class FloodService:
         self._listeners = _STARTING
         self._groups = OwnGroups()
         self._set_feature(takes_directed=True)
+        mesh.signals.topology_changed.connect(lambda _: self._changed.set())
+        mesh.signals.directory_changed.connect(self._directory_changed)
+        host.lans_changed.connect(self._changed.set)
+        link.router_linked.connect(self._set_router)
+        link.snooped.connect(self._handle_router_event)
         if ipam is not None:
             ipam.committed.connect(self._ring_changed)
             ipam.allocator.outside.changed.connect(self._note_lists)
@@ -258,16 +262,12 @@ class FloodService:
 
     # --- inputs ----------------------------------------------------------------------------------
 
-    def reconcile_soon(self) -> None:
-        """Follow a change of the peers, or of the bridge's ports."""
-        self._changed.set()
-
-    def directory_changed(self) -> None:
+    def _directory_changed(self) -> None:
         """Follow a change of the peers' records."""
         self._records_changed = True
         self._changed.set()
 
-    def set_router(self, can_limit: bool | None) -> None:
+    def _set_router(self, can_limit: bool | None) -> None:
         """Follow the router's link: whether a new one can limit floods, or None when it is lost."""
         self._router_can_limit = can_limit
         self._settings = self._receivers = None
@@ -276,7 +276,7 @@ class FloodService:
             self._set_feature(takes_directed=can_limit)
         self._changed.set()
 
-    def handle_router_event(self, event: Listeners | AddressesClaimed) -> None:
+    def _handle_router_event(self, event: Listeners | AddressesClaimed) -> None:
         """Take what the router has seen on the bridge."""
         if isinstance(event, AddressesClaimed):
             self._macs.forget(event.numbers)

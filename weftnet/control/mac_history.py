@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -19,8 +18,8 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
-from weftnet.containers.derived_macs import DerivedMacs, History
-from weftnet.containers.records import Attachment
+from weftnet.containers.derived_macs import History
+from weftnet.containers.service import ContainerService
 from weftnet.control.floods import CHANNEL, decode_unused, encode_unused
 from weftnet.ipam.address import Range
 from weftnet.ipam.rangeset import RangeSet
@@ -40,17 +39,12 @@ class _Stored(msgspec.Struct, frozen=True):
 
 
 class HistoryKeeper:
-    """The owner of the channel ``WeftFloods``; ``records`` are the attachments at the start."""
+    """The owner of the channel ``WeftFloods``."""
 
     def __init__(
-        self,
-        macs: DerivedMacs,
-        ipam: IpamService,
-        mesh: Mesh,
-        store: StateStore,
-        records: Iterable[Attachment],
+        self, containers: ContainerService, ipam: IpamService, mesh: Mesh, store: StateStore
     ) -> None:
-        self._macs = macs
+        self._macs = containers.macs
         self._ipam = ipam
         self._mesh = mesh
         self._store = store
@@ -60,8 +54,9 @@ class HistoryKeeper:
         with suppress(msgspec.MsgspecError):
             stored = msgspec.json.decode(store.setting(_SETTING) or "", type=_Stored)
             if stored.ring == self._fingerprint():
-                macs.restore(stored.history, records)
+                self._macs.restore(stored.history, containers.stored)
         ipam.committed.connect(self._committed)
+        ipam.ranges_changed.connect(self._set_owned)
 
     def save(self) -> None:
         """Store the history for the next run, which can do without it."""
@@ -69,7 +64,7 @@ class HistoryKeeper:
         with suppress(ConfigError), self._store.change() as connection:
             connection.execute(SET_SETTING, (_SETTING, msgspec.json.encode(stored).decode()))
 
-    def set_owned(self, ranges: list[Range]) -> None:
+    def _set_owned(self, ranges: list[Range]) -> None:
         """Follow this peer's space; notify new owners of the unused addresses in their parts."""
         if not (lost := RangeSet(self._macs.set_owned(ranges))):
             return

@@ -36,22 +36,17 @@ from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
-from weftnet.control.membership.mesh_service import (
-    MeshSignals,
-    open_mesh,
-)
+from weftnet.control.membership.mesh_service import MeshSignals, open_mesh
 from weftnet.control.names import make_names
 from weftnet.docker.driver import DockerDriver
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.service import make_host, numbers_on_bridge
-from weftnet.ipam.database import IpamStore
-from weftnet.ipam.node_addresses import IpamAddresses, owned_by
-from weftnet.ipam.service import IpamService
+from weftnet.ipam.node_addresses import owned_by
+from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.migration.leftovers import clean_up
 from weftnet.options.node import ControlOptions
-from weftnet.state.own_bridge import save_bridge
 
 log = logging.getLogger(__name__)
 
@@ -66,81 +61,41 @@ class MeshControl(Control):
     """
 
     def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
-        signals = MeshSignals()
-
         allocation, plan = parse_allocation(options, in_cluster=options.kubernetes)
-        self.plan = plan
+        mesh, store = open_mesh(options, plan, allocation, held, self.remedies, self._send_path)
+        super().__init__(options, mesh.snapshot(), mesh.handle_router_message)
+        self.plan, self.mesh, self._store, self._held = plan, mesh, store, held
         files = HostFiles.of(options.host_root, options.proc_path)
-        universe = None if allocation is None else allocation.universe.range
-        self.mesh, store = open_mesh(
-            options, plan, files, universe, held, signals, self.remedies, self._send_path
-        )
-        super().__init__(options, self.mesh.snapshot(), self.mesh.handle_router_message)
-        self._held = held
-        self._store = store
+        node, name = mesh.node, mesh.node.options.name
 
-        ipam_store = IpamStore(store)
-        save_bridge(store, options.bridge)
         found = find_containers(store, options.bridge, self._has_flow_cache, held)
-        self.ipam: IpamService | None = None
-        if allocation is not None:
-            ours = self.mesh.node.options
-            self.ipam = IpamService(
-                allocation.options(ours.name, ours.nick, ours.uid),
-                ipam_store,
-                found.addresses_in_use(allocation.mapping(plan)),
-                numbers_on_bridge(options.bridge, plan, allocation.universe.range),
-                mesh=self.mesh.node,
-                disk_error=store.stall_reason,
-            )
-        addresses = None if self.ipam is None else IpamAddresses(self.ipam, plan)
-        self.host = make_host(options, plan, self.ipam, store, loopback_ports(options.http_addr))
+        on_bridge = partial(numbers_on_bridge, options.bridge, plan)
+        ipam = self.ipam = make_ipam(
+            allocation, plan, node, store, found.addresses_in_use, on_bridge
+        )
+        host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
-        name = self.mesh.node.options.name
-        containers = self._containers = ContainerService(
-            options, name, plan, found, store, self.ipam, self.host, self._cni, self._router_answers
+        containers = self.containers = ContainerService(
+            options, name, plan, found, store, ipam, host, self._cni, self._router_answers
         )
-        self.attachments = containers.attachments
-        self.names = make_names(
-            options,
-            self.mesh.node,
-            store,
-            containers,
-            None if addresses is None else addresses.universe,
-            plan,
-        )
-        macs, stored = containers.macs, containers.stored
-        self._floods = FloodService(
-            options, plan, self.mesh.node, self.ipam, macs, self.host.has_lan, self.link.send_floods
-        )
-        self._mac_history: HistoryKeeper | None = None
-        if self.ipam is not None:
-            self._mac_history = HistoryKeeper(macs, self.ipam, self.mesh.node, store, stored)
-            self.ipam.ranges_changed.connect(self._mac_history.set_owned)
+        self.names = make_names(options, plan, mesh, store, containers)
+        self._floods = FloodService(options, plan, mesh, self.link, ipam, host, containers.macs)
+        self._mac_history = None if ipam is None else HistoryKeeper(containers, ipam, node, store)
         self._docker: DockerDriver | None = None
-        if self.ipam is not None and self.host.settings.docker_driver:
-            self._docker = DockerDriver(containers, self.ipam, plan, self.names, store)
-        self._connect(signals)
+        if ipam is not None and host.settings.docker_driver:
+            self._docker = DockerDriver(containers, ipam, plan, self.names, store)
+        self._connect(mesh.signals)
 
     def _connect(self, signals: MeshSignals) -> None:
-        """Connect the services to the changes of router and mesh."""
+        """Connect router link and mesh to each other, and to services that know neither."""
         self.router_changed.connect(self._on_router)
         signals.snapshot_changed.connect(self._on_snapshot)
         signals.overlay_message.connect(self.link.send_overlay)
         if self.mesh.paths is not None:
             self.mesh.paths.other_ports_changed.connect(self._list_routers)
-        signals.topology_changed.connect(lambda _: self._floods.reconcile_soon())
-        signals.directory_changed.connect(self._floods.directory_changed)
-        self.host.lans_changed.connect(self._floods.reconcile_soon)
-        self.link.router_linked.connect(self._floods.set_router)
-        self.link.snooped.connect(self._floods.handle_router_event)
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
-        if (names := self.names) is not None:
-            signals.topology_changed.connect(lambda _: names.topology_changed())
-            signals.peer_timed_out.connect(names.peer_timed_out)
-            signals.directory_changed.connect(names.directory_changed)
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""
@@ -149,10 +104,10 @@ class MeshControl(Control):
             *([] if ipam is None else [Part(ipam.run, awaited=True, stop=ipam.stop)]),
             Part(self.host.run, awaited=True),
             Part(self._floods.run),
-            Part(self._containers.run, awaited=True),
+            Part(self.containers.run, awaited=True),
             *([] if self.names is None else [Part(self.names.run, awaited=True)]),
             *self._policy_parts(),
-            Part(partial(self._containers.maintain, self._container_mtu)),
+            Part(partial(self.containers.maintain, self._container_mtu)),
             Part(self._serve_cni, awaited=True),
             *([] if docker is None else [Part(docker.run, awaited=True, stop=docker.stop)]),
             api,
@@ -168,7 +123,7 @@ class MeshControl(Control):
             plan=self.plan,
             tracker="no-masq-local" if self.options.no_masq_local else "",
             containers=ContainerHost(
-                self.attachments, self.options.bridge, owned, self._containers.persistent
+                self.containers.attachments, self.options.bridge, owned, self.containers.persistent
             ),
             host=self.host,
             names=self.names,
@@ -196,7 +151,7 @@ class MeshControl(Control):
     async def observe(self, macs_max: int) -> NodeView:
         """Gather the state of the router and of all services."""
         view = await super().observe(macs_max)
-        host, containers = self.host.view(), self._containers.view()
+        host = self.host.view()
         docker = () if self._docker is None else self._docker.warnings()
         return replace(
             view,
@@ -204,7 +159,7 @@ class MeshControl(Control):
             plan=self.plan,
             floods=self._floods.view(),
             host=replace(host, warnings=(*host.warnings, *docker)),
-            containers=containers,
+            containers=self.containers.view(),
             names=None if self.names is None else self.names.view(),
         )
 
@@ -235,16 +190,15 @@ class MeshControl(Control):
         """Remove what Weave Net has left, once our rules and ``replacements`` are applied."""
         options = self.options
         ours = None if options.expect_npc else [self.host.rules_applied, *replacements]
-        await clean_up(
-            options.bridge, self._containers.bridge_ready, ours, filters=filters(options)
-        )
+        await clean_up(options.bridge, self.containers.bridge_ready, ours, filters=filters(options))
 
     def _has_flow_cache(self) -> bool:
         return (ready := self.link.core.ready) is None or ready.flow_cache
 
     def _make_cni(self) -> CniService:
         """Open the socket for CNI plugins."""
-        return self._cni_service(Path(self.attachments.host.files.path(str(NETWORKS))), None, None)
+        networks = self.containers.attachments.host.files.path(str(NETWORKS))
+        return self._cni_service(Path(networks), None, None)
 
     def _cni_service(
         self,
@@ -261,8 +215,8 @@ class MeshControl(Control):
                 Path(options.db_prefix).parent,
                 networks,
             ),
-            self.attachments,
-            self._containers.liveness,
+            self.containers.attachments,
+            self.containers.liveness,
             self._cni.records,
             self.host,
             self.cni_problem,
@@ -283,17 +237,17 @@ class MeshControl(Control):
     def _on_router(self, ready: bool) -> None:
         if ready:
             self.mesh.node.describe(mtu=self.bridge_mtu())
-            self._containers.router_started()
+            self.containers.router_started()
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self.link.publish(snapshot)
-        self._containers.peers_changed(frozenset(route.dst for route in snapshot.unicast))
+        self.containers.peers_changed(frozenset(route.dst for route in snapshot.unicast))
         self._list_routers()
 
     def _router_answers(self) -> bool:
-        """Return whether the router tells senders where containers are.
+        """Return whether the router notifies senders of a container's host by itself.
 
-        That is not enough next to Weave Net, whose floods may pass our router by.
+        Next to Weave Net it cannot, because floods from there may bypass the router.
         """
         neighbours = self.link.core.snapshot.connections
         return self._floods.is_active and not any(each.bridge_loses for each in neighbours)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from ipaddress import IPv4Network, ip_address
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -21,10 +21,10 @@ from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runti
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import fetch_hostnames
 from weftnet.containers.service import ContainerService
+from weftnet.control.membership.mesh_service import MeshService
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.mesh.gossip.dns_wire import NUMBERS
-from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.local import Attached, LocalNames
@@ -88,11 +88,10 @@ class Containers:
 
 def make_names(
     options: ControlOptions,
-    mesh: Mesh,
+    plan: AddressPlan,
+    mesh: MeshService,
     state: StateStore,
     containers: ContainerService,
-    universe: IPv4Network | None,
-    plan: AddressPlan,
 ) -> NameService | None:
     """Make the DNS service; None if DNS is disabled, as it is in Kubernetes.
 
@@ -102,12 +101,15 @@ def make_names(
     settings = parse_names(options, options.bridge, options.docker_bridge)
     if options.no_dns or options.kubernetes:
         return None
-    if universe is not None:
-        settings = replace(settings, networks=plan.networks(universe), plan=plan)
+    if (allocator := containers.attachments.allocations.allocator) is not None:
+        settings = replace(settings, networks=plan.networks(allocator.universe), plan=plan)
     registry, files = containers.attachments.registry, containers.attachments.host.files
     host = Containers(lambda: registry.records, options.bridge, sockets_of(files))
     resolver_file = partial(files.path, options.resolv_conf)
-    names = NameService(settings, mesh, NameStore(state), host, resolver_file)
+    names = NameService(settings, mesh.node, NameStore(state), host, resolver_file)
+    mesh.signals.topology_changed.connect(lambda _: names.topology_changed())
+    mesh.signals.peer_timed_out.connect(names.peer_timed_out)
+    mesh.signals.directory_changed.connect(names.directory_changed)
     registry.watch(lambda _: names.reconcile_soon())
     containers.persistent.on_rename.append(names.rename_container)
     watch_unmanaged(names.local, containers.liveness, sockets_of(files))

@@ -31,6 +31,7 @@ import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus
 
+from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import (
     AllocationError,
     ConfigError,
@@ -47,12 +48,16 @@ from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.addresses import GATEWAY_IDENT
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.channel import MeshChannel
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.owned_ranges import OwnedTokens
 from weftnet.ipam.ring.ring import RingError
+from weftnet.ipam.settings import IpamSettings
 from weftnet.ipam.status import IpamView, Waiting
 from weftnet.ipam.store import Allocation, Change, Store
 from weftnet.mesh.interface import Mesh
+from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
@@ -428,3 +433,24 @@ def check_ident(ident: str) -> str:
     if not ident or len(ident) > IDENT_LEN_MAX or not ident.isprintable():
         raise AllocationError(f"not a valid identifier of a container: {ident[:64]!r}")
     return ident
+
+
+def make_ipam(
+    settings: IpamSettings | None,
+    plan: AddressPlan,
+    mesh: Mesh,
+    state: StateStore,
+    in_use: Callable[[AddressMapping], Iterable[Allocation]],
+    on_bridge: Callable[[Range], Iterable[Allocation]],
+) -> IpamService | None:
+    """Restore a node's :class:`IpamService` from its state file; None without a range."""
+    if settings is None:
+        return None
+    return IpamService(
+        settings.options(mesh.options.name, mesh.options.nick, mesh.options.uid),
+        IpamStore(state),
+        in_use(settings.mapping(plan)),
+        on_bridge(settings.universe.range),
+        mesh=mesh,
+        disk_error=state.stall_reason,
+    )

@@ -61,7 +61,7 @@ class KubeControl(MeshControl):
             mesh.node.restrict(self._gate)
         self._policy: PolicyPart | None = None
         if filters(options) and not options.expect_npc:
-            self._policy = PolicyPart(options, self._kube, mesh, self.attachments, host)
+            self._policy = PolicyPart(options, self._kube, mesh, self.containers.attachments, host)
         self._annotated: AnnotatedPods | None = None
         if self.ipam is not None:
             kube, state = self._kube, Path(options.db_prefix).parent

@@ -37,7 +37,6 @@ from weftnet.contract.ipc import (
 from weftnet.control.membership import mesh_service
 from weftnet.control.membership.mesh_service import (
     MeshService,
-    MeshSignals,
     parse_subnets,
 )
 from weftnet.control.password import Password
@@ -144,13 +143,13 @@ class Member:
             no_fastdp=True,
             **more,  # type: ignore[arg-type]
         )
-        signals = MeshSignals()
         self.service = MeshService(
-            settings, self.name, Password(password), self.store, signals, ciphers=ciphers
+            settings, self.name, Password(password), self.store, ciphers=ciphers
         )
         #: The number of targets at each change of the topology.
         self.targets: list[int] = []
         self.router = Router(self.service)
+        signals = self.service.signals
         signals.snapshot_changed.connect(self.router.publish)
         signals.overlay_message.connect(self.router.send_overlay)
         signals.topology_changed.connect(self.topology_changed)
@@ -388,14 +387,14 @@ async def test_its_own_address_is_no_peer_to_wait_for(tmp_path: Path) -> None:
 async def test_resume_takes_no_peers(tmp_path: Path) -> None:
     settings = MembershipOptions(nickname="n", peers=("x",), resume=True)
     with StateStore.open(f"{tmp_path}/") as store, pytest.raises(ConfigError, match="--resume: "):
-        MeshService(settings, PeerName.from_int(1), Password(None), store, MeshSignals())
+        MeshService(settings, PeerName.from_int(1), Password(None), store)
 
 
 async def test_a_nickname_that_others_refuse_is_refused_here(tmp_path: Path) -> None:
     with StateStore.open(f"{tmp_path}/") as store:
         settings = MembershipOptions(nickname="n" * 256)
         with pytest.raises(ConfigError, match=r"--nickname: it has 256 characters; .* at most 255"):
-            MeshService(settings, PeerName.from_int(1), Password(None), store, MeshSignals())
+            MeshService(settings, PeerName.from_int(1), Password(None), store)
 
 
 async def test_a_lone_node_has_an_empty_broadcast_route(tmp_path: Path) -> None:

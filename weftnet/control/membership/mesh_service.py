@@ -68,7 +68,7 @@ from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.crypto.ciphers import FEATURE, offer
 from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
 from weftnet.host.files import HostFiles
-from weftnet.ipam.address import Range
+from weftnet.ipam.settings import IpamSettings
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.linux import open_files
 from weftnet.mesh import events
@@ -88,6 +88,7 @@ from weftnet.migration.conflicts import refuse_running
 from weftnet.migration.take_over import Adoption, open_state
 from weftnet.options.declaration import declared
 from weftnet.options.node import ControlOptions, MembershipOptions, MeshSettings
+from weftnet.state.own_bridge import save_bridge
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
 
@@ -142,7 +143,6 @@ class MeshService:
         name: PeerName,
         password: Password,
         store: StateStore,
-        signals: MeshSignals,
         to_router: Callable[[OpenPath | PathRefused], bool] | None = None,
         ciphers: str = "",
         prefix: ipaddress.IPv6Network | None = None,
@@ -170,7 +170,7 @@ class MeshService:
         self._refused_name: str | None = None
         self._router_seen = False
         self._dirty = Trigger()
-        self._signals = signals
+        self.signals = MeshSignals()
         self._peers_known = False
         offered = {FEATURE: ciphers, KEY_RENEWAL: "true" if password.value else ""}
         chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
@@ -389,14 +389,14 @@ class MeshService:
             case events.ConnectionEstablished():
                 self._established.set()
                 log.info("connection established", extra=_of(event.conn, event.peer))
-                self._signals.duplicate_name.emit(False)
+                self.signals.duplicate_name.emit(False)
             case events.OverlayControl():
                 if (message := self._links.handle_neighbour_message(event)) is None:
                     self._dirty.set()
                 else:
                     if self._dirty.is_set():
                         self._publish()  # the router must know the connection first
-                    self._signals.overlay_message.emit(message)
+                    self.signals.overlay_message.emit(message)
             case events.OurselfDialled():
                 self._emit_topology()  # there is one peer less to expect
             case events.RoutesChanged():
@@ -404,7 +404,7 @@ class MeshService:
                 self._dirty.set()
                 self._emit_topology()
             case events.DirectoryChanged():
-                self._signals.directory_changed.emit()
+                self.signals.directory_changed.emit()
             case events.PeersGone(names):
                 self._dirty.set()
                 self._emit_topology(names)
@@ -430,13 +430,13 @@ class MeshService:
         log.info("connection gone", extra=kv(peer=event.peer, reason=event.closure.text))
         self._links.gone(event)
         if event.closure.reason is CloseReason.READ_TIMEOUT:
-            self._signals.peer_timed_out.emit(event.peer)
+            self.signals.peer_timed_out.emit(event.peer)
         self._dirty.set()
 
     def _emit_topology(self, gone: tuple[PeerName, ...] = ()) -> None:
         # before the peers are added a count of them would be wrong
         if self._peers_known:
-            self._signals.topology_changed.emit(gone)
+            self.signals.topology_changed.emit(gone)
 
     def _collided(self, event: events.NameCollision) -> None:
         who = format_peer(event.peer, event.nick)
@@ -445,7 +445,7 @@ class MeshService:
         if self.node.is_target(event.refused_by or event.addr):
             self._refused_name = f"--name: {text}; give this host another name"
         if event.refused_by:
-            self._signals.duplicate_name.emit(True)
+            self.signals.duplicate_name.emit(True)
         self._warn(WarningCode.NAME_COLLISION, text, "give one of them another --name")
         log.error("name collision", extra=kv(peer=who, addr=event.addr or None))
 
@@ -504,16 +504,14 @@ class MeshService:
 
     def _publish(self) -> None:
         self._dirty.clear()
-        self._signals.snapshot_changed.emit(self._links.take_snapshot())
+        self.signals.snapshot_changed.emit(self._links.take_snapshot())
 
 
 def open_mesh(
     options: ControlOptions,
     plan: AddressPlan,
-    files: HostFiles,
-    universe: Range | None,
+    allocation: IpamSettings | None,
     held: ExitStack,
-    signals: MeshSignals,
     remedies: Remedies,
     to_router: Callable[[OpenPath | PathRefused], bool],
 ) -> tuple[MeshService, StateStore]:
@@ -526,6 +524,7 @@ def open_mesh(
     password = password._replace(warnings=tuple(map(remedies.adapt, password.warnings)))
     parse_subnets(options.trusted_subnets)  # refuse a mistake before a state file is made
     given = None if options.name is None else identity.parse_name(options.name)
+    files = HostFiles.of(options.host_root, options.proc_path)
     fresh = partial(identity.weave_name, files) if options.adopt else identity.random_name
     adoption = None
     if options.adopt:
@@ -535,7 +534,7 @@ def open_mesh(
             files,
             options.adopt_db,
             lambda left: identity.choose_name(given, bridge, left, fresh),
-            universe,
+            None if allocation is None else allocation.universe.range,
             has_pods=options.kubernetes,
         )
     elif options.adopt_db is not None:
@@ -543,8 +542,9 @@ def open_mesh(
     store = held.enter_context(open_state(options.db_prefix, adoption))
     name = identity.assign_name(store, given, options.bridge, fresh)
     ciphers = os.environ.get(CIPHERS_VARIABLE) or offer()
-    mesh = MeshService(options, name, password, store, signals, to_router, ciphers, plan.prefix)
+    mesh = MeshService(options, name, password, store, to_router, ciphers, plan.prefix)
     PasswordRecord(options.db_prefix).save(password.value is not None)
+    save_bridge(store, options.bridge)
     return mesh, store
 
 
