@@ -41,7 +41,7 @@ from weftnet.containers.records import Attachment, Key
 from weftnet.host.files import HostFiles
 from weftnet.ipam.addresses import Addresses
 from weftnet.linux.boot import boot_id
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
@@ -212,8 +212,7 @@ class CniAddresses:
             await anyio.to_thread.run_sync(self._store_boot)
 
     def _store_boot(self) -> None:
-        with self._state.change() as connection:
-            connection.execute(SET_SETTING, (_BOOT_SETTING, boot_id()))
+        self._state.set_setting(_BOOT_SETTING, boot_id())
 
     def _release_standalone(self) -> None:
         """Release other plugins' ``weft-host-local`` addresses of earlier boots."""

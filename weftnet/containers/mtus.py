@@ -30,7 +30,7 @@ from weftnet.linux import link_requests as req
 from weftnet.linux.links import Link, find_link, find_link_of, set_mtu
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
@@ -166,7 +166,7 @@ class MtuKeeper:
                     if record.mtu != (new := _fitted(mtu, record)):
                         await self._change(locked, netlink, namespaces, replace(record, mtu=new))
         if before != mtu:
-            await self._host.run(self._store, mtu)
+            await self._host.run(self._state.set_setting, _SETTING, str(mtu))
         self._mtu = mtu
 
     async def _change(
@@ -189,7 +189,3 @@ class MtuKeeper:
             return
         await locked.put(record)
         log.info("MTU of a container changed", extra=fields())
-
-    def _store(self, mtu: int) -> None:
-        with self._state.change() as connection:
-            connection.execute(SET_SETTING, (_SETTING, str(mtu)))

@@ -28,7 +28,7 @@ from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.interface import Mesh
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import StateStore
 
 _SETTING: Final = "mac-history"
 
@@ -61,8 +61,8 @@ class HistoryKeeper:
     def save(self) -> None:
         """Store the history for the next run, which can do without it."""
         stored = _Stored(self._fingerprint(), self._macs.history())
-        with suppress(ConfigError), self._store.change() as connection:
-            connection.execute(SET_SETTING, (_SETTING, msgspec.json.encode(stored).decode()))
+        with suppress(ConfigError):
+            self._store.set_setting(_SETTING, msgspec.json.encode(stored).decode())
 
     def _set_owned(self, ranges: list[Range]) -> None:
         """Follow this peer's space; notify new owners of the unused addresses in their parts."""

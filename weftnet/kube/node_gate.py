@@ -47,7 +47,7 @@ from weftnet.kube.settings import KubeSettings
 from weftnet.mesh.node import MeshNode
 from weftnet.migration.take_over import has_taken_over
 from weftnet.options.variables import SETTINGS
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import StateStore
 
 NAMED_MAX: Final = 3
 _REMEDY: Final = (
@@ -262,8 +262,7 @@ def _load(store: StateStore) -> Known:
 
 
 def _write(store: StateStore, known: Known) -> None:
-    with store.change() as connection:
-        connection.execute(SET_SETTING, (_SETTING, msgspec.json.encode(known).decode()))
+    store.set_setting(_SETTING, msgspec.json.encode(known).decode())
 
 
 class _Meta(msgspec.Struct, rename="camel"):

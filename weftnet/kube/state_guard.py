@@ -53,7 +53,7 @@ from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
 from weftnet.state.file import wal_path
 from weftnet.state.password_record import PasswordRecord
-from weftnet.state.store import SET_SETTING, StateStore, state_path
+from weftnet.state.store import StateStore, state_path
 
 log = logging.getLogger(__name__)
 
@@ -188,8 +188,7 @@ def _load(db_prefix: str) -> _Record | None:
 
 
 def _save(store: StateStore, record: _Record) -> None:
-    with store.change() as connection:
-        connection.execute(SET_SETTING, (_SETTING, msgspec.json.encode(record).decode()))
+    store.set_setting(_SETTING, msgspec.json.encode(record).decode())
 
 
 def set_aside(options: ControlOptions, networks: Path) -> Path:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from weftnet.base.errors import ConfigError
-from weftnet.state.store import SET_SETTING, StateStore, state_path
+from weftnet.state.store import StateStore, state_path
 
 _SETTING: Final = "bridge"
 
@@ -17,8 +17,7 @@ def save_bridge(state: StateStore, bridge: str) -> None:
         ConfigError: the disk refuses the write.
     """
     if state.setting(_SETTING) != bridge:
-        with state.change() as connection:
-            connection.execute(SET_SETTING, (_SETTING, bridge))
+        state.set_setting(_SETTING, bridge)
 
 
 def last_bridge(db_prefix: str) -> str | None:

@@ -212,7 +212,7 @@ class StateStore:
         Raises:
             ConfigError: the disk refuses the write; nothing was changed.
         """
-        self._set("neighbours", "\n".join(f"{name} {addr}" for name, addr in addrs.items()))
+        self.set_setting("neighbours", "\n".join(f"{name} {addr}" for name, addr in addrs.items()))
 
     # --- restart marker --------------------------------------------------------------------------
 
@@ -222,7 +222,7 @@ class StateStore:
 
     def begin_run(self, given: Iterable[str] = ()) -> None:
         """Mark a run as begun, and store the peers given on its command line."""
-        self._set("running", json.dumps(list(given)))
+        self.set_setting("running", json.dumps(list(given)))
 
     def given(self) -> list[str]:
         """Return the command-line peers of a run that did not shut down cleanly, if any."""
@@ -318,7 +318,8 @@ class StateStore:
     def _unreadable(self, err: Exception) -> ConfigError:
         return ConfigError(f"--db-prefix: cannot read {self.path}: {err}")
 
-    def _set(self, key: str, value: str) -> None:
+    def set_setting(self, key: str, value: str) -> None:
+        """Store one setting durably. Raises ConfigError if the disk refuses."""
         with self.change() as connection:
             connection.execute(SET_SETTING, (key, value))
 

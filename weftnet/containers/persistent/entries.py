@@ -17,7 +17,7 @@ from weftnet.base.log import kv
 from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.records import Attachment, Key
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
@@ -76,8 +76,7 @@ class EntryStore:
 
     def put(self, key: Key, entry: Entry) -> None:
         """Write an entry."""
-        with self._state.change() as connection:
-            connection.execute(SET_SETTING, (_setting(key), msgspec.json.encode(entry).decode()))
+        self._state.set_setting(_setting(key), msgspec.json.encode(entry).decode())
 
     def delete(self, key: Key) -> None:
         """Delete an entry."""
