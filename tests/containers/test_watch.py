@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.containers.attached_node import BRIDGE_ADDRESS, Node, on_a_host, running
 from tests.containers.wires import BRIDGE_MTU, ip_json, make_bridge, new_netns, responds_to_ping
@@ -58,6 +59,22 @@ async def test_a_changed_port_is_repaired(tmp_path: Path, bridge: str) -> None:
             assert (await node.audit()).problems == []
             if bridge == "blue":
                 assert responds_to_ping(one, "10.32.7.254")
+            await node.detach("c1", everything=True)
+
+
+@on_a_host
+async def test_a_repair_does_not_restore_an_outdated_record(tmp_path: Path) -> None:
+    async with running(tmp_path) as node:
+        attachments = node.containers.attachments
+        with new_netns() as one:
+            port = (await node.attach("c1", one)).host_ifname
+            (compared,) = attachments.registry.records
+            async with attachments.registry.lock("c1") as locked:
+                ip("link", "set", port, "mtu", "1300")
+                await locked.put(replace(compared, mtu=1300))
+            watch = attachment_watch.PortWatch(attachments.registry, attachments.host)
+            assert await watch._repair([compared]) == []
+            assert state(port) == ("weave", True, True, 1300)
             await node.detach("c1", everything=True)
 
 

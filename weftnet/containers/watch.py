@@ -229,9 +229,14 @@ class PortWatch:
                 self._due[port] = due_s
                 continue
             try:
-                found = await self._host.run(
-                    repair_host_end, self._host.netlink, record.desired(), host_name=port
-                )
+                async with self._registry.lock(record.container) as locked:
+                    # the record may have changed since the port was compared with it
+                    current = locked.get(record.ifname)
+                    if current is None or current.host_ifname != port:
+                        continue
+                    found = await self._host.run(
+                        repair_host_end, self._host.netlink, current.desired(), host_name=port
+                    )
             except NetlinkError as err:
                 fields = kv(container=record.container, ifname=port, err=err)
                 log.warning("cannot repair container's port", extra=fields)
