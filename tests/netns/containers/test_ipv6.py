@@ -6,6 +6,7 @@ The first host gives both families, the second only IPv6.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import AsyncIterator
 from ipaddress import ip_interface
 from pathlib import Path
@@ -138,6 +139,13 @@ async def test_cni_takes_addresses_of_either_family(lab: Lab, tmp_path: Path, pl
         assert cni.pod.container not in await owned(lab.hosts[0])
         assert cni("ADD", ipam={"subnet": "fd00:99::/64"}).code == 7
         assert cni("ADD", runtimeConfig={"ips": ["fe80::5/64"]}).code == 7
+
+
+async def test_a_node_with_ipv6_derives_an_mtu_of_zero() -> None:
+    async with Lab(1, containers=0) as alone:
+        (host,) = alone.hosts
+        await host.start_weft("--ipalloc-range6", PREFIX, "--mtu", "0", peers=[])
+        assert re.search(r" mtu 14\d\d ", (await host.run("ip", "link", "show", "weave")).stdout)
 
 
 async def test_a_node_with_ipv6_refuses_a_small_mtu(lab: Lab) -> None:

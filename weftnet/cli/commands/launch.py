@@ -241,8 +241,8 @@ def _check_mtu(options: LaunchOptions) -> None:
     from weftnet.base.ip import IPV6_MTU_MIN, Family
 
     mtu = options.mtu or ""
-    if not (mtu.isdecimal() and len(mtu) < 10 and int(mtu) < IPV6_MTU_MIN):
-        return  # the router refuses other wrong values
+    if not (mtu.isdecimal() and len(mtu) < 10 and 0 < int(mtu) < IPV6_MTU_MIN):
+        return  # 0 means auto, and the router refuses other wrong values
     if Family.IPV6 in parse_plan(options.ipalloc_range6, options.ip_families).families:
         raise OptionError("--mtu", f"{mtu} is too small for IPv6; give {IPV6_MTU_MIN} or more")
 
