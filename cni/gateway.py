@@ -93,6 +93,8 @@ class Gateways:
         self._ipams = ipams
         self._records = records
         self._owner = host.addresses
+        self._owner.removed.connect(bridges.changed)
+        self.attaching = self._owner.attaching
         self.publish = host.apply_published
         self._creating = KeyedLocks()
 
@@ -356,14 +358,15 @@ class Bridges:
         return self._known[name][1]
 
     async def _read(self, names: list[str]) -> None:
+        known = self._known  # a change during the read discards the result with this dictionary
         for name in set(names):
             bridge = await self._work(partial(_read_bridge, self._host, name))
-            self._known[name] = (time.monotonic(), bridge)
+            known[name] = (time.monotonic(), bridge)
         self._known = {name: self._known[name] for name in names if name in self._known}
 
     def changed(self) -> None:
         """Clear the cache, since a bridge has changed."""
-        self._known.clear()
+        self._known = {}
 
 
 def _read_bridge(host: RouteSocket, name: str) -> Bridge:

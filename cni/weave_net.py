@@ -142,7 +142,7 @@ class WeaveNet:
         """Attach the container; if it is attached already, return the same result again."""
         config = self._config(call)
         await await_bridge(self._bridges, config, self._own_bridge, self._readiness)
-        with self._netns(call) as netns:
+        with self._netns(call) as netns, self._gateways.attaching():
             known = self._registry.get(call.container_id, call.ifname)
             if known is not None and known.network not in ("", call.base.name):
                 raise CniError(

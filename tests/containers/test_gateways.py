@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 from contextlib import closing
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Interface, IPv6Interface
 from pathlib import Path
 
 import pytest
@@ -67,6 +67,25 @@ async def test_a_removed_gateway_is_restored(tmp_path: Path) -> None:
             await host.addresses.reconcile()
             await node.clean()
             assert not has("storage")
+
+
+@on_a_host
+async def test_a_bridge_that_refuses_its_gateway_does_not_block_others(tmp_path: Path) -> None:
+    make_bridge("backup")
+    make_bridge("storage")
+    with new_netns() as one, new_netns() as two:
+        async with running(tmp_path) as node:
+            addresses = node.host.addresses
+            await node.attach("c1", one, "10.42.0.2/16", bridge="backup")
+            await node.attach("c2", two, "10.41.0.2/16", bridge="storage")
+            await addresses.add("backup", IPv6Interface("fd00:42::1/64"))
+            await addresses.add("storage", GATEWAY)
+            ip("link", "set", "backup", "mtu", "1200")  # too small for IPv6
+            ip("addr", "flush", "dev", "storage")
+            async with hosted(node):
+                assert not await addresses.reconcile()
+            assert has("storage")
+            assert node.state.setting("gateways") == f"storage={GATEWAY}"
 
 
 @on_a_host

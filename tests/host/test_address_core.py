@@ -80,21 +80,34 @@ class Host:
         self.running: Task | None = None
         self.queued: list[Task] = []
         self.waiting: list[tuple[Steps[object], do.Action]] = []
+        #: Bridge and chosen gateway of each attach in progress; recovery undoes these attaches.
+        self.attaching: dict[object, tuple[str, IPv4Address | None]] = {}
         self.last_use: dict[IPv4Address, Use] = {}
         self.finish(self.core.start(self.settings, dict.fromkeys(self.bridges.get(OWN, ()), True)))
 
     def recover(self) -> None:
         self.core.ports = dict(self.ports)
 
-    def attach(self) -> None:
-        bridge = self.rng.choice([OWN, OWN, OTHER])
+    def begin_attach(self) -> None:
+        key, bridge = object(), self.rng.choice([OWN, OWN, OTHER])
+        found = numbers_of(self.bridges.get(bridge, ())) if self.rng.random() < 0.7 else ()
+        self.core.attaches[key] = set()
+        self.attaching[key] = bridge, min(found, default=None)
+
+    def end_attach(self) -> None:
+        """Publish the record of an attach in progress, or let the attach fail."""
+        if not self.attaching:
+            return
+        key = self.rng.choice(list(self.attaching))
+        bridge, gateway = self.attaching.pop(key)
+        del self.core.attaches[key]
         free = self.free(SUBNETS[bridge])
         if self.core.ports is None or bridge not in self.bridges or len(free) < 3:
             return
         name = self.records[free[0]] = f"c{free[0]}"
         self.ports[name] = Port("", self.mapping.addresses(IPv4Interface((free[0], 29))), bridge)
-        if self.bridges[bridge] and self.rng.random() < 0.7:
-            self.via[name] = min(numbers_of(self.bridges[bridge]))
+        if gateway is not None:
+            self.via[name] = gateway
         if bridge == OWN and self.rng.random() < 0.3:
             self.unreadable.add(name)
         self.recover()
@@ -251,6 +264,7 @@ class Host:
         """Check that no container can get a number that a bridge has or a route leads to."""
         needed = [(name, each) for name, found in self.bridges.items() for each in found]
         needed += [(self.ports[name].bridge, each) for name, each in self.via.items()]
+        needed += [(bridge, each) for bridge, each in self.attaching.values() if each]
         for bridge, address in needed:
             assert self.records.get(number_of(address)) in IDENTS[bridge], "an address twice"
         assert self.core.ready <= self.rules[OWN], "a gateway without rules"
@@ -275,7 +289,10 @@ class Host:
             if port.bridge == OTHER and port.addresses[0].version in versions:
                 assert number in numbers_of(self.bridges[OTHER]), "gateway not restored"
         assert all({*found} <= self.rules[name] for name, found in self.bridges.items())
+        self.begin_attach()
         self.finish(self.core.hide([FromSubnet(None)]))
+        self.end_attach()
+        self.begin_attach()  # a busy node always has an attach in progress
         while self.ports:
             self.detach()
         self.finish(*self.round())
@@ -288,7 +305,8 @@ EVENTS = {
     Host.step: 100,
     Host.request: 25,
     Host.grant: 15,
-    Host.attach: 5,
+    Host.begin_attach: 6,
+    Host.end_attach: 8,
     Host.detach: 5,
     Host.recover: 4,
     Host.make_bridges: 5,
@@ -338,3 +356,18 @@ def test_a_gateway_is_restored_that_no_round_has_seen_with_its_container() -> No
     host.bridges[OTHER].clear()
     host.finish(*host.round())
     assert [*host.bridges[OTHER]] == [gateway]
+
+
+def test_hide_frees_the_number_whatever_error_the_rules_end_with() -> None:
+    """Applying the rules also deletes the flows of published ports, by netlink."""
+    host = Host(0)
+    host.fault_rate = 0
+    host.recover()
+    host.finish(host.core.expose([FromSubnet(None)], masquerade=True))
+    steps = host.core.hide([FromSubnet(None)])
+    action = next(steps)
+    while not isinstance(action, do.ApplyRules):
+        action = steps.send(host.perform(action))
+    host.running = steps, partial(steps.throw, NetlinkError("delete", "flows", "refused"))
+    host.finish(*host.round())
+    assert (host.records, host.seen["NetlinkError"]) == ({}, 1)

@@ -102,7 +102,9 @@ class ContainerService:
         registry, host = attachments.registry, attachments.host
         liveness = self.liveness = Liveness(clock)
         entries = found.persistent
-        self.persistent = PersistentAttachments(attachments, EntryStore(state), entries, liveness)
+        self.persistent = PersistentAttachments(
+            attachments, EntryStore(state), entries, liveness, host_service.addresses.attaching
+        )
         checked: Container[str] = ()
         if ipam is not None:
             stored, sockets = IpamStore(state).containers(), sockets_of(host.files)
@@ -205,14 +207,15 @@ async def gateway_use(attachments: Attachments, bridge: str, number: IPv4Address
     """
     plan = attachments.allocations.mapping.plan
     addresses: set[Address] = {number} if plan.prefix is None else {number, plan.mapped(number)}
+    records = [record for record in attachments.registry.records if record.bridge == bridge]
+    # a CNI network may have its gateway outside of its own subnet
+    if any(route.gateway in addresses for record in records for route in record.routes):
+        return Use.USED
     near = [
         record
-        for record in attachments.registry.records
-        if record.bridge == bridge
-        and any(one in each.network for each in record.addresses for one in addresses)
+        for record in records
+        if any(one in each.network for each in record.addresses for one in addresses)
     ]
-    if any(route.gateway in addresses for record in near for route in record.routes):
-        return Use.USED
     uses = (_read_use(attachments.host.files, one, addresses) for one in near if has_link(one))
     return await attachments.host.run(
         lambda: next((each for each in uses if each is not Use.UNUSED), Use.UNUSED)

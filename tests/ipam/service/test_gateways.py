@@ -86,3 +86,20 @@ async def test_a_gateway_is_kept_for_the_bridge_while_containers_need_it(tmp_pat
                 await node.detach(container)
             await until(lambda: node.owned() == {})
             await node.attach("c3", three, str(GATEWAY))
+
+
+@on_a_host
+async def test_the_user_frees_the_gateway_of_a_deleted_bridge(tmp_path: Path) -> None:
+    sh("ip link add storage type bridge")
+    async with (
+        running(tmp_path) as node,
+        hosted(node) as host,
+        client_of(Services(ipam=node.ipam, host=host), tmp_path / "api") as api,
+    ):
+        gateway = await host.addresses.allocate("storage", IPv4Network("10.32.9.0/24"), None)
+        sh("ip link del storage")
+        await host.addresses.reconcile()
+        (unattached,) = (await node.audit()).unattached
+        assert str(gateway) in unattached
+        assert (await api.delete("/ip/weave:expose:storage")).is_success
+        await node.clean()

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import anyio
@@ -63,7 +63,8 @@ class PersistentAttachments:
     """The persistent attachments, beginning with the stored ``entries``.
 
     ``gateway_left`` is emitted after a default route was removed. The functions in ``on_rename``
-    are awaited after a container was renamed. Call all methods in the event loop's thread.
+    are awaited after a container was renamed. A gateway is chosen and set within ``attaching``,
+    which keeps its number allocated. Call all methods in the event loop's thread.
     """
 
     def __init__(
@@ -72,7 +73,9 @@ class PersistentAttachments:
         store: EntryStore,
         entries: dict[Key, Entry],
         liveness: Liveness,
+        attaching: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
+        self._attaching = attaching
         self.attachments = attachments
         self.entries = entries
         self.on_rename: list[Rename] = []
@@ -352,8 +355,9 @@ class PersistentAttachments:
             on_bridge = addresses_on(self._host.netlink, record.bridge)
             return set_default_routes(netns, record, on_bridge)
 
-        if await self._host.run(apply):
-            self.gateway_left.emit()
+        with self._attaching():
+            if await self._host.run(apply):
+                self.gateway_left.emit()
 
     def _is_in(self, record: Attachment, netns: Netns) -> bool:
         link = find_link(self._host.netlink, record.host_ifname)

@@ -29,6 +29,7 @@ from weftnet.base.errors import (
     NftError,
     NotHeldError,
     RequestCancelledError,
+    WeftError,
 )
 from weftnet.base.ip import Family, Interface
 from weftnet.base.log import kv
@@ -72,6 +73,9 @@ class AddressCore:
         #: at its last check. None means unknown.
         self.ports: Ports | None = None
         self.last_seen: BridgeState | None = None
+        #: For each attach in progress, the numbers released since it began. It may have chosen one
+        #: as gateway. A later attach cannot, so a busy node still frees the number.
+        self.attaches: dict[object, set[IPv4Address]] = {}
         #: Whether each exposed address is masqueraded, in the order of exposure.
         self.exposed: dict[Interface, bool] = {}
         #: The same for each bridge: the addresses that need rules.
@@ -194,6 +198,8 @@ class AddressCore:
 
     def release(self, number: IPv4Address) -> Steps[None]:
         """Free a number of the bridge; retain it if it may be in use and this peer allocates it."""
+        for released in self.attaches.values():
+            released.add(number)
         if (yield do.IsOwned(number)) and not (yield from self._is_unused(number)):
             self._may_have_retained = True
             yield do.Release(EXPOSE_IDENT, number, to=GATEWAY_IDENT)
@@ -253,14 +259,15 @@ class AddressCore:
             return
         marked = {each for each in (yield do.ReadGateways()) if each[0] != self.own}
         self._gateways |= marked
-        if self.ports is not None:
-            yield from self._restore_gateways(marked)
+        failure = None if self.ports is None else (yield from self._restore_gateways(marked))
         for bridge, address in sorted(marked, key=str):
             if address not in self.routed.get(bridge, ()):
                 with suppress(NftError):
                     yield from self.route(bridge, address)
         if self.ports is not None:
             yield from self._store_gateways()
+        if failure:
+            raise failure
 
     def replace_refused(self, refused: Iterable[IPv4Interface], *, at_once: bool) -> Steps[None]:
         """Replace numbers that their peer has allocated to another owner (Weave Net's issue 3620).
@@ -359,22 +366,30 @@ class AddressCore:
                 served.setdefault(port.bridge, set()).update(one.version for one in port.addresses)
         return served
 
-    def _restore_gateways(self, marked: set[tuple[str, Interface]]) -> Steps[None]:
-        """Add missing gateways to their bridges and to ``marked``; forget those of idle bridges."""
-        served = self._served()
+    def _restore_gateways(self, marked: set[tuple[str, Interface]]) -> Steps[NetlinkError | None]:
+        """Add missing gateways to their bridges and to ``marked``; forget those of idle bridges.
+
+        Return the kernel's last refusal, which must not keep other bridges from being repaired.
+        """
+        served, failure = self._served(), None
         for bridge, versions in served.items() if served != self._last_served else ():
             # earlier releases recorded gateways only in the allocator
             held = self._mapping.of_all((yield do.Lookup(expose_ident(bridge))))
             self._gateways |= {(bridge, each) for each in held if each.version in versions}
         self._last_served = served
         for bridge, address in sorted(self._gateways - marked, key=str):
-            with suppress(BridgeMissingError):
+            try:
                 if bridge not in self._served():  # containers may have come in the meantime
                     self._gateways.remove((bridge, address))
                 elif (yield do.Add(bridge, address)):
                     marked.add((bridge, address))
                     fields = kv(bridge=bridge, addr=str(address))
                     yield do.Log(WARNING, "missing gateway address restored", fields)
+            except BridgeMissingError:
+                continue
+            except NetlinkError as err:
+                failure = err
+        return failure
 
     def _store_gateways(self) -> Steps[None]:
         served = self._served()
@@ -437,7 +452,7 @@ class AddressCore:
         try:
             if had_rules:
                 yield from self._apply_rules()
-        except NftError as err:
+        except WeftError as err:
             failure = err
         number = self._number_ip(recorded)
         if self._allocates and number and not self._is_exposed(number):
@@ -497,7 +512,8 @@ class AddressCore:
 
     def _is_unused(self, number: IPv4Address) -> Steps[bool]:
         """Return True only if it is certain that neither bridge nor containers use a number."""
-        if self.ports is None or self._is_exposed(number):
+        may_be_chosen = any(number in released for released in self.attaches.values())
+        if self.ports is None or may_be_chosen or self._is_exposed(number):
             return False
         return (yield do.ReadUse(number)) is Use.UNUSED
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final, TypeVar
@@ -17,6 +17,7 @@ from weftnet.base.errors import NetlinkError, WeftError
 from weftnet.base.ip import Family, Interface
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
+from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec
@@ -77,6 +78,8 @@ class BridgeAddresses:
         self.warnings = self._core.warnings
         #: Reads the containers' routes; without it the use of every address is unknown.
         self.read_use: Callable[[IPv4Address], Awaitable[Use]] | None = None
+        #: The node's bridge has lost an address, whose number is not released yet.
+        self.removed = Signal[[]]()
         self._allocator = allocator
         self._state = state
         self._apply_rules = apply_rules
@@ -138,6 +141,20 @@ class BridgeAddresses:
         state = self._state
         settings = {name: state.setting(name) or "" for name in SETTINGS} if state else {}
         await self._drive(self._core.start(settings, present))
+
+    @contextmanager
+    def attaching(self) -> Iterator[None]:
+        """Retain the numbers that are hidden during the block.
+
+        The block must span from the choice of a gateway until ``read_use`` finds the route.
+        """
+        key = object()
+        self._core.attaches[key] = set()
+        try:
+            yield
+        finally:
+            if self._core.attaches.pop(key):
+                self._changed.set()
 
     def set_ports(self, ports: Ports) -> None:
         """Set the host's containers."""
@@ -243,6 +260,7 @@ class BridgeAddresses:
                 return await run_sync(kernel.add_gateway, bridge, address)
             case do.Remove(address):
                 await run_sync(kernel.remove_exposed, self.own, address)
+                self.removed.emit()
             case do.ApplyRules(bridge):
                 await self._apply_rules(bridge)
             case do.Store(settings):
