@@ -24,7 +24,7 @@ from typing import Final
 import anyio
 import anyio.to_thread
 
-from weftnet.base.errors import NotHeldError, RemoteProtocolError, WeftError
+from weftnet.base.errors import ConfigError, NotHeldError, RemoteProtocolError, WeftError
 from weftnet.base.log import kv
 from weftnet.cni.cni_record import CniRecord, published_ports
 from weftnet.cni.config import BUILT_IN_IPAM
@@ -36,7 +36,7 @@ from weftnet.cni.releases import file_name, store_as_del
 from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness, Source, Verdict
-from weftnet.containers.liveness.sources import boot_state, namespaces, netns_ident
+from weftnet.containers.liveness.sources import boot_state, namespaces, netns_ident, started
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.files import HostFiles
 from weftnet.ipam.addresses import Addresses
@@ -49,6 +49,8 @@ log = logging.getLogger(__name__)
 _WATCHED_PLUGINS: Final = ("weave-ipam", "weft-host-local")
 #: The variable of a recorded request that identifies the namespace by device and inode.
 _IDENT: Final = "WEFT_NETNS_ID"
+#: The variable with the start time of the process that the namespace's path names.
+_START: Final = "WEFT_PROCESS_START"
 #: The directory of pods' recorded DELs, inside the directory of the node's state.
 PODS_DIRECTORY: Final = "cni-pods"
 _FIRST_LIST_S: Final = 10.0
@@ -80,12 +82,13 @@ class Orphans:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._files = files
         self._is_busy = is_busy
-        #: File → path of the namespace, and its device and inode.
-        self._netns: dict[str, tuple[str, str]] = {}
+        #: File → path of the namespace, its device and inode, and the start of its process.
+        self._netns: dict[str, tuple[str, str, str]] = {}
         for path in self._calls.glob("[!.]*"):
             try:
                 variables = decode_request(path.read_bytes()[:REQUEST_LEN_MAX]).variables
-                self._netns[path.name] = variables["CNI_NETNS"], variables[_IDENT]
+                start = variables.get(_START, "")
+                self._netns[path.name] = variables["CNI_NETNS"], variables[_IDENT], start
             except (RemoteProtocolError, KeyError) as err:
                 log.error(
                     "file ignored, it does not hold a CNI call", extra=kv(file=path.name, err=err)
@@ -100,6 +103,8 @@ class Orphans:
     def begin(self, request: Request, netns_fd: int | None) -> None:
         """Watch the container of a successful ADD. If that fails, a DEL still releases it."""
         if request.personality in _WATCHED_PLUGINS:
+            with suppress(OSError):
+                self.end(request)  # the end of an earlier namespace must not undo this ADD
             self._watch_netns(request, netns_fd)
         if _MARK in request.variables.get("CNI_ARGS", ""):
             try:
@@ -119,16 +124,17 @@ class Orphans:
 
     def _watch_netns(self, request: Request, netns_fd: int | None) -> None:
         netns = request.variables.get("CNI_NETNS", "")
-        ident = netns_ident(self._files, netns)
-        if not ident or (netns_fd is not None and ident != netns_ident(self._files, netns_fd)):
-            return  # this process does not see the namespace at the runtime's path
+        start = started(self._files, netns)
         try:
-            name = store_as_del(self._calls, request, **{_IDENT: ident})
-        except OSError as err:
+            ident = netns_ident(self._files, netns)
+            if not ident or (netns_fd is not None and ident != netns_ident(self._files, netns_fd)):
+                return  # this process does not see the namespace at the runtime's path
+            name = store_as_del(self._calls, request, **{_IDENT: ident, _START: start})
+        except (ConfigError, OSError) as err:
             fields = kv(file=file_name(request), err=err)
             log.warning("cannot watch for the container's end", extra=fields)
             return
-        self._netns[name] = netns, ident
+        self._netns[name] = netns, ident, start
         self.namespaces.add(name)
 
     async def _on_netns_gone(self, verdict: Verdict[str]) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import resource
 from ipaddress import IPv4Network
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import anyio
 import pytest
@@ -13,9 +15,9 @@ from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import addresses_in, links_here, make_bridge, new_netns
 from tests.waiting import until
 from weftnet.base.errors import NetlinkError
-from weftnet.containers import releases
 from weftnet.containers.liveness import sources
 from weftnet.containers.liveness.sources import ENDED_S
+from weftnet.linux import link_requests as req
 
 
 async def check(node: Node) -> None:
@@ -113,10 +115,60 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
             port = node.attachments.registry.records[0].host_ifname
             await anyio.run_process(("ip", "link", "set", port, "down", "name", "renamed", "up"))
             with monkeypatch.context() as broken:
-                for module in (sources, releases):
-                    broken.setattr(module, "restore_names", refuse)
+                broken.setattr(sources, "restore_names", refuse)
+                with new_netns() as other:  # its release does not depend on the renamed port
+                    ended = await node.attach("c2", other)
+                await until(lambda: ended.host_ifname not in links_here())
                 await check(node)
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
+
+
+@on_a_host
+async def test_a_node_without_descriptors_releases_no_running_container(tmp_path: Path) -> None:
+    clock, limits = FakeClock(), resource.getrlimit(resource.RLIMIT_NOFILE)
+    async with running(tmp_path, clock=clock.now) as node:
+        with new_netns() as one:
+            record = await node.attach("c1", one)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+            try:
+                for _ in range(3):
+                    await check(node)
+                    clock.advance(ENDED_S)
+            finally:
+                resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+            assert record.host_ifname in links_here()
+            assert node.owned() == {"c1": ["10.32.1.1/24"]}
+
+
+@on_a_host
+async def test_recovery_keeps_a_port_that_a_dump_skips(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with new_netns() as one:
+        async with running(tmp_path) as node:
+            await node.attach("c1", one)
+        empty = req.list_links(master=1)  # loopback has no ports
+        monkeypatch.setattr(req, "list_links", lambda **_: empty)
+        async with running(tmp_path) as node:
+            assert node.owned() == {"c1": ["10.32.1.1/24"]}
+
+
+@on_a_host
+async def test_simultaneous_ends_share_one_list_of_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = FakeClock()
+    async with running(tmp_path, clock=clock.now) as node:
+        for number in range(6):
+            with new_netns() as one:
+                await node.attach(f"c{number}", one)
+        await until(lambda: len(links_here()) == 2)
+        await check(node)
+        clock.advance(ENDED_S)
+        monkeypatch.setattr(req, "list_links", dumps := Mock(wraps=req.list_links))
+        await check(node)
+        assert node.owned() == {}
+        assert dumps.call_args_list.count(call()) == 1
 
 
 async def ask_for_more(node: Node, container: str, *, check_alive: bool) -> None:

@@ -1,10 +1,19 @@
-"""Replacement of files that is atomic, and durable across a power failure."""
+"""Files: atomic replacement that survives a power failure, and a strict test of existence."""
 
 from __future__ import annotations
 
 import os
 from contextlib import suppress
 from pathlib import Path
+
+
+def exists(path: Path) -> bool:
+    """Return whether a path exists. Unlike ``Path.exists``, always raise OSError in doubt."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
 
 
 def replace_file(

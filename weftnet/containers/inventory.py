@@ -12,7 +12,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -57,11 +57,12 @@ class ContainerEnd(msgspec.Struct, frozen=True):
     addresses: tuple[Interface, ...]
 
 
-def host_ends(host: RouteSocket, bridge: str = "") -> list[HostEnd]:
+def host_ends(host: RouteSocket, bridge: str = "", expected: Iterable[str] = ()) -> list[HostEnd]:
     """List the host ends of containers, oldest first.
 
     If ``bridge`` is given, only the host ends on it are listed. A link is taken for a host end if
     its name has the usual prefix, and its alias is trusted if the alias matches the name.
+    ``expected`` names are also looked up singly: a dump may skip links while others are deleted.
 
     Raises:
         NetlinkError: the kernel refused.
@@ -74,8 +75,9 @@ def host_ends(host: RouteSocket, bridge: str = "") -> list[HostEnd]:
         master = found.index
     ends = []
     names: dict[int, str] = {}
-    for message in host.one(req.list_links(master=master)).found:
-        link = read_link(message)
+    links = {one.name: one for one in map(read_link, host.one(req.list_links(master=master)).found)}
+    skipped = (find_link(host, name) for name in expected if name not in links)
+    for link in (*links.values(), *filter(None, skipped)):
         if not link.name.startswith(HOST_PREFIX):
             continue
         if link.bridge and link.bridge not in names:
@@ -85,15 +87,24 @@ def host_ends(host: RouteSocket, bridge: str = "") -> list[HostEnd]:
     return sorted(ends, key=lambda end: end.link.index)
 
 
-def restore_names(host: RouteSocket, names: Mapping[tuple[str, str], str]) -> list[str]:
-    """Restore the names of renamed host ends; return the restored names.
+def marked_keys(host: RouteSocket) -> set[tuple[str, str]]:
+    """Return container id and interface name of all host ends, renamed ones included.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    aliases = (Alias.parse(read_link(each).alias) for each in host.one(req.list_links()).found)
+    return {(alias.container, alias.ifname) for alias in aliases if alias is not None}
+
+
+def restore_names(host: RouteSocket, names: Mapping[tuple[str, str], str]) -> None:
+    """Restore the names of renamed host ends.
 
     ``names`` has the right name of each host end, by container id and interface name.
 
     Raises:
         NetlinkError: the kernel refused.
     """
-    restored = []
     for message in host.one(req.list_links()).found:
         link = read_link(message)
         alias = Alias.parse(link.alias)
@@ -102,8 +113,6 @@ def restore_names(host: RouteSocket, names: Mapping[tuple[str, str], str]) -> li
             for request in req.rename(link.index, name):
                 host.one(request)
             log.warning("container interface was renamed, name restored", extra=kv(ifname=name))
-            restored.append(name)
-    return restored
 
 
 def _alias_of(link: Link) -> Alias | None:

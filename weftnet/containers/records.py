@@ -19,7 +19,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Interface
 from weftnet.containers.interfaces import DesiredInterface
 from weftnet.ipam.mapping import numbers_of
-from weftnet.linux.devices import index_of
+from weftnet.linux.devices import is_missing
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import NetnsId
 from weftnet.state.store import StateStore
@@ -177,8 +177,8 @@ def _route(text: str) -> Route:
 
 
 def has_link(record: Attachment) -> bool:
-    """Return whether the host end of an attachment exists; it goes with its container."""
-    return index_of(record.host_ifname) != 0
+    """Return whether the host end of an attachment exists; True in doubt."""
+    return not is_missing(record.host_ifname)
 
 
 def unrelated(held: tuple[Interface, ...], record: Attachment | None) -> tuple[Interface, ...]:

@@ -46,7 +46,7 @@ from weftnet.containers.inventory import (
     restore_names,
 )
 from weftnet.containers.persistent.entries import Entry
-from weftnet.containers.records import Attachment, AttachmentStore, Key, has_link
+from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.ipam.addresses import expose_ident
 from weftnet.ipam.mapping import AddressMapping, numbers_of
 from weftnet.ipam.store import Allocation
@@ -218,13 +218,15 @@ def prepare(
     """
     records = {record.key: record for record in store.load()}
     by_link = {record.host_ifname: record for record in records.values()}
-    if lost := {key: one.host_ifname for key, one in records.items() if not has_link(one)}:
+    if lost := {
+        one.key: name for name, one in by_link.items() if not find_link(attacher.host, name)
+    }:
         restore_names(attacher.host, lost)  # they may have been renamed while the node was down
     rename_plugin_ends(attacher.host, bridge)
     found = Recovered(store, attacher, gateways=_own_gateways(attacher.host, bridge, owner_of))
     ends: dict[Key, HostEnd] = {}
     others: list[HostEnd] = []
-    for end in host_ends(attacher.host):
+    for end in host_ends(attacher.host, expected=by_link):
         if end.alias is not None:
             key = (end.alias.container, end.alias.ifname)
             if key in records or end.bridge in ("", bridge):

@@ -20,7 +20,6 @@ import anyio
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.containers.attachments import Attachments, Detaching
-from weftnet.containers.inventory import restore_names
 from weftnet.containers.liveness import sources
 from weftnet.containers.liveness.service import Liveness, Verdict
 from weftnet.containers.records import Attachment, Key, has_link
@@ -48,7 +47,8 @@ class AttachmentReleases:
         self._allocations = attachments.allocations
         self._checked = checked
         self._persistent = persistent
-        self.watches = liveness.subscribe(sources.ports(self._registry, self._host), self._release)
+        ports = sources.ports(self._registry, self._host, persistent)
+        self.watches = liveness.subscribe(ports, self._release)
         self._registry.changed.connect(self._on_record)
 
     async def release_further(self, container: str, records: Iterable[Attachment]) -> None:
@@ -82,8 +82,6 @@ class AttachmentReleases:
                 return False
             addresses = " ".join(map(str, record.addresses))
             try:
-                if await host.run(restore_names, host.netlink, {key: record.host_ifname}):
-                    return False  # the container still runs; only its port was renamed
                 await self.release_further(container, self._registry.records)
                 if key in self._persistent:
                     return True

@@ -89,7 +89,8 @@ class Engine:
 
     def networks(self) -> list[NetworkInfo]:
         """Return the networks of the driver, with their endpoints."""
-        listed = self._get("/networks", list[NetworkInfo]) or []
+        if (listed := self._get("/networks", list[NetworkInfo])) is None:
+            raise EngineError("Docker does not list its networks")
         found = (self.network(each.id) for each in listed if each.driver in DRIVERS)
         return [each for each in found if each is not None]
 

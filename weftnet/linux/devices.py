@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import socket
 from typing import Final
 
@@ -14,6 +16,8 @@ VXLAN: Final = "vethwe-vx{}"
 FAST_DATAPATH: Final = "datapath"
 #: Prefix in a device's alias. The device's usual name follows, so that a renamed device is found.
 USUAL_NAME: Final = "weft:"
+_SIOCGIFINDEX: Final = 0x8933
+_IFREQ_LEN: Final = 40
 
 
 def index_of(link: str) -> int:
@@ -22,3 +26,16 @@ def index_of(link: str) -> int:
         return socket.if_nametoindex(link)
     except OSError:
         return 0
+
+
+def is_missing(link: str) -> bool:
+    """Return whether the kernel confirms that no link has this name.
+
+    ``if_nametoindex`` fails without an errno, also when the process is out of descriptors.
+    """
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+            fcntl.ioctl(probe, _SIOCGIFINDEX, link.encode().ljust(_IFREQ_LEN, b"\0"))
+    except OSError as err:
+        return err.errno == errno.ENODEV
+    return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from pathlib import Path
 
 import anyio
@@ -76,6 +77,33 @@ def test_an_invisible_netns_is_not_watched(tmp_path: Path) -> None:
     ended.poll(0.0)
     ended.poll(ENDED_S)
     assert released(tmp_path) == []
+
+
+def test_an_unreadable_netns_ends_only_with_its_process(tmp_path: Path) -> None:
+    netns, stat = tmp_path / "7/ns/net", tmp_path / "7/stat"
+    netns.parent.mkdir(parents=True)
+    netns.touch()
+    stat.write_bytes(Path("/proc/self/stat").read_bytes())
+    first = Watched(tmp_path, proc=str(tmp_path))
+    first.calls.begin(call(Path("/proc/7/ns/net"), "by-process"), None)
+    first.calls.begin(call(netns, "by-path"), None)
+    netns.unlink()
+    netns.symlink_to(netns)  # unreadable for root, too
+    ended = Watched(tmp_path, proc=str(tmp_path))
+    assert ended.poll(0.0) == ended.poll(ENDED_S) == []
+    stat.write_bytes(subprocess.check_output(["cat", "/proc/self/stat"]))
+    assert ended.poll(2 * ENDED_S) == []
+    assert ended.poll(3 * ENDED_S) == ["by-process"]
+
+
+def test_an_add_in_an_invisible_netns_ends_the_earlier_watch(tmp_path: Path) -> None:
+    (tmp_path / "one").touch()
+    ended = Watched(tmp_path)
+    ended.calls.begin(call(tmp_path / "one"), None)
+    (tmp_path / "one").unlink()
+    ended.calls.begin(call(tmp_path / "nowhere"), None)
+    for each in (ended, Watched(tmp_path)):
+        assert each.poll(0.0) == each.poll(ENDED_S) == []
 
 
 @pytest.mark.netns

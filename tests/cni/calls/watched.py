@@ -30,14 +30,14 @@ def call(container: str, arguments: str = POD) -> Request:
 class Watched:
     """A node's pods, and the sandboxes that its runtimes report."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, proc: str = "/proc") -> None:
         self.sandboxes: set[str] | None = set()
         self.busy: set[str] = set()
         self._clock = FakeClock(0)
         self.calls = Orphans(
             directory,
             Liveness(self._clock.now),
-            HostFiles(),
+            HostFiles(proc=proc),
             sandboxes(self._list),
             self.busy.__contains__,
         )

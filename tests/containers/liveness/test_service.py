@@ -13,18 +13,21 @@ from weftnet.containers.liveness.sources import presence
 
 
 @pytest.mark.anyio
-async def test_a_query_that_hangs_or_fails_delays_no_other() -> None:
+@pytest.mark.parametrize("error", [ConfigError, OSError])
+async def test_a_query_that_hangs_or_fails_delays_no_other(error: type[Exception]) -> None:
     attempts = []
 
     async def query(keys):
         if "hangs" in keys:
             await anyio.sleep_forever()
         if "fails" in keys:
-            raise ConfigError("injected")
+            raise error("injected")
         return {key: presence(False) for key in keys if key != "omitted"}
 
     async def release(verdict):
         attempts.append(verdict.key)
+        if verdict.key == "b" and attempts.count("b") == 1:
+            raise error("injected")
         return attempts.count(verdict.key) == 2
 
     liveness = Liveness()

@@ -12,8 +12,11 @@ import pytest
 from tests.base.fake_clock import FakeClock
 from tests.containers.attached_node import DEFAULT_SUBNET, NAME, RANGE
 from tests.containers.runtimes.fake_docker import docker_at
+from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness
+from weftnet.containers.liveness.sources import runtime_state, runtimes
 from weftnet.containers.releases import CheckAlive
+from weftnet.docker.engine import Engine, EngineError
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.node_addresses import owned_by
 from weftnet.ipam.service import IpamService
@@ -65,3 +68,25 @@ async def test_only_a_runtimes_response_ends_a_container(
                 assert await released_after(20) == {STOPPED, GONE, ASKS}
             assert {ident for ident in idents if ident in watches} == {RUNS, OURS, RESTARTS}
             tasks.cancel_scope.cancel()
+
+
+@pytest.mark.anyio
+async def test_podman_cannot_end_a_container_of_docker(tmp_path: Path) -> None:
+    podman, docker = sockets = tmp_path / "podman", tmp_path / "docker"
+    query = runtimes(sockets).query
+    with docker_at(podman, {}):
+        with docker_at(docker, {RUNS: state(7)}):
+            assert (await query([RUNS]))[RUNS].state is State.RUNNING
+        assert (await query([RUNS]))[RUNS].state is State.UNKNOWN
+        with docker_at(docker, {}):
+            assert (await query([RUNS]))[RUNS].state is State.GONE
+
+
+def test_an_unreadable_socket_or_response_shows_no_end(tmp_path: Path) -> None:
+    podman, docker = sockets = tmp_path / "podman", tmp_path / "docker"
+    podman.symlink_to(podman)
+    with docker_at(docker, {RUNS: {"Id": RUNS}}):
+        assert runtime_state(sockets, GONE) is State.UNKNOWN
+        assert runtime_state([docker], RUNS) is State.UNKNOWN
+        with pytest.raises(EngineError):
+            Engine(docker).networks()

@@ -22,6 +22,7 @@ import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import ConfigError, PlatformError, WeftError
+from weftnet.base.files import exists
 from weftnet.containers.liveness.core import Observation, Rule, State
 from weftnet.containers.liveness.service import Liveness, Source, Subscriber
 from weftnet.containers.liveness.sources import inspect
@@ -67,7 +68,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
             return inspect(Path(files.path(self.socket)), ident)
         try:
             directory = Path(files.path(self.directory))  # CONTAINERS/ID/userdata
-            if not directory.exists() and directory.parent.parent.exists():
+            if not exists(directory) and exists(directory.parent.parent):
                 # without CONTAINERS, the storage may just not be mounted yet
                 return Observation(State.GONE)
             pid = _podman_pid(files, Path(files.path(self.pid_file)), ident)

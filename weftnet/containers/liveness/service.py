@@ -2,7 +2,7 @@
 
 ::
 
-    watches = liveness.subscribe(sources.ports(registry, host), release)
+    watches = liveness.subscribe(sources.runtimes(sockets), release)
     watches.add(key)        # after each attach
     watches.discard(key)    # after a detach
 
@@ -31,14 +31,16 @@ log = logging.getLogger(__name__)
 
 
 class Source(msgspec.Struct, Generic[K], frozen=True):
-    """A source of containers' states. A key that ``query`` omits is UNKNOWN, as after a WeftError.
+    """A source of containers' states. A key that ``query`` omits is UNKNOWN, as after an error.
 
     With ``one_by_one`` each key has a call of its own, since a single container may hang.
+    ``forget`` is called with the key of each watch that ends.
     """
 
     query: Callable[[list[K]], Awaitable[Mapping[K, Observation]]]
     rule: Rule
     one_by_one: bool = False
+    forget: Callable[[K], object] = lambda _: None
 
 
 class Verdict(msgspec.Struct, Generic[K], frozen=True):
@@ -81,6 +83,7 @@ class Watches(Generic[K]):
     def discard(self, key: K) -> None:
         """End the watch of a container, if there is one."""
         self._core.discard(key)
+        self._source.forget(key)
         self._rearm()
 
     def set_keys(self, keys: Collection[K]) -> None:
@@ -121,7 +124,7 @@ class Watches(Generic[K]):
         core = self._core
         try:
             found = await self._source.query([query.key for query in queries])
-        except WeftError as err:
+        except (OSError, WeftError) as err:
             log.warning("cannot poll the runtimes for ended containers", extra=kv(err=err))
             found = {}
         responded_at = self._now()
@@ -130,7 +133,12 @@ class Watches(Generic[K]):
             if core.handle_state(query, seen.state, responded_at):
                 act = self._on_running if seen.state is State.RUNNING else self._on_ended
                 verdict = Verdict(query.key, seen, partial(core.is_current, query))
-                is_done = act is None or await act(verdict)
+                try:
+                    is_done = act is None or await act(verdict)
+                except (OSError, WeftError) as err:
+                    fields = kv(container=query.key, err=err)
+                    log.warning("cannot act on a container's state, will retry", extra=fields)
+                    is_done = False
                 core.handle_outcome(query, self._now(), is_done=is_done)
         self._rearm()
 

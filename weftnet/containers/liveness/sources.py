@@ -9,7 +9,8 @@ import logging
 import os
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -17,10 +18,11 @@ import anyio
 import anyio.to_thread
 
 from weftnet.base.errors import ConfigError, NetlinkError
+from weftnet.base.files import exists
 from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
 from weftnet.containers.host_access import HostAccess
-from weftnet.containers.inventory import restore_names
+from weftnet.containers.inventory import marked_keys, restore_names
 from weftnet.containers.liveness.core import Observation, Rule, State
 from weftnet.containers.liveness.service import Source
 from weftnet.containers.records import Key, has_link
@@ -43,9 +45,9 @@ _INSPECTIONS_MAX: Final = 4
 _LIST_TIMEOUT_S: Final = 30.0
 
 
-def presence(exists: bool) -> Observation:
+def presence(is_present: bool) -> Observation:
     """Return the observation of a source that knows only whether a container exists."""
-    return Observation(State.RUNNING if exists else State.GONE)
+    return Observation(State.RUNNING if is_present else State.GONE)
 
 
 def boot_state(boot: str | None) -> State:
@@ -53,39 +55,47 @@ def boot_state(boot: str | None) -> State:
     return State.UNKNOWN if boot in (None, boot_id()) else State.GONE
 
 
-def ports(registry: AttachmentRegistry, host: HostAccess) -> Source[Key]:
+def ports(
+    registry: AttachmentRegistry, host: HostAccess, persistent: Container[Key]
+) -> Source[Key]:
     """Return the source for attachments, whose ports the kernel deletes with their namespaces."""
-    #: Missing ports that were not just renamed. To find that out lists all links, so it is kept.
-    deleted: set[Key] = set()
-    registry.changed.connect(deleted.discard)
+    #: Persistent attachments without a port, for which each query would list all links otherwise.
+    stopped: set[Key] = set()
+    registry.changed.connect(stopped.discard)
 
     async def query(keys: list[Key]) -> dict[Key, Observation]:
         records = [record for key in keys if (record := registry.get(*key)) is not None]
         present = await host.run(lambda: {one.key for one in records if has_link(one)})
-        known = present | deleted
+        known = present | stopped
         if lost := [one for one in records if one.key not in known]:
-            names = {one.key: one.host_ifname for one in lost}
-            try:
-                restored = await host.run(restore_names, host.netlink, names)
-            except NetlinkError as err:
-                log.warning("cannot check for renamed container interfaces", extra=kv(err=err))
-            else:
-                unchanged = (one for one in lost if registry.get(*one.key) is one)
-                deleted.update(one.key for one in unchanged if one.host_ifname not in restored)
-        return {key: presence(key in present) for key in present | deleted}
+            present |= await host.run(marked_keys, host.netlink)
+            for one in lost:
+                if one.key in present:
+                    try:
+                        await host.run(restore_names, host.netlink, {one.key: one.host_ifname})
+                    except NetlinkError as err:
+                        log.warning("cannot restore the name of a port", extra=kv(err=err))
+                elif one.key in persistent and registry.get(*one.key) is one:
+                    stopped.add(one.key)
+        return {one.key: presence(one.key in present) for one in records}
 
     return Source(query, Rule(poll_s=60, grace_s=ENDED_S, retry_s=(5, 5)))
 
 
-def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str]]) -> Source[str]:
-    """Return the source for namespaces; ``watched`` has each key's path and :func:`netns_ident`."""
+def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str, str]]) -> Source[str]:
+    """Return the source for namespaces, each with path, :func:`netns_ident` and :func:`started`."""
     limiter = anyio.CapacityLimiter(1)
 
-    def observe(path: str, ident: str) -> Observation:
-        found = netns_ident(files, path)
-        if found or path.startswith(f"{PROC}/") or Path(files.path(path)).parent.is_dir():
-            return presence(found == ident)
-        return Observation(State.UNKNOWN)  # this process sees other directories than before
+    def observe(path: str, ident: str, start: str) -> Observation:
+        try:
+            found = netns_ident(files, path)
+            # without the directory, this process sees other files than before
+            if found or path.startswith(f"{PROC}/") or exists(Path(files.path(path)).parent):
+                return presence(found == ident)
+        except (ConfigError, OSError):
+            if start and started(files, path) not in ("", start):
+                return presence(False)  # a process that the node may not inspect has the id now
+        return Observation(State.UNKNOWN)
 
     async def query(keys: list[str]) -> dict[str, Observation]:
         asked = {key: watched[key] for key in keys if key in watched}
@@ -97,12 +107,24 @@ def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str]]) -> Sour
 
 
 def netns_ident(files: HostFiles, netns: str | int) -> str:
-    """Return device and inode of the namespace at a path or descriptor; "" if there is none."""
+    """Return device and inode of the namespace at a path or descriptor; "" if there is none.
+
+    Raises ConfigError or OSError if the path cannot be read.
+    """
     try:
         status = os.stat(files.path(netns) if isinstance(netns, str) else netns)  # noqa: PTH116
-    except OSError:
+    except (FileNotFoundError, ProcessLookupError):
         return ""
     return f"{status.st_dev}:{status.st_ino}"
+
+
+def started(files: HostFiles, netns: str) -> str:
+    """Return the start time of the process in a path /proc/PID/…, or "". Needs no privilege."""
+    if process := re.match(f"{PROC}/([0-9]+)/", netns):
+        with suppress(OSError, IndexError):
+            fields = Path(files.proc, process[1], "stat").read_bytes().rpartition(b")")[2].split()
+            return fields[19].decode()  # starttime in proc_pid_stat(5)
+    return ""
 
 
 def runtimes(
@@ -110,17 +132,24 @@ def runtimes(
 ) -> Source[str]:
     """Return the source for ids of Docker and podman. An attached container counts as running."""
     limiter = anyio.CapacityLimiter(_INSPECTIONS_MAX)
+    #: The sockets that may have a container. A daemon that restarts removes its socket, and the
+    #: other runtime's "no such container" proves nothing then.
+    candidates: dict[str, list[Path]] = {}
 
     async def query(idents: list[str]) -> dict[str, Observation]:
         (ident,) = idents
         if is_attached(ident):
             return {ident: presence(True)}
-        state = await anyio.to_thread.run_sync(
-            runtime_state, sockets, ident, abandon_on_cancel=True, limiter=limiter
+        asked = candidates.setdefault(ident, list(sockets))
+        state, owner = await anyio.to_thread.run_sync(
+            _locate, tuple(asked), ident, abandon_on_cancel=True, limiter=limiter
         )
+        if owner is not None:
+            asked[:] = [owner]
         return {ident: Observation(state)}
 
-    return Source(query, Rule(poll_s=30, retry_s=(30, 30)), one_by_one=True)
+    rule = Rule(poll_s=30, retry_s=(30, 30))
+    return Source(query, rule, one_by_one=True, forget=lambda ident: candidates.pop(ident, None))
 
 
 def sockets_of(files: HostFiles) -> list[Path]:
@@ -130,14 +159,18 @@ def sockets_of(files: HostFiles) -> list[Path]:
 
 def runtime_state(sockets: Iterable[Path], ident: str) -> State:
     """Return the state of a container that any of these runtimes may have. This blocks."""
+    return _locate(sockets, ident)[0]
+
+
+def _locate(sockets: Iterable[Path], ident: str) -> tuple[State, Path | None]:
     state = State.UNKNOWN
-    for socket in filter(Path.exists, sockets if RUNTIME_ID.fullmatch(ident) else ()):
-        try:
+    try:
+        for socket in filter(exists, sockets if RUNTIME_ID.fullmatch(ident) else ()):
             if (state := inspect(socket, ident).state) is not State.GONE:
-                break
-        except (NoResponseError, InspectError):
-            return State.UNKNOWN  # the container may belong to this runtime
-    return state
+                return state, socket
+    except (NoResponseError, InspectError, OSError):
+        state = State.UNKNOWN  # the container may belong to this runtime
+    return state, None
 
 
 def inspect(socket: Path, ident: str) -> Observation:
@@ -145,7 +178,9 @@ def inspect(socket: Path, ident: str) -> Observation:
     if (found := inspect_by_socket(socket, ident)) is None:
         return Observation(State.GONE)
     state = found.get("State")
-    pid = state.get("Pid") if isinstance(state, dict) else None
+    if not isinstance(state, dict):
+        raise InspectError("the container's description has no state")
+    pid = state.get("Pid")
     pid = max(pid, 0) if isinstance(pid, int) else 0
     name = str(found.get("Name") or "").lstrip("/")
     name = name if name.isprintable() else ""
@@ -171,7 +206,7 @@ async def query_sandboxes(seen: Callable[[str], str]) -> set[str] | None:
     program = [sys.executable, "-P", "-m", "weftnet.containers.runtimes.cri.sandboxes"]
     environ = {**os.environ, "PYTHONPATH": code_directory()}
     try:
-        if not (sockets := cri_sockets(seen)):
+        if not (sockets := cri_sockets(seen, exists)):
             return None
         with anyio.fail_after(_LIST_TIMEOUT_S):
             done = await anyio.run_process([*program, *sockets], check=False, env=environ)

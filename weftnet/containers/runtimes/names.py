@@ -224,7 +224,9 @@ def _search_pods(search: _Search) -> Container | None:
     return None
 
 
-def cri_sockets(seen: Callable[[str], str] = str) -> list[Path]:
+def cri_sockets(
+    seen: Callable[[str], str] = str, exists: Callable[[Path], bool] = os.path.exists
+) -> list[Path]:
     """Return the existing sockets of CRI runtimes.
 
     If the environment names a socket, return only that one, even if it does not exist. ``seen``
@@ -233,7 +235,7 @@ def cri_sockets(seen: Callable[[str], str] = str) -> list[Path]:
     endpoint = os.environ.get(CRI_VARIABLE, "")
     if not endpoint:
         places = [Path(seen(str(socket))) for socket in CRI_SOCKETS]
-        return [place for place in places if _exists(place)]
+        return [place for place in places if exists(place)]
     path = endpoint.removeprefix("unix://")
     if not path.startswith("/"):
         raise ConfigError(f'{CRI_VARIABLE}: "{endpoint}" has to be unix:// and an absolute path')
