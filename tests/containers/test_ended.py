@@ -124,7 +124,11 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
 
 
 @on_a_host
-async def test_a_node_without_descriptors_releases_no_running_container(tmp_path: Path) -> None:
+async def test_a_node_without_descriptors_releases_no_running_container(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # the repair of ports needs a descriptor after each link event, and stops the node without one
+    monkeypatch.setattr("weftnet.containers.watch.PortWatch.run", lambda _: anyio.sleep_forever())
     clock, limits = FakeClock(), resource.getrlimit(resource.RLIMIT_NOFILE)
     async with running(tmp_path, clock=clock.now) as node:
         with new_netns() as one:
