@@ -106,7 +106,7 @@ def paths_table(result: SystemResult) -> Table:
         )
         for size in result.udp_pps[variants[0]]
     ]
-    title = f"In clear, container MTU {result.settings['container_mtu']}"
+    title = f"Unencrypted, container MTU {result.settings['container_mtu']}"
     return _medians_table(title, variants, rows)
 
 
