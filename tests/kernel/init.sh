@@ -3,7 +3,7 @@
 #
 #   init.sh PROJECT COMMAND [ARGUMENT...]
 #
-# The files of the machine outside are read-only. What is written to the project's folder, Python's compiled files,
+# The files of the machine outside are read-only. What is written to the project's directory, Python's compiled files,
 # stays in memory.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TMPDIR=/dev/shm
 project=$1
@@ -21,7 +21,7 @@ mount -t tmpfs shm /dev/shm
 mount -t tmpfs run /run
 mkdir -p /run/lock /run/upper /run/work /run/lib/modules
 
-# Its modules are in a folder that modprobe does not know. The kernel asks for no others by itself: that would start a
+# Its modules are in a directory that modprobe does not know. The kernel asks for no others by itself: that would start a
 # program for each, 30 for IPsec alone.
 ln -s "/usr/lib/uml/modules/$(uname -r)" /run/lib/modules/
 modprobe -d /run -a overlay tun veth br_netfilter nf_tables ebtable_filter 8021q sch_netem vxlan sch_ingress cls_bpf \
