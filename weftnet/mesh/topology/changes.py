@@ -3,6 +3,10 @@
 Each of these waits a little, so that several changes cause it only once. In a large mesh
 new routes are costly, so each calculation is followed by a pause; gossip then takes the old routes.
 
+The loss of an established connection is urgent, since frames may be lost until all peers know of
+it. The first loss after a quiet time is acted on at once, and only those that follow are deferred,
+as in RFC 8405.
+
 Source of truth: docs/protocol/mesh.md#topology-triggers, docs/protocol/mesh.md#routes.
 """
 
@@ -19,10 +23,28 @@ from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import DEFERRAL_S, RouteTable
 
 UPDATE_DEFERRAL_S: Final = 1.0
+#: The wait after a first loss. Connections that end together still make one update.
+URGENT_S: Final = 0.01
+#: Least interval between updates about this peer's own losses.
+LOSS_INTERVAL_S: Final = 0.25
 COLLECT_DELAY_S: Final = 1.0
 #: The pause after a calculation of routes, as a multiple of its CPU time, and the longest one.
 PAUSE_FACTOR: Final = 9
 PAUSE_MAX_S: Final = 5.0
+
+
+class _BackOff:
+    """The times of an urgent task: at once after a quiet time, else every ``interval_s``."""
+
+    def __init__(self, interval_s: float) -> None:
+        self._interval_s = interval_s
+        self._due = -math.inf
+
+    def next_time(self, now: float) -> float:
+        """Return the time at which the task handles an event of this moment."""
+        if self._due <= now:
+            self._due = max(now + URGENT_S, self._due + self._interval_s)
+        return self._due
 
 
 class TopologyChanges:
@@ -44,17 +66,27 @@ class TopologyChanges:
         self._changed: set[PeerName] = set()
         self._has_calculated = False
         self._paused_until = -math.inf
+        self._established = peers.ourself.neighbours_established
+        self._losses = peers.losses
+        self._urgent_update = _BackOff(LOSS_INTERVAL_S)
+        self._urgent_routes = _BackOff(DEFERRAL_S)
 
     def update_soon(self, now: float, *names: PeerName) -> None:
-        """Schedule an update about this peer and ``names``, with others of the same second."""
+        """Schedule an update about this peer and ``names``, within a second; sooner for a loss."""
         self._changed.update(names)
-        if Due.UPDATE not in self._timers:
-            self._timers.set(Due.UPDATE, now + UPDATE_DEFERRAL_S)
+        self._timers.set_by(Due.UPDATE, now + UPDATE_DEFERRAL_S)
+        before, self._established = self._established, self._peers.ourself.neighbours_established
+        if not before <= self._established:
+            self._timers.set_by(Due.UPDATE, self._urgent_update.next_time(now))
+            self._timers.set_by(Due.ROUTES, self._urgent_routes.next_time(now))
 
     def recalculate_soon(self, now: float) -> None:
         """Schedule new routes; gossip waits for them, but no longer than DEFERRAL_S."""
         self._gossip.routes_pending = True
         self._timers.set_by(Due.ROUTES, now + DEFERRAL_S)
+        if self._losses != self._peers.losses:
+            self._losses = self._peers.losses
+            self._timers.set_by(Due.ROUTES, self._urgent_routes.next_time(now))
 
     def collect_soon(self, now: float) -> None:
         """Schedule :meth:`collect`."""

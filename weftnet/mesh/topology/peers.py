@@ -116,6 +116,8 @@ class Peers:
         self.next_to_old_router = False
         #: Grows with every change of a connection record; routes then have to be recalculated.
         self.generation = 0
+        #: Number of merged records that have withdrawn an established connection.
+        self.losses = 0
         self._reached: tuple[int, frozenset[PeerName]] = (-1, frozenset())
         self._rng = rng
         self._by_name = {ourself.name: ourself}
@@ -263,7 +265,9 @@ class Peers:
     def _replace(self, peer: Peer, record: Summary, connections: Connections) -> bool:
         """Copy a record; return True if its peer took our short ID."""
         peer.version, peer.uid, peer.nick = record.version, record.uid, record.nick
+        established = peer.neighbours_established
         peer.set_connections(connections)
+        self.losses += not established <= peer.neighbours_established
         if record.short_id == peer.short_id:
             return False
         if peer.short_id is not None:
