@@ -201,12 +201,17 @@ def add_families(figures: Figures, result: FamilyResult) -> None:
 
 def add_mesh(figures: Figures, result: MeshResult) -> None:
     """Add the figures of the mesh: the cost of a real node, and the protocol's growth."""
-    scale = result.scale
+    scale, failover = result.scale, result.failover
+    figures.put("relay_upgrade_lost", failover.upgrade_lost)
+    figures.put("relay_upgrade_doubled", failover.upgrade_doubled)
     rounds = {
         "handshakes_per_s": scale.handshakes_per_s,
         f"join_{scale.peers}_kb": scale.join_kb,
         f"converge_{scale.peers}_intervals": scale.converge_intervals,
         "direct_path_ms": result.direct_path_ms,
+        "relay_failover_ms": list(map(max, failover.dead_relay_ms, failover.hung_relay_ms)),
+        "udp_failover_ms": failover.udp_cut_ms,
+        "relay_upgrade_gap_ms": failover.upgrade_gap_ms,
     }
     for cost in result.node:
         suffix = "" if cost.gossip == "part" else f"_{cost.gossip}"

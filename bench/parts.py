@@ -48,7 +48,7 @@ from bench.ipam.run import IpamResult
 from bench.ipam.run import run as run_ipam
 from bench.kubernetes.run import KubernetesResult
 from bench.kubernetes.run import run as run_kubernetes
-from bench.mesh import direct_path, node_cost, scale
+from bench.mesh import direct_path, failover, node_cost, scale
 from bench.mesh.result import MeshResult
 from bench.policy.export import ExportResult
 from bench.policy.export import run as run_export
@@ -106,7 +106,9 @@ def run_mesh() -> MeshResult:
         WeftError: the benchmark cannot run on this machine, or the lab failed.
     """
     full, thin = anyio.run(node_cost.measure)
-    return MeshResult(full, thin, scale.measure(), anyio.run(direct_path.measure))
+    return MeshResult(
+        full, thin, scale.measure(), anyio.run(direct_path.measure), anyio.run(failover.measure)
+    )
 
 
 @dataclass(slots=True, frozen=True)
@@ -162,7 +164,7 @@ PARTS: Final = {
         ),
         Part(
             "mesh",
-            "a real node among 100 to 5,000; joins, convergence, direct paths",
+            "a real node among 100 to 5,000; joins, convergence, direct paths, failover",
             MeshResult,
             run_mesh,
             add_mesh,

@@ -64,6 +64,20 @@ class Scale(msgspec.Struct, frozen=True):
     growth: list[Stable]
 
 
+class Failover(msgspec.Struct, frozen=True):
+    """The outage that each kind of fault causes between healthy hosts, by round.
+
+    ``upgrade_lost`` and ``upgrade_doubled`` count the broadcasts of all rounds.
+    """
+
+    dead_relay_ms: list[float]
+    hung_relay_ms: list[float]
+    udp_cut_ms: list[float]
+    upgrade_gap_ms: list[float]
+    upgrade_lost: int
+    upgrade_doubled: int
+
+
 class MeshResult(msgspec.Struct, frozen=True):
     """The results of all mesh benchmarks; ``direct_path_ms`` is by pair of hosts."""
 
@@ -71,3 +85,4 @@ class MeshResult(msgspec.Struct, frozen=True):
     thin: list[ThinCost]
     scale: Scale
     direct_path_ms: list[float]
+    failover: Failover

@@ -33,6 +33,7 @@ BRIDGE = "weave"
 _REPORT_TIMEOUT_S = 20.0
 #: As TimeoutStopSec of weft.service: the supervisor gives each of its children some seconds.
 _STOP_S = 20.0
+_HANDOVER_S = 60.0
 #: Counters and states lag behind the traffic that a caller has just sent.
 _REPORT_LAG_S = 0.1
 
@@ -168,6 +169,37 @@ class Host(Machine):
             if weft.returncode is not None or time.monotonic() > limit:
                 raise CommandError(f"weft is not ready: {weft.describe()}")
             await anyio.sleep(0.01)
+
+    async def stand_by(self, *options: str, peers: Sequence[str]) -> Process:
+        """Start a second node with the first one's password; return it once it can take over.
+
+        Raises:
+            CommandError: the node ended, or is not ready in time; the message has its output.
+        """
+        ready = self.run_path / "ready"
+        ready.unlink(missing_ok=True)
+        argv = [*self.launch_argv(peers=peers), "--standby", f"--ready-file={self._inside}/ready"]
+        if (self.run_path / "password").exists():
+            argv.append(f"--password-file={self._inside}/password")
+        standby = self.spawn(*argv, *options, env=weft_environment(self.code))
+        limit = time.monotonic() + _HANDOVER_S
+        while not ready.exists():
+            if standby.returncode is not None or time.monotonic() > limit:
+                raise CommandError(f"the standby is not ready: {standby.describe()}")
+            await anyio.sleep(0.02)
+        return standby
+
+    async def hand_over(self, standby: Process) -> None:
+        """Stop the node, and wait until ``standby`` has replaced it.
+
+        Raises:
+            CommandError: the node does not end in good order.
+        """
+        old, self.weft = self.weft, standby
+        if old is not None:
+            if await old.stop(timeout_s=_HANDOVER_S) != 0:
+                raise CommandError(f"no handover: {old.describe()}")
+            old.close()
 
     def attach(self, bridge: str = BRIDGE) -> None:
         """Make every container a port of ``bridge``, with the bridge's MTU."""

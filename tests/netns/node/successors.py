@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from tests.netns.support import PASSWORD
-from tests.waiting import until
-from weftnet.lab.host import BRIDGE, Host, weft_environment
+from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Process
 
@@ -53,15 +51,6 @@ GAP_S = 1.0
 
 
 async def stand_by(lab: Lab, host: Host, *options: str) -> Process:
-    """Start a second node on a host; return once it is ready to take over."""
-    password = PASSWORD if (host.run_path / "password").exists() else None
+    """Start a second node on a host, with all other hosts as its peers."""
     peers = [other.address for other in lab.hosts if other is not host]
-    ready = host.run_path / "ready"
-    ready.unlink(missing_ok=True)
-    node = host.spawn(
-        *host.launch_argv(peers=peers, password=password),
-        *("--standby", "--ready-file", f"/run/{host.name}/ready", *options),
-        env=weft_environment(host.code),
-    )
-    await until(ready.exists, "the second node stands by")
-    return node
+    return await host.stand_by(*options, peers=peers)

@@ -1,0 +1,133 @@
+"""What the failure or upgrade of one host costs the others; real nodes.
+
+Run alone by ``python -m bench.mesh.failover``.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import permutations
+from typing import Final
+
+import anyio
+
+from bench.mesh.result import Failover
+from weftnet.base.errors import WeftError
+from weftnet.lab.container import Container
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+from weftnet.lab.numbered import BROADCAST, NumberedTraffic
+
+_NODES: Final = 8
+_THIN: Final = ("--full-mesh-limit=4", "--flood-limit=4")
+_TIMEOUT_S: Final = 120.0
+#: A mesh counts as stable when its routes have not changed for this long.
+_STABLE_S: Final = 6.0
+#: The traffic goes on for this long after the recovery, so that a second outage counts too.
+_AFTER_S: Final = 4.0
+_CUT_UDP: Final = """table bridge udp_cut {
+    chain forward {
+        type filter hook forward priority 0
+        iifname { %s } oifname { %s } meta l4proto udp drop
+    }
+}"""
+
+
+async def measure(rounds: int = 3) -> Failover:
+    """Measure each fault ``rounds`` times.
+
+    Raises:
+        WeftError: the lab does not work, or the traffic does not recover.
+    """
+    return Failover(
+        [await _fail_relay(_unplug) for _ in range(rounds)],
+        [await _fail_relay(_freeze) for _ in range(rounds)],
+        [await _cut_udp() for _ in range(rounds)],
+        *await _upgrade_relay(rounds),
+    )
+
+
+def _unplug(lab: Lab, host: Host) -> None:
+    lab.switch.ip(f"link set {host.port} nomaster")
+
+
+def _freeze(_lab: Lab, host: Host) -> None:
+    host.kill_router(signal.SIGSTOP)
+    host.kill_control(signal.SIGSTOP)
+
+
+async def _fail_relay(fault: Callable[[Lab, Host], None]) -> float:
+    async with Lab(_NODES) as lab:
+        await lab.start_weft(*_THIN, mesh=True, connect_timeout_s=None)
+        relay = await _busiest_relay(lab)
+        others = [each for each in lab.containers if each.host is not relay]
+        for each in others:
+            # By default the kernel repeats an ARP request after a second, and queues datagrams
+            # meanwhile. The first would round the result up, and the second would hide the outage.
+            neighbours = f"net/ipv4/neigh/{each.interface}"
+            each.sysctl({f"{neighbours}/retrans_time_ms": 100, f"{neighbours}/unres_qlen_bytes": 0})
+        fault(lab, relay)
+        return await _outage_ms(others)
+
+
+async def _cut_udp() -> float:
+    async with Lab(3) as lab:
+        await lab.start_weft(mesh=True)
+        await lab.converged(overlay="fastdp")
+        ports = ", ".join(host.port for host in lab.hosts[1:])
+        await lab.switch.run("nft", _CUT_UDP % (ports, ports))
+        return await _outage_ms(lab.containers[1:])
+
+
+async def _outage_ms(containers: Sequence[Container]) -> float:
+    """Return the time from now until broadcast and unicast between all containers lose nothing."""
+    begun = time.monotonic()
+    destinations = [BROADCAST, *(each.ipv4 for each in containers)]
+    with NumberedTraffic(containers, destinations, per_s=25) as traffic:
+        while not traffic.is_arriving(since=begun):
+            if time.monotonic() > begun + _TIMEOUT_S:
+                raise WeftError(f"the traffic has not recovered {_TIMEOUT_S:g} s after a fault")
+            await anyio.sleep(0.1)
+        await anyio.sleep(_AFTER_S)
+    return 1000 * max(max(each.last_loss_at - begun, each.gap_s) for each in traffic.flows())
+
+
+async def _upgrade_relay(rounds: int) -> tuple[list[float], int, int]:
+    """Return the longest gap of each round in ms, and the lost and doubled datagrams of all."""
+    gaps_ms, lost, doubled = [], 0, 0
+    async with Lab(_NODES) as lab:
+        await lab.start_weft(*_THIN, mesh=True, connect_timeout_s=None)
+        for _ in range(rounds):
+            relay = await _busiest_relay(lab)
+            others = [each for each in lab.containers if each.host is not relay]
+            standby = await relay.stand_by(*_THIN, peers=lab.targets(relay))
+            with NumberedTraffic(others, [BROADCAST]) as traffic:
+                await relay.hand_over(standby)
+                await anyio.sleep(_AFTER_S)
+            flows = traffic.flows()
+            gaps_ms.append(1000 * max(each.gap_s for each in flows))
+            lost += sum(each.lost for each in flows)
+            doubled += sum(each.doubled for each in flows)
+    return gaps_ms, lost, doubled
+
+
+async def _busiest_relay(lab: Lab) -> Host:
+    """Wait until the mesh is thin and stable; return the host that relays for most pairs."""
+    before = None
+    with anyio.move_on_after(_TIMEOUT_S):
+        while True:
+            paths = [await one.path_to(other) for one, other in permutations(lab.hosts, 2)]
+            routes = [(each.get("Route", "unreachable"), each.get("Via")) for each in paths]
+            relays = Counter(via for route, via in routes if route == "idle")
+            if routes == before and relays and "unreachable" not in dict(routes):
+                return max(lab.hosts, key=lambda host: relays[host.peer_name])
+            before = routes
+            await anyio.sleep(_STABLE_S)
+    raise WeftError(f"the mesh has not become thin and stable within {_TIMEOUT_S:g} s")
+
+
+if __name__ == "__main__":
+    print(anyio.run(measure))
