@@ -95,6 +95,7 @@ CI: Final[tuple[Stage, ...]] = (
 BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
     (_make("test-delivery"), _idle(_make("test-arm64")), _idle(Suite("fuzz", ("tools/fuzz.sh",)))),
     (_make("test-versions"),),
+    (Suite("chaos", (*_PYTEST, "tests/chaos"), needs_root=True),),
     (Suite("kernel", (*_PYTEST, "tests/kernel"), needs_root=True),),
     (_make("test-vm"),),
 )

@@ -1,0 +1,1 @@
+"""Seeded runs of faults on real nodes. Ref: docs/internals/testing.md#chaos."""
