@@ -8,6 +8,7 @@
 #define WN_SENDER_SLOTS 256u
 #define WN_SIGHTING_SLOTS 4096u
 #define WN_RARP_BITS 262144u
+#define WN_CONTESTED_SLOTS 4096u
 
 typedef struct wn_receiver {
     uint8_t kind;
@@ -48,6 +49,7 @@ typedef struct wn_floods {
     wn_budget budget, sender_budgets[WN_SENDER_SLOTS];
     wn_sighting sightings[WN_SIGHTING_SLOTS];
     uint32_t claims[WN_CLAIMS_MAX], n_claims;
+    bool contested[WN_CONTESTED_SLOTS]; /* by derived link-local address: another host has probed or used it */
     wn_member members[WN_MEMBERSHIPS_MAX];
     uint32_t refused_s; /* when a membership last did not fit; 0: all did */
     uint32_t router_until_s, remote_router_until_s;

@@ -34,6 +34,7 @@ void wn_group_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
     if (!floods->settings.enabled || !seen.directable)
         return;
     wn_sighting_note(dp, frame, &seen.sender);
+    wn_contest_note(floods, &seen);
     /* our own listeners would keep silent, and we would not learn of them (RFC 4541 2.1.1) */
     if (seen.kind == WN_GROUP_OLD_REPORT && floods->settings.snoops && now_s >= floods->router_until_s)
         withhold(dp, frame, WN_C_CONTAINED_FRAMES);

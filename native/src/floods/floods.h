@@ -73,6 +73,10 @@ void wn_receivers_check(wn_datapath *dp);
 void wn_sighting_note(wn_datapath *dp, const wn_frame *frame, const wn_addr *sender);
 /* Return the peer at which an address, in the form of wn_to_ring, was seen; else WN_PEER_NONE. */
 uint16_t wn_sighted_at(const wn_datapath *dp, const wn_addr *addr);
+/* Note a received frame by which another host probes or uses the link-local address of one of our derived MACs. */
+void wn_contest_note(wn_floods *floods, const wn_group_frame *seen);
+/* Return true if such a link-local address may have a duplicate. */
+bool wn_is_contested(const wn_floods *floods, const wn_addr *addr);
 
 /* ---- snoop.c ---- */
 /* Learn from a captured report or message of a router; return true if a listener has joined or left. */

@@ -48,6 +48,20 @@ uint16_t wn_sighted_at(const wn_datapath *dp, const wn_addr *addr)
     return valid ? slot->peer : (uint16_t)WN_PEER_NONE;
 }
 
+static uint32_t contest_of(const wn_addr *addr) { return wn_slot_of(addr, sizeof *addr, NULL, 0, WN_CONTESTED_SLOTS); }
+
+/* The mark stays, since the container with that MAC address may start later. A needless one costs two floods. */
+void wn_contest_note(wn_floods *floods, const wn_group_frame *seen)
+{
+    const uint8_t *mac = floods->settings.mac_prefix;
+    const uint8_t ours[] = {0xfe, 0x80, [8] = mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe};
+    const wn_addr *addr = seen->kind == WN_GROUP_REQUEST ? &seen->sender : &seen->target;
+    if (memcmp(addr->bytes, ours, sizeof ours) == 0)
+        floods->contested[contest_of(addr)] = true;
+}
+
+bool wn_is_contested(const wn_floods *floods, const wn_addr *addr) { return floods->contested[contest_of(addr)]; }
+
 size_t wn_claims_take(wn_datapath *dp, uint32_t *out)
 {
     pthread_mutex_lock(&dp->fdb_lock);

@@ -119,7 +119,7 @@ void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
     wn_targets targets = {.peers = wn_targets_of(batch, frame)};
     if (seen.kind == WN_GROUP_REQUEST) {
         steer_request(dp, frame, seen.target, &targets, now_s);
-    } else if (seen.kind == WN_GROUP_OWN_LINK && derived) {
+    } else if (seen.kind == WN_GROUP_OWN_LINK && derived && !wn_is_contested(&dp->floods, &seen.target)) {
         keep_here(frame, WN_C_CONTAINED_FRAMES);
     } else if (settings->multicast && (seen.kind == WN_GROUP_DATA || seen.report)) {
         if (find_listeners(dp, seen.report ? NULL : &seen.target, &targets))

@@ -139,6 +139,16 @@ def test_only_a_derived_mac_keeps_its_link_local_probes_here() -> None:
     assert world.receivers(solicitation(theirs, "::", STRANGER)) == FLOODED
 
 
+def test_a_link_local_address_that_another_host_probes_is_defended_and_probed() -> None:
+    world, ours = Limited(), "fe80::42:ff:fe20:1"
+    world.arrive(2, solicitation(ours, "fe80::7", STRANGER))
+    world.arrive(2, solicitation("fe80::42:ff:fe20:2", "::", STRANGER))
+    assert world.receivers(advertisement(ours)) == []
+    world.arrive(2, solicitation(ours, "::", STRANGER))
+    assert world.receivers(advertisement(ours)) == FLOODED
+    assert world.receivers(solicitation(ours, "::")) == FLOODED
+
+
 def test_floods_are_limited_and_one_sender_gets_half() -> None:
     world = Limited()
     world.configure(floods_per_s=2)
