@@ -35,7 +35,7 @@ from weftnet.mesh.connection.framing import frame
 from weftnet.mesh.connection.intro import Intro, IntroDone, encode_header
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
 from weftnet.mesh.core import MeshCore
-from weftnet.mesh.gossip.directory import BROADCASTS_S
+from weftnet.mesh.gossip.directory import LAST_CALL_S
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, Surrogate
 from weftnet.mesh.gossip.topology_gossip import PART_RECORDS
 from weftnet.mesh.options import MeshOptions
@@ -97,7 +97,7 @@ def thin_mesh(count: int) -> Net:
     for one, other in sorted(map(sorted, thin.ring_links(numbers))):
         dialler, acceptor = (one, other) if (one + other) % 2 else (other, one)
         net.hosts[dialler].connect(acceptor)
-    net.run(max(BROADCASTS_S) + 1)
+    net.run(LAST_CALL_S + 1)
     update = encode_update(host.core.peers.ourself for host in net.alive())
     infos = list(filter(None, (host.core.directory.own for host in net.alive())))
     for host in net.alive():

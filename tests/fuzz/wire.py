@@ -40,6 +40,7 @@ from weftnet.mesh.connection.framing import FrameReader
 from weftnet.mesh.connection.intro import Intro, IntroDone
 from weftnet.mesh.connection.protocol import Tag, decode_envelope, encode_envelope
 from weftnet.mesh.endpoints import split_addr
+from weftnet.mesh.gossip.digests import HashedRecords
 from weftnet.mesh.gossip.peer_info import Message as InfoMessage
 from weftnet.mesh.gossip.peer_info import Record as InfoRecord
 from weftnet.mesh.topology.peer import Peer
@@ -343,12 +344,19 @@ def denials(data: bytes) -> None:
 def peer_info(data: bytes) -> None:
     """Read a record or a unicast of the channel WeftPeers; each address in it can be dialled."""
     message = InfoMessage.decode(data)
+    hashed = HashedRecords()
     for encoded in (data, *map(bytes, message.records if message else ())):
         if (record := InfoRecord.decode(encoded)) is not None:
             assert record.encoded == encoded
             assert InfoRecord.decode(InfoRecord.of(record.info).encoded) is not None
             assert all(map(split_addr, record.addrs))
             assert record.info.prefix.isprintable()
+            empty = hashed.sums()
+            hashed.set(record.name, record)
+            hashed.set(record.name, None)
+            assert hashed.sums() == empty
+    if message is not None and len(message.buckets) == len(hashed.sums()):
+        assert not list(hashed.differing(message.buckets))
 
 
 def path_offers(data: bytes) -> None:

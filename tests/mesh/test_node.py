@@ -210,7 +210,6 @@ async def test_a_live_peer_keeps_its_connection() -> None:
         await two.node.connect([HOST.format(1)])
         await until(lambda: one.established() == 1)
         (conn,) = one.node._core.connections()
-        conn.alive_at -= 10  # nothing was received for a while
         clone = Recorder(3, one.node.port, None, name=two.node.options.name)
         async with anyio.create_task_group() as tasks:
             await tasks.start(clone.node.run)

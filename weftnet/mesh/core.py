@@ -87,7 +87,7 @@ class MeshCore:
         self.gossip = GossipRouter(self.peers, self.local, self.routes, rng)
         self._timers = CoreTimers()
         self.directory = Directory(
-            self.peers, self.routes, self.gossip, self._timers, self._directory_changed
+            self.peers, self.local, self.routes, self.gossip, self._timers, self._directory_changed
         )
         self.dialer = Dialer(
             options.name,
@@ -322,8 +322,6 @@ class MeshCore:
         except (ProtocolError, CryptoError) as err:
             self._close(connection, Closure(CloseReason.PROTOCOL_ERROR, str(err)), now)
             return
-        if ident in self._undecided.values():
-            self.acknowledged(ident, now)
         self._timers.set_by(ident, connection.deadline)
 
     def acknowledged(self, ident: int, now: float) -> None:
@@ -600,6 +598,7 @@ class MeshCore:
                 self._check_connection(key, now)
             elif key is Due.GOSSIP:
                 self.gossip.gossip_everything()
+                self.directory.compare(now)
                 self._timers.set(Due.GOSSIP, now + GOSSIP_INTERVAL_S)
             elif key is Due.UPDATE:
                 self._changes.send_update()

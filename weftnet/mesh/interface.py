@@ -140,6 +140,11 @@ class Mesh:
         """Return the IP address of each neighbour, by the number of its connection."""
         return {each.ident: host_of(each.addr) for each in self._core.local}
 
+    def neighbour_address(self, peer: PeerName) -> str:
+        """Return the IP address of a neighbour; "" for any other peer."""
+        connection = self._core.local.get(peer)
+        return "" if connection is None else host_of(connection.addr)
+
     def is_target(self, addr: str) -> bool:
         """Return whether this node dials ``addr`` (``IP:port``)."""
         return addr in self._core.dialer.targets

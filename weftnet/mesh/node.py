@@ -168,7 +168,7 @@ class MeshNode(Mesh):
                 self._tasks.start_soon(self._look_up, event.text)
         elif isinstance(event, events.AwaitAck):
             if self._tasks is not None and (link := self._links.get(event.conn)) is not None:
-                before = link.acknowledged()  # the heartbeat is not written yet
+                before = link.written()  # the heartbeat is not written yet
                 self._tasks.start_soon(self._await_ack, event.conn, link, before)
         elif isinstance(event, events.Close):
             log.info("connection closed", extra=kv(conn=event.conn, reason=event.reason))

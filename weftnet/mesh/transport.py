@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import os
 import socket
 import struct
+import termios
 from collections.abc import Callable
 from typing import Final, cast
 
@@ -100,6 +102,17 @@ class MeshSocket(asyncio.BufferedProtocol):
     def acknowledged(self) -> int:
         """Return the number of bytes that the other end has acknowledged; 0 for a closed socket."""
         return self._tcp_info()[2]
+
+    def written(self) -> int:
+        """Return the value of :meth:`acknowledged` once the kernel has delivered what it has."""
+        while True:
+            acknowledged = self.acknowledged()
+            try:
+                (queued,) = struct.unpack("i", fcntl.ioctl(self._raw, termios.TIOCOUTQ, bytes(4)))
+            except (OSError, ValueError):  # the socket is closed
+                return 0
+            if acknowledged == self.acknowledged():  # else an acknowledgement came in between
+                return acknowledged + int(queued)
 
     def silent_s(self) -> float:
         """Return the time since the last segment from the other host; 0 for a closed socket."""

@@ -136,3 +136,14 @@ def test_many_rejected_peers_do_not_hide_other_warnings():
     assert other == "something else"
     assert refused.endswith(f" and others; {SAME_PASSWORD}")
     assert refused.count("192.0.2.") == REFUSED_MAX
+
+
+def test_a_collision_ends_when_the_refused_router_is_admitted() -> None:
+    recent, peer = RecentWarnings(), PeerName.from_int(2)
+    warning = NodeWarning(WarningCode.NAME_COLLISION, "routers share a name")
+    recent.add_refusal(warning, peer, "192.0.2.2", 0.0)
+    recent.admitted(peer, "192.0.2.9")
+    recent.admitted(PeerName.from_int(3), "192.0.2.2")
+    assert recent.current(1.0) == [warning]
+    recent.admitted(peer, "192.0.2.2")
+    assert recent.current(1.0) == []

@@ -1,4 +1,4 @@
-"""The channel WeftPeers: every node learns every record, also across old routers, then is quiet."""
+"""The channel WeftPeers: every node learns every record, also across old routers and faults."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from tests.sim.mesh.net import Host, Net, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.membership.mesh_warnings import other_prefixes
+from weftnet.mesh import events
 from weftnet.mesh.connection.protocol import decode_envelope
-from weftnet.mesh.gossip.directory import BROADCASTS_S, EARLY_MAX, LAST_CALL_S, PATIENCE_S
+from weftnet.mesh.gossip.directory import EARLY_MAX, LAST_CALL_S, PATIENCE_S
+from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.gossip.peer_info import (
     CHANNEL,
@@ -28,18 +30,20 @@ from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.topology import encode_update
 
 NEW = (Family.IPV4,)
-#: Time after the last change from which the channel is quiet.
-SETTLED_S = 5 + max(BROADCASTS_S[-1], sum(PATIENCE_S) + LAST_CALL_S)
+#: Time after the last change from which the channel has only digests.
+SETTLED_S = 5 + sum(PATIENCE_S) + LAST_CALL_S
 
 
 @pytest.fixture
 def received(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """Count the messages that all routers receive, by channel."""
+    """Count the messages that all routers receive, by channel; bare digests count apart."""
     counts = Counter[str]()
     receive = GossipRouter.receive
 
     def counting(self: GossipRouter, tag: int, payload: bytes, now: float, conn: int) -> None:
-        counts[decode_envelope(tag, payload).channel] += 1
+        envelope = decode_envelope(tag, payload)
+        message = Message.decode(envelope.data) if envelope.channel == CHANNEL else None
+        counts["digest" if message and message.digest else envelope.channel] += 1
         receive(self, tag, payload, now, conn)
 
     monkeypatch.setattr(GossipRouter, "receive", counting)
@@ -115,6 +119,77 @@ def test_a_change_during_a_partition_arrives_afterwards(parted_s: float) -> None
     net.run(parted_s)
     net.heal()
     assert net.run_until(lambda: _agree(hosts), 90, every_s=0.5) < 90
+
+
+def _lose_change(net: Net, host: Host, **fields: Any) -> None:
+    """Change a record while its host is cut off, so briefly that no connection notices."""
+    net.part(set(), {host.number})
+    host.mesh.describe(**fields)
+    net.run(0.2)
+    net.heal()
+    assert not _agree(net.alive())
+
+
+@pytest.mark.parametrize("kinds", ["nnnnnn", "nonoonn"])
+def test_periodic_digests_repair_lost_broadcasts_both_ways(kinds: str) -> None:
+    net = Net()
+    hosts = _line(net, kinds)
+    net.run(SETTLED_S)
+    for host in (hosts[0], hosts[-1]):
+        _lose_change(net, host, groups=b"\xef\1\1\1")
+    assert net.run_until(lambda: _agree(hosts), 90) < GOSSIP_INTERVAL_S + 1
+
+
+@pytest.mark.parametrize("kinds", ["nnnnnnnn", "nnonoonn"])
+def test_a_change_that_a_dead_relay_swallows_arrives_with_the_new_routes(kinds: str) -> None:
+    net = Net()
+    hosts = _line(net, kinds)
+    hosts[0].connect(len(hosts))
+    net.run(SETTLED_S)
+    net.part(set(), {2})
+    hosts[0].mesh.describe(node="renamed")
+    net.run(2)
+    assert not _agree([hosts[0], *hosts[2:]])
+    net.heal()
+    net.stop(hosts[1])
+    assert net.run_until(lambda: _agree(net.alive()), 90) < 4
+
+
+def test_a_release_without_digests_gets_a_lost_change_and_no_digest(received: Counter[str]) -> None:
+    net = Net()
+    hosts = _line(net, "nnn")
+    for host in hosts[1:]:
+        host.mesh.describe(digests=False)
+    net.run(2 * SETTLED_S)
+    _lose_change(net, hosts[0], node="renamed")
+    assert net.run_until(lambda: _agree(hosts), 90) <= GOSSIP_INTERVAL_S
+    assert not received["digest"]
+
+
+def test_a_dense_mesh_compares_with_few_and_repairs_all(received: Counter[str]) -> None:
+    net = Net()
+    hosts = [net.add(number, families=NEW) for number in range(1, 21)]
+    for host in hosts[1:]:
+        host.connect(1)
+    net.run(35)
+    received.clear()
+    net.add(21, families=NEW).connect(1)
+    net.run(15)
+    assert _agree(net.alive())
+    assert received[CHANNEL] + received["digest"] < 7 * len(hosts)
+    _lose_change(net, hosts[5], node="renamed")
+    assert net.run_until(lambda: _agree(net.alive()), 90, every_s=1) < GOSSIP_INTERVAL_S
+
+
+def test_the_departure_of_a_distant_old_router_is_a_change() -> None:
+    net = Net()
+    one, _, old = _line(net, "nno")
+    net.run(SETTLED_S)
+    one.log.clear()
+    net.stop(old)
+    net.run(5)
+    assert not one.mesh.old_routers()
+    assert one.seen(events.DirectoryChanged)
 
 
 def test_keys_of_a_later_release_are_passed_on() -> None:
@@ -208,6 +283,14 @@ def test_a_thousand_records_come_in_one_response(received: Counter[str]) -> None
     received.clear()
     net.run(120)
     assert not received[CHANNEL]
+    changed = PeerInfo(far[0].name.octets, far[0].uid, 2)
+    hub.core.directory.on_broadcast(far[0].name, Record.of(changed).encoded, net.now)
+    before = late.bytes_received
+    late.core.directory.compare(net.now)
+    late.sync()
+    net.run(0.05)
+    assert late.mesh.peer_info(far[0].name) == changed
+    assert late.bytes_received - before < 2000, "a repair sends one bucket, not all records"
 
 
 def test_hosts_name_the_peers_with_another_prefix_or_none() -> None:

@@ -74,3 +74,23 @@ def test_two_addresses_of_one_peer_leave_its_connection_alone() -> None:
     net.run(600)
     assert len(site.seen(events.ConnectionAdded)) <= 8
     assert net.pairs() == {frozenset({1, 2}): 1}
+
+
+@pytest.mark.parametrize("after_s", [0.0, 1.0], ids=["before the dial", "during the probe"])
+def test_the_last_bytes_of_a_dead_process_are_no_second_router(after_s: float) -> None:
+    net = Net()
+    one, dead = net.add(1), net.add(2)
+    dead.connect(1)
+    net.run(10)
+    (theirs,), (ours,) = dead.links, one.links
+    dead.core.send_unicast("last", one.name, b"words", net.now)
+    last = dead.core.bytes_to_send(theirs, net.now)
+    again = net.add(2, unnoticed=True)
+    again.connect(1)
+    net.run(after_s)
+    one.core.receive(ours, last, net.now)
+    one.sync()
+    net.run(8)
+    assert not one.seen(events.DuplicateNameSeen)
+    assert not again.seen(events.NameCollision)
+    assert net.agree()

@@ -388,6 +388,7 @@ class MeshService:
                 self._gone(event)
             case events.ConnectionEstablished():
                 self._established.set()
+                self._recent.admitted(event.peer, self.node.neighbour_address(event.peer))
                 log.info("connection established", extra=_of(event.conn, event.peer))
                 self.signals.duplicate_name.emit(False)
             case events.OverlayControl():
@@ -446,14 +447,17 @@ class MeshService:
             self._refused_name = f"--name: {text}; give this host another name"
         if event.refused_by:
             self.signals.duplicate_name.emit(True)
-        self._warn(WarningCode.NAME_COLLISION, text, "give one of them another --name")
+        warning = NodeWarning(WarningCode.NAME_COLLISION, text, "give one of them another --name")
+        refuser = event.refused_by and host_of(event.refused_by)
+        self._recent.add_refusal(warning, None, refuser, self.node.now())
         log.error("name collision", extra=kv(peer=who, addr=event.addr or None))
 
     def _duplicate_name_seen(self, event: events.DuplicateNameSeen) -> None:
         hosts = sorted({host_of(addr) for addr in event.addrs})
         where = " and ".join(hosts)
         text = f"routers at {where} share the name {event.peer}"
-        self._warn(WarningCode.NAME_COLLISION, text, "give one another --name")
+        warning = NodeWarning(WarningCode.NAME_COLLISION, text, "give one another --name")
+        self._recent.add_refusal(warning, event.peer, host_of(event.addrs[1]), self.node.now())
         log.error("two other routers share a name", extra=kv(peer=event.peer, addrs=where))
 
     def _limit_reached(self, host: str, limit: int) -> None:

@@ -48,12 +48,29 @@ class RecentWarnings:
         self._refused: dict[str, float] = {}
         self._others_at: float | None = None
         self._limited: dict[str, float] = {}
+        #: The connection whose refusal has caused a warning: its peer if known, and its host.
+        self._causes: dict[NodeWarning, tuple[PeerName | None, str]] = {}
 
     def add(self, warning: NodeWarning, now: float) -> None:
         """Show a warning from now on, or for longer."""
         self._added = _fresh(self._added, now)
         if warning in self._added or len(self._added) < WARNINGS_MAX:
             self._added[warning] = now
+
+    def add_refusal(
+        self, warning: NodeWarning, peer: PeerName | None, host: str, now: float
+    ) -> None:
+        """Show a warning about a refused connection, at most until :meth:`admitted`."""
+        self.add(warning, now)
+        causes = self._causes | {warning: (peer, host)}
+        self._causes = {each: cause for each, cause in causes.items() if each in self._added}
+
+    def admitted(self, peer: PeerName, host: str) -> None:
+        """End the warnings about refusals of a connection that is now established."""
+        for warning, cause in list(self._causes.items()):
+            if host and cause in ((peer, host), (None, host)):
+                del self._causes[warning]
+                self._added.pop(warning, None)
 
     def refused(self, address: str, now: float) -> bool:
         """Note a peer at ``address`` without our password; return True if it was not listed yet."""

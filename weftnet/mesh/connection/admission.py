@@ -4,7 +4,8 @@ Duplicates. When two peers dial each other at once there are two connections for
 ends keep the one with the lower UID. Minutes later this rule would be wrong: the peer has lost the
 connection that we still have, or was restarted, or is another router with the same name. So before
 a new connection is refused, the old one has to respond to a heartbeat. The response is the kernel's
-acknowledgement, which every peer gives. If none comes in time, the new connection stays.
+acknowledgement, which every peer gives. If none comes in time, the new connection stays. Received
+data is no response: a kernel retransmits the last bytes of a process that has died.
 
 The limit. At the limit, a new peer first learns which other peers it can connect to: it is a guest
 for a short time and gets the topology, while its own messages are ignored. If it comes back and no
@@ -34,7 +35,7 @@ from weftnet.mesh.endpoints import host_of, subscriber_of
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 
-#: A connection that received something within this time counts as alive without a heartbeat.
+#: Within this time after a message, a second connection of the same process is a simultaneous dial.
 RECENT_S: Final = 1.0
 #: Time for an old connection to respond; enough for retransmissions.
 PROBE_TIMEOUT_S: Final = 3.0
@@ -84,7 +85,8 @@ class Admission:
         result = self._local.compare(new)
         is_duplicate = not new.is_of_same_process(existing)
         if is_duplicate or result.refused is not None:
-            if now > existing.alive_at + RECENT_S:
+            is_simultaneous = not is_duplicate and now <= existing.alive_at + RECENT_S
+            if not is_simultaneous and existing.probed_at < new.opened_at:
                 return Decision(probe=existing)
             if is_duplicate:
                 text = f"another router, at {existing.addr}, has the name {new.peer}"

@@ -123,6 +123,8 @@ class Connection:
         self.received_at: float | None = None
         #: Time of the last sign that the other end still has this connection.
         self.alive_at = now
+        #: Time at which the other end last acknowledged a probe.
+        self.probed_at = -math.inf
         #: While the connection is pending: the time at which its datagrams count as lost.
         self.silent_at = math.inf
         self._end_at: tuple[float, Closure] | None = None
@@ -318,7 +320,7 @@ class Connection:
     def cancel_end(self, now: float) -> None:
         """Cancel a scheduled end, since the other end is alive."""
         self._end_at = None
-        self.alive_at = now
+        self.alive_at = self.probed_at = now
 
     def check_time(self, now: float) -> Closure | None:
         """Queue the messages that are due; return a reason if the connection has to be closed."""

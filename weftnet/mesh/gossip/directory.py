@@ -1,10 +1,9 @@
 """The owner of the channel ``WeftPeers``: one record for each peer. Sans-IO.
 
-Old routers pass the channel's messages on but keep none, so there is no periodic gossip, and an
-idle network sends nothing:
+Old routers pass the channel's messages on but keep none, so it has only broadcasts and unicasts:
 
-- A node broadcasts its record when that changes, and repeats it a few times, since broadcasts are
-  lost while routes change.
+- A node broadcasts its record when that changes.
+- Broadcasts are lost while routes change. So nodes compare digests afterwards, and periodically.
 - A node that lacks many records asks the nearest peers for all, until one responds.
 - A node that lacks few asks their owners. A peer that never responds is an old router.
 
@@ -15,12 +14,14 @@ docs/protocol/mesh.md#peer-information.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
 
 from weftnet.base.names import PeerName
+from weftnet.mesh.gossip.digests import Digests
 from weftnet.mesh.gossip.gossip import Blobs, GossipData
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.gossip.peer_info import (
@@ -32,12 +33,18 @@ from weftnet.mesh.gossip.peer_info import (
     Record,
 )
 from weftnet.mesh.timers import CoreTimers, Due, RateLimits
+from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import DEFERRAL_S, RouteTable
 
-#: Times after a change at which our record is broadcast. The last is after the read time-out of
-#: any connection that may have swallowed the others.
-BROADCASTS_S: Final = (0.0, 2.0, 15.0, 75.0)
+#: Time after which all peers have routes for the broadcasts of a node that has joined.
+JOINED_S: Final = 2.0
+#: Pauses before digests are compared: after new routes, and after a repair.
+COMPARE_S: Final = 1.0
+SPREAD_S: Final = 0.1
+#: Time for which a changed record is repeated to releases without digests. It includes a round of
+#: gossip after the read time-out of any connection that may have swallowed the broadcast.
+REPEAT_S: Final = 95.0
 #: Pauses before the requests to a peer without a record, and before it counts as an old router.
 #: The first leaves time for its broadcasts.
 PATIENCE_S: Final = (3.0, 3.0, 6.0, 3.0)
@@ -69,12 +76,14 @@ class _Missing(msgspec.Struct):
 class Directory:
     """The records of all peers. ``on_change`` is called with the time after any has changed.
 
-    Until :meth:`describe` is called the node has no record, and only forwards the channel.
+    The list of old routers counts as a record for that. Until :meth:`describe` is called the node
+    has no record, and only forwards the channel.
     """
 
     def __init__(
         self,
         peers: Peers,
+        local: LocalPeer,
         routes: RouteTable,
         gossip: GossipRouter,
         timers: CoreTimers,
@@ -96,8 +105,11 @@ class Directory:
         #: Peers that wait for a response → True if for all records.
         self._askers: dict[PeerName, bool] = {}
         self._limits = RateLimits(burst=3, interval_s=10.0, sources_max=EARLY_MAX)
-        self._broadcasts: list[float] = []
-        self._announced = False
+        self._digests = Digests(peers, local, gossip, self.records)
+        self._peer_count = 1
+        self._broadcast_at = self._joined_at = self._compare_at = math.inf
+        self._repeat_until = -math.inf
+        self._was_repaired = False
 
     def describe(self, now: float, **fields: Any) -> None:
         """Set fields of our record; the first call comes before the first connection.
@@ -106,7 +118,8 @@ class Directory:
             ValueError: other nodes would not accept the record.
         """
         ourself = self._peers.ourself
-        info = PeerInfo(ourself.name.octets, ourself.uid, 0) if self.own is None else self.own.info
+        first = PeerInfo(ourself.name.octets, ourself.uid, 0, digests=True)
+        info = first if self.own is None else self.own.info
         changed = msgspec.structs.replace(info, **fields)
         if self.own is not None and changed == info:
             return
@@ -116,7 +129,7 @@ class Directory:
         if self.own is None:
             self._gossip.register(CHANNEL, self)
         self.own = record
-        self._announced = False
+        self._digests.hashed.set(record.name, record)
         self._announce(now)
         self._on_change(now)
 
@@ -131,6 +144,7 @@ class Directory:
         stale = [name for name, each in self.records.items() if not self._is_current(each)]
         for name in stale:
             del self.records[name]
+            self._digests.hashed.set(name, None)
         for record in [each for each in self._early.values() if self._is_current(each)]:
             self._store(self._early.pop(record.name), now)
         before, self._missing = self._missing, {}
@@ -144,10 +158,36 @@ class Directory:
                 self._missing[peer.name] = known
         if fresh >= _MANY or (fresh and not self.records):
             self._width = 1
-        self._announce(now)
+        self._follow_routes(now)
         self._schedule(now)
-        if self._note_old_neighbours() or stale:
+        old_gone = any(
+            each.is_old and self._missing.get(name) is not each for name, each in before.items()
+        )
+        if self._note_old_neighbours() or stale or old_gone:
             self._on_change(now)
+
+    def _follow_routes(self, now: float) -> None:
+        """Schedule a comparison, and the broadcasts of a node that was alone."""
+        before, self._peer_count = self._peer_count, len(self._peers)
+        has_grown = self._peer_count > before
+        if has_grown and before == 1:
+            self._announce(now)
+            self._joined_at = now + JOINED_S
+        if self._compare_at == math.inf:
+            # a new peer's broadcast costs less than a repair at every node
+            self._compare_at = now + COMPARE_S + (JOINED_S if has_grown else 0.0)
+
+    def compare(self, now: float) -> None:
+        """Compare digests with other nodes; the core calls this in each round of gossip."""
+        if self.own is None:
+            return
+        if self.own.info.digests:
+            self._digests.compare(now, with_all=self._was_repaired)
+        self._was_repaired = False
+        if now < self._repeat_until and not all(
+            each.info.digests for each in self.records.values()
+        ):
+            self._gossip.broadcast(CHANNEL, Blobs((self.own.encoded,)))
 
     def _note_old_neighbours(self) -> bool:
         """Update whether an old router is our neighbour; return True if that has changed."""
@@ -159,12 +199,17 @@ class Directory:
         return peers.next_to_old_router != before
 
     def timeout(self, now: float) -> None:
-        """Send the broadcast, the responses and the requests that are due."""
+        """Send the broadcast, the digest, the responses and the requests that are due."""
         if self.own is None:
             return
-        if self._broadcasts and self._broadcasts[0] <= now:
-            self._broadcasts = [at for at in self._broadcasts if at > now]
+        if now >= self._joined_at:
+            self._broadcast_at, self._joined_at = now, math.inf
+        if now >= self._broadcast_at:
+            self._broadcast_at = math.inf
             self._gossip.broadcast(CHANNEL, Blobs((self.own.encoded,)))
+        if now >= self._compare_at:
+            self._compare_at = math.inf
+            self.compare(now)
         if now >= self._round_at:
             self._round_at = now + ROUND_S
             self._respond(self.own, now)
@@ -181,9 +226,14 @@ class Directory:
         if (message := Message.decode(data)) is None:
             return
         for raw in message.records:
-            if (record := Record.decode(bytes(raw))) is not None:
-                self._store(record, now)
-        if not message.ask:
+            record = Record.decode(bytes(raw))
+            if record is not None and self._store(record, now) and message.repair:
+                self._was_repaired = True
+                self._compare_at = min(self._compare_at, now + SPREAD_S)
+                self._timers.set_by(Due.DIRECTORY, self._compare_at)
+        if message.digest or message.buckets:
+            self._digests.respond(source, message, now)
+        elif not message.ask:
             self._width = 0 if message.all else self._width
         elif source in self._peers and self._limits.allow(str(source), now):
             self._askers[source] = message.all or self._askers.get(source, False)
@@ -210,31 +260,31 @@ class Directory:
         peer = self._peers.get(record.name)
         return peer is not None and peer.uid == record.info.uid
 
-    def _store(self, record: Record, now: float) -> None:
+    def _store(self, record: Record, now: float) -> bool:
+        """Keep a record unless it is known; return True if it counts from now on."""
         name, info = record.name, record.info
         if name == self._peers.ourself.name:
-            return
+            return False
         table = self.records if self._is_current(record) else self._early
         known = table.get(name)
         if known is not None and known.info.uid == info.uid and known.info.number >= info.number:
-            return
+            return False
         table[name] = record
         if table is self.records:
+            self._digests.hashed.set(name, record)
             if self._missing.pop(name, None) is not None and self._peers.next_to_old_router:
                 self._note_old_neighbours()
             self._on_change(now)
         elif len(table) > EARLY_MAX:
             del table[next(iter(table))]
+        return table is self.records
 
     # --- sending ---------------------------------------------------------------------------------
 
     def _announce(self, now: float) -> None:
-        """Schedule the broadcasts of a record that no peer has had yet."""
-        if len(self._peers) == 1:
-            self._announced = False
-        elif not self._announced:
-            self._announced = True
-            self._broadcasts = [now + delay_s for delay_s in BROADCASTS_S]
+        """Schedule the broadcast of a record that no peer has had yet."""
+        if self._peer_count > 1:
+            self._broadcast_at, self._repeat_until = now, now + REPEAT_S
             self._timers.set_by(Due.DIRECTORY, now)
 
     def _schedule(self, now: float) -> None:
@@ -245,8 +295,9 @@ class Directory:
         ]
         times += [now] if self._askers else []
         rounds = [max(min(times), self._round_at)] if times else []
-        if due := [*rounds, *self._broadcasts]:
-            self._timers.set_by(Due.DIRECTORY, min(due))
+        due = min(*rounds, self._broadcast_at, self._joined_at, self._compare_at)
+        if due < math.inf:
+            self._timers.set_by(Due.DIRECTORY, due)
 
     def _respond(self, own: Record, now: float) -> None:
         with_all = 0

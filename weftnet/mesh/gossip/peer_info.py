@@ -47,6 +47,8 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     #: For these two see docs/protocol/floods.md#messages.
     groups: bytes | None = None
     lan: bool = False
+    #: The peer repairs records by comparing digests.
+    digests: bool = False
 
     @property
     def ips(self) -> tuple[str, ...]:
@@ -88,12 +90,16 @@ class Record(NamedTuple):
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     """A unicast. ``ask`` requests the receiver's record, or with ``all`` every one that it has.
 
-    Without ``ask``, ``all`` marks the response to such a request.
+    Without ``ask``, ``all`` marks the response to such a request. ``digest``, ``buckets`` and
+    ``repair`` are the steps of a comparison (:mod:`weftnet.mesh.gossip.digests`).
     """
 
     records: Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(max_length=RECORDS_MAX)] = ()
     ask: bool = False
     all: bool = False
+    digest: bytes = b""
+    buckets: bytes = b""
+    repair: bool = False
 
     def encode(self) -> bytes:
         """Encode the message."""
