@@ -27,22 +27,24 @@ OLD_ROUTER: Final = "3a27b9a"
 WITHOUT_RENEWAL: Final = "133686b"
 
 
-async def built(commit: str) -> Path:
+async def built(commit: str, *, optimised: bool = False) -> Path:
     """Return the tree of a commit with its C module; skip the test without git or the history."""
-    if not _is_in_history(commit):
+    if not is_in_history(commit):
         pytest.skip(f"needs git, and a clone that has the commit {commit}")
-    key = f"{commit} {sys.version} {cffi.__version__}"
-    return await anyio.to_thread.run_sync(cached, "release", key, partial(_build, commit))
+    key = f"{commit} {sys.version} {cffi.__version__}" + " optimised" * optimised
+    # no test measures an old router's speed, and optimising takes most of the build's time
+    build = partial(_build, commit, {} if optimised else {"CFLAGS": "-O0 -g0"})
+    return await anyio.to_thread.run_sync(cached, "release", key, build)
 
 
-def _is_in_history(commit: str) -> bool:
+def is_in_history(commit: str) -> bool:
+    """Return whether this checkout can build a commit."""
     argv = [*GIT, "cat-file", "-e", f"{commit}^{{commit}}"]
     return IS_CLONE and subprocess.run(argv, capture_output=True, check=False).returncode == 0
 
 
-def _build(commit: str, tree: Path) -> None:
+def _build(commit: str, flags: dict[str, str], tree: Path) -> None:
     archive = subprocess.check_output([*GIT, "archive", commit])
     subprocess.run(["tar", "-xC", tree], input=archive, check=True)
-    # no test measures an old router's speed, and optimising takes most of the build's time
-    environment = {**os.environ, "CFLAGS": "-O0 -g0", "WEFT_SANITIZE": "", "WEFT_WERROR": ""}
+    environment = {**os.environ, **flags, "WEFT_SANITIZE": "", "WEFT_WERROR": ""}
     subprocess.run([sys.executable, "native/build.py"], cwd=tree, env=environment, check=True)

@@ -43,6 +43,22 @@ class ThinCost(msgspec.Struct, frozen=True):
     changes: Changes
 
 
+class JoinCost(msgspec.Struct, frozen=True):
+    """The CPU time of the average bystander for each join and leave, and its load when idle."""
+
+    join_ms: list[float]
+    leave_ms: list[float]
+    idle_percent: float
+
+
+class Joins(msgspec.Struct, frozen=True):
+    """The costs in a full mesh of real ``nodes``; ``reference`` is None without git history."""
+
+    nodes: int
+    ours: JoinCost
+    reference: JoinCost | None
+
+
 class Stable(msgspec.Struct, frozen=True):
     """The cost of a stable full mesh for one router. ``received`` is the neighbours' gossip."""
 

@@ -1,0 +1,152 @@
+"""The CPU time that a join and a leave cost each other node of a full mesh of real nodes.
+
+    python -m bench.mesh.join [NODES]       one JSON object, then the figures
+
+The same is measured for a reference commit, which is built from the repository's history. Nodes have
+default options. A cost is the CPU time of control and router, less what they use when idle.
+"""
+
+from __future__ import annotations
+
+import statistics
+import sys
+from collections.abc import Awaitable, Sequence
+from pathlib import Path
+from typing import Final
+
+import anyio
+import msgspec
+
+from bench.mesh.result import JoinCost, Joins
+from bench.system import usage
+from tests import releases
+from weftnet.base.errors import WeftError
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S
+
+REFERENCE: Final = "133686b"
+NODES: Final = 50
+ROUNDS: Final = 3
+#: Nodes that start together while the mesh grows. More would overload two cores.
+_BATCH: Final = 4
+#: A change is over when the average node has used less than this share of a core for so long.
+_QUIET_SHARE: Final = 0.02
+_QUIET_S: Final = 4.0
+_TIMEOUT_S: Final = 180.0
+
+
+class _Bystanders:
+    """The processes of the nodes that stay while others join and leave."""
+
+    def __init__(self) -> None:
+        self._pids: list[int] = []
+        self._nodes = 0
+        self._idle_share = 0.0
+
+    def add(self, host: Host) -> None:
+        """Count a running node from now on."""
+        self._pids += (*host.pids("control"), *host.pids("router"))
+        self._nodes += 1
+
+    def _cpu_s(self) -> float:
+        return usage.usage(self._pids).cpu_ns / 1e9 / self._nodes
+
+    async def _share(self, seconds: float) -> float:
+        before, began = self._cpu_s(), anyio.current_time()
+        await anyio.sleep(seconds)
+        return (self._cpu_s() - before) / (anyio.current_time() - began)
+
+    async def settle(self) -> None:
+        """Wait until the nodes are quiet. Raises WeftError if they stay busy."""
+        for _ in range(int(_TIMEOUT_S / _QUIET_S)):
+            if await self._share(_QUIET_S) < _QUIET_SHARE:
+                return
+        raise WeftError(f"{self._nodes} nodes keep this machine busy; measure a smaller mesh")
+
+    async def measure_idle(self) -> float:
+        """Return the share of a core that the average node uses when idle."""
+        await self.settle()
+        self._idle_share = await self._share(GOSSIP_INTERVAL_S)
+        return self._idle_share
+
+    async def cost_ms(self, change: Awaitable[object]) -> float:
+        """Return what a change and all that follows it cost the average node."""
+        before, began = self._cpu_s(), anyio.current_time()
+        await change
+        await anyio.sleep(_QUIET_S)
+        await self.settle()
+        idle_s = self._idle_share * (anyio.current_time() - began)
+        return round(1000 * (self._cpu_s() - before - idle_s), 2)
+
+
+def _pin_neighbours(hosts: Sequence[Host]) -> None:
+    """Make ARP entries permanent: all namespaces share one limit of 1,024 learned ones."""
+    macs = {host.address: host.read(f"/sys/class/net/{host.uplink}/address") for host in hosts}
+    for host in hosts:
+        host.ip(*(f"neigh replace {ip} lladdr {mac} dev {host.uplink}" for ip, mac in macs.items()))
+
+
+async def _join(lab: Lab, *hosts: Host) -> None:
+    """Start the next hosts, and wait until they are connected to all that run."""
+    for host in hosts:
+        await host.start_weft(peers=lab.targets(host), ready_timeout_s=_TIMEOUT_S)
+    for host in hosts:
+        await host.wait_established(hosts[-1].index - 1, _TIMEOUT_S)
+
+
+async def _measure_code(nodes: int, code: Path | None) -> JoinCost:
+    async with Lab(nodes, containers=0) as lab:
+        _pin_neighbours(lab.hosts)
+        for host in lab.hosts:
+            host.code = code
+        (first, *staying), changing = lab.hosts[:-ROUNDS], lab.hosts[-ROUNDS:]
+        bystanders = _Bystanders()
+        await _join(lab, first)
+        await first.ask_weft("prime")
+        bystanders.add(first)
+        for start in range(0, len(staying), _BATCH):
+            batch = staying[start : start + _BATCH]
+            await _join(lab, *batch)
+            for host in batch:
+                bystanders.add(host)
+            await bystanders.settle()
+        idle = await bystanders.measure_idle()
+        joins = [await bystanders.cost_ms(_join(lab, host)) for host in changing]
+        await lab.converged(timeout_s=_TIMEOUT_S)  # work that was left undone is no saving
+        leaves = [await bystanders.cost_ms(host.stop_weft()) for host in changing]
+        return JoinCost(joins, leaves, round(100 * idle, 3))
+
+
+async def measure(nodes: int = NODES) -> Joins:
+    """Measure the last joins of a mesh that grows to ``nodes``, and the leaves of the same nodes.
+
+    Raises:
+        WeftError: the lab does not work, or the machine cannot run so many nodes.
+    """
+    if nodes <= ROUNDS:
+        raise WeftError(f"{nodes} nodes leave no bystander; give more than {ROUNDS}")
+    ours = await _measure_code(nodes, None)
+    if not releases.is_in_history(REFERENCE):
+        reason = f"it needs git, and a clone that has the commit {REFERENCE}"
+        print(f"join_cpu_over_{REFERENCE} is not measured: {reason}", file=sys.stderr)
+        return Joins(nodes, ours, None)
+    code = await releases.built(REFERENCE, optimised=True)
+    return Joins(nodes, ours, await _measure_code(nodes, code))
+
+
+def rounds(result: Joins) -> dict[str, list[float]]:
+    """Return the values of each figure by round; the figure is their median."""
+    ours = result.ours
+    found = {"join_cpu_ms": ours.join_ms, "leave_cpu_ms": ours.leave_ms}
+    if result.reference is not None:
+        theirs = statistics.median(result.reference.join_ms)
+        found[f"join_cpu_over_{REFERENCE}"] = [each / theirs for each in ours.join_ms]
+    return found
+
+
+if __name__ == "__main__":
+    _result = anyio.run(measure, int(sys.argv[1]) if sys.argv[1:] else NODES)
+    print(msgspec.json.encode(_result).decode())
+    for _key, _values in rounds(_result).items():
+        print(f"{_key} {statistics.median(_values):.2f}")
