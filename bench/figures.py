@@ -19,6 +19,7 @@ from bench.dns.run import DnsResult
 from bench.docker.run import DockerResult
 from bench.ipam.run import IpamResult
 from bench.kubernetes.run import KubernetesResult
+from bench.mesh import join
 from bench.mesh.result import MeshResult
 from bench.policy.export import ExportResult
 from bench.policy.run import PolicyResult
@@ -212,6 +213,7 @@ def add_mesh(figures: Figures, result: MeshResult) -> None:
         "relay_failover_ms": list(map(max, failover.dead_relay_ms, failover.hung_relay_ms)),
         "udp_failover_ms": failover.udp_cut_ms,
         "relay_upgrade_gap_ms": failover.upgrade_gap_ms,
+        **join.rounds(result.joins),
     }
     for cost in result.node:
         suffix = "" if cost.gossip == "part" else f"_{cost.gossip}"

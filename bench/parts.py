@@ -48,7 +48,7 @@ from bench.ipam.run import IpamResult
 from bench.ipam.run import run as run_ipam
 from bench.kubernetes.run import KubernetesResult
 from bench.kubernetes.run import run as run_kubernetes
-from bench.mesh import direct_path, failover, node_cost, scale
+from bench.mesh import direct_path, failover, join, node_cost, scale
 from bench.mesh.result import MeshResult
 from bench.policy.export import ExportResult
 from bench.policy.export import run as run_export
@@ -105,9 +105,15 @@ def run_mesh() -> MeshResult:
     Raises:
         WeftError: the benchmark cannot run on this machine, or the lab failed.
     """
+    joins = anyio.run(join.measure)
     full, thin = anyio.run(node_cost.measure)
     return MeshResult(
-        full, thin, scale.measure(), anyio.run(direct_path.measure), anyio.run(failover.measure)
+        full,
+        thin,
+        scale.measure(),
+        anyio.run(direct_path.measure),
+        anyio.run(failover.measure),
+        joins,
     )
 
 

@@ -445,6 +445,12 @@ GOALS = (
         digits=1,
     ),
     Goal(
+        "join_cpu_over_133686b",
+        "CPU time of a node for a join in a full mesh of 50 ÷ that of commit 133686b",
+        reach=0.5,
+        at_least=False,
+    ),
+    Goal(
         "join_300_kb",
         "received by each of 300 peers when one joins",
         reach=60,

@@ -10,7 +10,7 @@ from typing import Final
 
 import anyio
 
-from weftnet.base.log import kv
+from weftnet.base.log import NICKNAMES, kv
 from weftnet.base.trigger import Notification
 from weftnet.contract.ipc import Delta, Snapshot
 from weftnet.crypto.sealed import Progress
@@ -77,14 +77,17 @@ class ControlState:
         3. Offer neighbours to the kernel, once their sleeve side matches the new state.
         """
         changed: set[bytes] = set()
+        peers = self._table.peers
         for state in states:
             self.fast.withdraw(state.connections)
             if self._paths is not None:
                 self._paths.withdraw(state.connections)
             changed |= self._table.swap(state, used)
+        if self._table.peers != peers:
+            NICKNAMES.update({name: peer.nick for name, peer in self._table.peers.items()})
         self._static_links.update(self._table.neighbours, changed)
         self._connections.update(whole=snapshot)
-        self.fast.offer()
+        self.fast.offer(changed)
         if self._packets is not None:
             self._packets.peers = self._table.peers_by_index()
         self._changed.notify_all()

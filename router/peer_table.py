@@ -180,7 +180,7 @@ class PeerTable:
         self, desired: RoutingState, retain: Iterable[bytes], now: float
     ) -> list[RoutingState]:
         """Return the states that lead to ``desired``, with lost connections to ``retain`` added."""
-        _check(desired)
+        _check(desired, self._desired)
         purge = bool(_overflow(self._applied, desired)) and self.deadline is not None
         before = self._desired if purge else self._applied
         if error := _overflow(before, desired):
@@ -324,7 +324,8 @@ def _overflow(before: RoutingState, after: RoutingState) -> str:
     return ""
 
 
-def _check(state: RoutingState) -> None:
+def _check(state: RoutingState, checked: RoutingState) -> None:
+    """Raise RemoteProtocolError if ``state`` is inconsistent; ``checked`` is an earlier one."""
     known, connections = state.known, state.connections
     if set(map(len, known)) - {6}:
         raise RemoteProtocolError("control link: a peer name is not 6 bytes")
@@ -332,8 +333,9 @@ def _check(state: RoutingState) -> None:
         raise RemoteProtocolError("control link: this peer is missing from the list of peers")
     if state.name in connections or not connections.keys() <= known.keys():
         raise RemoteProtocolError("control link: a connection to an unknown peer")
-    for connection in connections.values():
-        _check_connection(connection)
+    for name, connection in connections.items():
+        if connection is not checked.connections.get(name):
+            _check_connection(connection)
     if not all(
         (uni.dst in known and uni.via in connections) or uni.dst == state.name
         for uni in state.unicast

@@ -2,7 +2,7 @@
 
     python -m bench.mesh.join [NODES]       one JSON object, then the figures
 
-The same is measured for a reference commit, which is built from the repository's history. Nodes have
+The same is measured for a reference commit, which is built from the git history. Nodes have
 default options. A cost is the CPU time of control and router, less what they use when idle.
 """
 

@@ -102,3 +102,4 @@ class MeshResult(msgspec.Struct, frozen=True):
     scale: Scale
     direct_path_ms: list[float]
     failover: Failover
+    joins: Joins

@@ -261,7 +261,7 @@ class SleeveConnections:
             self._emit(OverlayMessage(name, sleeve.conn, HEARTBEAT_ACK))
         if (forwarder.addr, forwarder.port) != (connection.addr, connection.port):
             self._emit(RemoteAddress(name, sleeve.conn, forwarder.addr, forwarder.port))
-        self._emit(PathMtuChanged(name, forwarder.path.mtu, forwarder.path.kernel_bytes))
+        self._set_mtu(name, sleeve)
 
     # --- from the data path ----------------------------------------------------------------------
 
@@ -390,7 +390,9 @@ class SleeveConnections:
             case SetAddress(addr, port):
                 self._table.set_address(name, addr, port)
                 self._emit(RemoteAddress(name, sleeve.conn, addr, port))
-                log.info(
+                is_move = sleeve.forwarder.state is State.ESTABLISHED
+                log.log(
+                    logging.INFO if is_move else logging.DEBUG,
                     "neighbour's address learned",
                     extra=kv(peer=PeerName(name), addr=join_host_port(addr, port)),
                 )
@@ -400,7 +402,7 @@ class SleeveConnections:
                 self._read_kernel_mtu(name, sleeve, now)
             case Established():
                 self._unreached.pop(name, None)
-                log.info(
+                log.debug(
                     "neighbour receives datagrams", extra=kv(peer=PeerName(name), conn=sleeve.conn)
                 )
                 self._emit(OverlayEstablished(name, sleeve.conn))

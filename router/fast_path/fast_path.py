@@ -17,8 +17,10 @@ Ref: native/bpf/fast.bpf.c; docs/protocol/sleeve.md#fast-datapath.
 from __future__ import annotations
 
 import logging
+import socket
 import time
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
+from functools import partial
 
 import anyio
 import msgspec
@@ -29,11 +31,11 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.base.timers import TimerTask
-from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, ToControl
+from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer, ToControl
 from weftnet.contract.overlays import FAST, FAST_OFFER, FAST_SILENCE, VXLAN_PORT_STEP
 from weftnet.linux import tc
-from weftnet.linux.event_socket import watch_route_events
-from weftnet.linux.routes import ADDRESS_GROUP
+from weftnet.linux.event_socket import EventSocket, watch_route_events
+from weftnet.linux.routes import ADDRESS_GROUP, ROUTING_GROUPS
 from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath, Event
 from weftnet.native.fast import FastCounts, Vnis
@@ -96,7 +98,7 @@ class NoFastPath:
     def withdraw(self, connections: Mapping[bytes, Connection]) -> None:
         """Do nothing: the kernel has no neighbours."""
 
-    def offer(self) -> None:
+    def offer(self, changed: Iterable[bytes] | None = None) -> None:
         """Do nothing: the kernel takes no neighbours."""
 
     def counts(self, name: bytes) -> FastCounts:  # noqa: ARG002
@@ -132,8 +134,9 @@ class FastPath:
         self._emit = emit
         self._port = kernel.esp_manager.vxlan_port - VXLAN_PORT_STEP
         self._links: dict[bytes, _Entry] = {}
+        self._peers: Mapping[bytes, Peer] = {}
         self._short_ids: dict[int, bytes] = {}
-        #: The kernel's verdict on the path of each connection, renewed with the slow heartbeats.
+        #: The kernel's verdict on the path of each connection, until its routing changes.
         self._paths: dict[tuple[int, Direction], str] = {}
         self._timers = TimerTask(self._timeout)
         #: Peer index and addresses of each neighbour whose frames the kernel forwards unencrypted.
@@ -214,10 +217,19 @@ class FastPath:
         # Weave Net keeps the flows in its kernel until routes change, as with a new connection.
         self._emit(OverlayFailed(name, entry.connection.conn, reason))
 
-    def offer(self) -> None:
-        """Begin, update or end all links, to match the applied state."""
-        self._update_short_ids()
-        for name in dict.fromkeys((*self._links, *self._table.neighbours)):
+    def offer(self, changed: Iterable[bytes] | None = None) -> None:
+        """Begin, update or end links, to match the applied state.
+
+        ``changed`` limits that to these neighbours, and to those whose short ID has changed.
+        """
+        names = set(changed or ())
+        before, self._peers = self._peers, self._table.peers
+        if before != self._peers:
+            self._update_short_ids()
+            names.update(name for name, peer in self._peers.items() if before.get(name) != peer)
+        if changed is None or self._table.name in names:
+            names = {*self._links, *self._table.applied.connections}
+        for name in names:
             self._reconcile(name)
 
     def _reconcile(self, name: bytes) -> None:
@@ -343,14 +355,20 @@ class FastPath:
         """Send heartbeats and watch hooks, paths and IPsec, until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(pmtu_hints.watch, self._reprobe_paths)
-            groups = tc.GROUP | ADDRESS_GROUP
-            tasks.start_soon(watch_route_events, groups, self._check_host, SLOW_HEARTBEAT_S)
+            tasks.start_soon(self._watch_host)
             if self.kernel.esp_manager.ipsec is not None:
                 tasks.start_soon(self.kernel.esp_manager.watch, self.check_esp)
             await self._timers.run()
 
-    def _check_host(self) -> None:
-        """Restore the hooks, and check again which paths VXLAN may take."""
+    async def _watch_host(self) -> None:
+        groups = tc.GROUP | ADDRESS_GROUP
+        # routes may change all the time, so their events wait for the next check
+        with EventSocket(socket.NETLINK_ROUTE, groups | ROUTING_GROUPS) as routing:
+            self._paths.clear()
+            await watch_route_events(groups, partial(self._check_host, routing), SLOW_HEARTBEAT_S)
+
+    def _check_host(self, routing: EventSocket) -> None:
+        """Restore the hooks; after ``routing`` events, check again which paths VXLAN may take."""
         guarded = any(each.esp is not None for each in self._links.values())
         if self.kernel.check_hooks(guarded=guarded):
             for entry in self._links.values():
@@ -358,7 +376,9 @@ class FastPath:
                     entry.link.probe(time.monotonic())
         connections = self._table.applied.connections.values()
         self.kernel.esp_manager.remove_inherited(connections, time.monotonic())
-        self._paths.clear()
+        # a verdict on ESP also depends on the guards, which no event reports
+        valid = set() if any(routing.take(1)) else {one.conn for one in connections if not one.key}
+        self._paths = {key: verdict for key, verdict in self._paths.items() if key[0] in valid}
         self.offer()
 
     def _reprobe_paths(self, targets: Set[bytes]) -> None:

@@ -8,7 +8,10 @@ import logging
 
 import pytest
 
-from weftnet.base.log import UNLIMITED, RateLimiter, kv, setup
+from weftnet.base.log import NICKNAMES, UNLIMITED, Nicknames, RateLimiter, kv, setup
+from weftnet.base.names import PeerName
+
+PEER = PeerName.parse("7a::7a")
 
 
 def test_key_value_line() -> None:
@@ -84,3 +87,35 @@ def test_records_that_are_bounded_otherwise_all_pass() -> None:
     for number in range(100):
         logging.getLogger("x").info("one of many", extra=UNLIMITED | kv(number=number))
     assert out.getvalue().count("\n") == 100
+
+
+def _line(style: str, nick: str, **fields: object) -> str:
+    out = io.StringIO()
+    setup("info", style, out)
+    NICKNAMES.update({PEER.octets: nick})
+    logging.getLogger("x").info("message", extra=kv(**fields))
+    return out.getvalue()
+
+
+def test_peer_names_get_their_nickname_once_and_mac_addresses_none() -> None:
+    line = _line("kv", "db", peer=PEER, via=[PEER], reason=f"{PEER}: not {PEER}(db)", src=PEER)
+    named = f"{PEER}(db)"
+    assert line.endswith(f' peer={named} via={named} reason="{named}: not {named}" src={PEER}\n')
+    entry = json.loads(_line("json", "db", peer=PEER, via=PEER))
+    assert (entry["peer"], entry["nick"], entry["via"]) == (str(PEER), "db", named)
+
+
+def test_a_nickname_forges_no_line_and_no_field() -> None:
+    nick = 'a) err="x"\n\u2028\x1b'
+    assert _line("kv", nick, peer=PEER).endswith(f" message peer={PEER}(a__err__x____)\n")
+    assert len(_line("json", nick, peer=PEER).splitlines()) == 1
+
+
+def test_nicknames_outlast_their_peers_but_do_not_pile_up() -> None:
+    nicknames = Nicknames()
+    nicknames.update({PEER.octets: "db"})
+    nicknames.update({})
+    assert nicknames.of(str(PEER)) == "db"
+    for number in range(2000):
+        nicknames.update({number.to_bytes(6): "brief"})
+    assert not nicknames.of(str(PEER))

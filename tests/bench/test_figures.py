@@ -29,7 +29,17 @@ from bench.ipam.core import Merging
 from bench.ipam.disk import Disk
 from bench.ipam.full_range import FullRange
 from bench.ipam.run import IpamResult, Load
-from bench.mesh.result import Changes, Failover, MeshResult, NodeCost, Scale, Stable, ThinCost
+from bench.mesh.result import (
+    Changes,
+    Failover,
+    JoinCost,
+    Joins,
+    MeshResult,
+    NodeCost,
+    Scale,
+    Stable,
+    ThinCost,
+)
 from bench.startup.run import StartupResult
 from bench.targets import GOALS, Goal
 from bench.underlays.measure import KernelResult
@@ -137,7 +147,8 @@ def test_mesh_figures() -> None:
     changes = Changes([30.0, 90.0, 20.0], [5.0], 9.0)
     thin = [ThinCost(n, [0.2, 0.3, 1.0], [0.1], 15, 44, 4, changes) for n in (300, 1000, 5000)]
     failover = Failover([2100, 1900, 2000], [1800, 2400, 2200], [1700], [30, 90, 40], 0, 0)
-    add_mesh(figures, MeshResult(node, thin, scale, [300.0, 100.0, 200.0], failover))
+    joins = Joins(50, JoinCost([50, 90, 60], [40], 0.5), JoinCost([300, 200, 310], [250], 0.7))
+    add_mesh(figures, MeshResult(node, thin, scale, [300.0, 100.0, 200.0], failover, joins))
     expected = {
         "idle_1000_cpu_percent": 0.5,
         "idle_1000_kb_per_s": 15,
@@ -145,6 +156,7 @@ def test_mesh_figures() -> None:
         "change_5000_ms": 30,
         "topology_5000_mb": 44,
         "join_300_kb": 50,
+        "join_cpu_over_133686b": 0.2,
         "direct_path_ms": 200,
         "relay_failover_ms": 2200,
         "udp_failover_ms": 1700,

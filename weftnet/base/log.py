@@ -7,16 +7,22 @@
 or the same as one JSON object per line. Repeats of one message are rate-limited and counted: the
 next line that is written carries ``suppressed=n``. Never pass secrets as fields: they are not
 filtered out.
+
+The formatters add the nickname to each peer name, also inside a text: ``name(nick)``. In JSON the
+field ``peer`` stays a bare name, and ``nick`` is next to it.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import re
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, TextIO
+
+from weftnet.base.names import NICKNAME_LEN_MAX
 
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("kv", "json")
@@ -24,6 +30,45 @@ FORMATS: Final = ("kv", "json")
 _CHATTERING: Final = ("pyroute2", "asyncio", "httpcore")
 
 _FIELDS: Final = "weft_fields"
+#: Fields with MAC addresses. That of a bridge may equal its peer's name.
+_MAC_FIELDS: Final = ("mac", "src", "dst")
+_BARE_NAME: Final = re.compile(r"(?<![\w:])[0-9a-f]{2}(?::[0-9a-f]{2}){5}(?![\w(]|:\w)")
+_DEPARTED_MAX: Final = 1024
+
+
+class Nicknames:
+    """The nicknames of peers, by the octets of their names.
+
+    Those of departed peers stay for a while, since the last lines about a peer follow its removal.
+    """
+
+    def __init__(self) -> None:
+        self._known: dict[bytes, str] = {}
+
+    def update(self, current: Mapping[bytes, str]) -> None:
+        """Take the nicknames of all current peers."""
+        if len(self._known) > len(current) + _DEPARTED_MAX:
+            self._known = {}
+        self._known.update(each for each in current.items() if each[1])
+
+    def of(self, name: str) -> str:
+        """Return a peer's nickname, or "". The peer chose it, so all delimiters are replaced."""
+        if not _BARE_NAME.fullmatch(name):
+            return ""
+        nick = self._known.get(bytes.fromhex(name.replace(":", "")), "")[:NICKNAME_LEN_MAX]
+        return "".join(char if char.isprintable() and char not in ' "=()' else "_" for char in nick)
+
+    def add_to(self, text: str) -> str:
+        """Return the text with a nickname after each known peer name that lacks one."""
+        return _BARE_NAME.sub(self._with_nickname, text)
+
+    def _with_nickname(self, found: re.Match[str]) -> str:
+        nick = self.of(found[0])
+        return f"{found[0]}({nick})" if nick else found[0]
+
+
+#: The nicknames in this process's log.
+NICKNAMES: Final = Nicknames()
 
 
 def kv(**fields: object) -> dict[str, Any]:
@@ -50,8 +95,12 @@ def _origin(record: logging.LogRecord) -> str:
     return ".".join((package, *inside[-1:]))
 
 
-def _quoted(value: object) -> str:
-    text = str(value)
+def _text(key: str, value: object) -> str:
+    text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+    return text if key in _MAC_FIELDS else NICKNAMES.add_to(text)
+
+
+def _quoted(text: str) -> str:
     if text and text.isprintable() and not any(char in ' "=' for char in text):
         return text
     return json.dumps(text)
@@ -62,8 +111,11 @@ class KeyValueFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format the record as one line; a traceback, if any, follows on its own lines."""
-        parts = [_timestamp(record), f"{record.levelname:<7}", _origin(record), record.getMessage()]
-        parts += [f"{key}={_quoted(value)}" for key, value in _fields_of(record).items()]
+        message = NICKNAMES.add_to(record.getMessage())
+        parts = [_timestamp(record), f"{record.levelname:<7}", _origin(record), message]
+        parts += [
+            f"{key}={_quoted(_text(key, value))}" for key, value in _fields_of(record).items()
+        ]
         line = " ".join(parts)
         if record.exc_info:
             line += "\n" + self.formatException(record.exc_info)
@@ -79,10 +131,13 @@ class JsonFormatter(logging.Formatter):
             "time": _timestamp(record),
             "level": record.levelname,
             "logger": _origin(record),
-            "message": record.getMessage(),
+            "message": NICKNAMES.add_to(record.getMessage()),
         }
         for key, value in _fields_of(record).items():
-            entry[key] = value if isinstance(value, (bool, int, float)) else str(value)
+            if key == "peer" and (nick := NICKNAMES.of(str(value))):
+                entry |= {key: str(value), "nick": nick}
+            else:
+                entry[key] = value if isinstance(value, (bool, int, float)) else _text(key, value)
         if record.exc_info:
             entry["traceback"] = self.formatException(record.exc_info)
         return json.dumps(entry, ensure_ascii=False)

@@ -6,7 +6,15 @@ does so at the wrong moment. These two classes get the order right once.
 
 from __future__ import annotations
 
+import asyncio
+import math
+from typing import Final
+
 import anyio
+import anyio.lowlevel
+
+#: uvloop counts in milliseconds. A task that wakes before its deadline would spin until then.
+_RESOLUTION_S: Final = 0.001
 
 
 class Trigger:
@@ -14,40 +22,63 @@ class Trigger:
 
     A request is kept until the task waits, and many requests make one round. A request during a
     round makes another, since the round may have read the state before it changed.
+
+    Nearly every message and timer passes a trigger, so it uses the event loop's futures: an event
+    and a cancel scope for each round cost more than most rounds.
     """
 
     def __init__(self) -> None:
-        self._event = anyio.Event()
+        self._is_set = False
+        self._waiters: list[asyncio.Future[None]] = []
 
     def set(self) -> None:
         """Request a round."""
-        self._event.set()
+        self._is_set = True
+        for waiter in self._waiters:
+            _wake(waiter)
 
     def is_set(self) -> bool:
         """Return whether a round is requested."""
-        return self._event.is_set()
+        return self._is_set
 
     def clear(self) -> None:
         """Drop a pending request; the caller is about to read the state anyway."""
-        if self._event.is_set():
-            self._event = anyio.Event()
+        self._is_set = False
 
     async def wait(self, timeout_s: float | None = None, *, debounce_s: float = 0.0) -> bool:
         """Wait for a request and take it; return False if none came within ``timeout_s``.
 
         ``debounce_s`` is a pause after the request, in which further requests join it.
         """
-        if timeout_s is None:
-            await self._event.wait()
+        if self._is_set or (timeout_s is not None and timeout_s <= 0):
+            await anyio.lowlevel.checkpoint()
         else:
-            with anyio.move_on_after(timeout_s):
-                await self._event.wait()
-        if not self._event.is_set():
+            await self._sleep(math.inf if timeout_s is None else timeout_s)
+        if not self._is_set:
             return False
         if debounce_s:
             await anyio.sleep(debounce_s)
         self.clear()
         return True
+
+    async def _sleep(self, seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[None] = loop.create_future()
+        self._waiters.append(waiter)
+        timer = None
+        if seconds < math.inf:
+            timer = loop.call_later(seconds + _RESOLUTION_S, _wake, waiter)
+        try:
+            await waiter
+        finally:
+            self._waiters.remove(waiter)
+            if timer is not None:
+                timer.cancel()
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 class Notification:

@@ -16,6 +16,9 @@ from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The netlink groups with changes of the host's IPv4 and IPv6 addresses.
 ADDRESS_GROUP: Final = 0x10 | 0x100
+#: The other groups whose events may change a lookup: links, routes and rules of both families, and
+#: next hops.
+ROUTING_GROUPS: Final = 0x1 | 0x40 | 0x80 | 0x400 | 1 << 18 | 1 << 31
 #: rtmsg: family, prefix lengths of destination and source, type.
 _HEAD: Final = struct.Struct("=BBB4xB4x")
 _RTA_DST, _RTA_SRC, _RTA_OIF, _RTA_PREFSRC = 1, 2, 4, 7

@@ -56,6 +56,7 @@ from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.gossip.directory import Directory
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper
 from weftnet.mesh.gossip.gossip_router import GossipRouter
+from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.outgoing import OutgoingConnections
 from weftnet.mesh.targets import SILENT_S
@@ -256,7 +257,9 @@ class MeshCore:
             connection.silent_at = math.inf
             self.dialer.choice.established(connection.addr)
             self.address_cache.connected(connection.peer.name, self._dialable(connection))
-            self._events.append(events.ConnectionEstablished(ident, connection.peer.name))
+            self._events.append(
+                events.ConnectionEstablished(ident, connection.peer.name, connection.addr)
+            )
             self._changes.recalculate_soon(now)
             self._changes.update_soon(now)
             if self.thin.is_thin:
@@ -557,7 +560,13 @@ class MeshCore:
         notice = b""
         if peer is not None and policy.notify:
             notice = CloseNotice.of(closure).encode(self.options.name, peer.name)
-        self._events.append(events.Close(ident, closure.text, connection.final_bytes(notice)))
+        is_notable = not (
+            connection.registered
+            or closure.is_redundant
+            or self.dialer.failed_before(connection.target, closure.text)
+        )
+        final_bytes = connection.final_bytes(notice)
+        self._events.append(events.Close(ident, closure.text, final_bytes, is_notable))
         if ident in self._undecided.values():
             self._timers.set(Due.DECIDE, now)
         if peer is not None:
@@ -602,6 +611,8 @@ class MeshCore:
                 self._timers.set(Due.GOSSIP, now + GOSSIP_INTERVAL_S)
             elif key is Due.UPDATE:
                 self._changes.send_update()
+            elif key is Due.BACKUP:
+                self.gossip.send_backups()
             elif key is Due.COLLECT:
                 self._changes.collect(now)
             elif key is Due.ROUTES:
@@ -615,6 +626,8 @@ class MeshCore:
                 self._decide(now)
             else:
                 self._choose_connections(now)
+        if self.gossip.topology.has_backups:
+            self._timers.set_by(Due.BACKUP, now + BACKUP_DELAY_S)
 
     def _choose_connections(self, now: float) -> None:
         """Dial the targets that are due, and close what a thin mesh does not need."""

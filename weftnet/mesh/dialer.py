@@ -258,6 +258,11 @@ class Dialer:
             self._try_later(target, now, most_s)
             self._look_up_again(addr)
 
+    def failed_before(self, addr: str | None, reason: str) -> bool:
+        """Return whether the previous attempt at an address failed for the same reason."""
+        target = self.targets.get(addr or "")
+        return target is not None and target.last_error == reason
+
     def answered(self, addr: str) -> bool:
         """Record that a dial has succeeded; return False if the other family was faster."""
         if (target := self.targets.get(addr)) is None:

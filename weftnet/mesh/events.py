@@ -47,6 +47,8 @@ class Close:
     conn: int
     reason: str
     final_bytes: bytes = field(default=b"", repr=False)
+    #: True for a refusal or a failed handshake that no other event, and no earlier one, reports.
+    is_notable: bool = False
 
 
 @dataclass(slots=True, frozen=True)
@@ -83,6 +85,7 @@ class ConnectionEstablished(msgspec.Struct, frozen=True):
 
     conn: int
     peer: PeerName
+    addr: str = ""
 
 
 class ConnectionGone(msgspec.Struct, frozen=True):

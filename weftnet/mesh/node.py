@@ -147,7 +147,7 @@ class MeshNode(Mesh):
                     self._act(event)
         finally:
             self._processing = False
-        if any(self._writable()):
+        if not self._to_write.is_set() and any(self._writable()):
             self._to_write.set()
         deadline = self._core.next_deadline()
         if deadline is not None and deadline < self._wakes_at:
@@ -171,7 +171,8 @@ class MeshNode(Mesh):
                 before = link.written()  # the heartbeat is not written yet
                 self._tasks.start_soon(self._await_ack, event.conn, link, before)
         elif isinstance(event, events.Close):
-            log.info("connection closed", extra=kv(conn=event.conn, reason=event.reason))
+            level = logging.INFO if event.is_notable else logging.DEBUG
+            log.log(level, "connection closed", extra=kv(conn=event.conn, reason=event.reason))
             if (link := self._links.pop(event.conn, None)) is not None:
                 link.close(event.final_bytes)
         elif self._handler is not None:
@@ -238,7 +239,10 @@ class MeshNode(Mesh):
             except OSError as err:
                 reason = error_text(err)
         if raw is None:
-            log.info("dial failed", extra=kv(addr=event.addr, reason=reason))
+            # a peer behind NAT is dialled for ever, although nothing is wrong
+            is_repeat = self._core.dialer.failed_before(event.addr, reason)
+            level = logging.DEBUG if is_repeat else logging.INFO
+            log.log(level, "dial failed", extra=kv(addr=event.addr, reason=reason))
             self._core.dial_failed(event.conn, reason, self.now())
             self._flush()
             return

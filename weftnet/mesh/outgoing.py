@@ -26,6 +26,7 @@ from weftnet.mesh.topology.routes import DEFERRAL_S
 
 #: Interval between lookups of a name that has no usable address yet.
 LOOK_UP_AGAIN_S: Final = 5.0
+_FEW_CONNECTIONS: Final = 8
 
 
 class OutgoingConnections:
@@ -127,7 +128,8 @@ class OutgoingConnections:
 
     def peers_changed(self, now: float) -> None:
         """Schedule :meth:`evaluate` after gossip; in a large mesh once for many messages."""
-        self._timers.set_by(Due.DIAL, now + DEFERRAL_S if self._thin.is_thin else now)
+        is_large = self._thin.is_thin or len(self._local) > _FEW_CONNECTIONS
+        self._timers.set_by(Due.DIAL, now + DEFERRAL_S if is_large else now)
 
     def evaluate(self, now: float) -> None:
         """Dial all targets that are due, and look up the names whose addresses may have changed."""

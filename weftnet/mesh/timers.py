@@ -13,6 +13,7 @@ class Due(enum.Enum):
 
     GOSSIP = enum.auto()
     UPDATE = enum.auto()
+    BACKUP = enum.auto()
     COLLECT = enum.auto()
     ROUTES = enum.auto()
     DIAL = enum.auto()

@@ -18,6 +18,7 @@ from weftnet.contract.ipc import (
     NeedSnapshot,
     OverlayEstablished,
     OverlayMessage,
+    PathMtuChanged,
     Peer,
     ReportRequest,
     RouterHello,
@@ -167,6 +168,15 @@ def test_events_and_snapshot_requests_may_share_a_chunk() -> None:
     actions = core.receive(session, encode(repaired) + encode(NeedSnapshot(1, 3)))
     assert actions[0] == RouterEvent(repaired)
     assert _sent(actions) == [STATE]
+
+
+def test_only_a_measured_path_mtu_that_differs_from_the_last_is_an_event() -> None:
+    core, session = _connected()
+    connect = [(65473, 0), (1438, 1500), (1438, 1500)]
+    values = [*connect, *connect, (1200, 1500), (1200, 1500), (1438, 1500)]
+    reports = [PathMtuChanged(bytes(6), *each) for each in values]
+    actions = core.receive(session, b"".join(map(encode, reports)))
+    assert actions == [RouterEvent(reports[-3]), RouterEvent(reports[-1])]
 
 
 def test_a_second_hello_closes() -> None:

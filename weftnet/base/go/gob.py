@@ -314,19 +314,19 @@ class Decoder:
             GobEndError: the stream ended between two messages.
             GobError: the stream is damaged.
         """
-        while True:
-            if self._pos == len(self._data):
-                raise GobEndError
-            head = _Cursor(self._data, self._pos, len(self._data))
-            length = head.uint()
-            if length > head.end - head.pos:
+        cursor, end = _Cursor(self._data, 0, 0), len(self._data)
+        while self._pos < end:
+            cursor.pos, cursor.end = self._pos, end
+            length = cursor.uint()
+            if length > end - cursor.pos:
                 raise _TruncatedError
-            body = _Cursor(self._data, head.pos, head.pos + length)
-            type_id = body.signed()
-            self._pos = body.end
+            cursor.end = cursor.pos + length
+            type_id = cursor.signed()
+            self._pos = cursor.end
             if type_id > 0:
-                return RawValue(type_id, body.pos, body.end)
-            self._define(-type_id, body)
+                return RawValue(type_id, cursor.pos, cursor.end)
+            self._define(-type_id, cursor)
+        raise GobEndError
 
     def resolve(self, raw: RawValue) -> Any:
         """Read a value that :meth:`next_raw` found.
@@ -355,6 +355,13 @@ class Decoder:
         kind = self._types.get(raw.type_id)
         if isinstance(kind, _Struct) and kind.fields == fields:
             return self._data[raw.start : raw.end]
+        return None
+
+    def slice_body(self, raw: RawValue, fields: tuple[tuple[str, int], ...]) -> bytes | None:
+        """Do as :meth:`struct_body`, for a slice of such structs."""
+        kind = self._types.get(raw.type_id)
+        if isinstance(kind, _Sequence) and kind.length is None:
+            return self.struct_body(RawValue(kind.element, raw.start, raw.end), fields)
         return None
 
     def next(self) -> Any:

@@ -73,7 +73,7 @@ from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.linux import open_files
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
-from weftnet.mesh.connection.features import IPV6
+from weftnet.mesh.connection.features import IPV6, UPDATES
 from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, same_spelling
@@ -173,6 +173,7 @@ class MeshService:
         self.signals = MeshSignals()
         self._peers_known = False
         offered = {FEATURE: ciphers, KEY_RENEWAL: "true" if password.value else ""}
+        offered[UPDATES] = "true"
         chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
         chosen["conn_limit"] = conn_limit
         if settings.no_direct_paths:  # a thin mesh would relay most frames
@@ -382,14 +383,14 @@ class MeshService:
             case events.ConnectionAdded():
                 self._own_addresses.connected(event.source)
                 if self._links.added(event):
-                    log.info("connection added", extra=_of(event.conn, event.peer, event.addr))
+                    log.debug("connection added", extra=_of(event.conn, event.peer, event.addr))
                 self._dirty.set()
             case events.ConnectionGone():
                 self._gone(event)
             case events.ConnectionEstablished():
                 self._established.set()
                 self._recent.admitted(event.peer, self.node.neighbour_address(event.peer))
-                log.info("connection established", extra=_of(event.conn, event.peer))
+                log.info("connection established", extra=_of(event.conn, event.peer, event.addr))
                 self.signals.duplicate_name.emit(False)
             case events.OverlayControl():
                 if (message := self._links.handle_neighbour_message(event)) is None:
@@ -428,7 +429,8 @@ class MeshService:
                 pass
 
     def _gone(self, event: events.ConnectionGone) -> None:
-        log.info("connection gone", extra=kv(peer=event.peer, reason=event.closure.text))
+        level = logging.DEBUG if event.closure.is_redundant else logging.INFO
+        log.log(level, "connection gone", extra=kv(peer=event.peer, reason=event.closure.text))
         self._links.gone(event)
         if event.closure.reason is CloseReason.READ_TIMEOUT:
             self.signals.peer_timed_out.emit(event.peer)

@@ -16,7 +16,7 @@ import anyio
 import msgspec
 from anyio.abc import ByteStream, SocketListener, TaskStatus
 
-from weftnet.base.log import kv
+from weftnet.base.log import NICKNAMES, kv
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import (
@@ -77,6 +77,7 @@ class LinkServer:
         on_event: Callable[[RouterJoined | OverlayEvent], None] | None = None,
     ) -> None:
         self._core = LinkCore(snapshot)
+        _note_nicknames(snapshot)
         self._on_readiness = on_readiness
         self._on_event = on_event
         self._connections: dict[int, _Connection] = {}
@@ -109,6 +110,8 @@ class LinkServer:
             ValueError: the state is another router's.
         """
         before = self._core.snapshot
+        if state.peers != before.peers:
+            _note_nicknames(state)
         self._run_actions(self._core.replace(state))
         return self._core.snapshot is not before
 
@@ -210,7 +213,7 @@ class LinkServer:
                         waiter.report = report
                         waiter.done.set()
                 case RouterEvent(event):
-                    _log_event(event, started=self._core.ready is not None)
+                    _log_event(event)
 
     def _notify(self, event: RouterJoined | OverlayEvent) -> None:
         if self._on_event is not None:
@@ -246,16 +249,15 @@ class LinkServer:
             waiter.done.set()
 
 
-def _log_event(event: BridgeRepaired | PathMtuChanged, *, started: bool) -> None:
-    """Log an event of the router; while the router starts, a path MTU is only a debug message.
+def _note_nicknames(state: Snapshot) -> None:
+    NICKNAMES.update({peer.name: peer.nick for peer in state.peers})
 
-    If the start fails, the one line that says why should be easy to find.
-    """
+
+def _log_event(event: BridgeRepaired | PathMtuChanged) -> None:
     if isinstance(event, BridgeRepaired):
         log.warning("bridge repaired", extra=kv(reason=event.what, repairs=event.repairs))
     else:
-        log.log(
-            logging.INFO if started else logging.DEBUG,
+        log.info(
             "path MTU changed",
             extra=kv(peer=event.peer.hex(":"), mtu=event.mtu, pmtu_bytes=event.pmtu_bytes),
         )

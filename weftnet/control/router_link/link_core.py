@@ -131,6 +131,16 @@ class _Session(msgspec.Struct):
     ready: RouterReady | None = None
     path_mtus: dict[bytes, PathMtuChanged] = msgspec.field(default_factory=dict)
 
+    def note_path_mtu(self, message: PathMtuChanged) -> list[Action]:
+        """Keep a neighbour's MTU; return an event if it differs from an earlier measurement.
+
+        Each connection begins with a value that is not measured, whose ``pmtu_bytes`` is 0.
+        """
+        before = self.path_mtus.get(message.peer, message)
+        self.path_mtus[message.peer] = message
+        is_change = before.pmtu_bytes and message.pmtu_bytes and before.mtu != message.mtu
+        return [RouterEvent(message)] if is_change else []
+
 
 class LinkCore:
     """The state of the link. ``snapshot`` is the state that the router should have now."""
@@ -227,8 +237,8 @@ class LinkCore:
         if isinstance(message, Listeners | AddressesClaimed):
             return [message]
         if isinstance(message, PathMtuChanged):
-            state.path_mtus[message.peer] = message
-        if isinstance(message, BridgeRepaired | PathMtuChanged):
+            return state.note_path_mtu(message)
+        if isinstance(message, BridgeRepaired):
             return [RouterEvent(message)]
         return [OverlayEvent(message)]
 

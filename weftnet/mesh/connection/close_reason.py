@@ -120,6 +120,11 @@ class Closure(NamedTuple):
         return self.detail or self.reason
 
     @property
+    def is_redundant(self) -> bool:
+        """True if another connection to the peer stays, as when both have dialled at once."""
+        return self.reason in (CloseReason.DUPLICATE, CloseReason.REPLACED)
+
+    @property
     def policy(self) -> ClosePolicy:
         """The consequences of the reason."""
         return POLICIES[self.reason]

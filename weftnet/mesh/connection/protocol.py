@@ -13,6 +13,7 @@ docs/protocol/mesh.md#gossip-envelope, vectors ``gossip_envelope.json``.
 from __future__ import annotations
 
 import enum
+import functools
 from typing import Final
 
 import msgspec
@@ -60,11 +61,14 @@ class Envelope(msgspec.Struct, frozen=True):
 
 def encode_envelope(envelope: Envelope) -> bytes:
     """Encode a gossip message's payload, which follows the tag byte."""
-    parts = [gob.string_value(envelope.channel), gob.uint_value(int(envelope.source))]
-    if envelope.destination is not None:
-        parts.append(gob.uint_value(int(envelope.destination)))
-    parts.append(gob.bytes_value(envelope.data))
-    return b"".join(parts)
+    head = _encode_head(envelope.channel, envelope.source, envelope.destination)
+    return head + gob.bytes_value(envelope.data)
+
+
+@functools.lru_cache(maxsize=64)  # one message goes to many neighbours
+def _encode_head(channel: str, *names: PeerName | None) -> bytes:
+    numbers = (gob.uint_value(int(name)) for name in names if name is not None)
+    return gob.string_value(channel) + b"".join(numbers)
 
 
 def decode_envelope(tag: int, payload: bytes) -> Envelope:
@@ -82,6 +86,7 @@ def decode_envelope(tag: int, payload: bytes) -> Envelope:
     return Envelope(channel, source, stream.next_bytes(), destination)
 
 
+@functools.lru_cache(maxsize=1024)
 def _name(number: int) -> PeerName:
     try:
         return PeerName.from_int(number)

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.connection import Connection
+from weftnet.mesh.connection.features import UPDATES
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
 from weftnet.mesh.gossip.gossip import GossipData, Gossiper, PartGossiper, Surrogate, WholeGossiper
 from weftnet.mesh.gossip.topology_gossip import TopologyGossiper
@@ -94,7 +95,7 @@ class GossipRouter:
     def __init__(
         self, peers: Peers, local: LocalPeer, routes: RouteTable, rng: random.Random
     ) -> None:
-        self.topology = TopologyGossiper(peers)
+        self.topology = TopologyGossiper(peers, self._updates_all)
         #: While True, gossip waits for :meth:`send_waiting`.
         self.routes_pending = False
         #: Number of unicasts that could not be forwarded.
@@ -212,6 +213,9 @@ class GossipRouter:
     def send_waiting(self) -> None:
         """Send the gossip that waited for new routes, by the routes that there are now."""
         self.routes_pending = False
+        if (own := self.topology.take_own_update()) is not None:
+            for connection in self._local:
+                connection.queue.add_gossip(CHANNEL, own)
         if updates := self.topology.take_updates():
             informed = self._peers.ourself.neighbours.difference(updates)
             chosen = self._routes.random_neighbours(self._rng, informed)
@@ -220,6 +224,17 @@ class GossipRouter:
         waiting, self._waiting = self._waiting, {}
         for (channel, source, exclude), data in waiting.items():
             self._choose(channel, source, exclude, data)
+
+    def send_backups(self) -> None:
+        """Send a few neighbours the records that they should have got from the origins."""
+        for name, data in self.topology.take_backups(self._rng).items():
+            self._queue(CHANNEL, data, [name])
+
+    def _updates_all(self, peer: PeerName) -> bool:
+        """Return whether a peer is known to send its record to all its neighbours."""
+        connection = self._local.get(peer)
+        features = None if connection is None else connection.features
+        return features is not None and UPDATES in features.extra
 
     def _is_leaf(self, neighbour: PeerName) -> bool:
         """Return whether a neighbour has so few connections that all its peers may pass it over."""

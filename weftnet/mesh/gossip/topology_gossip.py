@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import bisect
 import random
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -20,6 +21,10 @@ from weftnet.mesh.topology.routes import NAME_ORDER
 
 #: Records in one round of periodic topology gossip.
 PART_RECORDS: Final = 64
+#: Time after which a record that was left to its origin goes to two neighbours all the same.
+BACKUP_DELAY_S: Final = 1.0
+#: So few neighbours in common with the origin get its record at once: waiting would save little.
+_COMMON_FEW: Final = 4
 _UPDATE_BYTES: Final = 1024 * 1024
 
 
@@ -34,6 +39,8 @@ class TopologyData(msgspec.Struct, frozen=True):
 
         Between two updates the receiver may collect peers, so the nearest are sent first.
         """
+        if len(self.names) == 1:
+            return [update] if (update := self.peers.encode(self.names)) else []
         batches = self._split(sorted(self.names, key=NAME_ORDER))
         if len(batches) > 1:
             reachable = [name for name in self.peers.outwards() if name in self.names]
@@ -64,18 +71,30 @@ class TopologyGossiper:
     Newer records are collected until :meth:`take_updates`. Several neighbours send the same ones
     meanwhile, and do not get them back.
 
+    In a full mesh a join changes every record. So a record is not forwarded to the neighbours of
+    its origin if, by ``updates_all``, the origin sends it to them itself. One of these connections
+    may be dead, which :meth:`take_backups` makes up for.
+
     An update about a peer is held back while no connection leads to the peer. Weave Net forwards
     it, so that the last record of a dead peer circulates for ever between routers that have
     collected the peer and take the record for new.
     """
 
-    def __init__(self, peers: Peers) -> None:
+    def __init__(self, peers: Peers, updates_all: Callable[[PeerName], bool]) -> None:
+        self._updates_all = updates_all
         self._peers = peers
         self._merges: list[Merge] = []
         self._cursor: PeerName | None = None
         #: The peers whose records are to be passed on, each with the neighbours that have it.
         self._updates: dict[PeerName, set[PeerName]] = {}
         self._held: list[PeerName] = []
+        #: The peers whose records were left to their origin, each with the neighbours passed over.
+        self._backups: dict[PeerName, frozenset[PeerName]] = {}
+
+    @property
+    def has_backups(self) -> bool:
+        """True if records wait for :meth:`take_backups`."""
+        return bool(self._backups)
 
     @property
     def has_updates(self) -> bool:
@@ -87,20 +106,49 @@ class TopologyGossiper:
         for name in names:
             self._updates[name] = set()
 
+    def take_own_update(self) -> TopologyData | None:
+        """Return gossip about this peer if its record has changed; it is for all neighbours."""
+        name = self._peers.ourself.name
+        return None if self._updates.pop(name, None) is None else self.data([name])
+
     def take_updates(self) -> dict[PeerName, TopologyData]:
         """Return, for each neighbour that may lack any of the newer records, gossip about these."""
-        if not self._updates:
+        if not self._updates and not self._held:
             return {}
         updates = {name: set[PeerName]() for name in self._held} | self._updates
         reachable = self._peers.reachable()
         self._updates = {}
         self._held = [name for name in updates if name not in reachable and name in self._peers]
-        due = [(name, senders) for name, senders in updates.items() if name in reachable]
-        return {
-            neighbour: self.data(names)
-            for neighbour in self._peers.ourself.neighbours
-            if (names := [name for name, senders in due if neighbour not in senders])
-        }
+        needed: defaultdict[PeerName, list[PeerName]] = defaultdict(list)
+        for name, senders in updates.items():
+            if name not in reachable or (origin := self._peers.get(name)) is None:
+                continue
+            lacking = self._peers.ourself.neighbours - senders
+            common = lacking & origin.neighbours_established
+            if len(common) > _COMMON_FEW and self._updates_all(name):
+                self._backups[name] = common
+                lacking -= common
+            for neighbour in lacking:
+                needed[neighbour].append(name)
+        return {neighbour: self.data(names) for neighbour, names in needed.items()}
+
+    def take_backups(self, rng: random.Random) -> dict[PeerName, TopologyData]:
+        """Return the records that were left to their origins, each for two neighbours.
+
+        One is the next by name, so that in a full mesh every peer gets a second copy. The other is
+        random, in case many in a row have missed the record.
+        """
+        ourself, reachable = self._peers.ourself, self._peers.reachable()
+        ring = sorted(ourself.neighbours_established, key=NAME_ORDER)
+        start = bisect.bisect(ring, ourself.name)
+        needed: defaultdict[PeerName, list[PeerName]] = defaultdict(list)
+        for order in (ring[start:] + ring[:start], rng.sample(ring, len(ring))):
+            for name, passed_over in self._backups.items():
+                neighbour = next(filter(passed_over.__contains__, order), None)
+                if neighbour is not None and name in reachable:
+                    needed[neighbour].append(name)
+        self._backups = {}
+        return {neighbour: self.data(names) for neighbour, names in needed.items()}
 
     def note_sender(self, neighbour: PeerName) -> None:
         """Record that the update which :meth:`on_gossip` has just merged came from a neighbour."""

@@ -202,6 +202,24 @@ class Peers:
                 PEERS_MAX; nothing was changed.
         """
         records = decode_update(update)
+        names = frozenset([record.summary.name for record in records])
+        # most records are known, and need no further work
+        current: list[PeerName] = []
+        others: list[PeerRecord] = []
+        for record in records:
+            if self._has(record.summary):
+                current.append(record.summary.name)
+            else:
+                others.append(record)
+        if not others:
+            return Merge(names, current=tuple(current))
+        changed, self_modified, other_selves = self._merge(others)
+        current = [name for name in current if name not in changed]
+        current += (record.name for record in others if self._has(record.summary))
+        return Merge(names, frozenset(changed), self_modified, tuple(other_selves), tuple(current))
+
+    def _merge(self, records: list[PeerRecord]) -> tuple[set[PeerName], bool, list[Summary]]:
+        """Take the newer records; return ``changed``, ``self_modified`` and ``other_selves``."""
         lists = [self._list_to_read(record) for record in records]
         mentioned = {record.name for record in records}
         for connections in lists:
@@ -229,17 +247,17 @@ class Peers:
                 continue
             unknown -= {record.name}  # a second record of one update is compared with the first
             lost_short_id |= self._replace(peer, record.summary, connections)
+            peer.encoded = record.encoded
             changed.add(record.name)
         if changed or len(self._by_name) != before:
             self.generation += 1
         if lost_short_id:
             self_modified |= self._reassign_short_id()
-        names = frozenset(record.name for record in records)
-        current = tuple(record.name for record in records if self._has(record.summary))
-        return Merge(names, frozenset(changed), self_modified, tuple(other_selves), current)
+        return changed, self_modified, other_selves
 
     def _has(self, record: Summary) -> bool:
-        peer = self._by_name[record.name]
+        if (peer := self._by_name.get(record.name)) is None:
+            return False
         ours = (peer.version, peer.uid, peer.short_id)
         return (record.version, record.uid, record.short_id) == ours
 

@@ -147,10 +147,15 @@ def broadcast_routes(
     if leading_to is None:
         leading_to = LinkIndex().update(graph.neighbours).leading_to
     bits = {name: _US << place for place, name in enumerate(graph.of(ourself), 1)}
-    targets = {ourself: _US}
+    around = _NO_PEERS.union(*map(leading_to.__getitem__, bits))
+    lower = frozenset(peer for peer in around if peer.octets < ourself.octets)
+    # in a full mesh all neighbours have the same rivals, if each counts among its own
+    by_rivals: defaultdict[frozenset[PeerName], int] = defaultdict(int)
     for neighbour, bit in bits.items():
-        rivals = [peer for peer in leading_to[neighbour] if peer.octets < ourself.octets]
-        for peer in (neighbour, *rivals):
+        by_rivals[lower & (leading_to[neighbour] | {neighbour})] |= bit
+    targets = {ourself: _US}
+    for peers, bit in (*by_rivals.items(), *(((name,), bit) for name, bit in bits.items())):
+        for peer in peers:
             targets[peer] = targets.get(peer, 0) | bit
     near = _targets_as_near_as_us(graph, leading_to, targets)
     # thousands of sources share a few results
@@ -173,17 +178,22 @@ def _targets_as_near_as_us(
     unsettled = dict.fromkeys(graph.neighbours, 0) | targets
     settled: dict[PeerName, int] = {}
     fresh = targets
+    all_bits = functools.reduce(operator.or_, targets.values())
     while arrived := [peer for peer, bits in fresh.items() if bits & _US]:
         for peer in arrived:
             settled[peer] = unsettled.pop(peer)
         if not unsettled:
             break
         spreading, fresh = fresh, {}
+        incomplete = len(unsettled) - operator.countOf(unsettled.values(), all_bits)
         for end, bits in spreading.items():
             for peer in leading_to.get(end, _NO_PEERS):
                 known = unsettled.get(peer)
                 if known is not None and known | bits != known:
                     fresh[peer] = unsettled[peer] = known | bits
+                    incomplete -= known | bits == all_bits
+            if not incomplete:
+                break  # saves O(n^2) in a full mesh
     return settled
 
 

@@ -3,7 +3,8 @@
 Each peer has a ``peerSummary`` struct and a slice of ``connectionSummary``. Encoding joins the
 cached bytes of the records. Decoding reads a connection list only when it is needed: in a large
 mesh nearly all records that arrive are known already, which the summary shows, and their lists are
-long.
+long. A newer list mostly repeats the connections of the last one, so each connection is decoded
+once, and a list is forwarded in the bytes in which it came.
 
 Source of truth: docs/protocol/mesh.md#topology, docs/protocol/mesh.md#merging-updates; vectors
 ``topology_gossip.json``.
@@ -12,6 +13,7 @@ Source of truth: docs/protocol/mesh.md#topology, docs/protocol/mesh.md#merging-u
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -40,16 +42,29 @@ _SUMMARY_FIELDS: Final = (
     ("HasShortID", gob.BOOL),
 )
 _SUMMARY_TYPE: Final = gob.define_struct(_SUMMARY, "peerSummary", _SUMMARY_FIELDS)
-_LIST_TYPES: Final = gob.define_slice(_LIST, _CONNECTION) + gob.define_struct(
-    _CONNECTION,
-    "connectionSummary",
-    [
-        ("NameByte", gob.BYTES),
-        ("RemoteTCPAddr", gob.STRING),
-        ("Outbound", gob.BOOL),
-        ("Established", gob.BOOL),
-    ],
+_CONNECTION_FIELDS: Final = (
+    ("NameByte", gob.BYTES),
+    ("RemoteTCPAddr", gob.STRING),
+    ("Outbound", gob.BOOL),
+    ("Established", gob.BOOL),
 )
+_LIST_TYPES: Final = gob.define_slice(_LIST, _CONNECTION) + gob.define_struct(
+    _CONNECTION, "connectionSummary", _CONNECTION_FIELDS
+)
+#: A connection as all routers encode it: name, address with its length, flags, end.
+_USUAL_CONNECTION: Final = re.compile(
+    rb"\x01\x06.{6}\x01[\x01-\x7f][ -~]{1,127}+(?:\x01\x01\x01\x01|[\x01\x02]\x01|)\x00", re.DOTALL
+)
+_ADDR_OFFSET: Final = 4 + NAME_LEN
+#: The bytes after the address, and what they mean: outbound, established.
+_FLAGS: Final = {
+    b"\0": (False, False),
+    b"\1\1\0": (True, False),
+    b"\2\1\0": (False, True),
+    b"\1\1\1\1\0": (True, True),
+}
+#: Enough for the connections of a full mesh of 120.
+_CACHED_CONNECTIONS: Final = 8192
 _TRUE: Final = gob.encode_uint(1)
 
 
@@ -70,12 +85,14 @@ _KEY_LEN: Final = 2 + NAME_LEN
 _SUMMARY_LEN_MAX: Final = 512
 
 
-class PeerRecord(msgspec.Struct, frozen=True):
+class PeerRecord(msgspec.Struct):
     """The record of one peer in an update; :meth:`connections` decodes its list."""
 
     summary: Summary
     stream: gob.Decoder
     raw_list: gob.RawValue
+    #: The list as we would encode it, if :meth:`connections` has found it in that form.
+    encoded: bytes | None = None
 
     @property
     def name(self) -> PeerName:
@@ -88,6 +105,10 @@ class PeerRecord(msgspec.Struct, frozen=True):
         Raises:
             RemoteProtocolError: the value is not a connection list.
         """
+        body = self.stream.slice_body(self.raw_list, _CONNECTION_FIELDS)
+        if body is not None and (usual := _read_usual_list(body)) is not None:
+            self.encoded = gob.message(_LIST, body)
+            return usual
         listed = self.stream.resolve(self.raw_list)
         if not isinstance(listed, list):
             raise gob.GobError("gob: expected a list of connections")
@@ -104,6 +125,24 @@ class PeerRecord(msgspec.Struct, frozen=True):
                 _field(item, "Established", False),
             )
         return found
+
+
+def _read_usual_list(body: bytes) -> Connections | None:
+    """Decode a connection list; return None if it needs the general decoder."""
+    items = _USUAL_CONNECTION.findall(body)
+    if body != b"\0" + gob.encode_uint(len(items)) + b"".join(items):
+        return None
+    found = {each.remote: each for each in map(_read_usual_connection, items) if each is not None}
+    return found if len(found) == len(items) else None
+
+
+@functools.lru_cache(maxsize=_CACHED_CONNECTIONS)
+def _read_usual_connection(item: bytes) -> ConnectionRecord | None:
+    end = _ADDR_OFFSET + item[_ADDR_OFFSET - 1]
+    if (flags := _FLAGS.get(item[end:])) is None:
+        return None
+    addr = item[_ADDR_OFFSET:end].decode()
+    return ConnectionRecord(_name(item[2:_KEY_LEN]), _shared(addr) if flags[0] else addr, *flags)
 
 
 def encode_update(peers: Iterable[Peer]) -> bytes:
@@ -133,12 +172,13 @@ def _encode_record(peer: Peer) -> tuple[bytes, bytes]:
         )
         peer.encoded_summary = (key, gob.message(_SUMMARY, fields))
     if peer.encoded is None:
-        items = b"".join(_encode_connection(record) for record in peer.connections.values())
+        items = b"".join(map(_encode_connection, peer.connections.values()))
         body = b"\0" + gob.encode_uint(len(peer.connections)) + items
         peer.encoded = gob.message(_LIST, body)
     return peer.encoded_summary[1], peer.encoded
 
 
+@functools.lru_cache(maxsize=256)  # our own, of which a change leaves all but one
 def _encode_connection(record: ConnectionRecord) -> bytes:
     return gob.encode_fields(
         (
