@@ -116,6 +116,7 @@ nav:
           - protocol/sleeve.md
           - protocol/floods.md
           - protocol/paths.md
+          - protocol/echoes.md
           - protocol/key-renewal.md
           - protocol/addresses.md
           - protocol/dns.md

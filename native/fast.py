@@ -142,6 +142,10 @@ class FastMaps:
         """Stop forwarding packets to and from a neighbour."""
         self.set_peer(peer, "", Vnis(0, 0), 0)
 
+    def set_echoes(self, uid: int, peer: int | None) -> None:
+        """Answer and count the echoes with this UID as those of a peer; None ends that."""
+        lib.wn_fast_set_echoes(self.c, uid, lib.WN_PEER_NONE if peer is None else peer)
+
     def counts(self, peer: int) -> FastCounts:
         """Return the counts for a peer index, which may include earlier peers with this index."""
         out = ffi.new("wn_fast_counts *")

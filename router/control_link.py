@@ -38,7 +38,7 @@ from weftnet.contract.ipc import (
     decode_for_router,
     encode,
 )
-from weftnet.contract.overlays import HEARTBEAT_ACK
+from weftnet.contract.overlays import ECHO, HEARTBEAT_ACK
 
 #: Length from which events are merged and replies dropped.
 BACKLOG_MAX: Final = 256
@@ -97,6 +97,8 @@ def _subject(message: ToControl) -> Hashable:
     """Return the subject whose state an event gives; None for a reply."""
     if isinstance(message, RouterReport):
         return None
+    if isinstance(message, OverlayMessage) and message.overlay == ECHO:
+        return ECHO, message.peer, message.conn
     if isinstance(message, OverlayMessage) and message.kind != HEARTBEAT_ACK:
         return None
     peer, conn = getattr(message, "peer", b""), getattr(message, "conn", 0)

@@ -134,6 +134,7 @@ class Router:
             self._box,
             self._link.emit,
             starting,
+            self._connections.liveness,
             settings.host,
         )
         self._state = ControlState(
@@ -169,6 +170,7 @@ class Router:
                 self._running = running = await self._open()
                 async with running.forwarding():
                     tasks.start_soon(self._paths.run)
+                    tasks.start_soon(self._connections.liveness.run)
                     tasks.start_soon(self._state.drop_unpinned, self._paths)
                     tasks.start_soon(self._floods.run, running.port_fd)
                     running.announce()
@@ -274,6 +276,7 @@ class Router:
         """Hand state and descriptors to the successor, if any. Forwarding must have stopped."""
         running, successor = self._running, self._successor
         if running is not None and successor is not None and self._hands_over(running):
+            self._connections.liveness.announce_pause()
             data = handover_data(
                 self._link.instance,
                 self._datapath,

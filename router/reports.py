@@ -11,7 +11,7 @@ import msgspec
 from weftnet.base.ip import join_host_port
 from weftnet.contract.counters import Counter
 from weftnet.contract.ipc import ForwarderReport, MacReport, Peer
-from weftnet.contract.overlays import FAST
+from weftnet.contract.overlays import FAST, LinkState
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, ForwarderStats
 from weftnet.native.fast import FastCounts
@@ -20,11 +20,16 @@ from weftnet.router.connections.keys import ForwarderKeys
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.flow_cache.cache import FlowCache
+from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.udp import SleeveSocket
 
 #: How long status shows the wrong address from which a neighbour's frames came.
 _WRONG_ADDR_SHOWN_S: Final = 60.0
+_GIVEN_UP: Final = {
+    LinkState.SILENT: "silent: echo requests get no response",
+    LinkState.HELD: "held down: it responds again after a silence",
+}
 
 
 def count_all(datapath: Datapath, udp: SleeveSocket) -> dict[str, int]:
@@ -84,6 +89,7 @@ def forwarder_reports(
         sleeve = connections.get(name)
         if sleeve is not None:
             report = _with_sleeve(report, sleeve, now)
+            report = _with_echoes(report, connections.liveness, sleeve.index)
         if (
             not report.degraded
             and stats.wrong_addr
@@ -100,8 +106,8 @@ def path_reports(
 ) -> tuple[ForwarderReport, ...]:
     """Return the report on each direct path that frames take."""
     now = time.monotonic()
-    return tuple(
-        msgspec.structs.replace(
+    reports = {
+        each.forwarder: msgspec.structs.replace(
             _report(
                 table.peers[name],
                 datapath.forwarder_stats(each.forwarder),
@@ -117,8 +123,9 @@ def path_reports(
             **_of_keys(each.keys, now),
         )
         for name, each in paths.opened.items()
-        if each.applied.usable
-    )
+        if paths.takes_frames(each)
+    }
+    return tuple(_with_echoes(each, paths.liveness, index) for index, each in reports.items())
 
 
 def _report(
@@ -164,6 +171,19 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
         heard_ago_s=-1.0 if heard_at is None else now - heard_at,
         degraded=outside if sleeve.untrusted else forwarder.degraded(now),
         **_of_keys(sleeve.keys, now),
+    )
+
+
+def _with_echoes(report: ForwarderReport, liveness: Liveness, forwarder: int) -> ForwarderReport:
+    sleeve, vxlan = liveness.status(forwarder), liveness.status(forwarder, FAST)
+    return msgspec.structs.replace(
+        report,
+        echoes=bool(sleeve.rtt_us),
+        rtt_us=sleeve.rtt_us or report.rtt_us,
+        silent=sleeve.state.is_given_up,
+        silences=max(sleeve.silences, vxlan.silences),  # most faults hit both
+        flaps=max(sleeve.flaps, vxlan.flaps),
+        degraded="; ".join(filter(None, (_GIVEN_UP.get(sleeve.state), report.degraded))),
     )
 
 

@@ -8,6 +8,7 @@
  * the underlay by a TAP device of its own ("upcall"), with the tunnel's key in front of the frame.
  *
  * Heartbeats take the same path as frames: the router sends them out of its port, where "out" gives them the same key.
+ * So do echoes. "in" answers them itself, so that they test what forwards the frames, also while the router is paused.
  *
  * A hook holds a stub that calls the program through an array. The kernel empties the array when the router
  * ends, however it ends. Frames from the bridge then stay with the port, and those from the underlay are dropped.
@@ -27,7 +28,7 @@ static long (*const get_tunnel_key)(void *skb, void *key, __u32 size,
 static long (*const change_head)(void *skb, __u32 len, __u64 flags) = (void *)BPF_FUNC_skb_change_head;
 static long (*const clone_redirect)(void *skb, __u32 ifindex, __u64 flags) = (void *)BPF_FUNC_clone_redirect;
 
-struct map programs SECTION("maps"), guarded SECTION("maps");
+struct map programs SECTION("maps"), guarded SECTION("maps"), echoes SECTION("maps");
 
 /* The beginning of an IPv4 header. */
 struct ipv4 {
@@ -171,6 +172,35 @@ INLINE long push_upcall(struct __sk_buff *skb, const struct tunnel_key *key, __u
     return change_head(skb, len, 0) || store_bytes(skb, 0, &upcall, len, 0);
 }
 
+/* Count an echo response, or send a request back as one. It goes to the peer that has the UID, not to its source. */
+INLINE int take_echo(struct __sk_buff *skb, const struct tunnel_key *key, __u32 by_esp, __u32 port)
+{
+    struct {
+        __u64 uid;
+        __u8 kind;
+        __u8 flags;
+        __u8 rest[6];
+    } echo = {};
+    const __u32 *found = load_bytes(skb, ETH_HLEN, &echo, sizeof echo) ? 0 : map_lookup(&echoes, &echo.uid);
+    if (!found)
+        return TC_ACT_SHOT;
+    const __u32 peer = *found;
+    const struct wn_fast_peer *via = map_lookup(&peers, &peer);
+    struct wn_fast_count *sum = map_lookup(&counts, &peer);
+    if (!via || !sum || (via->sealed && !(by_esp && same_ip(&via->remote, &key->remote))))
+        return TC_ACT_SHOT;
+    if (echo.kind == WN_ECHO_RESPONSE)
+        __sync_fetch_and_add(&sum->responses, 1);
+    if (echo.kind != WN_ECHO_REQUEST)
+        return TC_ACT_STOLEN;
+    if (echo.flags & WN_ECHO_HEARD)
+        __sync_fetch_and_add(&sum->heard, 1);
+    echo.kind = WN_ECHO_RESPONSE;
+    if (store_bytes(skb, ETH_HLEN, &echo, sizeof echo, 0) || store_bytes(skb, WN_FAST_PEER_AT, &peer, sizeof peer, 0))
+        return TC_ACT_SHOT;
+    return (int)redirect(port, 0);
+}
+
 /* On the ingress of the vxlan device: frames of neighbours. */
 SECTION("tc_in") int in(struct __sk_buff *skb)
 {
@@ -184,6 +214,8 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
     const struct ethhdr *eth = (void *)(long)skb->data;
     if ((const void *)(eth + 1) > end)
         return TC_ACT_SHOT;
+    if (skb->len == WN_ECHO_LEN && !eth->h_proto && is_zero(eth->h_source) && is_zero(eth->h_dest))
+        return take_echo(skb, &key, by_esp, set->port);
     if (!(eth->h_dest[0] & 1)) {
         __u16 type = eth->h_proto;
         struct wn_fast_mac *from = find_mac(eth->h_source);

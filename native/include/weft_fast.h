@@ -45,6 +45,8 @@ int wn_fast_set_peer(wn_fast *fast, uint16_t peer, const wn_addr *addr, const wn
 /* Block unencrypted VXLAN datagrams to this UDP port of an IPv4 address; port 0 ends the block. No other
  * address can be blocked, so that is WN_ERR_RANGE. */
 int wn_fast_guard(wn_fast *fast, const wn_addr *addr, uint16_t port);
+/* Let the kernel answer and count the echoes with this UID as those of a peer; WN_PEER_NONE ends that. */
+void wn_fast_set_echoes(wn_fast *fast, uint64_t uid, uint16_t peer);
 typedef struct wn_fast_counts {
     uint64_t tx_frames, tx_bytes, rx_frames, rx_bytes;
 } wn_fast_counts;

@@ -158,5 +158,6 @@ size_t wn_fdb_dump(const wn_fdb *fdb, wn_fdb_entry *out, size_t cap);
 #include "weft_fast.h"
 #include "weft_flows.h"
 #include "weft_floods.h"
+#include "weft_echoes.h"
 
 #endif

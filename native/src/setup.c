@@ -1,7 +1,7 @@
 /* setup.c - creates, configures and frees batches, the datapath and its forwarders.
  *
  * These objects hold state of several directories, so this file is above all of them. A directory uses only those
- * before it in this order: packets, base, fast_path, tables, floods, crypto, encapsulation, io.
+ * before it in this order: packets, base, fast_path, tables, floods, crypto, echoes, encapsulation, io.
  */
 #include <stdlib.h>
 #include <sys/mman.h>

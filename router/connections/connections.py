@@ -34,7 +34,7 @@ from weftnet.contract.ipc import (
     RemoteAddress,
     ToControl,
 )
-from weftnet.contract.overlays import HEARTBEAT_ACK
+from weftnet.contract.overlays import ECHO, FAST, HEARTBEAT_ACK, MTU_ACK, LinkState
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.renewal import EXPIRED, Renewal
 from weftnet.crypto.sealed import put_records
@@ -59,6 +59,7 @@ from weftnet.router.connections.forwarder import (
 )
 from weftnet.router.connections.keys import ForwarderKeys, HandedKeys
 from weftnet.router.connections.path_mtu import overhead
+from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import Neighbour, PeerTable
 from weftnet.router.pipeline.stages import Box, DatagramSocket
 
@@ -68,6 +69,10 @@ _ETH_ZEROS: Final = bytes(lib.WN_ETH_LEN)
 #: A connection's failure is kept for this long, longer than the pause before a peer is dialled
 #: again.
 _UNREACHED_S: Final = 600.0
+#: With no more neighbours than this, all are probed always as soon as any of them is a relay.
+_FEW_NEIGHBOURS: Final = 16
+#: An old router takes an echo request for an MTU test, and acknowledges it with this message.
+_ECHO_MISTAKEN: Final = MTU_ACK, (lib.WN_ECHO_LEN - lib.WN_ETH_LEN).to_bytes(2, "big")
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +92,9 @@ class SleeveConnection(msgspec.Struct):
     untrusted: str = ""
     #: None for unencrypted datagrams, and if the key was refused.
     keys: ForwarderKeys | None = None
+    #: The neighbour answers echo requests, and the state that control was last notified of.
+    echoes: bool = False
+    reported: LinkState = LinkState.UNKNOWN
 
 
 class SleeveConnections:
@@ -121,6 +129,10 @@ class SleeveConnections:
         self._connections: dict[bytes, SleeveConnection] = {}
         self._timers = TimerTask(self._timeout)
         self._subscribers: list[Callable[[bytes], None]] = []
+        #: The liveness of all links of the router, also of direct paths and VXLAN.
+        self.liveness = Liveness(datapath, udp, box)
+        self.liveness.changed.connect(self._liveness_changed)
+        self._routes: object = None
 
     def subscribe(self, on_change: Callable[[bytes], None]) -> None:
         """Call ``on_change`` with a neighbour whose state, address, MTU or keys change."""
@@ -156,6 +168,7 @@ class SleeveConnections:
             if not _same(sleeve, neighbours.get(name))
         ]
         for name in gone:
+            self.liveness.watch(self._connections[name].index, None)
             forwarder = self._connections.pop(name).forwarder
             if forwarder.state is not State.ESTABLISHED and forwarder.degraded(now):
                 self._unreached[name] = now
@@ -174,9 +187,13 @@ class SleeveConnections:
             if renewal is not None and neighbour.connection.renews_keys and not renewal.agreed:
                 renewal.agreed, renewal.initiates = True, neighbour.connection.outbound
                 self._run_actions(name, sleeve, now)
+            if neighbour.connection.echoes and not sleeve.echoes:
+                sleeve.echoes = True
+                self._watch(sleeve)
             if neighbour.connection.heard_us and sleeve.forwarder.state is State.PENDING:
                 sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
                 self._run_actions(name, sleeve, now)
+        self._choose_transit()
 
     def take_over(self, keys: Mapping[bytes, HandedKeys]) -> None:
         """Continue the key renewals of the previous router, after its state was applied."""
@@ -198,6 +215,13 @@ class SleeveConnections:
         if sleeve is None or sleeve.conn != message.conn:
             log.debug("message for a closed connection", extra=kv(conn=message.conn))
             return
+        if message.overlay == ECHO:
+            self.liveness.suspect(sleeve.index)
+            return
+        if (message.kind, message.data) == _ECHO_MISTAKEN:
+            self.liveness.reset(sleeve.index)
+            self.liveness.reset(sleeve.index, FAST)
+            self._liveness_changed(sleeve.index)
         now = time.monotonic()
         sleeve.forwarder.control(message.kind, message.data, now)
         self._run_actions(message.peer, sleeve, now)
@@ -257,6 +281,8 @@ class SleeveConnections:
                 self._emit(OverlayFailed(name, sleeve.conn, "datagrams do not get through"))
             case "established" if not connection.established:
                 self._emit(OverlayEstablished(name, sleeve.conn))
+        if sleeve.reported is not LinkState.UNKNOWN:
+            self._emit(OverlayMessage(name, sleeve.conn, sleeve.reported, overlay=ECHO))
         if forwarder.acked and not connection.acked:
             self._emit(OverlayMessage(name, sleeve.conn, HEARTBEAT_ACK))
         if (forwarder.addr, forwarder.port) != (connection.addr, connection.port):
@@ -328,6 +354,39 @@ class SleeveConnections:
             now = time.monotonic()
             sleeve.forwarder.reprobe(now, test=test)
             self._run_actions(name, sleeve, now)
+
+    # --- liveness --------------------------------------------------------------------------------
+
+    def _watch(self, sleeve: SleeveConnection) -> None:
+        if sleeve.echoes and sleeve.forwarder.state is State.ESTABLISHED:
+            self.liveness.watch(sleeve.index, sleeve.forwarder.uid)
+
+    def _choose_transit(self) -> None:
+        """Have the links probed always on which frames of or for other peers depend."""
+        routes = self._table.applied.unicast
+        if routes is self._routes:
+            return
+        self._routes = routes
+        relays = {route.via for route in routes if route.via != route.dst}
+        if relays and len(self._connections) <= _FEW_NEIGHBOURS:
+            relays = set(self._connections)
+        self.liveness.set_transit({each.index for each in map(self.get, relays) if each})
+
+    def _liveness_changed(self, forwarder: int) -> None:
+        name = self._table.neighbour_of_forwarder(forwarder)
+        if name is None or (sleeve := self._connections.get(name)) is None:
+            return
+        before, state = sleeve.reported, self.liveness.state(forwarder)
+        if state is not before:
+            sleeve.reported = state
+            self._emit(OverlayMessage(name, sleeve.conn, state, overlay=ECHO))
+        if state.is_given_up and not before.is_given_up:
+            log.warning("neighbour is silent", extra=kv(peer=PeerName(name)))
+            sleeve.forwarder.announce()  # a NAT may have given us another port
+            self._run_actions(name, sleeve, time.monotonic())
+        elif before.is_given_up and not state.is_given_up:
+            log.info("neighbour responds again", extra=kv(peer=PeerName(name)))
+        self._notify(name)
 
     # --- time ------------------------------------------------------------------------------------
 
@@ -402,6 +461,7 @@ class SleeveConnections:
                 self._read_kernel_mtu(name, sleeve, now)
             case Established():
                 self._unreached.pop(name, None)
+                self._watch(sleeve)
                 log.debug(
                     "neighbour receives datagrams", extra=kv(peer=PeerName(name), conn=sleeve.conn)
                 )

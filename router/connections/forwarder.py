@@ -13,6 +13,9 @@ gives the round-trip time. Only a heartbeat with the connection's UID may change
 acknowledged, or keep the connection alive. The first one is acknowledged. If fast heartbeats go on,
 the neighbour has missed the acknowledgement, and it is repeated.
 
+Heartbeats decide whether the connection stays. Whether frames take it is decided much sooner by
+echoes (:mod:`weftnet.router.liveness`), unless the neighbour is an old router.
+
 Callers pass in events with the time, run the actions (:meth:`Forwarder.take_actions`), and
 call :meth:`Forwarder.timeout` at the deadline.
 Source of truth: docs/protocol/sleeve.md#special-frames,

@@ -9,6 +9,9 @@ Both ends send requests to all candidates. The offerer chooses among those that 
 answerer follows, as in ICE (RFC 8445). An end sends frames only after a response has said that they
 are accepted, and after the MTU is known. Until then they are relayed, so none is lost.
 
+Echoes (:mod:`weftnet.router.liveness`) decide whether a path that is up still works. Only for a
+peer that answers none do the requests take their place.
+
 Callers pass in events with the time, send :meth:`Path.take_messages`, apply :attr:`Path.status`,
 and call :meth:`Path.timeout` at the deadline.
 
@@ -26,6 +29,7 @@ from typing import Final, NamedTuple
 
 from weftnet.base.timer_scale import scaled
 from weftnet.contract.ipc import Candidate
+from weftnet.contract.overlays import LinkState
 from weftnet.native import lib
 from weftnet.native.paths import Use
 from weftnet.router.connections.path_mtu import PathMtu
@@ -48,8 +52,10 @@ CHOICE_S: Final = 0.25
 #: The least time between requests while frames go unanswered, and the most while they do not.
 REPROBE_S: Final = 1.0
 HEARTBEAT_S: Final = scaled(10.0)
-#: The time without a response after which frames are relayed again.
+#: Without echoes: the time without a response after which frames are relayed again.
 SILENT_S: Final = 1.25
+#: The same while echoes return: the peer may have replaced the path, or only its kernel runs.
+UNANSWERED_S: Final = 10.0
 IDLE_S: Final = scaled(120.0)
 CANDIDATES_MAX: Final = 16
 
@@ -76,6 +82,8 @@ class Flag(enum.IntFlag):
     VXLAN = 2
     #: VXLAN heartbeats arrive at the sender.
     HEARD = 4
+    #: The sender answers echo requests.
+    ECHO = 8
 
 
 class Message(NamedTuple):
@@ -146,6 +154,7 @@ class Path:
         self.flags = self.peer_flags = 0
         self._is_own = {(each.addr, each.port): each.own for each in candidates}
         self._measure = measure
+        self._echoes = LinkState.UNKNOWN
         self._outbound = outbound
         self._was_up = self._has_mtu = self._large = False
         self._used_at = self._confirmed_at = self._mtu_tested_at = now
@@ -177,6 +186,11 @@ class Path:
     def status(self) -> Status:
         """The settings of the path's forwarder."""
         return Status(self.remote, self.mtu.mtu, self.state is State.UP and self._has_mtu)
+
+    @property
+    def has_echoes(self) -> bool:
+        """True if the path is to be watched by echoes."""
+        return self._was_up and bool(self.peer_flags & Flag.ECHO)
 
     @property
     def is_translated(self) -> bool:
@@ -213,8 +227,15 @@ class Path:
         """Handle frames that the path has forwarded."""
         self._used_at = now
         self._large |= use.large
-        if self.state is State.UP and not use.received and self._give_up_at == math.inf:
+        is_unproven = not use.received and self._echoes is LinkState.UNKNOWN
+        if self.state is State.UP and is_unproven and self._give_up_at == math.inf:
             self._request_at = min(self._request_at, self._confirmed_at + REPROBE_S)
+
+    def handle_echoes(self, state: LinkState, now: float) -> None:
+        """Follow the verdict of the echoes: a path that falls silent probes all addresses again."""
+        before, self._echoes = self._echoes, state
+        if state is LinkState.SILENT and before is not state and self.state is State.UP:
+            self._give_up(now)
 
     def set_flags(self, flags: int, now: float) -> None:
         """Change what our messages say about VXLAN, and notify the peer."""
@@ -323,7 +344,8 @@ class Path:
         number = (self._request[0] + 1) & 0xFFFF
         self._request, self._request_at = (number, now), now + RETRY_S
         if self.state is State.UP:
-            self._give_up_at = min(self._give_up_at, now + SILENT_S)
+            wait_s = SILENT_S if self._echoes is LinkState.UNKNOWN else UNANSWERED_S
+            self._give_up_at = min(self._give_up_at, now + wait_s)
             self._send(Kind.REQUEST, number, self.remote)
             return
         punches = now < self._punch_until
@@ -334,5 +356,5 @@ class Path:
             self._send(Kind.REQUEST, number, each, ttl)
 
     def _send(self, kind: Kind, value: int, to: Endpoint, ttl: int = 0) -> None:
-        flags = self.flags | (Flag.USE if to == self.remote else 0)
+        flags = self.flags | Flag.ECHO | (Flag.USE if to == self.remote else 0)
         self._out.append(Outgoing(Message(kind, flags, value), to, ttl))

@@ -35,6 +35,7 @@ from weftnet.contract.ipc import (
     ToControl,
     is_trusted,
 )
+from weftnet.contract.overlays import FAST, LinkState
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.renewal import EXPIRED, Renewal, filler_key
 from weftnet.crypto.sealed import Progress, progress, put_records, resume, set_key
@@ -55,6 +56,7 @@ from weftnet.router.direct_paths.path import (
 )
 from weftnet.router.direct_paths.vxlan import PathVxlan
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.stages import Box
 from weftnet.router.pipeline.udp import SleeveSocket, path_mtu
@@ -69,6 +71,7 @@ _KEPT_S: Final = 120.0
 POLL_S: Final = 0.5
 #: A path ends when its peer has been missing from the topology for so long: it may be evicted.
 ABSENT_S: Final = 60.0
+_GIVEN_UP: Final = "the direct path is silent, or was a moment ago"
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
 _EXPIRED: Final = COUNTER_NAMES.index(Counter.KEYS_EXPIRED)
 
@@ -161,11 +164,14 @@ class DirectPaths:
         box: Box,
         emit: Callable[[ToControl], None],
         fast: FastPath | NoFastPath,
+        liveness: Liveness,
         host: str = "",
     ) -> None:
         self.opened: dict[bytes, OpenedPath] = {}
         self.failures = Failures()
         self.fast = fast
+        self.liveness = liveness
+        liveness.changed.connect(self._liveness_changed)
         #: Set when a peer that only its path has kept in the tables can go.
         self.unpinned = Trigger()
         self._datapath = datapath
@@ -219,7 +225,7 @@ class DirectPaths:
             terms = msgspec.structs.replace(terms, key=filler_key())
         measure, resumed = partial(self._measure, terms), handed.status if handed else None
         path = Path(candidates, measure, now, outbound=terms.outbound, resumed=resumed)
-        vxlan = PathVxlan(terms, peer, path)
+        vxlan = PathVxlan(terms, peer, path, self.liveness)
         entry = self.opened[name] = OpenedPath(terms, peer, path, vxlan, keys)
         table.pinned[name] = table.peers[name]
         self._has_paths.set()
@@ -278,6 +284,22 @@ class DirectPaths:
             return False
         return event.addr == entry.path.remote[0] or bool(self._source(entry.terms, event.addr))
 
+    def _liveness_changed(self, forwarder: int) -> None:
+        name = self._table.name_of(forwarder - forwarder_of(0))
+        if name is not None and (entry := self.opened.get(name)) is not None:
+            self._flush(entry, time.monotonic())
+
+    def _follow_echoes(self, entry: OpenedPath, now: float) -> None:
+        liveness, forwarder = self.liveness, entry.forwarder
+        liveness.watch(forwarder, entry.terms.uid if entry.path.has_echoes else None)
+        # The kernel of a paused router still forwards. The data path relays the other frames.
+        by_kernel = liveness.state(forwarder, FAST) is LinkState.ALIVE
+        entry.path.handle_echoes(LinkState.ALIVE if by_kernel else liveness.state(forwarder), now)
+
+    def takes_frames(self, entry: OpenedPath) -> bool:
+        """Return whether a path is up, and not given up."""
+        return entry.applied.usable and not self.liveness.state(entry.forwarder).is_given_up
+
     def reprobe(self) -> None:
         """Read the kernel's path MTUs, since it refuses no frame that it forwards itself."""
         now = time.monotonic()
@@ -331,9 +353,13 @@ class DirectPaths:
 
     def relayed(self) -> Mapping[bytes, str]:
         """Return the peers whose frames are relayed although a path was wanted, with the reason."""
-        probing = (name for name, each in self.opened.items() if not each.applied.usable)
+        unused = {
+            name: _GIVEN_UP if each.applied.usable else "probing for a direct path"
+            for name, each in self.opened.items()
+            if not self.takes_frames(each)
+        }
         reasons = self.failures.reasons(time.monotonic())
-        return dict.fromkeys(probing, "probing for a direct path") | reasons
+        return unused | reasons
 
     # --- inside ----------------------------------------------------------------------------------
 
@@ -355,6 +381,7 @@ class DirectPaths:
     def _flush(self, entry: OpenedPath, now: float) -> None:
         """Apply a path's state, and then send its messages, which promise that state."""
         path, name = entry.path, entry.terms.peer
+        self._follow_echoes(entry, now)
         self._apply(entry)
         entry.vxlan.update(self.fast, entry.source, now)
         for each in path.take_messages():
@@ -409,6 +436,7 @@ class DirectPaths:
         if (entry := self.opened.pop(name, None)) is None:
             return
         entry.vxlan.close()
+        self.liveness.watch(entry.forwarder, None)
         self._datapath.clear_forwarder(entry.forwarder)
         self._native.postpone(entry.peer, 0)
         del self._table.pinned[name]

@@ -9,18 +9,21 @@ from __future__ import annotations
 import math
 
 from weftnet.contract.ipc import OpenPath
-from weftnet.contract.overlays import FAST_ACK, VXLAN_PORT_STEP
+from weftnet.contract.overlays import FAST, FAST_ACK, VXLAN_PORT_STEP
 from weftnet.linux.xfrm import Direction
 from weftnet.native.fast import FastCounts, Vnis
+from weftnet.native.paths import forwarder_of
 from weftnet.router.direct_paths.path import Flag, Path
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
-from weftnet.router.fast_path.link import FastLink, FastState, SendMessage
+from weftnet.router.fast_path.link import NO_ECHOES, FastLink, FastState, SendMessage
+from weftnet.router.liveness import Liveness
 
 
 class PathVxlan:
     """The kernel's part of the path that ``terms`` describe; ``peer`` is the peer's index."""
 
-    def __init__(self, terms: OpenPath, peer: int, path: Path) -> None:
+    def __init__(self, terms: OpenPath, peer: int, path: Path, liveness: Liveness) -> None:
+        self._liveness = liveness
         self._terms = terms
         self._peer = peer
         self._path = path
@@ -43,7 +46,7 @@ class PathVxlan:
         if self._link is None:
             return self._refusal
         if self._link.state is FastState.UP:
-            return ""
+            return NO_ECHOES if self._is_given_up() else ""
         return self._link.reason(now) or "waiting for the first VXLAN heartbeats"
 
     def counts(self) -> FastCounts:
@@ -75,8 +78,13 @@ class PathVxlan:
         """Leave the frames to the router."""
         if self._fast is not None and self._programmed is not None:
             self._fast.kernel.maps.clear_peer(self._peer)
+            self._fast.kernel.maps.set_echoes(self._terms.uid, None)
+            self._liveness.watch(forwarder_of(self._peer), None, FAST)
             self._fast.set_clear_link(self._terms.peer, None)
         self._link, self._programmed, self._is_heard = None, None, False
+
+    def _is_given_up(self) -> bool:
+        return self._liveness.state(forwarder_of(self._peer), FAST).is_given_up
 
     def _find_refusal(self, fast: FastPath | NoFastPath, direction: Direction) -> str:
         terms, path = self._terms, self._path
@@ -102,10 +110,14 @@ class PathVxlan:
         if self._link is None:
             self._link = FastLink(terms.uid, now)
             maps.block_cleartext(direction.target, 0)
+            maps.set_echoes(terms.uid, self._peer)
         link = self._link
         link.set_acknowledged(bool(path.peer_flags & Flag.HEARD), now)
         link.timeout(now)
-        mtu = min(link.mtu, path.mtu.mtu) if link.state is FastState.UP else 0
+        is_up = link.state is FastState.UP
+        uid = terms.uid if is_up and path.has_echoes else None
+        self._liveness.watch(forwarder_of(self._peer), uid, FAST)
+        mtu = min(link.mtu, path.mtu.mtu) if is_up and not self._is_given_up() else 0
         if (direction, mtu) != self._programmed:
             self._programmed = direction, mtu
             vnis = Vnis(terms.vni_in, terms.vni_out)

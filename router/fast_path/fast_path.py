@@ -45,6 +45,7 @@ from weftnet.router.fast_path import pmtu_hints
 from weftnet.router.fast_path.esp import EspLink, EspManager, esp_mtu
 from weftnet.router.fast_path.kernel import KernelPath
 from weftnet.router.fast_path.link import (
+    NO_ECHOES,
     SLOW_HEARTBEAT_S,
     FastLink,
     FastState,
@@ -169,6 +170,7 @@ class FastPath:
                 self._datapath.set_vxlan(neighbour.forwarder, addr)
         kernel.run_programs()
         self.is_started = True
+        self._connections.liveness.vxlan_fd = kernel.heartbeats.fileno()
         self._connections.subscribe(self._reconcile)
         self.offer()
 
@@ -194,6 +196,8 @@ class FastPath:
     def _end(self, name: bytes) -> None:
         entry = self._links.pop(name)
         self.kernel.maps.clear_peer(entry.peer)
+        self.kernel.maps.set_echoes(entry.link.uid, None)
+        self._connections.liveness.watch(entry.forwarder, None, FAST)
         self.set_clear_link(name, None)
         self._datapath.set_vxlan(entry.forwarder, "")
         if entry.esp is not None:
@@ -276,6 +280,7 @@ class FastPath:
             self._emit(OverlayMessage(name, connection.conn, FAST_OFFER, esp.offer, overlay=FAST))
         link = FastLink(connection.uid, now, heard_us=connection.fast_heard_us)
         peer = self._table.index_of(name)
+        kernel.maps.set_echoes(connection.uid, peer)
         ids, before = self._ids(name), kernel.maps.counts(peer)
         return _Entry(connection, peer, neighbour.forwarder, link, direction, ids, before, esp)
 
@@ -427,7 +432,10 @@ class FastPath:
         mtu = 0
         if entry.link.mtu and entry.connection.bridge_loses:
             self._connections.limit(name, entry.link.mtu)
-        if entry.link.state is FastState.UP and sleeve is not None:
+        is_up = entry.link.state is FastState.UP
+        uid = entry.link.uid if is_up and entry.connection.echoes else None
+        self._connections.liveness.watch(entry.forwarder, uid, FAST)
+        if is_up and sleeve is not None and not self._is_given_up(entry):
             mtu = min(entry.link.mtu, self._path_mtu(entry, sleeve))
         programmed = (entry.direction, entry.ids, mtu)
         if programmed == entry.programmed:
@@ -449,6 +457,9 @@ class FastPath:
                 "fast path up" if mtu else "fast path down; using sleeve",
                 extra=kv(peer=PeerName(name), overlay=FAST if mtu else "sleeve", mtu=mtu or None),
             )
+
+    def _is_given_up(self, entry: _Entry) -> bool:
+        return self._connections.liveness.state(entry.forwarder, FAST).is_given_up
 
     def _send_heartbeat(self, name: bytes, entry: _Entry) -> None:
         """Send a heartbeat as long as the longest data; a lost one is repeated soon."""
@@ -484,7 +495,7 @@ class FastPath:
         if entry is None:
             return self._refusal(name, self._table.neighbour(name))
         if entry.link.state is FastState.UP:
-            return ""
+            return NO_ECHOES if self._is_given_up(entry) else ""
         if entry.untrusted:
             return f"its VXLAN comes from {entry.untrusted}, outside --trusted-subnets"
         reason = entry.link.reason(time.monotonic()) or "waiting for the first VXLAN heartbeats"

@@ -60,6 +60,10 @@ class HeartbeatSender:
         frame = head.ljust(lib.WN_FAST_PEER_AT, b"\0") + struct.pack("=I", peer)
         self._socket.sendto(frame.ljust(length, b"\0"), (self._interface, 0))
 
+    def fileno(self) -> int:
+        """Return the descriptor, by which echo requests leave too."""
+        return self._socket.fileno()
+
     def close(self) -> None:
         """Close the socket."""
         self._socket.close()

@@ -12,6 +12,9 @@ second and gets a reply at once, so that a restarted router is back within a sec
 neighbour falls silent notifies the neighbour, since the path may be blocked in one direction only.
 Weave Net routers ignore that message.
 
+These timers notice an old router's silence, and the loss of long packets. Any other fault is found
+much sooner by echoes (:mod:`weftnet.router.liveness`), which watch a link while it is up.
+
 Source of truth: docs/protocol/sleeve.md#vxlan-heartbeats.
 """
 
@@ -38,6 +41,8 @@ SILENT_S: Final = scaled(25.0)
 ACK_AGAIN_S: Final = 3.0
 #: Time for a probed neighbour's reply: it comes with the second of our fast heartbeats.
 PROBE_S: Final = 3.0
+
+NO_ECHOES: Final = "VXLAN echoes have stopped"
 
 _ETH_LEN: Final = 14
 

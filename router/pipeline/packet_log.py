@@ -76,7 +76,7 @@ class PacketLog:
             peer = self._peer(frame.src_peer)
             if frame.deliver:
                 self._log("frame injected", "in", frame, peer=peer, flood=frame.flood or None)
-            elif frame.relay:
+            elif frame.relay and any(frame.dst_mac):  # not an echo response
                 to = self._peer(frame.dst_peer)
                 self._log("frame relayed", "in", frame, peer=peer, to=to)
 

@@ -132,8 +132,16 @@ def test_only_a_neighbour_says_how_it_sees_us():
     }
 
 
-def test_one_peer_cannot_keep_control_busy():
+def test_a_late_copy_of_an_offer_does_not_replace_its_path():
     line, offer = Line(), direct_paths.encode(direct_paths.Offer(bytes(8), 1))
     for _ in range(100):
+        line.offers[3].on_unicast(name_of(1), offer, line.net.now)
+    assert len(line.to_router[3]) == 1
+
+
+def test_one_peer_cannot_keep_control_busy():
+    line = Line()
+    for uid in range(100):
+        offer = direct_paths.encode(direct_paths.Offer(uid.to_bytes(8), 1))
         line.offers[3].on_unicast(name_of(1), offer, line.net.now)
     assert len(line.to_router[3]) == 5

@@ -88,6 +88,8 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     "aes-256-gcm") and ``key`` its 32 bytes, empty without encryption; ``repr`` does not show the
     key. ``renews_keys``: the neighbour renews keys. The router reads ``key`` only when the
     connection begins, and control replaces it by random bytes after the first renewal.
+
+    ``echoes``: the neighbour answers echo requests.
     """
 
     peer: NameBytes
@@ -107,6 +109,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     fast_offer: bytes = b""
     bridge_loses: bool = False
     bridge_mtu: int = 0
+    echoes: bool = False
     trusted: tuple[str, ...] = ()
     cipher: str = "none"
     key: bytes = b""
@@ -391,8 +394,8 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
 
     ``state`` is "static", "waiting" (the neighbour's address is not known yet), "pending" (our
     heartbeats are not acknowledged yet), "established" or "failed". ``pmtu_bytes`` is the
-    underlay's path MTU, 0 while it is unknown. ``rtt_us`` is the time from a probe datagram to its
-    acknowledgement over TCP, median of the last few, 0 before the first. ``degraded`` describes a
+    underlay's path MTU, 0 while it is unknown. ``rtt_us`` is the round-trip time, median of the
+    last few, 0 before the first (see ``echoes``). ``degraded`` describes a
     fault that the connection works with ("" if none): no heartbeats for a while, fragments lost, a
     path MTU below the one that the kernel assumes. ``segments_refused`` is the error with which the
     kernel refuses UDP GSO (UDP_SEGMENT) on this path, "" if it accepts it. ``overlay`` is "fastdp"
@@ -428,6 +431,13 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     not_cached: str | None = None
     #: Of a direct path: the peer's datagrams come through a NAT.
     nat: bool = False
+    #: ``rtt_us`` is that of echoes, and so of frames. Otherwise it includes both ends' event loops,
+    #: and on a connection an acknowledgement over TCP.
+    echoes: bool = False
+    #: The sleeve is given up now; how often it or VXLAN was, in all and recently.
+    silent: bool = False
+    silences: int = 0
+    flaps: int = 0
     #: The age of the key that seals datagrams, None if unencrypted, and whether the peer renews
     #: keys.
     key_age_s: float | None = None

@@ -6,6 +6,7 @@ Source of truth: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md
 
 from __future__ import annotations
 
+import enum
 from typing import Final
 
 #: Frames in UDP datagrams, sent by the router.
@@ -26,3 +27,26 @@ FAST_SILENCE: Final = 2
 VXLAN_PORT_STEP: Final = 1
 #: The MTU of Weave Net's bridge and containers with the fast datapath, unless it has WEAVE_MTU.
 WEAVE_NET_MTU: Final = 1376
+
+#: The feature of routers that answer echo requests (docs/protocol/echoes.md). In the place of an
+#: overlay it marks messages between a router and its own control, which older releases ignore. To
+#: control their kind is a :class:`LinkState`, and to the router :data:`SUSPECT`.
+ECHO: Final = "WeftEcho"
+#: Another router has found the neighbour silent.
+SUSPECT: Final = 16
+
+
+class LinkState(enum.IntEnum):
+    """What echoes say about a link; the values are those of ``WN_LINK_``."""
+
+    #: It is not watched, or has never responded.
+    UNKNOWN = 0
+    ALIVE = 1
+    SILENT = 2
+    #: It responds again, but its hold-down is not over.
+    HELD = 3
+
+    @property
+    def is_given_up(self) -> bool:
+        """True if frames take another route, if there is one."""
+        return self >= LinkState.SILENT

@@ -110,6 +110,18 @@ class WarningCode(StrEnum):
         "The TCP connection to a peer works, but no UDP heartbeat gets through, and so no frame.",
         "Open UDP ports 6783 and 6784 between the hosts, in both directions.",
     )
+    LINK_SILENT = (
+        "link-silent",
+        _WARNING,
+        "A neighbour no longer answers echo requests. Frames take another route if there is one.",
+        "Check that the host runs, and that UDP port 6783 is open in both directions.",
+    )
+    LINK_FLAPPING = (
+        "link-flapping",
+        _WARNING,
+        "The link to a peer has fallen silent at least three times within minutes.",
+        "Look for packet loss between the hosts, and for a lack of CPU time or memory on the peer.",
+    )
     NAME_COLLISION = (
         "name-collision",
         _ERROR,

@@ -222,6 +222,8 @@ class PathOffers:
         self.reflexive = ReflexiveAddresses(mesh, self._channel)
         self._sent: dict[PeerName, _Sent] = {}
         self._agreed_at: dict[PeerName, float] = {}
+        #: A stalled relay delivers an offer late, after its copy has taken a detour.
+        self._answered: dict[PeerName, bytes] = {}
         self._limits = RateLimits(burst=5, interval_s=1.0, sources_max=_PEERS_MAX)
 
     def wanted(self, request: PathWanted) -> None:
@@ -253,6 +255,7 @@ class PathOffers:
         for peer in peers:
             self._sent.pop(peer, None)
             self._agreed_at.pop(peer, None)
+            self._answered.pop(peer, None)
 
     # --- the channel -----------------------------------------------------------------------------
 
@@ -313,8 +316,9 @@ class PathOffers:
         is_ours_first = self._mesh.options.name < peer
         if sent is not None and is_ours_first and now < sent.at + ANSWER_WAIT_S:
             return
-        if not self._limits.allow(str(peer), now):
+        if self._answered.get(peer) == offer.uid or not self._limits.allow(str(peer), now):
             return
+        self._answered[peer] = offer.uid
         self._sent.pop(peer, None)
         keys = KeyPair.generate()
         try:

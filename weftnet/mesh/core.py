@@ -53,6 +53,8 @@ from weftnet.mesh.connection.protocol import GOSSIP_TAGS, OVERLAY_TAGS, Tag
 from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer
 from weftnet.mesh.duplicate_names import DuplicateNames
 from weftnet.mesh.endpoints import host_of
+from weftnet.mesh.gossip.detours import CHANNEL as DETOURS
+from weftnet.mesh.gossip.detours import Detours
 from weftnet.mesh.gossip.directory import Directory
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper
 from weftnet.mesh.gossip.gossip_router import GossipRouter
@@ -68,6 +70,7 @@ from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import RouteTable
+from weftnet.mesh.topology.silent_links import SilentLinks
 from weftnet.mesh.topology.topology import CHANNEL
 
 
@@ -120,6 +123,10 @@ class MeshCore:
         self._changes = TopologyChanges(
             self.peers, self.routes, self.gossip, self._timers, self._events
         )
+        self._silent = SilentLinks(self.peers, self.local, self.routes, self._changes, self._events)
+        self._detours = Detours(self.peers, self.local, self.directory.records, self._timers)
+        self.gossip.register(DETOURS, self._detours)
+        self.gossip.divert = self._detours.divert
         self.thin = ThinMesh(
             options,
             self.peers,
@@ -270,6 +277,11 @@ class MeshCore:
         if connection.outbound:
             return connection.addr
         return join_host_port(host_of(connection.addr), self.options.port)
+
+    def overlay_silent(self, ident: int, now: float, *, silent: bool, held: bool = False) -> None:
+        """Withdraw or restore an established connection; see :meth:`SilentLinks.set`."""
+        if (connection := self._connections.get(ident)) is not None:
+            self._silent.set(connection, now, silent=silent, held=held)
 
     def overlay_failed(self, ident: int, reason: str, now: float) -> None:
         """Close a connection on which no overlay works."""
@@ -531,6 +543,7 @@ class MeshCore:
                 if self._duplicate_names.observe(other.uid, other.version, now):
                     self._events.append(events.NameCollision(other.name, other.nick, ""))
             if merge.changed:
+                self._silent.report_suspects()
                 self._changes.recalculate_soon(now)
                 self._outgoing.peers_changed(now)
             self._changes.collect_soon(now)
@@ -618,6 +631,9 @@ class MeshCore:
             elif key is Due.ROUTES:
                 if self._changes.recalculate(now):
                     self.directory.topology_changed(now)
+                    self._silent.restore_needed(now)
+            elif key is Due.DETOURS:
+                self._detours.timeout(now)
             elif key is Due.DIRECTORY:
                 self.directory.timeout(now)
             elif key is Due.LOOK_UP:

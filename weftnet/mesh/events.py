@@ -114,6 +114,13 @@ class DirectoryChanged(msgspec.Struct, frozen=True):
     """A change of what peers say about themselves, or of the list of old routers."""
 
 
+class NeighbourSuspected(msgspec.Struct, frozen=True):
+    """A neighbour that another peer has found silent, or that has found us silent."""
+
+    conn: int
+    peer: PeerName
+
+
 class OurselfDialled(msgspec.Struct, frozen=True):
     """A dialled address that is our own."""
 
@@ -171,6 +178,7 @@ Event = (
     | ConnectionEstablished
     | ConnectionGone
     | OverlayControl
+    | NeighbourSuspected
     | RoutesChanged
     | DirectoryChanged
     | PeersGone

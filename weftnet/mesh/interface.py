@@ -182,6 +182,11 @@ class Mesh:
         self._core.overlay_established(conn, self.now())
         self._flush()
 
+    def overlay_silent(self, conn: int, *, silent: bool, held: bool = False) -> None:
+        """Withdraw or restore a connection. ``held``: restore it if there is no other route."""
+        self._core.overlay_silent(conn, self.now(), silent=silent, held=held)
+        self._flush()
+
     def overlay_failed(self, conn: int, reason: str) -> None:
         """Close a connection on which no overlay works."""
         self._core.overlay_failed(conn, reason, self.now())
@@ -279,7 +284,9 @@ def connection_statuses(core: MeshCore, now: float) -> list[ConnectionStatus]:
             connection.ident,
             connection.addr,
             connection.outbound,
-            "established" if connection.state is ConnectionState.ESTABLISHED else "pending",
+            "established"
+            if connection.state is ConnectionState.ESTABLISHED and not connection.is_silent
+            else "pending",
             connection.peer.name,
             connection.peer.nick,
             connection.overlays,

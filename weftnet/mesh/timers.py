@@ -20,6 +20,7 @@ class Due(enum.Enum):
     LOOK_UP = enum.auto()
     DECIDE = enum.auto()
     DIRECTORY = enum.auto()
+    DETOURS = enum.auto()
 
 
 #: The core's deadlines: those of its tasks, and those of connections by their number.

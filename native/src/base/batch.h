@@ -66,6 +66,7 @@ typedef struct wn_frame {
     uint8_t deliver;
     uint8_t flood;
     uint8_t relay;
+    uint8_t echo;      /* an echo response, which goes back by `from` */
     uint8_t headroom;  /* 1: WN_HEADROOM writable bytes precede data */
     uint8_t here;      /* received: the destination is known to be on our bridge */
     uint8_t fragment;  /* deliver in fragments: the frame is longer than the bridge takes */

@@ -6,6 +6,7 @@
 
 #include <pthread.h>
 
+#include "echo_state.h"
 #include "flood_state.h"
 #include "gate.h"
 
@@ -117,6 +118,7 @@ typedef struct wn_forwarder {
     uint64_t tx_frames, tx_datagrams, tx_bytes;
     uint64_t rx_frames, rx_datagrams, rx_bytes;
     wn_path path;
+    wn_liveness liveness;
 } wn_forwarder;
 
 struct wn_datapath {
@@ -140,6 +142,7 @@ struct wn_datapath {
     wn_moves moves; /* under fdb_lock */
     wn_wanted wanted;
     wn_floods floods;
+    wn_echoes echoes;
 };
 
 static inline void wn_count(wn_datapath *dp, int counter, uint64_t n)

@@ -7,6 +7,7 @@
  * (UDP GRO); each of them has its own sender name. If a datagram is damaged, the records before the damage are
  * still used.
  */
+#include "echoes/echoes.h"
 #include "floods/floods.h"
 #include "packets/bytes.h"
 #include "stages.h"
@@ -15,6 +16,7 @@
 #define STRANGERS_PER_SECOND 1000
 /* Enough for the heartbeats of a path to every peer. */
 #define SPECIALS_PER_SECOND 8000
+#define RESPONSES_MAX (2 * WN_DGRAMS)
 #define PATH_MESSAGE_LEN 26u
 #define BODY_AT 22u /* in a special frame: after zeros and UID */
 
@@ -34,6 +36,12 @@ static uint16_t find(names *cache, const uint8_t *name)
     return cache->peer;
 }
 
+/* An echo request that has become its response. */
+typedef struct response {
+    uint8_t *data;
+    uint16_t forwarder;
+} response;
+
 typedef struct decoder {
     wn_datapath *dp;
     wn_batch *batch;
@@ -45,6 +53,8 @@ typedef struct decoder {
     bool proven; /* it is authentic, or from the sender's address */
     uint32_t now_s;
     uint64_t frames, bytes, datagrams;
+    response *responses;
+    uint32_t n_responses;
 } decoder;
 
 static void count_drop(decoder *d, int reason) { wn_count(d->dp, reason, 1); }
@@ -65,10 +75,41 @@ bool wn_special_allowed(wn_datapath *dp, bool known, uint32_t now_s)
     return __atomic_fetch_sub(&dp->special_budget[known], 1, __ATOMIC_RELAXED) > 0;
 }
 
+/* Of a run of requests from one sender, the first and the last are answered: they show its longest and its present
+ * delay, and leave room for other senders. */
+static void take_echo(decoder *d, uint8_t *frame)
+{
+    if (!wn_echo_take(d->dp, d->forwarder, frame))
+        return;
+    const response *end = d->responses + d->n_responses;
+    if (d->n_responses >= 2 && end[-1].forwarder == d->forwarder && end[-2].forwarder == d->forwarder)
+        d->n_responses--;
+    if (d->n_responses < RESPONSES_MAX)
+        d->responses[d->n_responses++] = (response){frame, d->forwarder};
+}
+
+/* Add the responses last, so that they do not count as received frames. */
+static void add_responses(const decoder *d)
+{
+    for (uint32_t i = 0; i < d->n_responses && d->batch->n_frames < WN_FRAMES; i++) {
+        wn_frame *frame = wn_batch_add_frame(d->batch);
+        frame->data = d->responses[i].data;
+        frame->len = WN_ECHO_LEN;
+        frame->from = d->responses[i].forwarder;
+        frame->src_peer = d->tables->ourself;
+        frame->dst_peer = d->dp->forwarders[frame->from].peer;
+        frame->relay = frame->echo = 1;
+    }
+}
+
 static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *record, uint16_t src, uint16_t dst)
 {
     if (src != d->sender || dst != d->tables->ourself) {
         count_drop(d, WN_C_DROP_STRAY_SPECIAL);
+        return;
+    }
+    if (wn_is_echo(record->frame, record->frame_len)) {
+        take_echo(d, (uint8_t *)(uintptr_t)record->frame);
         return;
     }
     int all_zero = 0;
@@ -188,6 +229,9 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
         return;
     }
     frame->deliver = 1;
+    /* a peer that sends unicast by a relay has given up its link to us, if there is one */
+    if (src != d->sender && !(frame->data[0] & 1))
+        wn_link_suspect(d->dp, wn_forwarder_of(d->dp, src));
 }
 
 /* Look up the MAC addresses of all frames of the batch that are addressed to us. */
@@ -319,7 +363,9 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
         pthread_rwlock_unlock(&dp->lock);
         return 0;
     }
+    response responses[RESPONSES_MAX];
     decoder d = {.dp = dp,
+                 .responses = responses,
                  .batch = batch,
                  .tables = dp->tables,
                  .senders = {.tables = dp->tables},
@@ -336,6 +382,7 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     wn_datapath_sweep(dp, now_s);
     resolve_all(&d);
     pthread_mutex_unlock(&dp->fdb_lock);
+    add_responses(&d);
     pthread_rwlock_unlock(&dp->lock);
     wn_count(dp, WN_C_RECEIVED_FRAMES, d.frames);
     return (int)batch->n_frames | more;

@@ -271,6 +271,9 @@ static int send_unit(unit *u)
     u->to = &u->dp->forwarders[u->forwarder];
     if (!u->to->in_use || !wn_addr_is_set(&u->to->addr))
         return drop(u, WN_C_DROP_NO_ADDRESS);
+    if (u->frame->echo)
+        return send_whole(u, 1);
+    wn_link_note(&u->dp->forwarders[u->forwarder].liveness.links[WN_BY_SLEEVE], WN_SIGN_SENT);
     if (u->frame->flood)
         u->dst = u->to->name; /* in flooded frames the destination is the next hop */
     int done = u->frame->vnet.gso_type == WN_GSO_NONE ? send_plain(u) : send_gso(u);
@@ -308,6 +311,11 @@ static int send_frame(unit *u)
     const wn_peer *source = &u->tables->peers[frame->src_peer];
     u->src = source->name;
     u->flooded = frame->flood || wn_is_directed(frame->data);
+    if (frame->echo) {
+        u->dst = u->tables->peers[frame->dst_peer].name;
+        u->forwarder = frame->from;
+        return send_unit(u);
+    }
     if (frame->n_targets)
         return send_to_targets(u);
     if (frame->relay) {

@@ -3,9 +3,11 @@
  * The programs themselves are in native/bpf/fast.bpf.c. If the kernel refuses a map entry, the router forwards the
  * frames concerned itself.
  */
+#include <endian.h>
 #include <errno.h>
 #include <linux/bpf.h>
 #include <stdlib.h>
+#include <sys/mman.h>
 
 #include "bpf_calls.h"
 #include "fast.h"
@@ -14,21 +16,32 @@
 
 /* Fewer than the FDB has: the router forwards frames to the addresses that do not fit. */
 #define MACS_MAX 65536u
+#define COUNTS_BYTES (WN_PEERS_MAX * sizeof(struct wn_fast_count))
 enum { OUT, IN, OUT_STUB, IN_STUB, GUARD, PROBE, PROGRAMS };
 
 static const wn_bpf_map layouts[WN_FAST_MAPS] = {
     [WN_MAP_MACS] = {BPF_MAP_TYPE_HASH, sizeof(struct wn_fast_key), sizeof(struct wn_fast_mac), MACS_MAX,
                      BPF_F_NO_PREALLOC},
     [WN_MAP_PEERS] = {BPF_MAP_TYPE_ARRAY, 4, sizeof(struct wn_fast_peer), WN_PEERS_MAX, 0},
-    [WN_MAP_COUNTS] = {BPF_MAP_TYPE_ARRAY, 4, sizeof(struct wn_fast_count), WN_PEERS_MAX, 0},
+    [WN_MAP_COUNTS] = {BPF_MAP_TYPE_ARRAY, 4, sizeof(struct wn_fast_count), WN_PEERS_MAX, BPF_F_MMAPABLE},
     [WN_MAP_SETTINGS] = {BPF_MAP_TYPE_ARRAY, 4, sizeof(struct wn_fast_settings), 1, 0},
     [WN_MAP_PROGRAMS] = {BPF_MAP_TYPE_PROG_ARRAY, 4, 4, 2, 0},
     [WN_MAP_GUARDED] = {BPF_MAP_TYPE_HASH, 4, 4, WN_NEIGHBOURS_MAX, BPF_F_NO_PREALLOC},
+    [WN_MAP_ECHOES] = {BPF_MAP_TYPE_HASH, 8, 4, WN_PEERS_MAX, BPF_F_NO_PREALLOC},
 };
 
 static const wn_bpf_program sources[PROGRAMS] = {
     [OUT] = WN_BPF_PROGRAM(out),         [IN] = WN_BPF_PROGRAM(in),       [OUT_STUB] = WN_BPF_PROGRAM(out_stub),
     [IN_STUB] = WN_BPF_PROGRAM(in_stub), [GUARD] = WN_BPF_PROGRAM(guard), [PROBE] = WN_BPF_PROGRAM(probe)};
+
+static int map_counts(wn_fast *fast)
+{
+    void *counts = mmap(NULL, COUNTS_BYTES, PROT_READ, MAP_SHARED, fast->maps[WN_MAP_COUNTS], 0);
+    if (counts == MAP_FAILED)
+        return errno;
+    fast->counts = counts;
+    return 0;
+}
 
 wn_fast *wn_fast_new(int *step, int *err)
 {
@@ -40,6 +53,8 @@ wn_fast *wn_fast_new(int *step, int *err)
     memset(fast->programs, 0xff, sizeof fast->programs);
     *step = WN_FAST_STEP_MAP;
     *err = wn_bpf_make_maps(layouts, fast->maps, WN_FAST_MAPS);
+    if (!*err)
+        *err = map_counts(fast);
     if (!*err) {
         *step = WN_FAST_STEP_PROGRAM;
         *err = wn_bpf_load(sources, fast->maps, fast->programs, PROGRAMS);
@@ -55,6 +70,8 @@ void wn_fast_free(wn_fast *fast)
 {
     if (!fast)
         return;
+    if (fast->counts)
+        munmap(fast->counts, COUNTS_BYTES);
     wn_bpf_close(fast->programs, PROGRAMS);
     wn_bpf_close(fast->maps, WN_FAST_MAPS);
     free(fast);
@@ -82,6 +99,7 @@ int wn_fast_start(wn_fast *fast, uint16_t ourself, uint32_t vxlan, uint32_t port
 {
     const uint32_t first = 0;
     const struct wn_fast_settings settings = {ourself, vxlan, port, upcall, port_mtu, ip_of(host)};
+    fast->port = port;
     if (wn_bpf_put(fast->maps[WN_MAP_SETTINGS], &first, &settings) != WN_OK)
         return WN_ERR_SYSCALL;
     for (uint32_t slot = WN_FAST_OUT; slot <= WN_FAST_IN; slot++)
@@ -120,6 +138,16 @@ int wn_fast_guard(wn_fast *fast, const wn_addr *addr, uint16_t port)
         return wn_bpf_put(fast->maps[WN_MAP_GUARDED], &key, &value);
     wn_bpf_delete(fast->maps[WN_MAP_GUARDED], &key);
     return WN_OK;
+}
+
+void wn_fast_set_echoes(wn_fast *fast, uint64_t uid, uint16_t peer)
+{
+    const uint64_t key = htobe64(uid);
+    const uint32_t value = peer;
+    if (peer < WN_PEERS_MAX)
+        wn_bpf_put(fast->maps[WN_MAP_ECHOES], &key, &value);
+    else
+        wn_bpf_delete(fast->maps[WN_MAP_ECHOES], &key);
 }
 
 int wn_fast_get_counts(const wn_fast *fast, uint16_t peer, wn_fast_counts *out)

@@ -8,6 +8,8 @@
 struct wn_fast {
     int maps[WN_FAST_MAPS];
     int programs[6];
+    struct wn_fast_count *counts; /* the map's memory, by peer index: each tick of the echoes reads it */
+    uint32_t port;                /* interface index */
     struct {
         uint8_t known;
         uint8_t name[WN_NAME_LEN];

@@ -4,7 +4,16 @@
 
 #include <stdint.h>
 
-enum { WN_MAP_MACS, WN_MAP_PEERS, WN_MAP_COUNTS, WN_MAP_SETTINGS, WN_MAP_PROGRAMS, WN_MAP_GUARDED, WN_FAST_MAPS };
+enum {
+    WN_MAP_MACS,
+    WN_MAP_PEERS,
+    WN_MAP_COUNTS,
+    WN_MAP_SETTINGS,
+    WN_MAP_PROGRAMS,
+    WN_MAP_GUARDED,
+    WN_MAP_ECHOES,
+    WN_FAST_MAPS
+};
 /* The flow cache has these, too. */
 enum {
     WN_MAP_FLOWS = WN_FAST_MAPS,

@@ -17,6 +17,12 @@ enum { WN_FAST_OUT = 0, WN_FAST_IN = 1 };
 /* The offset in a heartbeat at which the router passes the peer index to "out"; it is sent as zeros. */
 #define WN_FAST_PEER_AT 24
 
+/* The length of an echo, its kinds, and the flag which says that frames arrive; see echoes/echoes.c. */
+#define WN_ECHO_LEN 32
+#define WN_ECHO_REQUEST 16
+#define WN_ECHO_RESPONSE 17
+#define WN_ECHO_HEARD 1u
+
 /* An address in network order; one of IPv4 as ::ffff:a.b.c.d (RFC 4291, section 2.5.5.2). All zeros: none. */
 struct wn_ip {
     __u32 words[4];
@@ -49,6 +55,7 @@ struct wn_fast_peer {
 
 struct wn_fast_count {
     __u64 tx_frames, tx_bytes, rx_frames, rx_bytes;
+    __u64 responses, heard; /* echo responses, and requests with WN_ECHO_HEARD */
 };
 
 struct wn_fast_settings {

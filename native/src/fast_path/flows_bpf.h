@@ -1,5 +1,5 @@
 /* flows_bpf.h - made from native/bpf/flows.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 29bc09f157007fc46f8addd77cb22817d9cee60e4cfb4d7f2f87b0fc081ca5d4 */
+/* SHA-256 of the source: b764901c467d22b5a13e0802086e4b77bbd787bcadefa8886f332f55b29f28b4 */
 #ifndef WN_FLOWS_BPF_H
 #define WN_FLOWS_BPF_H
 

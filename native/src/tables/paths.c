@@ -23,12 +23,17 @@ void wn_path_want(wn_datapath *dp, uint16_t peer, uint32_t now_s)
     eventfd_write(wanted->fd, 1);
 }
 
+static bool takes_frames(const wn_forwarder *f)
+{
+    return f->path.up && !__atomic_load_n(&f->liveness.links[WN_BY_SLEEVE].given_up, __ATOMIC_RELAXED);
+}
+
 uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32_t now_s)
 {
     const uint16_t own = wn_forwarder_of(dp, peer);
     if (own == WN_FORWARDER_NONE)
         wn_path_want(dp, peer, now_s);
-    if (!wn_is_path(own) || !dp->forwarders[own].path.up)
+    if (!wn_is_path(own) || !takes_frames(&dp->forwarders[own]))
         return dp->tables->peers[peer].via;
     wn_path_used(&dp->forwarders[own], frame_len > LARGE_LEN ? WN_PATH_SENT | WN_PATH_LARGE : WN_PATH_SENT);
     return own;

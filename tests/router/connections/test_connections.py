@@ -20,6 +20,7 @@ from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import NoFastPath
 from weftnet.router.fast_path.link import SILENT_S
+from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import PeerTable
 
 UID = 77
@@ -103,7 +104,10 @@ def test_a_paths_key_expires_likewise(renews: bool) -> None:
     table = PeerTable(datapath)
     apply(table, Snapshot(1, US, "us", (Peer(P1, "one"),), paths=True), 0.0)
     fast = NoFastPath("none", table, EspManager(6784))
-    paths = DirectPaths(datapath, table, FakeSocket(), SealedBox(datapath), lambda _: None, fast)
+    udp, box = FakeSocket(), SealedBox(datapath)
+    paths = DirectPaths(
+        datapath, table, udp, box, lambda _: None, fast, Liveness(datapath, udp, box)
+    )
     paths.open(OpenPath(P1, UID, True, (), cipher="secretbox", key=bytes(32), renews_keys=renews))
     assert paths.opened[P1].terms.key != bytes(32)
     paths.opened[P1].keys.renewal.current.made_at -= LIFETIME_S

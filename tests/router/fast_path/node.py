@@ -61,6 +61,9 @@ class RecordedMaps(FastMaps):
     def block_cleartext(self, addr: str, port: int) -> None:
         assert not port
 
+    def set_echoes(self, uid: int, peer: int | None) -> None:
+        """Do nothing: no kernel answers."""
+
     def counts(self, peer: int) -> FastCounts:
         return FastCounts()
 
@@ -82,7 +85,7 @@ class FakeKernel:
     def __init__(self, maps: RecordedMaps) -> None:
         self.maps = maps
         self.esp_manager = EspManager(6784)
-        self.heartbeats = SimpleNamespace(send=lambda *_: None)
+        self.heartbeats = SimpleNamespace(send=lambda *_: None, fileno=lambda: -1)
 
     def run_programs(self) -> None:
         """Do nothing: there are no programs."""

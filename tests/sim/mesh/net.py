@@ -25,6 +25,7 @@ from weftnet.mesh.connection.features import UPDATES
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import family_of
+from weftnet.mesh.gossip.detours import CHANNEL as DETOURS
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.options import MeshOptions
@@ -291,7 +292,7 @@ class Net:
         if families:
             host.ips = {family: ip_of(number, family) for family in families}
             addresses = tuple(map(pack, host.ips.values()))
-            features = (THIN,) if core.options.may_be_thin else ()
+            features = (DETOURS, THIN) if core.options.may_be_thin else (DETOURS,)
             host.mesh.describe(addresses=addresses, port=PORT, features=features)
         self.hosts[number] = host
         self.by_ip |= dict.fromkeys(host.ips.values(), host)

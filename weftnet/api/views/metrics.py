@@ -73,6 +73,7 @@ class _Node(Collector):
             yield from _connections(self._view)
             yield from _routes(self._view)
             yield from _peers(self._view.report)
+            yield from _liveness(self._view.report)
             yield from _data_path(self._view.report)
             yield from _flow_cache(self._view.report)
 
@@ -259,6 +260,18 @@ def _peers(report: RouterReport) -> Iterator[Metric]:
                 value = getattr(each, f"{side}_{unit}")
                 family.add_metric((each.peer.hex(":"), printable(each.nick)), value)
             yield family
+
+
+def _liveness(report: RouterReport) -> Iterator[Metric]:
+    silent = _of_peer("weft_peer_silent", "1 while the connection is silent, or held down.")
+    silences = CounterMetricFamily(
+        "weft_peer_silences", "Times the link to this peer fell silent.", labels=_PEER_LABELS
+    )
+    for each in (*report.forwarders, *report.paths):
+        labels = (each.peer.hex(":"), printable(each.nick))
+        silent.add_metric(labels, int(each.silent))
+        silences.add_metric(labels, each.silences)
+    yield from (silent, silences)
 
 
 def _data_path(report: RouterReport) -> Iterator[Metric]:

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from weftnet.api.node_view import NodeView, Remedies
 from weftnet.api.views.connections import forwarders_by_peer
-from weftnet.base.names import format_peer
+from weftnet.base.names import PeerName, format_peer
+from weftnet.base.text import list_some
 from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.address import format_address
@@ -22,11 +23,14 @@ _OWNERS_MAX: Final = 3
 _LOW: Final = 0.1
 #: Number of tokens from which the ring is close to the most that nodes accept.
 RING_LARGE: Final = 50_000
+#: Number of recent silences from which a link counts as flapping.
+_FLAPS: Final = 3
 
 
 def warnings(view: NodeView) -> list[NodeWarning]:
     """Return all warnings of the node, the most severe first."""
     found = [*view.membership.warnings, *view.http_warnings, *_narrow_peers(view)]
+    found += _silent_links(view)
     if view.ipam is not None:
         found += _ipam(view.ipam, view.remedies)
     for part in (view.host, view.containers, view.names, view.policy):
@@ -60,6 +64,23 @@ def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
             f"{WEAVE_NET_MTU} bytes unless configured otherwise, and drops longer ones; this node "
             f"sends up to {view.ready.mtu}",
             view.remedies.set_mtu(WEAVE_NET_MTU),
+        )
+
+
+def _silent_links(view: NodeView) -> Iterator[NodeWarning]:
+    links = () if view.report is None else (*view.report.forwarders, *view.report.paths)
+    faulty = {format_peer(PeerName(each.peer), each.nick): each for each in links if each.flaps}
+    if silent := sorted(name for name, each in faulty.items() if each.silent):
+        yield NodeWarning(
+            WarningCode.LINK_SILENT,
+            f"these neighbours have stopped answering by UDP: {list_some(silent)}",
+            "check those hosts, and firewalls on the way",
+        )
+    if flapping := sorted(name for name, each in faulty.items() if each.flaps >= _FLAPS):
+        yield NodeWarning(
+            WarningCode.LINK_FLAPPING,
+            f"the links to these peers fall silent again and again: {list_some(flapping)}",
+            "look for packet loss, and for overload of those hosts",
         )
 
 

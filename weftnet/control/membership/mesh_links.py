@@ -37,13 +37,16 @@ from weftnet.contract.ipc import (
     UnicastRoute,
 )
 from weftnet.contract.overlays import (
+    ECHO,
     FAST,
     FAST_ACK,
     FAST_OFFER,
     FAST_SILENCE,
     HEARTBEAT_ACK,
     SLEEVE,
+    SUSPECT,
     WEAVE_NET_MTU,
+    LinkState,
 )
 from weftnet.crypto.ciphers import FEATURE, Cipher, choose, datagram_key
 from weftnet.crypto.renewal import filler_key
@@ -80,6 +83,8 @@ class Link:
     trusted: tuple[str, ...] = ()
     renews_keys: bool = False
     is_key_renewed: bool = False
+    echoes: bool = False
+    state: LinkState = LinkState.UNKNOWN
 
     @property
     def survives_router(self) -> bool:
@@ -108,6 +113,7 @@ class Link:
             cipher=self.cipher.label,
             key=self.key,
             renews_keys=self.renews_keys,
+            echoes=self.echoes,
         )
 
 
@@ -168,15 +174,40 @@ class MeshLinks:
         routes = self._mesh.routes
         self._unicast, self._broadcast = routes.frame_routes(), routes.frame_broadcasts()
         self._parents = routes.frame_parents()
+        self._add_last_resorts()
         self._kept = None
         self._topology()  # now, so that it counts for the pause after new routes
 
-    def handle_neighbour_message(self, event: events.OverlayControl) -> OverlayMessage | None:
+    def _add_last_resorts(self) -> None:
+        """Keep sending over silent connections to the peers that have no other route.
+
+        The neighbour may only pause, or still receive us.
+        """
+        peers, routed = self._mesh.peers, self._unicast
+        ourself = peers.ourself
+        unrouted = ourself.neighbours.difference(routed)
+        links = self._links.values() if unrouted else ()
+        silent = {each.peer for each in links if each.state.is_given_up} & unrouted
+        if not silent:
+            return
+        # one that wakes up would pass our floods on to distant peers, which have them already
+        distant = routed.keys() - ourself.neighbours - {ourself.name}
+        ends = filter(None, map(peers.get, silent))
+        self._broadcast[ourself.name] |= {end.name for end in ends if not end.neighbours & distant}
+        for name in peers.names().difference(routed):
+            if (hop := self._mesh.routes.gossip_hop(name)) is not None and hop in silent:
+                routed[name] = hop
+
+    def handle_neighbour_message(
+        self, event: events.OverlayControl | events.NeighbourSuspected
+    ) -> OverlayMessage | None:
         """Handle a neighbour's message; return it if it has to be forwarded to the router.
 
         A heartbeat acknowledgement becomes part of the state instead: the router may be down or
         busy, and the neighbour sends it only once.
         """
+        if isinstance(event, events.NeighbourSuspected):
+            return OverlayMessage(event.peer.octets, event.conn, SUSPECT, overlay=ECHO)
         link = self._links.get(event.conn)
         if link is not None and event.overlay == FAST and event.kind in (FAST_ACK, FAST_SILENCE):
             link.fast_heard_us = event.kind == FAST_ACK
@@ -192,6 +223,7 @@ class MeshLinks:
     def _make(self, event: events.ConnectionAdded) -> Link:
         host, port = split_addr(event.addr) or ("", 0)
         link = Link(event.conn, event.peer, event.nick, event.outbound, event.uid)
+        link.echoes = ECHO in dict(event.features)
         link.source = event.source
         link.bridge_loses = FEATURE not in dict(event.features)
         if link.bridge_loses and FAST in event.offered:
@@ -219,6 +251,11 @@ class MeshLinks:
         if link is None:
             return False  # the connection closed while the message was in flight
         match update:
+            case OverlayMessage(kind=kind) if update.overlay == ECHO:
+                self._set_state(
+                    link, next((each for each in LinkState if each == kind), link.state)
+                )
+                changed = False  # the mesh will report new routes
             case OverlayMessage(kind=kind, data=data, overlay=overlay):
                 self._mesh.send_overlay_control(link.conn, overlay, kind, data)
                 changed = (overlay, kind) == (SLEEVE, HEARTBEAT_ACK) and not link.acked
@@ -236,6 +273,12 @@ class MeshLinks:
                 changed = (link.addr, link.port) != (addr, port)
                 link.addr, link.port = addr, port
         return changed
+
+    def _set_state(self, link: Link, state: LinkState) -> None:
+        before, link.state = link.state, state
+        if state is not before and (state.is_given_up or before.is_given_up):
+            held = state is LinkState.HELD
+            self._mesh.overlay_silent(link.conn, silent=state.is_given_up, held=held)
 
     def router_restarted(self) -> None:
         """Close the connections that a restarted router cannot continue with."""

@@ -44,7 +44,7 @@ from weftnet.contract.ipc import (
     PathWanted,
     Snapshot,
 )
-from weftnet.contract.overlays import FAST
+from weftnet.contract.overlays import ECHO, FAST
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control import identity
 from weftnet.control.direct_paths import CHANNEL as PATHS
@@ -77,6 +77,7 @@ from weftnet.mesh.connection.features import IPV6, UPDATES
 from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, same_spelling
+from weftnet.mesh.gossip.detours import CHANNEL as DETOURS
 from weftnet.mesh.gossip.dns_relay import DnsRelay
 from weftnet.mesh.gossip.dns_wire import CHANNEL as NAMES
 from weftnet.mesh.lookup import TemporaryLookupError, resolve_all
@@ -173,7 +174,7 @@ class MeshService:
         self.signals = MeshSignals()
         self._peers_known = False
         offered = {FEATURE: ciphers, KEY_RENEWAL: "true" if password.value else ""}
-        offered[UPDATES] = "true"
+        offered[UPDATES] = offered[ECHO] = "true"
         chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
         chosen["conn_limit"] = conn_limit
         if settings.no_direct_paths:  # a thin mesh would relay most frames
@@ -215,6 +216,7 @@ class MeshService:
             self.node, ciphers, self._not_fast, clear=clear, paths=bool(self.paths)
         )
         features: tuple[str, ...] = (IPV6, PATHS) if self.paths else (IPV6,)
+        features += (DETOURS,)
         features += (THIN,) if options.may_be_thin else ()
         self.node.describe(features=features, prefix=str(prefix or ""))
 
@@ -392,7 +394,7 @@ class MeshService:
                 self._recent.admitted(event.peer, self.node.neighbour_address(event.peer))
                 log.info("connection established", extra=_of(event.conn, event.peer, event.addr))
                 self.signals.duplicate_name.emit(False)
-            case events.OverlayControl():
+            case events.OverlayControl() | events.NeighbourSuspected():
                 if (message := self._links.handle_neighbour_message(event)) is None:
                     self._dirty.set()
                 else:

@@ -127,6 +127,8 @@ class Connection:
         self.probed_at = -math.inf
         #: While the connection is pending: the time at which its datagrams count as lost.
         self.silent_at = math.inf
+        #: True while an established connection is withdrawn, since its datagrams have stopped.
+        self.is_silent = False
         self._end_at: tuple[float, Closure] | None = None
         self._intro = intro
         self._done: IntroDone | None = None

@@ -15,12 +15,14 @@ from __future__ import annotations
 
 import random
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.features import UPDATES
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
+from weftnet.mesh.gossip.detours import Broadcast, Unicast
 from weftnet.mesh.gossip.gossip import GossipData, Gossiper, PartGossiper, Surrogate, WholeGossiper
 from weftnet.mesh.gossip.topology_gossip import TopologyGossiper
 from weftnet.mesh.timers import RateLimits
@@ -100,6 +102,8 @@ class GossipRouter:
         self.routes_pending = False
         #: Number of unicasts that could not be forwarded.
         self.unicasts_lost = 0
+        #: See :meth:`weftnet.mesh.gossip.detours.Detours.divert`.
+        self.divert: Callable[[Connection, Unicast | Broadcast], bool] = lambda *_: False
         self._ourself = peers.ourself.name
         self._peers = peers
         self._local = local
@@ -255,6 +259,7 @@ class GossipRouter:
             for name in self._routes.gossip_broadcast(source):
                 if (connection := self._local.get(name)) is not None:
                     connection.queue.add_broadcast(channel, source, data)
+                    self.divert(connection, Broadcast(channel, source, data))
             return
         excluded = () if exclude is None else (exclude,)
         self._queue(channel, data, self._routes.random_neighbours(self._rng, excluded))
@@ -275,6 +280,8 @@ class GossipRouter:
             ):
                 self.unicasts_lost += 1
                 return False
+        if self.divert(connection, Unicast(destination, payload)):
+            return True
         if not connection.queue.add_message(Tag.GOSSIP_UNICAST, payload):
             self._overflowed.append(connection)
             return False

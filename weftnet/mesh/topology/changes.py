@@ -80,6 +80,10 @@ class TopologyChanges:
             self._timers.set_by(Due.UPDATE, self._urgent_update.next_time(now))
             self._timers.set_by(Due.ROUTES, self._urgent_routes.next_time(now))
 
+    def update_now(self, now: float) -> None:
+        """Schedule an update about this peer as urgently as for a loss."""
+        self._timers.set_by(Due.UPDATE, self._urgent_update.next_time(now))
+
     def recalculate_soon(self, now: float) -> None:
         """Schedule new routes; gossip waits for them, but no longer than DEFERRAL_S."""
         self._gossip.routes_pending = True

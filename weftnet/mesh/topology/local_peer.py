@@ -80,6 +80,11 @@ class LocalPeer:
         connection.state = ConnectionState.ESTABLISHED
         self._record(connection, established=True)
 
+    def set_silent(self, connection: Connection, silent: bool) -> None:
+        """Withdraw or restore an established connection; this raises the version of our record."""
+        connection.is_silent = silent
+        self._record(connection, established=not silent)
+
     def remove(self, connection: Connection) -> None:
         """Remove a registered connection; this raises the version of our record."""
         if connection.peer is None or not connection.registered:

@@ -118,6 +118,8 @@ class Peers:
         self.generation = 0
         #: Number of merged records that have withdrawn an established connection.
         self.losses = 0
+        #: The peers that merged records have newly reported as silent, until they are taken.
+        self.suspects: set[PeerName] = set()
         self._reached: tuple[int, frozenset[PeerName]] = (-1, frozenset())
         self._rng = rng
         self._by_name = {ourself.name: ourself}
@@ -285,7 +287,10 @@ class Peers:
         peer.version, peer.uid, peer.nick = record.version, record.uid, record.nick
         established = peer.neighbours_established
         peer.set_connections(connections)
-        self.losses += not established <= peer.neighbours_established
+        if withdrawn := established - peer.neighbours_established:
+            self.losses += 1
+            silent = withdrawn & peer.neighbours
+            self.suspects |= {peer.name} if self.ourself.name in silent else silent
         if record.short_id == peer.short_id:
             return False
         if peer.short_id is not None:

@@ -1,0 +1,141 @@
+/* detector.c - the rule by which a link is given up and taken back, after BFD (RFC 5880). No I/O and no clock.
+ *
+ *   unknown --response--> alive --time-out--> silent --response--> held --hold-down is over--> alive
+ *                                                ^------time-out-----'
+ *
+ * A link that has never responded is never given up, since its other end may be an old router.
+ *
+ * Two faults recur, and each has its own damping. A host that pauses answers its requests late, which lengthens the
+ * time-out. A link that loses them is given up as fast as ever, but held down longer each time.
+ *
+ * Source of truth: docs/protocol/echoes.md#the-rule.
+ */
+#include "echoes.h"
+
+/* Intervals of requests: with frames, after SLOW_AFTER_TRIES without a response, and without frames. */
+#define INTERVAL_MS 500u
+#define SLOW_MS 2000u
+#define SLOW_AFTER_TRIES 60u
+#define IDLE_MS 30000u
+
+#define OVERDUE_MS 200u
+#define TIMEOUT_MS 1000u
+#define SUSPECT_TIMEOUT_MS 600u
+#define TRIES_MIN 6u
+/* A longer time between two ticks is a pause of our own, in which responses may have waited unread. */
+#define STEP_MAX_MS 300u
+
+/* The most that late responses add to the time-out: at first, and after PATIENT_FLAPS. */
+#define ALLOWANCE_MS 750u
+#define PATIENT_ALLOWANCE_MS 8000u
+#define PATIENT_FLAPS 2u
+/* The peak loses a quarter in each PEAK_DECAY_MS. Once it is small, one flap is forgotten in each FLAP_DECAY_MS. */
+#define PEAK_DECAY_MS 30000u
+#define FLAP_DECAY_MS 120000u
+
+static const uint32_t hold_down_ms[] = {1000, 3000, 10000, 30000, 60000};
+#define FLAPS_MAX (sizeof hold_down_ms / sizeof *hold_down_ms)
+
+static uint32_t at_most(uint64_t value, uint32_t most) { return value < most ? (uint32_t)value : most; }
+
+/* Intervals are counted from time 0, so that the requests of all links share a tick and a system call. */
+static bool is_new_interval(uint64_t before_ms, uint64_t now_ms, uint32_t interval_ms)
+{
+    return before_ms / interval_ms != now_ms / interval_ms;
+}
+
+static bool responds(const wn_detector *d) { return d->state == WN_LINK_ALIVE || d->state == WN_LINK_HELD; }
+
+static uint32_t allowance_ms(const wn_detector *d)
+{
+    return at_most(d->peak_ms + d->peak_ms / 4, d->flaps < PATIENT_FLAPS ? ALLOWANCE_MS : PATIENT_ALLOWANCE_MS);
+}
+
+void wn_detector_measured(wn_detector *d, uint32_t last_ms, uint32_t longest_ms)
+{
+    d->rtt_ms = at_most(last_ms, ALLOWANCE_MS);
+    if (longest_ms > d->peak_ms)
+        d->peak_ms = at_most(longest_ms, PATIENT_ALLOWANCE_MS);
+}
+
+bool wn_detector_is_overdue(const wn_detector *d)
+{
+    return responds(d) && d->tries && (d->suspected || d->waited_ms >= d->rtt_ms + OVERDUE_MS);
+}
+
+bool wn_detector_misses(const wn_detector *d)
+{
+    return d->state == WN_LINK_SILENT || (responds(d) && d->waited_ms >= d->rtt_ms + SUSPECT_TIMEOUT_MS);
+}
+
+static void take_response(wn_detector *d, uint64_t now_ms)
+{
+    d->tries = d->waited_ms = 0;
+    d->suspected = false;
+    if (d->state == WN_LINK_SILENT) {
+        const bool has_paused = d->peak_ms >= TIMEOUT_MS;
+        d->state = WN_LINK_HELD;
+        d->held_until_ms = now_ms + hold_down_ms[has_paused ? 0 : d->flaps - 1];
+    } else if (now_ms >= d->held_until_ms) {
+        d->state = WN_LINK_ALIVE;
+    }
+}
+
+static void judge(wn_detector *d)
+{
+    const uint32_t timeout_ms = (d->suspected ? SUSPECT_TIMEOUT_MS : TIMEOUT_MS) + allowance_ms(d);
+    if (!responds(d) || d->tries < TRIES_MIN || d->waited_ms < timeout_ms)
+        return;
+    if (d->state == WN_LINK_ALIVE) {
+        d->silences++;
+        d->flaps = (uint8_t)at_most(d->flaps + 1u, FLAPS_MAX);
+    }
+    d->state = WN_LINK_SILENT;
+    d->suspected = false;
+}
+
+static void decay(wn_detector *d, uint64_t now_ms)
+{
+    if (is_new_interval(d->ticked_ms, now_ms, PEAK_DECAY_MS))
+        d->peak_ms -= d->peak_ms / 4;
+    if (d->state != WN_LINK_ALIVE || d->peak_ms >= TIMEOUT_MS) {
+        d->calm_since_ms = now_ms;
+    } else if (d->flaps && now_ms >= d->calm_since_ms + FLAP_DECAY_MS) {
+        d->calm_since_ms = now_ms;
+        d->flaps--;
+    }
+}
+
+static uint32_t interval_ms(const wn_detector *d)
+{
+    if (wn_detector_is_overdue(d))
+        return WN_ECHO_RETRY_MS;
+    if (d->suspected)
+        return WN_ECHO_TICK_MS;
+    if (d->tries >= SLOW_AFTER_TRIES)
+        return SLOW_MS;
+    return d->in_demand || d->tries || d->state != WN_LINK_ALIVE ? INTERVAL_MS : IDLE_MS;
+}
+
+bool wn_detector_tick(wn_detector *d, uint8_t signs, uint64_t now_ms)
+{
+    if (signs & WN_SIGN_RESPONSE) {
+        take_response(d, now_ms);
+    } else if (signs & WN_SIGN_EXCUSED) {
+        d->waited_ms = 0;
+        d->tries = at_most(d->tries, 1);
+    } else if (d->tries && responds(d)) {
+        d->waited_ms += at_most(now_ms - d->ticked_ms, STEP_MAX_MS);
+    }
+    d->in_demand |= (signs & WN_SIGN_SENT) != 0;
+    d->suspected |= (signs & WN_SIGN_SUSPECT) && d->state == WN_LINK_ALIVE;
+    judge(d);
+    decay(d, now_ms);
+    d->ticked_ms = now_ms;
+    if (!is_new_interval(d->asked_ms, now_ms, interval_ms(d)))
+        return false;
+    d->asked_ms = now_ms;
+    d->in_demand = false;
+    d->tries++;
+    return true;
+}

@@ -1,0 +1,127 @@
+"""The liveness of connections, direct paths and VXLAN: the shell around native/src/echoes/.
+
+A *link* is a forwarder together with an overlay. Its owner has it watched, and acts on its state.
+A tick is one call into C for all links. Ticks run on the main loop, which has to act on a verdict
+anyway; while that loop is busy, no time is counted against any link.
+
+Source of truth: docs/protocol/echoes.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Set
+from typing import Final, NamedTuple
+
+import anyio
+
+from weftnet.base.signals import Signal
+from weftnet.contract.overlays import FAST, SLEEVE, LinkState
+from weftnet.native import ffi, lib
+from weftnet.native.datapath import Batch, Datapath
+from weftnet.router.pipeline.stages import Box, DatagramSocket
+
+TICK_S: Final = lib.WN_ECHO_TICK_MS / 1000
+RETRY_S: Final = lib.WN_ECHO_RETRY_MS / 1000
+#: The loop's timers may fire a little early, and a tick must not fall into the previous interval.
+_MARGIN_S: Final = 0.003
+_OVERLAYS: Final = {SLEEVE: lib.WN_BY_SLEEVE, FAST: lib.WN_BY_VXLAN}
+
+
+class LinkStatus(NamedTuple):
+    """A link's state, how often it was given up in all and recently, and its round-trip time."""
+
+    state: LinkState
+    silences: int
+    flaps: int
+    rtt_us: int
+
+
+class Liveness:
+    """The watched links of a router."""
+
+    def __init__(self, datapath: Datapath, udp: DatagramSocket, box: Box) -> None:
+        #: One of this forwarder's links has a new state.
+        self.changed = Signal[[int]]()
+        #: The packet socket by which VXLAN requests leave.
+        self.vxlan_fd = -1
+        self._datapath = datapath
+        self._udp = udp
+        self._box = box
+        self._batch = Batch()
+        self._changed = ffi.new("uint16_t[]", lib.WN_FORWARDERS_MAX)
+        self._status = ffi.new("wn_link_status *")
+        self._uids: dict[tuple[int, str], int] = {}
+        self._transit: Set[int] = frozenset()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def watch(self, forwarder: int, uid: int | None, overlay: str = SLEEVE) -> None:
+        """Watch a link whose echoes have this UID, or with None stop that. It may be repeated."""
+        if self._uids.get((forwarder, overlay)) == uid:
+            return
+        if uid is None:
+            del self._uids[forwarder, overlay]
+            lib.wn_link_unwatch(self._datapath.c, forwarder, _OVERLAYS[overlay])
+        else:
+            self._uids[forwarder, overlay] = uid
+            self.reset(forwarder, overlay)
+
+    def reset(self, forwarder: int, overlay: str = SLEEVE) -> None:
+        """Forget the history of a link whose datagrams now take another way."""
+        if (uid := self._uids.get((forwarder, overlay))) is not None:
+            lib.wn_link_watch(self._datapath.c, forwarder, _OVERLAYS[overlay], uid)
+            lib.wn_link_set_transit(self._datapath.c, forwarder, forwarder in self._transit)
+
+    def set_transit(self, forwarders: Set[int]) -> None:
+        """Name the forwarders that are probed also while they have no frames."""
+        for each in forwarders ^ self._transit:
+            lib.wn_link_set_transit(self._datapath.c, each, each in forwarders)
+        self._transit = forwarders
+
+    def suspect(self, forwarder: int) -> None:
+        """Probe a neighbour that another router has found silent."""
+        lib.wn_link_suspect(self._datapath.c, forwarder)
+
+    def status(self, forwarder: int, overlay: str = SLEEVE) -> LinkStatus:
+        """Return what is known of a link."""
+        found = self._status
+        lib.wn_link_get_status(self._datapath.c, forwarder, _OVERLAYS[overlay], found)
+        return LinkStatus(LinkState(found.state), found.silences, found.flaps, found.rtt_us)
+
+    def state(self, forwarder: int, overlay: str = SLEEVE) -> LinkState:
+        """Return the state of a link; UNKNOWN if it is not watched."""
+        return self.status(forwarder, overlay).state
+
+    def announce_pause(self) -> None:
+        """Ask the peers for patience, since this router hands over to another."""
+        lib.wn_echoes_announce_pause(self._datapath.c, self._batch.c)
+        self._send()
+
+    def tick(self) -> float:
+        """Send the requests that are due, and report new states; return the next interval."""
+        got = lib.wn_echoes_tick(self._datapath.c, self._batch.c, self.vxlan_fd, self._changed)
+        self._send()
+        for index in range(got & ~lib.WN_MORE):
+            self.changed.emit(self._changed[index])
+        return RETRY_S if got & lib.WN_MORE else TICK_S
+
+    async def run(self) -> None:
+        """Tick until cancelled, by a callback of the loop, which costs less than waking a task."""
+        try:
+            self._on_timer(asyncio.get_running_loop())
+            await anyio.sleep_forever()
+        finally:
+            if self._timer is not None:
+                self._timer.cancel()
+
+    def _on_timer(self, loop: asyncio.AbstractEventLoop) -> None:
+        interval_s = self.tick()
+        wait_s = interval_s - time.monotonic() % interval_s + _MARGIN_S
+        self._timer = loop.call_later(wait_s, self._on_timer, loop)
+
+    def _send(self) -> None:
+        """Send the batch. A request that the kernel refuses counts as lost."""
+        if lib.wn_batch_msgs(self._batch.c):
+            self._box.seal(self._batch)
+            self._udp.send(self._datapath, self._batch)

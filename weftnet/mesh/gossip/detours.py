@@ -1,0 +1,283 @@
+"""Detours of gossip around a neighbour that has stopped forwarding it. Sans-IO.
+
+All routers must compute the same gossip routes, and old ones use every open connection. So the
+routes stay, and the node before the fault repairs it alone, as in fast reroute (RFC 5714). It keeps
+what a neighbour has to forward until the neighbour has responded to a request sent after it.
+Without a response the neighbour is *stalled*, and the messages take a source route, which cannot
+loop. Echoes could not show this, since a router answers them while its control hangs.
+
+Source of truth: docs/protocol/echoes.md#detours-of-gossip.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from weftnet.base.errors import RemoteProtocolError
+from weftnet.base.names import PeerName
+from weftnet.mesh.connection.connection import Connection
+from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
+from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.gossip.peer_info import Record
+from weftnet.mesh.timers import CoreTimers, Due
+from weftnet.mesh.topology.local_peer import LocalPeer
+from weftnet.mesh.topology.peers import Peers
+from weftnet.mesh.topology.routes import NAME_ORDER
+
+#: The name of the channel, and of the feature in a peer's record.
+CHANNEL: Final = "WeftDetours"
+REQUEST: Final = b"\x01"
+RESPONSE: Final = b"\x02"
+
+#: The time for a response, and the most that a neighbour's late responses add to it.
+WAIT_S: Final = 1.0
+ALLOWANCE_S: Final = 8.0
+_HALF_LIFE_S: Final = 60.0
+#: Least interval between requests to one neighbour. A timer that is later than this shows a pause
+#: of our own, in which the response may have waited unread.
+PACE_S: Final = 0.25
+KEPT_MAX: Final = 32
+PAYLOAD_LEN_MAX: Final = 1024 * 1024
+HOPS_MAX: Final = 32
+_NAME_LEN: Final = 6
+
+_Parents = dict[PeerName, PeerName]
+
+
+class Unicast(NamedTuple):
+    """A unicast with its encoded envelope."""
+
+    destination: PeerName
+    payload: bytes
+
+
+class Broadcast(NamedTuple):
+    """A broadcast, which is encoded only if it takes a detour."""
+
+    channel: str
+    source: PeerName
+    data: GossipData
+
+
+@dataclass(slots=True)
+class _Hop:
+    """A neighbour's messages: ``asked`` went before the open request, and ``unasked`` after it."""
+
+    name: PeerName
+    asked: tuple[Unicast | Broadcast, ...] = ()
+    unasked: deque[Unicast | Broadcast] = field(default_factory=lambda: deque(maxlen=KEPT_MAX))
+    asked_at: float = 0.0
+    stalls_at: float = math.inf
+    is_stalled: bool = False
+    peak_s: float = 0.0
+
+    @property
+    def deadline(self) -> float:
+        return self.asked_at + PACE_S if self.unasked and not self.asked else self.stalls_at
+
+
+class Detours:
+    """The owner of the channel. ``records`` say which peers take part."""
+
+    def __init__(
+        self, peers: Peers, local: LocalPeer, records: Mapping[PeerName, Record], timers: CoreTimers
+    ) -> None:
+        self._peers = peers
+        self._local = local
+        self._records = records
+        self._timers = timers
+        self._hops = WeakKeyDictionary[Connection, _Hop]()
+        self._healthy: tuple[object, _Parents] = (None, {})
+
+    def divert(self, connection: Connection, message: Unicast | Broadcast) -> bool:
+        """Note a message for a connection; return True if it has taken a detour at once."""
+        if (peer := connection.peer) is None:
+            return False
+        if isinstance(message, Unicast):
+            is_relayed = message.destination != peer.name
+        else:
+            is_relayed = self._leads_further(peer.name)
+        if not (is_relayed or connection.is_silent) or not self._takes_part(peer.name):
+            return False
+        if isinstance(message, Unicast) and len(message.payload) > PAYLOAD_LEN_MAX:
+            return False
+        if (hop := self._hops.get(connection)) is None:
+            hop = self._hops[connection] = _Hop(peer.name)
+        if hop.is_stalled:
+            return self._send_around(hop.name, message)
+        hop.unasked.append(message)
+        self._timers.set_by(Due.DETOURS, hop.deadline)
+        return False
+
+    def timeout(self, now: float) -> None:
+        """Send the requests that are due, and the messages of neighbours that have stalled."""
+        for connection, hop in list(self._hops.items()):
+            if not connection.registered:
+                del self._hops[connection]
+                continue
+            if now > hop.stalls_at + PACE_S:
+                hop.stalls_at = now + PACE_S
+            elif now >= hop.stalls_at:
+                self._stall(hop)
+            elif now >= hop.deadline:
+                self._ask(hop, now)
+            if hop.deadline < math.inf:
+                self._timers.set_by(Due.DETOURS, hop.deadline)
+
+    # --- the channel -----------------------------------------------------------------------------
+
+    def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
+        """Handle a message. Damaged data is ignored: the neighbour may only have forwarded it."""
+        if (connection := self._local.get(source)) is None:
+            return
+        if data == REQUEST:
+            self._send(source, RESPONSE)
+        elif data != RESPONSE:
+            if (detour := decode_detour(data)) is not None:
+                self._send_along(*detour)
+        elif (hop := self._hops.get(connection)) is not None:
+            hop.peak_s = min(max(hop.peak_s, now - hop.asked_at), ALLOWANCE_S)
+            hop.asked, hop.stalls_at, hop.is_stalled = (), math.inf, False
+            if hop.unasked:
+                self._timers.set_by(Due.DETOURS, hop.deadline)
+
+    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
+        """Ignore broadcasts, which the channel does not use."""
+        return None
+
+    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
+        """Ignore neighbours' gossip, which the channel does not use."""
+        return None
+
+    def complete(self) -> GossipData | None:
+        """Return None, since the channel has no state to gossip."""
+        return None
+
+    # --- inside ----------------------------------------------------------------------------------
+
+    def _takes_part(self, name: PeerName) -> bool:
+        return (record := self._records.get(name)) is not None and CHANNEL in record.info.features
+
+    def _neighbours(self, name: PeerName) -> frozenset[PeerName]:
+        return frozenset() if (peer := self._peers.get(name)) is None else peer.neighbours
+
+    def _leads_further(self, neighbour: PeerName) -> bool:
+        """Return whether a neighbour has others than we have, to which it may pass broadcasts."""
+        ourself = self._peers.ourself
+        if len(self._peers) <= len(ourself.neighbours) + 1:
+            return False
+        return bool(self._neighbours(neighbour) - ourself.neighbours - {ourself.name})
+
+    def _ask(self, hop: _Hop, now: float) -> None:
+        hop.peak_s *= 0.5 ** ((now - hop.asked_at) / _HALF_LIFE_S)
+        hop.asked, hop.asked_at, hop.stalls_at = tuple(hop.unasked), now, now + WAIT_S + hop.peak_s
+        hop.unasked.clear()
+        self._send(hop.name, REQUEST)
+
+    def _stall(self, hop: _Hop) -> None:
+        kept = (*hop.asked, *hop.unasked)
+        hop.asked, hop.stalls_at, hop.is_stalled = (), math.inf, True
+        hop.unasked.clear()
+        for message in kept:
+            self._send_around(hop.name, message)
+
+    def _send_around(self, stalled: PeerName, message: Unicast | Broadcast) -> bool:
+        if isinstance(message, Unicast):
+            route = self._route(message.destination)
+            return self._send_along(Tag.GOSSIP_UNICAST, route, message.payload)
+        routes = self._routes_behind(stalled, message.source)
+        for data in message.data.encode() if routes else ():
+            payload = encode_envelope(Envelope(message.channel, message.source, data))
+            for route in routes:
+                self._send_along(Tag.GOSSIP_BROADCAST, route, payload)
+        return bool(routes)
+
+    def _routes_behind(self, stalled: PeerName, source: PeerName) -> list[list[PeerName]]:
+        """List the routes to a neighbour, and to the peers that get a broadcast from it."""
+        routes = [self._route(stalled)]  # only its connection to us may have failed
+        if self._leads_further(stalled):
+            skipped = {stalled}
+            for name, parent in _search(source, self._neighbours).items():
+                if parent in skipped and name != self._peers.ourself.name:
+                    routes.append(self._route(name))
+                    if not routes[-1]:
+                        skipped.add(name)
+        return list(filter(None, routes))
+
+    def _route(self, destination: PeerName) -> list[PeerName]:
+        """List the hops of a route that avoids stalled neighbours; none if there is no route."""
+        ourself = self._peers.ourself.name
+        stalled = {hop.name for by, hop in self._hops.items() if hop.is_stalled and by.registered}
+        made_of = (self._peers.generation, len(self._records), stalled)
+        if self._healthy[0] != made_of:
+            self._healthy = made_of, _search(ourself, lambda name: self._onward(name, stalled))
+        parents, route = self._healthy[1], []
+        while destination != ourself and destination in parents:
+            route.append(destination)
+            destination = parents[destination]
+        return route[::-1]
+
+    def _onward(self, name: PeerName, stalled: Set[PeerName]) -> frozenset[PeerName]:
+        """Return the peers to which a detour may go on from this one."""
+        peer = self._peers.get(name)
+        if peer is self._peers.ourself:
+            return peer.neighbours_established - stalled
+        if peer is None or name in stalled or not self._takes_part(name):
+            return frozenset()
+        return peer.neighbours_established
+
+    def _send_along(self, tag: int, route: Sequence[PeerName], payload: bytes) -> bool:
+        """Send a message to the first hop. The last hop gets it unwrapped, and may be old."""
+        if not 0 < len(route) <= HOPS_MAX or len(payload) > PAYLOAD_LEN_MAX:
+            return False
+        if len(route) > 1:
+            return self._send(route[0], encode_detour(tag, route[1:], payload))
+        return self._queue(route[0], tag, payload)
+
+    def _send(self, neighbour: PeerName, data: bytes) -> bool:
+        envelope = Envelope(CHANNEL, self._peers.ourself.name, data, neighbour)
+        return self._queue(neighbour, Tag.GOSSIP_UNICAST, encode_envelope(envelope))
+
+    def _queue(self, neighbour: PeerName, tag: int, payload: bytes) -> bool:
+        connection = self._local.get(neighbour)
+        return connection is not None and connection.queue.add_message(tag, payload)
+
+
+def _search(root: PeerName, neighbours: Callable[[PeerName], frozenset[PeerName]]) -> _Parents:
+    """Return each peer's parent in the tree of ``root``, by the rule of routes; parents first."""
+    parents, level = {root: root}, [root]
+    while level:
+        following: list[PeerName] = []
+        for peer in sorted(level, key=NAME_ORDER):
+            fresh = neighbours(peer).difference(parents)
+            parents.update(dict.fromkeys(fresh, peer))
+            following += fresh
+        level = following
+    return parents
+
+
+def encode_detour(tag: int, route: Iterable[PeerName], payload: bytes) -> bytes:
+    """Encode a gossip message with the hops that it has yet to take."""
+    names = [name.octets for name in route]
+    return b"".join((bytes((tag, len(names))), *names, payload))
+
+
+def decode_detour(data: bytes) -> tuple[int, list[PeerName], bytes] | None:
+    """Undo :func:`encode_detour`; return None if the data is damaged, or the route is invalid."""
+    if len(data) < 2 or data[0] not in (Tag.GOSSIP_UNICAST, Tag.GOSSIP_BROADCAST) or not data[1]:
+        return None
+    end = 2 + data[1] * _NAME_LEN
+    try:
+        envelope = decode_envelope(data[0], data[end:])
+    except RemoteProtocolError:
+        return None
+    route = [PeerName(data[at : at + _NAME_LEN]) for at in range(2, end, _NAME_LEN)]
+    is_simple = len(set(route)) == len(route) and envelope.channel != CHANNEL
+    if not is_simple or envelope.destination not in (None, route[-1]):
+        return None
+    return data[0], route, data[end:]

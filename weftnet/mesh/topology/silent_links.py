@@ -1,0 +1,66 @@
+"""Established connections whose datagrams have stopped, as our record reports them. Sans-IO.
+
+Such a connection stays open and in the record, but not as established. So all routers, old ones
+too, send frames around it, while none takes the peer for gone and forgets its DNS names.
+
+Source of truth: docs/protocol/echoes.md#silent-connections.
+"""
+
+from __future__ import annotations
+
+from weftnet.mesh import events
+from weftnet.mesh.connection.connection import Connection, ConnectionState
+from weftnet.mesh.topology.changes import TopologyChanges
+from weftnet.mesh.topology.local_peer import LocalPeer
+from weftnet.mesh.topology.peers import Peers
+from weftnet.mesh.topology.routes import NAME_ORDER, RouteTable
+
+
+class SilentLinks:
+    """The router's verdicts on our connections, and those of other peers. Events go to ``out``."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        local: LocalPeer,
+        routes: RouteTable,
+        changes: TopologyChanges,
+        out: list[events.Event],
+    ) -> None:
+        self._peers = peers
+        self._local = local
+        self._routes = routes
+        self._changes = changes
+        self._out = out
+        self._held: list[Connection] = []
+
+    def set(self, connection: Connection, now: float, *, silent: bool, held: bool = False) -> None:
+        """Withdraw or restore a connection. ``held``: it works again, but is not trusted yet."""
+        if connection.state is not ConnectionState.ESTABLISHED:
+            return
+        self._held = [each for each in self._held if each is not connection]
+        if connection.is_silent != silent:
+            self._local.set_silent(connection, silent)
+            self._changes.recalculate_soon(now)
+            self._changes.update_soon(now)
+        if held:
+            self._held.append(connection)
+            self.restore_needed(now)
+
+    def restore_needed(self, now: float) -> None:
+        """End the hold-down of the connections to peers that have no other route."""
+        self._held = [each for each in self._held if each.registered]
+        for each in self._held:
+            if each.peer is not None and self._routes.frame_hop(each.peer.name) is None:
+                self.set(each, now, silent=False)
+                self._changes.update_now(now)
+
+    def report_suspects(self) -> None:
+        """Have the neighbours probed that other peers have found silent.
+
+        Otherwise frames would try the links of a dead host one after the other.
+        """
+        suspects, self._peers.suspects = self._peers.suspects, set()
+        for name in sorted(suspects, key=NAME_ORDER):
+            if (connection := self._local.get(name)) is not None and not connection.is_silent:
+                self._out.append(events.NeighbourSuspected(connection.ident, name))
