@@ -175,7 +175,9 @@ class ControlLink:
         self._events.clear()  # its events were meant for the previous connection
         self._connected = True
         try:
-            hello = RouterHello(SCHEMA_VERSION, os.getpid(), self.instance, paths=True, floods=True)
+            hello = RouterHello(
+                SCHEMA_VERSION, os.getpid(), self.instance, paths=True, floods=True, verdicts=True
+            )
             await stream.send(encode(hello))
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._write, stream)

@@ -38,6 +38,7 @@ from weftnet.contract.ipc import (
     OverlayMessage,
     PathMtuChanged,
     PathRefused,
+    PathVerdicts,
     ReportRequest,
     RouterReport,
     Snapshot,
@@ -47,10 +48,12 @@ from weftnet.contract.overlays import VXLAN_PORT_STEP
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import SealedBox
 from weftnet.linux.devices import PORT, index_of
+from weftnet.linux.underlay import is_recursive
 from weftnet.native.datapath import Datapath
 from weftnet.options.node import NO_THREADS, RouterOptions
 from weftnet.router.bridge_repair import open_port
 from weftnet.router.connections.connections import SleeveConnections
+from weftnet.router.connections.recursion import watch_routes
 from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.connections.underlay import overlay_mtu, uplinks
 from weftnet.router.control_link import ControlLink
@@ -100,6 +103,7 @@ class Router:
         # the port outlives its router, so it shows that this is a restart
         retention = Retention(time.monotonic()) if index_of(PORT) else None
         self._table = PeerTable(self._datapath, retention)
+        self._table.is_recursive = partial(is_recursive, settings.bridge)
         self._packets = PacketLog() if settings.pkt_debug else None
         self._udp = SleeveSocket(
             settings.host,
@@ -137,6 +141,7 @@ class Router:
             self._connections.liveness,
             settings.host,
         )
+        self._link.lost.connect(self._paths.control_lost)
         self._state = ControlState(
             self._table, self._static_links, self._connections, starting, self._packets, self._paths
         )
@@ -171,6 +176,7 @@ class Router:
                 async with running.forwarding():
                     tasks.start_soon(self._paths.run)
                     tasks.start_soon(self._connections.liveness.run)
+                    tasks.start_soon(watch_routes, self._table, self._connections, self._paths)
                     tasks.start_soon(self._state.drop_unpinned, self._paths)
                     tasks.start_soon(self._floods.run, running.port_fd)
                     running.announce()
@@ -179,6 +185,8 @@ class Router:
                     await anyio.sleep_forever()
             await self._hand_over()
         finally:
+            if self._successor is None:
+                self._paths.close()
             with anyio.CancelScope(shield=True):
                 if self._running is not None:
                     await self._running.close(to_successor=self._hands_over(self._running))
@@ -298,6 +306,8 @@ class Router:
             self._paths.open(message)
         elif isinstance(message, PathRefused):
             self._paths.refuse(message)
+        elif isinstance(message, PathVerdicts):
+            self._paths.judge(message)
         elif isinstance(message, FloodUpdate):
             self._floods.update(message)
         elif isinstance(message, Snapshot):

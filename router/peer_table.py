@@ -9,24 +9,30 @@ neighbour's, are added to it for a while (:mod:`weftnet.router.retention`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import logging
+from collections.abc import Callable, Iterable, Mapping
 from ipaddress import ip_network
 from typing import Final
 
 import msgspec
 
 from weftnet.base.errors import CryptoError, RemoteProtocolError
-from weftnet.base.ip import Family
+from weftnet.base.ip import RECURSIVE_ROUTE, Family
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
 from weftnet.contract.ipc import Connection, Delta, Peer, Snapshot
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import Progress, resume, set_key
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, Tables, addr_to_c
+from weftnet.native.paths import forwarder_of
 from weftnet.router.retention import Retention, RoutingState
 
 _PORT_MAX: Final = 65535
 #: IPv4's own minimum (RFC 791).
 _MTU_MIN: Final = 68
+
+log = logging.getLogger(__name__)
 
 
 class _Indices:
@@ -94,6 +100,10 @@ class PeerTable:
         self.seq = -1
         #: Neighbours whose session key was already used: nothing may be sent to them.
         self.keys_refused: set[bytes] = set()
+        #: Returns whether the route to an address, from one of ours, leads into the overlay.
+        self.is_recursive: Callable[[str, str], bool] = lambda _addr, _source: False
+        #: Neighbours that get no datagrams for that reason.
+        self.recursive: set[bytes] = set()
 
     @property
     def name(self) -> bytes:
@@ -234,6 +244,7 @@ class PeerTable:
             self._peers.release(name)
         for name in gone_forwarders:
             self._datapath.clear_forwarder(self._forwarders.release(name))
+            self.recursive.discard(name)
             self.keys_refused.discard(name)
         self._applied = state
         return changed
@@ -267,18 +278,31 @@ class PeerTable:
         except CryptoError:
             self.keys_refused.add(name)
             return
-        self._datapath.set_forwarder(index, peer, name, addr, port)
+        self._send_to(connection, addr, port)
 
     def set_address(self, name: bytes, addr: str, port: int) -> None:
         """Send a neighbour's datagrams to this address, unless its key was refused."""
         if name not in self.keys_refused:
-            index, peer = self._forwarders.of[name], self._peers.of[name]
-            self._datapath.set_forwarder(index, peer, name, addr, port)
+            self._send_to(self._applied.connections[name], addr, port)
+
+    def _send_to(self, connection: Connection, addr: str, port: int) -> None:
+        name = connection.peer
+        self.recursive.discard(name)
+        if self.is_recursive(addr, connection.source):
+            self.recursive.add(name)
+            extra = kv(peer=PeerName(name), addr=addr, reason=RECURSIVE_ROUTE)
+            log.warning("neighbour gets no datagrams", extra=extra)
+            addr, port = "", 0
+        self._datapath.set_forwarder(
+            self._forwarders.of[name], self._peers.of[name], name, addr, port
+        )
 
     def _build(self, state: RoutingState) -> Tables:
         peers, forwarders = self._peers.of, self._forwarders.of
         hops = sum(len(route.via) for route in state.broadcast)
-        tables = Tables(self._peers.span, peers[state.name], hops)
+        tables = Tables(
+            self._peers.span, peers[state.name], hops + len(forwarders) + len(self.pinned)
+        )
         for name in state.known:
             tables.set_peer(peers[name], name)
         for name in state.connections:
@@ -292,7 +316,21 @@ class PeerTable:
                 tables.set_broadcast(peers[route.src], [forwarders[via] for via in route.via])
                 if route.parent:
                     tables.set_parent(peers[route.src], forwarders[route.parent])
+        if self.pinned:
+            self._route_by_paths(tables, state)
         return tables
+
+    def _route_by_paths(self, tables: Tables, state: RoutingState) -> None:
+        """Send our floods and requests by direct path to the peers that no route leads to."""
+        unrouted = self.pinned.keys() - {route.dst for route in state.unicast}
+        if not unrouted:
+            return
+        own = next((route.via for route in state.broadcast if route.src == state.name), ())
+        hops = [self._forwarders.of[via] for via in own]
+        for peer in map(self.index_of, sorted(unrouted)):
+            tables.set_unicast(peer, forwarder_of(peer))
+            hops.append(forwarder_of(peer))
+        tables.set_broadcast(self.index_of(state.name), hops)
 
 
 def _of_snapshot(snapshot: Snapshot) -> RoutingState:

@@ -226,6 +226,12 @@ class SleeveConnections:
         sleeve.forwarder.control(message.kind, message.data, now)
         self._run_actions(message.peer, sleeve, now)
 
+    def fail(self, name: bytes, reason: str) -> None:
+        """Give up the mesh connection to a neighbour, if there is one."""
+        if (sleeve := self._connections.get(name)) is not None:
+            sleeve.forwarder.fail(reason)
+            self._run_actions(name, sleeve, time.monotonic())
+
     def limit(self, name: bytes, bridge_mtu: int) -> None:
         """Limit a neighbour's packets to its bridge's MTU, since it drops longer ones silently."""
         sleeve = self._connections.get(name)
@@ -312,6 +318,10 @@ class SleeveConnections:
         neighbour = self._table.neighbour(name)
         if event.uid == sleeve.forwarder.uid and neighbour is not None:
             sleeve.untrusted = "" if neighbour.connection.trusts(event.addr) else event.addr
+            has_moved = event.addr != sleeve.forwarder.addr
+            if has_moved and self._table.is_recursive(event.addr, sleeve.source):
+                self._datapath.count(_WRONG_ADDRESS, 1)
+                return
             # overhead and source address are those of the connection's family
             if sleeve.untrusted or Family.of(event.addr) is not neighbour.connection.family:
                 self._datapath.count(_WRONG_ADDRESS, 1)

@@ -47,6 +47,8 @@ ANSWERER_PUNCH_S: Final = 1.0
 #: The interval of requests without a response, and the time after which probing fails.
 RETRY_S: Final = 0.2
 PROBING_S: Final = 5.0
+#: The same for a path that cannot be offered again: as long as a connection outlasts an outage.
+ONLY_ROUTE_PROBING_S: Final = 60.0
 #: The time for which a response from a better address is awaited.
 CHOICE_S: Final = 0.25
 #: The least time between requests while frames go unanswered, and the most while they do not.
@@ -150,6 +152,8 @@ class Path:
         self.rtt_s = 0.0
         #: Why a closed path has failed; "" if it was only not needed any more.
         self.failure = ""
+        #: True while no offer could reach the peer. The path then stays although it is idle.
+        self.is_only_route = False
         #: Our flags about VXLAN, and the peer's.
         self.flags = self.peer_flags = 0
         self._is_own = {(each.addr, each.port): each.own for each in candidates}
@@ -161,6 +165,7 @@ class Path:
         self._punch_until = now + (OFFERER_PUNCH_S if outbound else ANSWERER_PUNCH_S)
         self._request_at = now
         self._give_up_at = now + PROBING_S
+        self._probed_s = 0.0
         self._best: Endpoint | None = None
         self._choose_at = math.inf
         self._request = (0, now)
@@ -256,6 +261,8 @@ class Path:
 
     def timeout(self, now: float) -> None:
         """Send the requests and MTU tests that are due, and close an idle or silent path."""
+        if self.is_only_route:
+            self._used_at = now
         if now >= self._used_at + IDLE_S:
             self.close()
         elif now >= self._give_up_at:
@@ -319,6 +326,7 @@ class Path:
         self._confirmed_at, self._request_at = now, now + HEARTBEAT_S
         self._give_up_at = self._choose_at = math.inf
         if was_probing:
+            self._probed_s = 0.0
             self.read_kernel_mtu(now)
         elif self._large and now >= self._mtu_tested_at + HEARTBEAT_S:
             self._large, self._mtu_tested_at = False, now
@@ -332,6 +340,10 @@ class Path:
         if self.state is State.UP:
             self.state, self._best = State.PROBING, None
             self._request_at, self._give_up_at = now, now + PROBING_S
+            return
+        if self.is_only_route and self._probed_s + PROBING_S < ONLY_ROUTE_PROBING_S:
+            self._probed_s += PROBING_S
+            self._best, self._give_up_at = None, now + PROBING_S
             return
         self.failure = (
             "the direct path has stopped working"

@@ -24,6 +24,7 @@ from weftnet.base.errors import CryptoError, PlatformError, UnderlayError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.timer_scale import scaled
 from weftnet.base.timers import TimerTask
 from weftnet.base.trigger import Trigger
 from weftnet.contract.counters import COUNTER_NAMES, Counter
@@ -31,6 +32,7 @@ from weftnet.contract.ipc import (
     OpenPath,
     PathAddress,
     PathRefused,
+    PathVerdicts,
     PathWanted,
     ToControl,
     is_trusted,
@@ -69,9 +71,9 @@ _KEPT_S: Final = 120.0
 
 #: The interval at which paths are checked for frames.
 POLL_S: Final = 0.5
-#: A path ends when its peer has been missing from the topology for so long: it may be evicted.
-ABSENT_S: Final = 60.0
 _GIVEN_UP: Final = "the direct path is silent, or was a moment ago"
+#: A path ends when its peer is missing from the topology for so long, unless control keeps it.
+ABSENT_S: Final = scaled(60.0)
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
 _EXPIRED: Final = COUNTER_NAMES.index(Counter.KEYS_EXPIRED)
 
@@ -249,9 +251,41 @@ class DirectPaths:
                 entry.absent_since = now
 
     def repeat_addresses(self) -> None:
-        """Give a new control the addresses of all paths."""
-        for name, entry in self.opened.items():
-            self._emit(PathAddress(name, *entry.applied.remote))
+        """Report all paths to a new control."""
+        for entry in self.opened.values():
+            self._report(entry)
+
+    def control_lost(self) -> None:
+        """Drop the verdicts, since nobody would report an eviction any more."""
+        self.judge(PathVerdicts())
+
+    def judge(self, verdicts: PathVerdicts) -> None:
+        """End the paths that control revokes, and keep those that it vouches for."""
+        now = time.monotonic()
+        for name, entry in list(self.opened.items()):
+            if entry.path.is_only_route and entry.absent_since < now:
+                entry.absent_since = now
+            works = entry.path.is_only_route or entry.applied.usable
+            entry.path.is_only_route = works and name in verdicts.kept
+            if reason := verdicts.ended.get(name):
+                log.info("direct path closed", extra=kv(peer=PeerName(name), reason=reason))
+                entry.path.close()
+                self._flush(entry, now)
+
+    def close(self) -> None:
+        """End all paths and notify their peers, since no router will continue with them."""
+        for entry in list(self.opened.values()):
+            entry.path.close()
+            self._flush(entry, time.monotonic())
+
+    def abort(self, name: bytes, reason: str) -> None:
+        """End a path on which nothing may be sent any more."""
+        self._remove(name)
+        self._fail(name, reason)
+
+    def _report(self, entry: OpenedPath) -> None:
+        terms, status = entry.terms, entry.applied
+        self._emit(PathAddress(terms.peer, *status.remote, terms.grant, status.usable))
 
     def _is_allowed(self, terms: OpenPath) -> bool:
         table = self._table
@@ -366,7 +400,7 @@ class DirectPaths:
     def _timeout(self, name: bytes, now: float) -> None:
         if (entry := self.opened.get(name)) is None:
             return
-        if now >= entry.absent_since + ABSENT_S:
+        if now >= entry.absent_since + ABSENT_S and not entry.path.is_only_route:
             entry.path.close()
         elif entry.keys is not None and now >= entry.keys.expires_at:
             log.warning("direct path closed", extra=kv(peer=PeerName(name), reason=EXPIRED))
@@ -406,7 +440,8 @@ class DirectPaths:
             with datapath.held():
                 datapath.set_forwarder(forwarder, entry.peer, terms.peer, *status.remote)
                 datapath.set_source(forwarder, entry.source, only=bool(terms.trusted))
-            self._emit(PathAddress(terms.peer, *status.remote))
+        if (status.remote, status.usable) != (before.remote, before.usable):
+            self._report(entry)
         datapath.set_mtu(forwarder, status.mtu, Cipher.of_label(terms.cipher).overhead)
         self._native.set(entry.peer, up=status.usable, vni=0 if terms.key else terms.vni_in)
         if status.usable != before.usable:
@@ -420,6 +455,8 @@ class DirectPaths:
 
     def _send(self, entry: OpenedPath, frame: bytes, to: Endpoint, ttl: int = 0) -> bool:
         """Send a special frame; return False if it was too long for the path."""
+        if to != entry.applied.remote and self._table.is_recursive(to[0], self._host):
+            return True
         batch = self._batch
         header = self._table.name + entry.terms.peer + len(frame).to_bytes(2, "big")
         batch.reset()
@@ -442,7 +479,7 @@ class DirectPaths:
         del self._table.pinned[name]
         if not self._table.is_in_topology(name):
             self.unpinned.set()
-        if entry.applied.remote[0] and self._table.paths:
+        if entry.path.remote[0] and self._table.paths:
             self._emit(PathAddress(name))
 
     def _fail(self, name: bytes, reason: str) -> None:
@@ -460,7 +497,8 @@ class DirectPaths:
             return ""
         source = self._host or found.source
         is_allowed = source and all(is_trusted(each, terms.trusted) for each in (addr, source))
-        return source if is_allowed and not found.local else ""
+        is_remote = not found.local and not self._table.is_recursive(addr, source)
+        return source if is_allowed and is_remote else ""
 
     def _measure(self, terms: OpenPath, remote: Endpoint) -> tuple[int, int]:
         around = overhead(Cipher.of_label(terms.cipher), Family.of(remote[0]))

@@ -20,6 +20,8 @@ Network = IPv4Network | IPv6Network
 
 #: Below this MTU the kernel removes IPv6 from an interface (RFC 8200, section 5).
 IPV6_MTU_MIN: Final = 1280
+#: The reason for which control and router refuse a peer's address.
+RECURSIVE_ROUTE: Final = "the route to the peer's address leads into the overlay itself"
 
 
 class Family(enum.Enum):

@@ -202,6 +202,30 @@ class Candidate(msgspec.Struct, frozen=True, tag=False):
     own: bool
 
 
+class PathGrant(msgspec.Struct, frozen=True, tag=False):
+    """The conditions under which control has agreed on a path. The router only stores them.
+
+    ``proof`` is a salted hash of password and own name. ``to_owner``: the peer owned addresses.
+    """
+
+    salt: bytes
+    proof: bytes
+    to_owner: bool = False
+
+    def __repr__(self) -> str:
+        return f"PathGrant(to_owner={self.to_owner})"
+
+
+class PathVerdicts(msgspec.Struct, frozen=True, tag="path verdicts"):
+    """The paths that stay without their peer in the topology, and those that end, with the reason.
+
+    ``kept`` holds until the next such message, or the end of the link.
+    """
+
+    kept: frozenset[NameBytes] = frozenset()
+    ended: dict[NameBytes, str] = {}
+
+
 class OpenPath(msgspec.Struct, frozen=True, tag="path"):
     """A direct path that both controls have agreed on. From here on it is the router's alone.
 
@@ -219,6 +243,7 @@ class OpenPath(msgspec.Struct, frozen=True, tag="path"):
     cipher: str = "none"
     key: bytes = b""
     renews_keys: bool = False
+    grant: PathGrant | None = None
 
     def __repr__(self) -> str:
         return _without_key(self)
@@ -274,6 +299,8 @@ class RouterHello(msgspec.Struct, frozen=True, tag="hello"):
     instance: int
     paths: bool = False
     floods: bool = False
+    #: The router knows :class:`PathVerdicts`.
+    verdicts: bool = False
 
 
 class NeedSnapshot(msgspec.Struct, frozen=True, tag="snapshot?"):
@@ -354,6 +381,9 @@ class PathAddress(msgspec.Struct, frozen=True, tag="path address"):
     peer: NameBytes
     addr: str = ""
     port: int = 0
+    grant: PathGrant | None = None
+    #: Frames take the path.
+    usable: bool = False
 
 
 class Listeners(msgspec.Struct, frozen=True, tag="listeners"):
@@ -496,7 +526,16 @@ class RouterReport(msgspec.Struct, frozen=True, tag="report"):
     relayed: dict[NameBytes, str] = {}
 
 
-ToRouter = Snapshot | Delta | ReportRequest | OverlayMessage | OpenPath | PathRefused | FloodUpdate
+ToRouter = (
+    Snapshot
+    | Delta
+    | ReportRequest
+    | OverlayMessage
+    | OpenPath
+    | PathRefused
+    | PathVerdicts
+    | FloodUpdate
+)
 ToControl = (
     RouterHello
     | NeedSnapshot

@@ -36,6 +36,7 @@ from weftnet.contract.ipc import (
     RemoteAddress,
     is_trusted,
 )
+from weftnet.control.path_keeper import make_grant
 from weftnet.crypto.ciphers import Cipher, choose, datagram_key, transcript
 from weftnet.crypto.handshake import KeyPair, session_key
 from weftnet.mesh import events
@@ -407,6 +408,7 @@ class PathOffers:
             cipher.label,
             key,
             theirs.renews,
+            grant=make_grant(self._mesh.options.name, password),
         )
 
 
@@ -431,6 +433,8 @@ class DirectPathService:
         #: The paths to another port than ours, which the packet filter has to know.
         self.other_ports: dict[bytes, tuple[str, int]] = {}
         self.other_ports_changed = Signal[[]]()
+        #: The router has reported the beginning, a change or the end of a path.
+        self.reported = Signal[[PathAddress]]()
 
     def handle_mesh_event(self, event: events.Event) -> None:
         """Follow connections, routes and peers."""
@@ -452,6 +456,7 @@ class DirectPathService:
             case RemoteAddress(peer=peer, addr=addr, port=port) if addr:
                 self._offers.reflexive.notify(PeerName(peer), addr, port)
             case PathAddress(peer=peer, addr=addr, port=port):
+                self.reported.emit(event)
                 before = self.other_ports.pop(peer, None)
                 if addr and port != self._port:
                     self.other_ports[peer] = (addr, port)

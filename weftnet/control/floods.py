@@ -31,9 +31,10 @@ from weftnet.base.address_plan import PREFIX_BITS, AddressPlan
 from weftnet.base.log import kv
 from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.base.trigger import Trigger
-from weftnet.containers.derived_macs import DerivedMacs
+from weftnet.containers.service import ContainerService
 from weftnet.contract.floods import GROUPS_MAX, Receives
 from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners
+from weftnet.control.joined_groups import JoinedGroups
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.router_link.link import LinkServer
 from weftnet.host.service import HostService
@@ -211,13 +212,13 @@ class FloodService:
         link: LinkServer,
         ipam: IpamService | None,
         host: HostService,
-        macs: DerivedMacs,
+        containers: ContainerService,
     ) -> None:
         self._options = options
         self._plan = plan
         self._mesh = mesh.node
         self._ipam = ipam
-        self._macs = macs
+        self._macs = containers.macs
         self._has_lan = host.has_lan
         self._to_router = link.send_floods
         self._changed = Trigger()
@@ -229,6 +230,11 @@ class FloodService:
         self._settings: FloodSettings | None = None
         self._receivers: Receivers | None = None
         self._listeners = _STARTING
+        self.joined = JoinedGroups(
+            options.bridge, containers.attachments, host.other_ports, self._changed.set
+        )
+        #: The router's listeners together with those that the kernel lists.
+        self._all_listeners = _STARTING
         self._groups = OwnGroups()
         self._set_feature(takes_directed=True)
         mesh.signals.topology_changed.connect(lambda _: self._changed.set())
@@ -252,7 +258,7 @@ class FloodService:
             return FloodsView(reason, reason, None, reason)
         groups = self._groups.published
         why_all = (
-            self._why_not_snooping() or self._listeners.reason or "its groups change too often"
+            self._why_not_snooping() or self._all_listeners.reason or "its groups change too often"
         )
         return FloodsView(
             multicast_flooded=self._why_multicast_flooded(),
@@ -318,7 +324,8 @@ class FloodService:
         self._macs.enabled = self.is_active
         if self._settings is None or not self._settings.snoops:
             self._listeners = _STARTING
-        wanted = self._listeners.groups
+        self._all_listeners = self.joined.complete(self._listeners)
+        wanted = self._all_listeners.groups
         self._groups.update(None if wanted is None else frozenset(wanted), self._mesh.now())
         groups = self._groups.published
         self._mesh.describe(

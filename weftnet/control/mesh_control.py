@@ -38,6 +38,7 @@ from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshSignals, open_mesh
 from weftnet.control.names import make_names
+from weftnet.control.path_keeper import PathKeeper
 from weftnet.docker.driver import DockerDriver
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
@@ -79,7 +80,12 @@ class MeshControl(Control):
             options, name, plan, found, store, ipam, host, self._cni, self._router_answers
         )
         self.names = make_names(options, plan, mesh, store, containers)
-        self._floods = FloodService(options, plan, mesh, self.link, ipam, host, containers.macs)
+        self._path_keeper = PathKeeper(
+            node, node.admits, self._ring_owners, self.link.send_verdicts
+        )
+        if self.names is not None:
+            self.names.keep_names_of(self._path_keeper.reaches)
+        self._floods = FloodService(options, plan, mesh, self.link, ipam, host, containers)
         self._mac_history = None if ipam is None else HistoryKeeper(containers, ipam, node, store)
         self._docker: DockerDriver | None = None
         if ipam is not None and host.settings.docker_driver:
@@ -93,6 +99,8 @@ class MeshControl(Control):
         signals.overlay_message.connect(self.link.send_overlay)
         if self.mesh.paths is not None:
             self.mesh.paths.other_ports_changed.connect(self._list_routers)
+            self.mesh.paths.reported.connect(self._path_keeper.note)
+            self.link.router_linked.connect(lambda _: self._path_keeper.router_linked())
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
@@ -105,6 +113,8 @@ class MeshControl(Control):
             Part(self.host.run, awaited=True),
             Part(self._floods.run),
             Part(self.containers.run, awaited=True),
+            Part(self._floods.joined.run),
+            Part(self._path_keeper.run),
             *([] if self.names is None else [Part(self.names.run, awaited=True)]),
             *self._policy_parts(),
             Part(partial(self.containers.maintain, self._container_mtu)),
@@ -238,6 +248,7 @@ class MeshControl(Control):
         if ready:
             self.mesh.node.describe(mtu=self.bridge_mtu())
             self.containers.router_started()
+            self._floods.joined.router_started()
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self.link.publish(snapshot)
@@ -253,7 +264,14 @@ class MeshControl(Control):
         return self._floods.is_active and not any(each.bridge_loses for each in neighbours)
 
     def _send_path(self, message: OpenPath | PathRefused) -> bool:
+        if isinstance(message, OpenPath) and message.grant is not None:
+            to_owner = int.from_bytes(message.peer) in self._ring_owners()
+            message = replace(message, grant=replace(message.grant, to_owner=to_owner))
         return self.link.send_path(message)
+
+    def _ring_owners(self) -> set[int]:
+        ring = () if self.ipam is None else self.ipam.allocator.durable_ring
+        return {entry.peer for entry in ring}
 
     def _list_routers(self) -> None:
         """Give the packet filter the addresses of the routers that trust this host's."""

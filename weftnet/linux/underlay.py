@@ -1,4 +1,4 @@
-"""The addresses at which other hosts are likely to reach this one.
+"""The addresses at which other hosts are likely to reach this one, and the routes to theirs.
 
 Source of truth: Linux include/uapi/linux/if_addr.h, rtnetlink.h.
 """
@@ -10,10 +10,11 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from weftnet.base.errors import NetlinkError
+from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.base.ip import Family, unpack
 from weftnet.linux import link_requests as req
-from weftnet.linux.links import find_link_of
+from weftnet.linux.devices import index_of
+from weftnet.linux.links import find_link_of, read_link
 from weftnet.linux.netlink import HEADER, read_attributes
 from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
@@ -28,6 +29,8 @@ _UNSTABLE: Final = 0x01 | 0x08 | 0x20 | 0x40
 _TEMPORARY: Final = 0x01
 #: Kinds of interfaces that mostly have the addresses of containers' gateways, or of Services.
 _INWARD: Final = ("bridge", "dummy")
+#: Kinds of bridge ports that lead to guests, or to the overlay.
+_VIRTUAL: Final = ("veth", "tun", "vxlan")
 #: Addresses for documentation, whose route is the default one.
 _ELSEWHERE: Final = ("203.0.113.255", "2001:db8:ffff::ffff")
 
@@ -102,3 +105,29 @@ def _read(message: bytes) -> _Address | None:
         return None
     found = read_attributes(message[HEADER.size + _HEAD.size :])
     return _Address(unpack(found.get(_IFA_LOCAL) or found[_IFA_ADDRESS]), index, flags, scope)
+
+
+def is_recursive(bridge: str, addr: str, source: str = "") -> bool:
+    """Return whether datagrams to a peer's address would leave by the overlay's own bridge.
+
+    That is no fault if the bridge is also the host's uplink: it has the default route and a NIC.
+    """
+    if not addr or not (index := index_of(bridge)):
+        return False
+    # behind NAT, the source that a peers file names is not the host's
+    if (_interface_to(addr, source) or _interface_to(addr)) != index:
+        return False
+    if index not in map(_interface_to, _ELSEWHERE):
+        return True
+    with suppress(PlatformError), RouteSocket() as host:
+        links = map(read_link, host.one(req.list_links()).found)
+        return all(link.kind in _VIRTUAL for link in links if link.bridge == index)
+    return True
+
+
+def _interface_to(addr: str, source: str = "") -> int:
+    try:
+        found = route(addr, source)
+    except (PlatformError, OSError):
+        return 0
+    return 0 if found.local else found.interface

@@ -22,7 +22,7 @@ import functools
 import itertools
 import math
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from weftnet.base.errors import CryptoError, PasswordMismatchError, ProtocolError
@@ -109,6 +109,8 @@ class MeshCore:
         self.messages_ignored = 0
         #: Number of connections, of either direction, whose other end had another password.
         self.password_mismatches = 0
+        #: Returns whether the route to an address, from one of ours, leads into the overlay.
+        self.is_recursive: Callable[[str, str], bool] = lambda _addr, _source: False
         self._events: list[events.Event] = []
         self._timers.set(Due.GOSSIP, now + GOSSIP_INTERVAL_S)
         self._timers.set(Due.DIAL, now)
@@ -439,6 +441,8 @@ class MeshCore:
         ours = self.peers.ourself
         if connection.family is Family.IPV6 and IPV6 not in features.extra:
             return Closure(CloseReason.NO_IPV6)
+        if self.is_recursive(host_of(connection.addr), connection.source):
+            return Closure(CloseReason.RECURSIVE)
         if features.name != ours.name:
             known = features.name in self.peers or features.name in self.address_cache
             if connection.accept_new or known:

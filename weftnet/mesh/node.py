@@ -32,6 +32,7 @@ from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.mesh import events
+from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, split_addr
@@ -103,6 +104,14 @@ class MeshNode(Mesh):
     def restrict(self, gate: Gate) -> None:
         """Connect only with the hosts that ``gate`` admits; call this before :meth:`run`."""
         self._gate = gate
+
+    def admits(self, ip: str) -> bool:
+        """Return whether a host at this address may connect."""
+        return self._gate is None or self._gate.admits(ip)
+
+    def refuse_recursion(self, is_recursive: Callable[[str, str], bool]) -> None:
+        """Keep no connection whose remote and own address ``is_recursive`` holds for."""
+        self._core.is_recursive = is_recursive
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Listen, dial and gossip until cancelled; ``task_status`` reports when the port is open.
@@ -227,6 +236,8 @@ class MeshNode(Mesh):
         sources = [self.host]
         if self._host and Family.of(ip) not in self.families:
             sources, reason = [], f"--host {self._host} is not an {Family.of(ip)} address"
+        elif self._core.is_recursive(ip, self.host):
+            sources, reason = [], CloseReason.RECURSIVE
         elif (gate := self._gate) is not None:
             if not gate.admits(ip):
                 sources, reason = [], gate.refusal

@@ -12,7 +12,8 @@ new neighbour gets the whole table at once. Unlike in Weave Net
 - entries of a router that is not known yet are kept for a minute, since they may arrive before the
   topology update;
 - the names of a router that has left stay for ten seconds, since its frames still arrive while its
-  control restarts. Those of a router that timed out are removed at once.
+  control restarts. Those of a router that timed out are removed at once. All stay while a direct
+  path to their router works.
 
 Source of truth: docs/protocol/dns.md#relaying-messages; docs/protocol/mesh.md#gossip.
 """
@@ -115,6 +116,8 @@ class NameChannel:
         self.skew: Skew | None = None
         #: Number of messages that were not valid.
         self.damaged = 0
+        #: Returns whether a direct path leads to a router.
+        self.has_path: Callable[[PeerName], bool] = lambda _: False
         self._invalid_logged = False
         self._peers = peers
         self._clock = clock
@@ -187,6 +190,7 @@ class NameChannel:
         departed = {origin for origin in self.table.origins() if not self._is_peer(origin)}
         leaving = {origin: self._leaving.get(origin, now + LEAVE_S) for origin in departed}
         gone = {origin for origin in departed if leaving[origin] <= now or origin in self._silent}
+        gone = {origin for origin in gone if not self.has_path(PeerName.from_int(origin))}
         self._leaving = {origin: leaving[origin] for origin in departed - gone}
         if gone:
             self.table.forget(gone)

@@ -163,6 +163,11 @@ class NameService:
         """Handle routers that have turned out to be old ones, or no longer are."""
         self._ipv6.set_old_routers(self._mesh.old_routers())
 
+    def keep_names_of(self, has_path: Callable[[PeerName], bool]) -> None:
+        """Keep the names of a router that has left the mesh while frames still reach it."""
+        for channel in self._channels:
+            channel.has_path = has_path
+
     def peer_timed_out(self, peer: PeerName) -> None:
         """Handle a router whose connection has timed out."""
         for channel in self._channels:

@@ -15,7 +15,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from tests.netns.support import counters, netns
+from tests.netns.support import counters, http_get, netns
 from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
 from weftnet.base.names import Mac
@@ -311,6 +311,44 @@ async def test_a_join_floods_nothing_and_one_flood_finds_a_listener(network: Net
     async with network.watching(sender) as seen:  # what is unused is known across the restart
         await network.start_pod(sender.host)
     assert seen == []
+
+
+async def test_a_listener_that_drops_queries_keeps_its_groups_through_a_crash(
+    network: Network,
+) -> None:
+    sender, host = network.pods[0], network.hosts[3]
+    pod = await network.start_pod(host)
+    pod.sysctl(  # so that no repetition of a report reaches the next router
+        {
+            "net/ipv4/conf/ethwe/igmpv3_unsolicited_report_interval": 10,
+            "net/ipv6/conf/ethwe/mldv2_unsolicited_report_interval": 10,
+        }
+    )
+    chain = "chain in { type filter hook input priority 0; meta l4proto != udp drop; }"
+    await pod.run("nft", f"table inet test {{ {chain}; }}")
+
+    async def has_status(text: str) -> bool:
+        return text in await http_get(host, "/status")
+
+    with ExitStack() as held:
+        sockets = [held.enter_context(listening(pod, each)) for each in ("239.1.2.5", "ff05::1:5")]
+        with listening(pod, "239.1.2.6") as left_meanwhile:
+            await delivered(sender, left_meanwhile)
+            await host.kill_weft()
+        sockets += [held.enter_context(listening(pod, each)) for each in ("239.1.2.7", "ff05::1:7")]
+        await host.start_weft(*OPTIONS, peers=[network.hosts[0].address])
+        await until(
+            lambda: has_status("listeners here: 4"), "the host lists the groups", poll_s=0.3
+        )
+        await network.wait_for_listeners(sender)
+        for sock in sockets:
+            await delivered(sender, sock)
+
+    host.ip("tuntap add guest mode tap", "link set guest master weave up")
+    await host.stop_weft()
+    await host.start_weft(*OPTIONS, peers=[network.hosts[0].address])
+    await until(lambda: has_status("behind guest"), "a VM's groups count as unknown", poll_s=0.3)
+    host.ip("link del guest")
 
 
 async def test_a_joined_lan_gets_every_group_and_no_query(network: Network) -> None:

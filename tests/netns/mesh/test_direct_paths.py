@@ -7,15 +7,21 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import anyio
 import pytest
 
 from tests.netns.mesh.routes import drop, until_route
 from tests.netns.node.successors import ENDED_S, GAP_S, stand_by
 from tests.netns.support import PASSWORD, Pinging, TcpFlow, http_get, netns, send
 from tests.waiting import until
-from weftnet.lab.host import Host
+from weftnet.base import timer_scale
+from weftnet.base.ip import RECURSIVE_ROUTE
+from weftnet.control.path_keeper import PASSWORD_CHANGED, REMOVED
+from weftnet.lab import plan
+from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.nat import public_address, put_behind_nat
+from weftnet.router.direct_paths.path import IDLE_S
 
 pytestmark = netns()
 
@@ -93,6 +99,9 @@ async def test_random_ports_are_relayed_and_a_shared_lan_is_not(stream_tool):
         path = (await until_route(one, beside, "direct"))["Path"]
         assert (path["Address"], path["NAT"]) == (f"{beside.address}:6783", False)
 
+        one.ip(f"route add {beside.address} dev {BRIDGE}")
+        assert (await until_route(one, beside, "relayed"))["Reason"] == RECURSIVE_ROUTE
+
 
 @pytest.mark.parametrize("trusted", [False, True], ids=["no password", "trusted subnet"])
 async def test_the_kernel_forwards_and_silence_falls_back(trusted, stream_tool):
@@ -149,3 +158,41 @@ async def test_a_path_outlives_control_and_router(stream_tool):
 
             await until(is_replaced, "a new router gets a new key")
             await ping.back()
+
+
+@pytest.mark.parametrize("reason", [REMOVED, PASSWORD_CHANGED], ids=["rmpeer", "new password"])
+async def test_a_path_outlasts_its_introducer_until_it_is_revoked(reason, monkeypatch):
+    scale = 0.1 if reason is REMOVED else 1.0  # a restart of control must not outlast the timers
+    monkeypatch.setenv(timer_scale.VARIABLE, str(scale))
+    seeds = "--ipalloc-init=seed=" + ",".join(plan.peer_name(index) for index in (1, 2, 3))
+    async with without_tcp("--ipalloc-range=10.200.0.0/16", seeds, password=PASSWORD) as lab:
+        relay, one, other = lab.hosts
+        (source,), (target,) = one.containers, other.containers
+
+        async def is_found() -> bool:
+            for each in (source, target):
+                each.ip(f"neigh flush dev {each.interface}")
+            return (await source.ping(target, count=1, wait_s=2.0)).ok
+
+        async def is_alone() -> bool:
+            return len((await one.report())["Router"]["Peers"]) == 1
+
+        async with Pinging(source, target):
+            await until_route(one, other, "direct")
+            await until_route(other, one, "direct")
+            await other.weft_command(
+                "dns-add", target.ipv4, "-h", "far.weave.local", f"--http-addr={other.http_socket}"
+            )
+            await relay.stop_weft()
+            await until(is_alone, "the peer leaves the topology")
+        if reason is REMOVED:
+            await anyio.sleep(IDLE_S * scale + 2)  # beyond each timer that closes paths
+            assert await is_found()
+            assert (await one.path_to(other))["Path"]["KeyAgeSeconds"] < IDLE_S * scale
+            assert "far" in await http_get(one, "/status/dns")
+            await one.weft_command("rmpeer", other.peer_name, f"--http-addr={one.http_socket}")
+        else:
+            (one.run_path / "password").write_text(PASSWORD[::-1])
+            one.kill_control()
+        await until(lambda: reason in one.weft.stderr(), "control revokes the path")
+        assert not await is_found()

@@ -189,3 +189,20 @@ def test_attempts_become_rare_and_failures_are_forgotten():
     pauses = [failures.add(b"a", "why", 0.0) for _ in range(8)]
     assert pauses == [5, 10, 20, 40, 80, 160, 300, 300]
     assert (failures.reasons(400.0), failures.reasons(500.0)) == ({b"a": "why"}, {})
+
+
+def test_the_only_route_outlasts_idleness_and_an_outage_but_not_its_peer():
+    wire = Wire({PUBLIC: 0.01})
+    wire.run(2.0)
+    for each in wire.ends:
+        each.is_only_route = True
+    wire.run(IDLE_S + 20)
+    wire.blocked = {0, 1}
+    wire.run(40.0)
+    assert wire.remotes == [None, None]
+    wire.blocked = set()
+    wire.run(2.0)
+    assert wire.remotes == [PUBLIC[1], PUBLIC[0]]
+    wire.blocked = {0, 1}
+    wire.run(80.0)
+    assert [each.state for each in wire.ends] == [State.CLOSED] * 2

@@ -257,6 +257,8 @@ def peer_paths(view: NodeView) -> list[PeerPath]:
     neighbours = {each.peer for each in snapshot.connections}
     paths = {each.peer: each for each in (report.paths if report else ())}
     reasons = report.relayed if report else {}
+    for each in paths.values():  # a path outlasts its peer's place in the topology
+        nicks.setdefault(PeerName(each.peer), each.nick)
 
     def peer_path(name: PeerName, nick: str) -> PeerPath:
         key, hop = name.octets, hops.get(name.octets)

@@ -71,6 +71,7 @@ from weftnet.host.files import HostFiles
 from weftnet.ipam.settings import IpamSettings
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.linux import open_files
+from weftnet.linux.underlay import is_recursive
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.features import IPV6, UPDATES
@@ -199,6 +200,7 @@ class MeshService:
             first_conn=random.SystemRandom().randrange(1, 1 << 31) << 16,
         )
         self.node = MeshNode(options, host=_parse_host(settings.host), handler=self._handle)
+        self.node.refuse_recursion(partial(is_recursive, settings.bridge))
         self._own_addresses = OwnAddresses(self.node)
         self._established = Trigger()
         self._peer_views = PeerViews()

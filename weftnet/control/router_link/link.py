@@ -28,6 +28,7 @@ from weftnet.contract.ipc import (
     OverlayMessage,
     PathMtuChanged,
     PathRefused,
+    PathVerdicts,
     RouterReport,
     Snapshot,
 )
@@ -124,6 +125,10 @@ class LinkServer:
         actions = self._core.send_path(message)
         self._run_actions(actions)
         return bool(actions)
+
+    def send_verdicts(self, message: PathVerdicts) -> None:
+        """Pass the verdicts about direct paths on to the router."""
+        self._run_actions(self._core.send_verdicts(message))
 
     def send_floods(self, message: FloodUpdate) -> None:
         """Pass an update of the flood limits on to the router."""

@@ -34,6 +34,7 @@ from weftnet.contract.ipc import (
     PathAddress,
     PathMtuChanged,
     PathRefused,
+    PathVerdicts,
     PathWanted,
     RemoteAddress,
     ReportRequest,
@@ -325,6 +326,13 @@ class LinkCore:
         session = self._current()
         knows_paths = session is not None and session.hello is not None and session.hello.paths
         return self._to_router(encode(message)) if knows_paths else []
+
+    def send_verdicts(self, message: PathVerdicts) -> list[Action]:
+        """Pass verdicts on, if the router knows them. A slow router gets them too."""
+        session = self._current()
+        if self._router is None or not (session and session.hello and session.hello.verdicts):
+            return []
+        return [Send(self._router, encode(message))]
 
     def send_floods(self, message: FloodUpdate) -> list[Action]:
         """Pass an update on, if the router can limit floods; no update may be lost."""

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from weftnet.base.ip import RECURSIVE_ROUTE
 from weftnet.base.names import PeerName
 from weftnet.crypto.renewal import EXPIRED
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
@@ -43,6 +44,7 @@ class CloseReason(enum.StrEnum):
     UNKNOWN_PEER = "unknown peer"
     NO_OVERLAY = "no overlays in common"
     NO_IPV6 = "the router there forwards only over IPv4: connect to its IPv4 address, or update it"
+    RECURSIVE = RECURSIVE_ROUTE
     OVERLAY_FAILED = "overlay failed"
     SILENT = "datagrams do not get through; trying the other family of IP"
     REPLACED = "replaced by another connection"
@@ -93,6 +95,7 @@ POLICIES: Final = {
     CloseReason.UNKNOWN_PEER: ClosePolicy(),
     CloseReason.NO_OVERLAY: ClosePolicy(),
     CloseReason.NO_IPV6: ClosePolicy(),
+    CloseReason.RECURSIVE: ClosePolicy(),
     CloseReason.OVERLAY_FAILED: ClosePolicy(),
     CloseReason.SILENT: ClosePolicy(Redial.SOON, notify=True),
     # the peer's router uses the old connection until the new one works

@@ -1,0 +1,95 @@
+"""Control's verdicts about a direct path from host 1 to host 3, which host 2 has introduced."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from tests.sim.mesh.net import PORT, Net, ip_of, name_of
+from weftnet.contract.ipc import PathAddress, PathGrant, PathVerdicts
+from weftnet.control import path_keeper
+from weftnet.control.path_keeper import PathKeeper, make_grant
+
+PEER = name_of(3)
+GRANT = make_grant(name_of(1), b"old")
+NOTHING, KEPT = PathVerdicts(), PathVerdicts(frozenset({PEER.octets}))
+
+
+class Site:
+    def __init__(self, grant: PathGrant | None = GRANT, **options) -> None:
+        self.net, self.admitted, self.owners, self.sent = Net(), {ip_of(3)}, set(), [NOTHING]
+        options.setdefault("password", b"old")
+        self.hub = self.net.add(2, discovery=False, **options)
+        for number in (1, 3):
+            self.net.add(number, discovery=False, **options).connect(2)
+        self.net.run(5)
+        mesh = self.net.hosts[1].mesh
+        self.keeper = PathKeeper(
+            mesh, self.admitted.__contains__, lambda: self.owners, self.sent.append
+        )
+        self.keeper.note(PathAddress(PEER.octets, ip_of(3), PORT, grant, usable=True))
+
+    def verdicts(self, after_s: float = 3.0) -> PathVerdicts:
+        self.net.run(after_s)
+        self.keeper.check()
+        return self.sent[-1]
+
+    def without_hub(self) -> PathVerdicts:
+        self.net.stop(self.hub)
+        return self.verdicts()
+
+
+def ended(reason: str) -> PathVerdicts:
+    return PathVerdicts(ended={PEER.octets: reason})
+
+
+def test_a_path_is_kept_only_while_its_peer_is_missing():
+    site = Site(password=b"new", old_password=b"old")
+    assert site.verdicts() == NOTHING
+    assert site.without_hub() == site.verdicts(100) == KEPT
+    site.net.add(2, discovery=False, password=b"new").connect(1, 3)
+    assert site.verdicts(10) == NOTHING
+
+
+@pytest.mark.parametrize(
+    ("grant", "password"),
+    [
+        (GRANT, b"new"),
+        (GRANT, None),
+        (make_grant(name_of(1), b""), b"new"),
+        (make_grant(name_of(9), b"old"), b"old"),
+    ],
+    ids=["changed", "removed", "added", "renamed node"],
+)
+def test_another_password_ends_a_path_even_to_a_member(grant, password):
+    assert Site(grant, password=password).verdicts() == ended(path_keeper.PASSWORD_CHANGED)
+
+
+def test_a_path_of_unknown_password_is_left_to_the_routers_timer():
+    assert Site(None).without_hub() == NOTHING
+    assert Site(None, password=None).without_hub() == KEPT
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_take_over_ends_a_path_and_a_drain_does_not(is_drained):
+    site = Site()
+    site.owners.add(int(PEER))
+    assert site.verdicts() == NOTHING
+    if is_drained:
+        site.owners.clear()
+        assert site.verdicts() == NOTHING
+    assert site.without_hub() == KEPT
+    site.owners.clear()
+    assert site.verdicts() == (KEPT if is_drained else ended(path_keeper.REMOVED))
+
+
+def test_a_new_control_sees_an_earlier_take_over():
+    site = Site(msgspec.structs.replace(GRANT, to_owner=True))
+    assert site.without_hub() == ended(path_keeper.REMOVED)
+
+
+def test_an_address_that_may_not_connect_keeps_no_path_of_its_own():
+    site = Site()
+    site.admitted.clear()
+    assert site.verdicts(100) == site.without_hub() == NOTHING
+    assert site.verdicts(path_keeper.GRACE_S) == ended(path_keeper.NOT_ADMITTED)
