@@ -470,7 +470,7 @@ class MeshCore:
         if connection.target is not None:
             self.dialer.connected(connection.target)
         self._changes.recalculate_soon(now)
-        self._changes.update_soon(now, peer.name)
+        self._changes.connection_added(now, peer.name)
         self._outgoing.evaluate_soon(now)
         self._events.append(
             events.ConnectionAdded(

@@ -245,6 +245,28 @@ async def test_the_sleeve_forwards_frames_through_a_vpn(stream_tool: Path) -> No
             assert "TUN device vpn0" in peer["NotFast"]
 
 
+@pytest.mark.usefixtures("short_timers")
+async def test_a_route_that_moves_into_a_vpn_ends_the_fast_path() -> None:
+    async with Lab(2) as lab:
+        one, other = lab.hosts
+        one.ip("tuntap add vpn0 mode tun", "link set vpn0 up")
+        await lab.start_weft(mesh=True)
+        await lab.converged(overlay="fastdp")
+        # the sleeve and the connection keep their route, so that only the lookup shows the change
+        one.ip(
+            f"route add {other.address} dev {one.uplink} table 7",
+            "rule add dport 6783-6784 table 7",
+            "rule add sport 6783 table 7",
+        )
+        await anyio.sleep(2)
+        one.ip(f"route add {other.address} dev vpn0")
+
+        async def is_noticed() -> bool:
+            return any("TUN device" in each["NotFast"] for each in await one.connections())
+
+        await until(is_noticed, "the new route is noticed")
+
+
 async def follows_before_a_heartbeat(host: Host, mtu: int) -> None:
     """Wait for a new connection's MTU. Its next heartbeat is almost ten seconds away."""
 

@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.mesh import thin
 from tests.sim.mesh.net import Host, Link, Net
+from weftnet.base.ip import Family
 from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
 from weftnet.mesh.topology import peers
 from weftnet.mesh.topology.topology import PeerRecord, decode_update
@@ -67,3 +68,16 @@ def test_the_record_of_an_old_router_is_forwarded_at_once() -> None:
     net = StallingNet(features=())
     net.stalled = set(range(2, SIZE // 2 + 2))  # as if it had chosen the others
     assert net.spread_change() < 0.5
+
+
+@pytest.mark.parametrize("gets_established", [True, False])
+def test_a_pending_connection_is_announced_late(gets_established: bool) -> None:
+    net = StallingNet()
+    net.without_datagrams.add(Family.IPV4)
+    newcomer = thin.start(net, SIZE + 1, 1, discovery=False)
+    net.run(1.4)
+    assert newcomer.name not in net.hosts[2].core.peers.get(net.hosts[1].name).neighbours
+    if gets_established:
+        net.without_datagrams.clear()
+    net.run(0.4 if gets_established else 2)
+    assert newcomer.name in net.hosts[2].core.peers.get(net.hosts[1].name).neighbours

@@ -307,6 +307,13 @@ class Decoder:
         """Offset of the first byte not yet read."""
         return self._pos
 
+    def skip_definitions(self, definitions: bytes) -> None:
+        """Learn types without reading them again, if exactly these ``definitions`` are next."""
+        types = _defined_by(definitions)
+        if self._data.startswith(definitions, self._pos) and self._types.keys().isdisjoint(types):
+            self._types.update(types)
+            self._pos += len(definitions)
+
     def next_raw(self) -> RawValue:
         """Find the next value, and learn the types that are defined before it.
 
@@ -456,6 +463,13 @@ class Decoder:
             name, type_id = kind.fields[index]
             found[name] = self._value(type_id, cursor, depth)
         return found
+
+
+@functools.cache
+def _defined_by(definitions: bytes) -> dict[int, _Type]:
+    stream = Decoder(definitions + uint_value(0))
+    stream.next_raw()
+    return stream._types
 
 
 def _is_row(kind: _Struct, names: tuple[str, ...]) -> bool:

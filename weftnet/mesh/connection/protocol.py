@@ -77,6 +77,28 @@ def decode_envelope(tag: int, payload: bytes) -> Envelope:
     Raises:
         RemoteProtocolError: the payload does not have the form for this tag.
     """
+    # the values before the data are short, and the same in most messages of a neighbour
+    end = 0
+    for _ in range(3 if tag == Tag.GOSSIP_UNICAST else 2):
+        if end >= len(payload) or payload[end] > gob.SHORT_MAX:
+            return _decode(tag, payload)
+        end += 1 + payload[end]
+    if (head := _decode_head(tag, payload[:end])) is None:
+        return _decode(tag, payload)
+    data = gob.Decoder(payload[end:]).next_bytes()
+    return Envelope(head.channel, head.source, data, head.destination)
+
+
+@functools.lru_cache(maxsize=1024)
+def _decode_head(tag: int, head: bytes) -> Envelope | None:
+    """Decode an envelope up to its data; return None if the bytes are anything else."""
+    try:
+        return _decode(tag, head + gob.bytes_value(b""))
+    except RemoteProtocolError:
+        return None
+
+
+def _decode(tag: int, payload: bytes) -> Envelope:
     stream = gob.Decoder(payload)
     channel = stream.next_string()
     if len(channel) > CHANNEL_LEN_MAX:
@@ -86,7 +108,6 @@ def decode_envelope(tag: int, payload: bytes) -> Envelope:
     return Envelope(channel, source, stream.next_bytes(), destination)
 
 
-@functools.lru_cache(maxsize=1024)
 def _name(number: int) -> PeerName:
     try:
         return PeerName.from_int(number)

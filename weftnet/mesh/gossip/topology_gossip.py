@@ -124,7 +124,10 @@ class TopologyGossiper:
             if name not in reachable or (origin := self._peers.get(name)) is None:
                 continue
             lacking = self._peers.ourself.neighbours - senders
-            common = lacking & origin.neighbours_established
+            common = lacking & origin.neighbours
+            # a few connections that are not established may be dead; many mean a start or a stop
+            if len(common - origin.neighbours_established) <= _COMMON_FEW:
+                common &= origin.neighbours_established
             if len(common) > _COMMON_FEW and self._updates_all(name):
                 self._backups[name] = common
                 lacking -= common

@@ -23,6 +23,10 @@ from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import DEFERRAL_S, RouteTable
 
 UPDATE_DEFERRAL_S: Final = 1.0
+#: With more neighbours an update is costly, so that about a new connection waits until the
+#: connection is established, but no longer than PENDING_DEFERRAL_S.
+MANY_NEIGHBOURS: Final = 12
+PENDING_DEFERRAL_S: Final = 3.0
 #: The wait after a first loss. Connections that end together still make one update.
 URGENT_S: Final = 0.01
 #: Least interval between updates about this peer's own losses.
@@ -64,6 +68,7 @@ class TopologyChanges:
         self._timers = timers
         self._out = out
         self._changed: set[PeerName] = set()
+        self._added_at = math.inf
         self._has_calculated = False
         self._paused_until = -math.inf
         self._established = peers.ourself.neighbours_established
@@ -71,10 +76,18 @@ class TopologyChanges:
         self._urgent_update = _BackOff(LOSS_INTERVAL_S)
         self._urgent_routes = _BackOff(DEFERRAL_S)
 
-    def update_soon(self, now: float, *names: PeerName) -> None:
-        """Schedule an update about this peer and ``names``, within a second; sooner for a loss."""
-        self._changed.update(names)
-        self._timers.set_by(Due.UPDATE, now + UPDATE_DEFERRAL_S)
+    def connection_added(self, now: float, peer: PeerName) -> None:
+        """Schedule an update about this peer and its new neighbour."""
+        self._changed.add(peer)
+        self._added_at = min(self._added_at, now)
+        if len(self._established) > MANY_NEIGHBOURS:
+            self._timers.set_by(Due.UPDATE, now + PENDING_DEFERRAL_S)
+        else:
+            self.update_soon(now)
+
+    def update_soon(self, now: float) -> None:
+        """Schedule an update about this peer, within a second; sooner for a loss."""
+        self._timers.set_by(Due.UPDATE, max(now, min(now, self._added_at) + UPDATE_DEFERRAL_S))
         before, self._established = self._established, self._peers.ourself.neighbours_established
         if not before <= self._established:
             self._timers.set_by(Due.UPDATE, self._urgent_update.next_time(now))
@@ -98,9 +111,10 @@ class TopologyChanges:
             self._timers.set(Due.COLLECT, now + COLLECT_DELAY_S)
 
     def send_update(self) -> None:
-        """Send a few neighbours the records of this peer and of those that have changed."""
+        """Send neighbours the records of this peer and of those that have changed."""
         self._gossip.topology.add_updates((*self._changed, self._peers.ourself.name))
         self._changed.clear()
+        self._added_at = math.inf
         if not self._gossip.routes_pending:
             self._gossip.send_waiting()
 

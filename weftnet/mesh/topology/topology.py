@@ -201,9 +201,12 @@ def decode_update(update: bytes) -> list[PeerRecord]:
     """
     stream = gob.Decoder(update)
     records: list[PeerRecord] = []
+    stream.skip_definitions(_SUMMARY_TYPE)
     while True:
         try:
             summary = _read_summary(stream, stream.next_raw())
+            if not records:
+                stream.skip_definitions(_LIST_TYPES)
             records.append(PeerRecord(summary, stream, stream.next_raw()))
         except gob.GobEndError:
             return records
