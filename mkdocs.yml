@@ -87,6 +87,7 @@ nav:
       - reference/commands.md
       - reference/scripting.md
       - reference/status.md
+      - reference/ping.md
       - reference/variables.md
       - reference/http-api.md
       - reference/metrics.md
@@ -115,6 +116,7 @@ nav:
           - protocol/mesh.md
           - protocol/sleeve.md
           - protocol/floods.md
+          - protocol/ping.md
           - protocol/paths.md
           - protocol/echoes.md
           - protocol/key-renewal.md

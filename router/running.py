@@ -163,7 +163,9 @@ class Running:
         """Notify control and systemd that the router forwards."""
         layout = self.bridge.layout
         caches = not self._settings.no_flow_cache
-        self._emit(RouterReady(layout.bridge, layout.port, self._udp.port, layout.mtu, caches))
+        self._emit(
+            RouterReady(layout.bridge, layout.port, self._udp.port, layout.mtu, caches, pings=True)
+        )
         log.info(
             "forwarding",
             extra=kv(

@@ -101,6 +101,55 @@ INLINE int send_heartbeat(struct __sk_buff *skb)
 
 INLINE int is_zero(const __u8 *mac) { return !(mac[0] | mac[1] | mac[2] | mac[3] | mac[4] | mac[5]); }
 
+INLINE int is_ping(const struct ethhdr *eth)
+{
+    const __u8 mac[] = WN_PING_MAC, *to = eth->h_dest;
+    return is_zero(eth->h_source) && to[0] == mac[0] && to[1] == mac[1] && to[2] == mac[2] && to[3] == mac[3] &&
+           to[4] == mac[4] && to[5] == mac[5];
+}
+
+/* Read the header of a ping that the kernel may handle; return 0 on success. */
+INLINE long load_ping(struct __sk_buff *skb, struct wn_ping *ping)
+{
+    return skb->len < WN_PING_LEN || load_bytes(skb, WN_PING_AT, ping, sizeof *ping) ||
+           (ping->flags & WN_PING_BY_ROUTER) || ping->n_hops >= WN_PING_HOPS;
+}
+
+INLINE struct wn_fast_mac *find_name(const __u8 *name)
+{
+    struct wn_fast_key key = {};
+    __builtin_memcpy(key.mac, name, ETH_ALEN);
+    key.mac[ETH_ALEN] = WN_FAST_NAME;
+    return map_lookup(&macs, &key);
+}
+
+/* Send a ping by VXLAN if a container's frame of its length would go so; see native/src/encapsulation/ping.c. */
+INLINE int send_ping(struct __sk_buff *skb)
+{
+    struct wn_ping ping = {};
+    const struct wn_fast_settings *set = find_settings();
+    if (!set || load_ping(skb, &ping))
+        return TC_ACT_UNSPEC;
+    const struct wn_fast_mac *to = find_name(ping.to);
+    if (!to)
+        return TC_ACT_UNSPEC;
+    __u32 peer = to->peer;
+    const struct wn_fast_peer *via = map_lookup(&peers, &peer);
+    if (!via || skb->len - ETH_HLEN > via->mtu || address_to(skb, via))
+        return TC_ACT_UNSPEC;
+    struct wn_ping_hop hop = {};
+    __builtin_memcpy(hop.from, ping.from, ETH_ALEN);
+    __builtin_memcpy(hop.to, ping.to, ETH_ALEN);
+    hop.flags = via->sealed ? WN_HOP_VXLAN | WN_HOP_ENCRYPTED : WN_HOP_VXLAN;
+    const __u32 hop_at = (__u32)(WN_PING_AT + sizeof ping + ping.n_hops++ * sizeof hop);
+    if (store_bytes(skb, hop_at, &hop, sizeof hop, 0) || store_bytes(skb, WN_PING_AT, &ping, sizeof ping, 0))
+        return TC_ACT_SHOT;
+    if (!(ping.flags & WN_PING_PASSIVE)) /* the counts keep a direct path open */
+        count(&peer, 1, skb->len, 0);
+    clone_redirect(skb, set->vxlan, 0); /* a clone, as of a heartbeat */
+    return TC_ACT_STOLEN;
+}
+
 /* On the egress of the router's port: what the bridge gives to the router. */
 SECTION("tc_out") int out(struct __sk_buff *skb)
 {
@@ -111,6 +160,8 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
     __u16 type = eth->h_proto;
     if (!type && is_zero(eth->h_source))
         return send_heartbeat(skb);
+    if (is_ping(eth))
+        return send_ping(skb);
     struct wn_fast_mac *to = find_mac(eth->h_dest);
     if (!to)
         return TC_ACT_UNSPEC;
@@ -201,6 +252,41 @@ INLINE int take_echo(struct __sk_buff *skb, const struct tunnel_key *key, __u32 
     return (int)redirect(port, 0);
 }
 
+/* Return true if a datagram is from this neighbour, and the kernel forwards the neighbour's frames. */
+INLINE int is_from(const struct wn_fast_peer *via, const struct tunnel_key *key, __u32 by_esp)
+{
+    return via && via->mtu && same_ip(&via->remote, &key->remote) && via->vni_in == key->id && (by_esp || !via->sealed);
+}
+
+/* Deliver a neighbour's reply, or turn its request into a reply for "out". TC_ACT_UNSPEC: the ping is the router's. */
+INLINE int receive_ping(struct __sk_buff *skb, const struct wn_fast_settings *set, const struct tunnel_key *key,
+                        __u32 by_esp)
+{
+    struct wn_ping ping = {};
+    if (load_ping(skb, &ping) || skb->len - ETH_HLEN > set->port_mtu)
+        return TC_ACT_UNSPEC;
+    struct wn_fast_mac *from = find_name(ping.from);
+    if (!from)
+        return TC_ACT_UNSPEC;
+    __u32 peer = from->peer;
+    if (!is_from(map_lookup(&peers, &peer), key, by_esp))
+        return TC_ACT_UNSPEC;
+    if (!(ping.flags & WN_PING_PASSIVE))
+        count(&peer, 1, skb->len, 1);
+    if (ping.kind != WN_PING_REQUEST)
+        return (int)redirect(set->port, BPF_F_INGRESS);
+    const __u32 now_s = (__u32)(ktime_get_ns() / 1000000000);
+    from->in_window = from->seen_s == now_s ? from->in_window + 1 : 1;
+    from->seen_s = now_s;
+    struct wn_ping reply = ping;
+    reply.kind = WN_PING_REPLY;
+    __builtin_memcpy(reply.from, ping.to, ETH_ALEN);
+    __builtin_memcpy(reply.to, ping.from, ETH_ALEN);
+    if (from->in_window > WN_PINGS_PER_SECOND || store_bytes(skb, WN_PING_AT, &reply, sizeof reply, 0))
+        return TC_ACT_SHOT;
+    return (int)redirect(set->port, 0);
+}
+
 /* On the ingress of the vxlan device: frames of neighbours. */
 SECTION("tc_in") int in(struct __sk_buff *skb)
 {
@@ -216,7 +302,11 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
         return TC_ACT_SHOT;
     if (skb->len == WN_ECHO_LEN && !eth->h_proto && is_zero(eth->h_source) && is_zero(eth->h_dest))
         return take_echo(skb, &key, by_esp, set->port);
-    if (!(eth->h_dest[0] & 1)) {
+    if (is_ping(eth)) {
+        const int verdict = receive_ping(skb, set, &key, by_esp);
+        if (verdict != TC_ACT_UNSPEC)
+            return verdict;
+    } else if (!(eth->h_dest[0] & 1)) {
         __u16 type = eth->h_proto;
         struct wn_fast_mac *from = find_mac(eth->h_source);
         const struct wn_fast_mac *to = find_mac(eth->h_dest);
@@ -224,8 +314,7 @@ SECTION("tc_in") int in(struct __sk_buff *skb)
             __u32 peer = from->peer;
             const struct wn_fast_peer *via = map_lookup(&peers, &peer);
             __u8 protocol = 0;
-            if (via && via->mtu && same_ip(&via->remote, &key.remote) && via->vni_in == key.id &&
-                (by_esp || !via->sealed)) {
+            if (is_from(via, &key, by_esp)) {
                 __u32 len = packet_len(skb, type, &protocol);
                 if (len && len <= set->port_mtu) {
                     touch(from);

@@ -7,6 +7,7 @@
 #include <sys/mman.h>
 
 #include "crypto/session.h"
+#include "fast_path/fast.h"
 #include "floods/floods.h"
 #include "io/sockets.h"
 #include "tables/tables.h"
@@ -122,6 +123,7 @@ void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
         pthread_mutex_unlock(&dp->fdb_lock);
     }
     pthread_rwlock_unlock(&dp->lock);
+    wn_fast_set_names(wn_fdb_fast(dp->fdb), old, tables);
     wn_tables_free(old);
 }
 
@@ -130,6 +132,7 @@ void wn_datapath_set_fast(wn_datapath *dp, wn_fast *fast)
     pthread_mutex_lock(&dp->fdb_lock);
     wn_fdb_set_fast(dp->fdb, fast);
     pthread_mutex_unlock(&dp->fdb_lock);
+    wn_fast_set_names(fast, NULL, dp->tables);
 }
 
 wn_fdb *wn_datapath_fdb(wn_datapath *dp) { return dp->fdb; }

@@ -19,6 +19,7 @@ from weftnet.api.app import Services, build_app
 from weftnet.api.attach import ContainerHost
 from weftnet.api.http_addr import listen_all
 from weftnet.api.node_view import NodeView
+from weftnet.api.ping import Ping
 from weftnet.api.server import ApiServer
 from weftnet.base.errors import ConfigError
 
@@ -50,12 +51,13 @@ class Served:
         fixed: bool = False,
         group: int | None = None,
         containers: ContainerHost | None = None,
+        ping: Ping | None = None,
     ) -> None:
         self.view: NodeView = node()
         self.orders = Orders()
         self.unix = directory / "api.sock"
         self.tcp = f"127.0.0.1:{_free_port()}"
-        self._services = Services(None if fixed else self.orders, containers=containers)
+        self._services = Services(None if fixed else self.orders, containers=containers, ping=ping)
         self._group = group
 
     async def observe(self, macs_max: int) -> NodeView:

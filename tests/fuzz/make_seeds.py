@@ -15,6 +15,7 @@ from tests.golden import load
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.contract import ipc
+from weftnet.control.ping import frames as ping_frames
 from weftnet.crypto.tcp import TcpSealer
 from weftnet.ipam.allocator import outside
 from weftnet.mesh.connection.framing import frame
@@ -215,6 +216,9 @@ def own() -> None:
     write("peers_file", "two", PEERS_FILE.encode())
     write("peers_file", "mesh", PEERS_FILE.partition("[[link]]")[0].encode())
     write("peers_file", "clash", (PEERS_FILE + PEERS_FILE[PEERS_FILE.index("[") :]).encode())
+    ends = [PeerName.from_int(0xCE0100000001), PeerName.from_int(0xCE0200000002)]
+    request = ping_frames.ping(bytes(5), ends[0], ends[1], 0, ping_frames.SIZE_MIN)
+    write("ping", "reply", request[:34] + b"\2" + request[35:41] + b"\4" + request[42:])
     write("password", "line", b"correct horse battery staple\n")
     write("password", "two_lines", b"correct horse\nbattery staple\n")
     write("password", "empty", b"")

@@ -35,6 +35,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "path_offers": wire.path_offers,
     "peer_info": wire.peer_info,
     "peers_file": text.peers_file,
+    "ping": wire.ping,
     "pods": wire.pods,
     "policies": text.policies,
     "tcp": wire.tcp,

@@ -10,6 +10,7 @@ import random
 from ipaddress import ip_address
 from typing import Any
 
+from tests.api import views
 from tests.fuzz.source import Source, either_way, error_text
 from weftnet.base.errors import CryptoError, DecryptError, RemoteProtocolError
 from weftnet.base.go import gob
@@ -23,6 +24,8 @@ from weftnet.control.floods import (
     encode_groups,
     encode_unused,
 )
+from weftnet.control.ping import frames as ping_frames
+from weftnet.control.ping.network import Network
 from weftnet.crypto.ciphers import Cipher, choose
 from weftnet.crypto.handshake import KeyPair, session_key
 from weftnet.crypto.renewal import LIFETIME_S, Renewal
@@ -398,3 +401,10 @@ def key_renewal(data: bytes) -> None:
         message = source.block()
         assert len(end.receive(message, now)) in (0, len(message))
         assert (end.current.secret, end.expires_at) == (bytearray(KEY), LIFETIME_S)
+
+
+def ping(data: bytes) -> None:
+    """Check that any hops in a reply make a route that begins and ends here."""
+    if (reply := ping_frames.decode(data)) is not None and reply.hops:
+        hops = Network(views.node()).path_of(views.THEM, reply.hops).hops
+        assert hops[0].source == hops[-1].target == "host1"

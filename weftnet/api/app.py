@@ -30,6 +30,7 @@ from weftnet.api import attach as attach_routes
 from weftnet.api import host as host_routes
 from weftnet.api import ipam as ipam_routes
 from weftnet.api import names as names_routes
+from weftnet.api import ping as ping_routes
 from weftnet.api import policy as policy_routes
 from weftnet.api import ui
 from weftnet.api.guard import Guard, read_body
@@ -120,6 +121,7 @@ class Services(msgspec.Struct, frozen=True):
     policy_queries: LiveQueries | None = None
     remove_networks: Callable[[], Awaitable[None]] | None = None
     plan: AddressPlan = IPV4_ONLY
+    ping: ping_routes.Ping | None = None
 
 
 def build_app(observe: Observe, services: Services, group: int | None = None) -> Starlette:
@@ -136,6 +138,7 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
             *attach_routes.routes(services.containers),
             *host_routes.routes(bridge),
             *names_routes.routes(services.names),
+            *ping_routes.routes(services.ping),
             *policy_routes.routes(services.policy, services.denials, services.policy_queries),
             *(_absent_routes() if commands is None and services.containers is None else ()),
             *_status_routes(observe),

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
@@ -23,6 +23,9 @@ TARGET_LEN_MAX: Final = 60_000
 _READ_LEN: Final = 1 << 16
 _WITHOUT_BODY: Final = (204, 304)
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})\b")
+
+#: Takes each chunk of a successful response as it arrives.
+OnChunk = Callable[[bytes], None] | None
 
 
 class RequestError(WeftError):
@@ -63,6 +66,7 @@ def request(
     headers: Mapping[str, str] | None = None,
     content: str = "",
     timeout_s: float | None,
+    on_chunk: OnChunk = None,
 ) -> Response:
     """Send a request to ``server``, a Unix socket or ``IP:PORT``, and return the response.
 
@@ -75,7 +79,7 @@ def request(
     """
     with closing(Connection(server)) as connection:
         fields = {"Connection": "close", **(headers or {})}
-        return connection.request(method, target, fields, content, timeout_s)
+        return connection.request(method, target, fields, content, timeout_s, on_chunk)
 
 
 class Connection:
@@ -92,6 +96,7 @@ class Connection:
         headers: Mapping[str, str],
         content: str,
         timeout_s: float | None,
+        on_chunk: OnChunk = None,
     ) -> Response:
         """Send a request and return the response, with the errors of :func:`request`."""
         body = content.encode()
@@ -104,7 +109,7 @@ class Connection:
             self._socket = self._socket or _connect(self._server, timeout_s)
             self._socket.settimeout(timeout_s)
             message = f"{method} {target} HTTP/1.1\r\n{head}\r\n".encode() + body
-            return Response(*_exchange(self._socket, message), target.partition("?")[0])
+            return Response(*_exchange(self._socket, message, on_chunk), target.partition("?")[0])
         except RequestError:
             self.close()
             raise
@@ -127,11 +132,11 @@ class Connection:
             self._socket = None
 
 
-def _exchange(sock: socket.socket, message: bytes) -> tuple[int, bytes]:
+def _exchange(sock: socket.socket, message: bytes, on_chunk: OnChunk) -> tuple[int, bytes]:
     with sock.makefile("rb") as stream:
         try:
             sock.sendall(message)
-            return _read_response(stream)
+            return _read_response(stream, on_chunk)
         except TimeoutError as err:
             raise RequestError("timed out") from err
         except OSError as err:
@@ -155,7 +160,7 @@ def _connect(server: Path | str, timeout_s: float | None) -> socket.socket:
         raise error from err
 
 
-def _read_response(stream: BinaryIO) -> tuple[int, bytes]:
+def _read_response(stream: BinaryIO, on_chunk: OnChunk) -> tuple[int, bytes]:
     """Return status and body. Raises ValueError if the bytes are not HTTP."""
     if (status := _STATUS_LINE.match(_read_line(stream))) is None:
         raise ValueError("invalid status line")
@@ -166,9 +171,10 @@ def _read_response(stream: BinaryIO) -> tuple[int, bytes]:
     if int(status[1]) in _WITHOUT_BODY:
         return int(status[1]), b""
     if fields.get(b"transfer-encoding") == b"chunked":
-        chunks = []
+        chunks: list[bytes] = []
+        take = on_chunk if on_chunk is not None and status[1] == b"200" else chunks.append
         while length := int(_read_line(stream).partition(b";")[0], 16):
-            chunks.append(_read_exactly(stream, length))
+            take(_read_exactly(stream, length))
             _read_line(stream)
         while stream.readline(_READ_LEN).strip():  # the trailer section
             pass

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Final
@@ -18,6 +18,7 @@ from weftnet.api.http_addr import OPTION, HttpAddr, UnixAddr, parse_http_addrs
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.http_request import (
     TARGET_LEN_MAX,
+    OnChunk,
     RequestError,
     Response,
     ServerDownError,
@@ -101,6 +102,31 @@ def call_json(
     return _decode(_request(http_addr, method, path, query, headers, content, timeout_s=timeout_s))
 
 
+class _HandlerError(Exception):
+    """An OSError of a handler, wrapped so that it is not taken for one of the connection."""
+
+
+def stream_json(
+    http_addr: str, path: str, query: Fields, handle: Callable[[Any], None], timeout_s: float
+) -> None:
+    """Send a POST request, and handle each line of JSON as it arrives. Raises as :func:`call`."""
+    rest = b""
+
+    def take(chunk: bytes) -> None:
+        nonlocal rest
+        *lines, rest = (rest + chunk).split(b"\n")
+        try:
+            for line in lines:
+                handle(json.loads(line))
+        except OSError as err:
+            raise _HandlerError(err) from err
+
+    try:
+        check(_request(http_addr, "POST", path, query, {}, timeout_s=timeout_s, on_chunk=take))
+    except _HandlerError as err:
+        raise err.args[0] from None
+
+
 def report(http_addr: str) -> tuple[str, dict[str, Any]]:
     """Return the JSON report, as text and decoded. Raises as :func:`call`."""
     response = get(http_addr, "/report", JSON)
@@ -142,6 +168,7 @@ def _request(
     content: str = "",
     *,
     timeout_s: float | None,
+    on_chunk: OnChunk = None,
 ) -> Response:
     addresses = parse_http_addrs(http_addr)
     if not addresses:
@@ -154,7 +181,13 @@ def _request(
         server = address.path if isinstance(address, UnixAddr) else str(address)
         try:
             response = request(
-                server, method, target, headers=headers, content=content, timeout_s=timeout_s
+                server,
+                method,
+                target,
+                headers=headers,
+                content=content,
+                timeout_s=timeout_s,
+                on_chunk=on_chunk,
             )
         except ServerDownError as err:
             denied += [address] if err.denied else []

@@ -48,6 +48,12 @@ def targets() -> list[str]:
     return list(_get("/report").get("Router", {}).get("Targets") or ())
 
 
+def pingable() -> list[str]:
+    """Return the nicknames of peers, and the containers attached here."""
+    peers = _get("/report").get("Router", {}).get("Peers") or ()
+    return sorted({*(str(each["NickName"]) for each in peers), *attached()})
+
+
 def unreachable_peers() -> list[str]:
     """Return the unreachable peers that own addresses."""
     entries = _get("/report").get("IPAM", {}).get("Entries") or ()

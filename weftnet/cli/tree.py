@@ -45,6 +45,7 @@ COMMANDS: Final = {
     **dict.fromkeys(("dns-add", "dns-remove", "dns-lookup", "dns-args"), ("names", _DNS)),
     **dict.fromkeys(("expose", "hide"), ("host", _HOST)),
     "setup-cni": ("cni", _HOST),
+    "ping": ("ping", _DIAGNOSIS),
     "doctor": ("host", _DIAGNOSIS),
     "audit": ("attach", _DIAGNOSIS),
     "policy": ("policy", _DIAGNOSIS),

@@ -95,6 +95,7 @@ class Counter(StrEnum):
         "request for an address without a known host, above the rate limit for floods",
     )
     DROP_BAD_DIRECTED = "drop_bad_directed", "directed frame that is neither ARP nor IP multicast"
+    DROP_PING = "drop_ping", "frame of weft ping: malformed, misdirected, or above the rate limit"
     DROP_NO_ROUTE = "drop_no_route", "no unicast route to the peer that owns the destination"
     DROP_NO_ADDRESS = "drop_no_address", "the next hop has no known underlay address"
     DROP_TOO_BIG = (

@@ -417,6 +417,8 @@ class RouterReady(msgspec.Struct, frozen=True, tag="ready"):
     udp_port: int
     mtu: int
     flow_cache: bool = True
+    #: The router's release sends and answers the frames of ``weft ping``.
+    pings: bool = False
 
 
 class ForwarderReport(msgspec.Struct, frozen=True, tag=False):

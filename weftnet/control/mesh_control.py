@@ -39,6 +39,8 @@ from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshSignals, open_mesh
 from weftnet.control.names import make_names
 from weftnet.control.path_keeper import PathKeeper
+from weftnet.control.ping.queries import PeerQueries
+from weftnet.control.ping.service import PingService
 from weftnet.docker.driver import DockerDriver
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
@@ -87,6 +89,7 @@ class MeshControl(Control):
             self.names.keep_names_of(self._path_keeper.reaches)
         self._floods = FloodService(options, plan, mesh, self.link, ipam, host, containers)
         self._mac_history = None if ipam is None else HistoryKeeper(containers, ipam, node, store)
+        self._ping_queries = PeerQueries(node, self.link)
         self._docker: DockerDriver | None = None
         if ipam is not None and host.settings.docker_driver:
             self._docker = DockerDriver(containers, ipam, plan, self.names, store)
@@ -112,6 +115,7 @@ class MeshControl(Control):
             *([] if ipam is None else [Part(ipam.run, awaited=True, stop=ipam.stop)]),
             Part(self.host.run, awaited=True),
             Part(self._floods.run),
+            Part(self._ping_queries.run),
             Part(self.containers.run, awaited=True),
             Part(self._floods.joined.run),
             Part(self._path_keeper.run),
@@ -127,14 +131,18 @@ class MeshControl(Control):
     def services(self) -> Services:
         """Return the services of this node."""
         owned = None if self.ipam is None else partial(owned_by, self.ipam)
+        containers = ContainerHost(
+            self.containers.attachments, self.options.bridge, owned, self.containers.persistent
+        )
         return Services(
             commands=self.mesh,
             ipam=self.ipam,
             plan=self.plan,
             tracker="no-masq-local" if self.options.no_masq_local else "",
-            containers=ContainerHost(
-                self.containers.attachments, self.options.bridge, owned, self.containers.persistent
-            ),
+            containers=containers,
+            ping=PingService(
+                self.observe, self.mesh.node, self._ping_queries, containers.running
+            ).ping,
             host=self.host,
             names=self.names,
             remove_networks=None if self._docker is None else self._docker.remove_networks,
@@ -247,6 +255,7 @@ class MeshControl(Control):
     def _on_router(self, ready: bool) -> None:
         if ready:
             self.mesh.node.describe(mtu=self.bridge_mtu())
+            self._ping_queries.announce()
             self.containers.router_started()
             self._floods.joined.router_started()
 

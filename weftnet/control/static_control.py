@@ -27,6 +27,7 @@ from weftnet.control.membership.peers_file import (
     snapshot_of,
 )
 from weftnet.control.password import check_password, take_password
+from weftnet.control.ping.service import PingService
 from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
 
@@ -66,8 +67,8 @@ class StaticControl(Control):
         return [api]
 
     def services(self) -> Services:
-        """Return no services."""
-        return Services()
+        """Return the only service, ``weft ping``."""
+        return Services(ping=PingService(self.observe).ping)
 
     def membership(self, report: RouterReport | None) -> Membership:
         """Return the table."""

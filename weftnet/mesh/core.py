@@ -22,6 +22,7 @@ import functools
 import itertools
 import math
 import random
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -111,6 +112,8 @@ class MeshCore:
         self.password_mismatches = 0
         #: Returns whether the route to an address, from one of ours, leads into the overlay.
         self.is_recursive: Callable[[str, str], bool] = lambda _addr, _source: False
+        #: The ``IP:port`` and the time of the latest of those connections.
+        self.recent_mismatches: deque[tuple[str, float]] = deque(maxlen=256)
         self._events: list[events.Event] = []
         self._timers.set(Due.GOSSIP, now + GOSSIP_INTERVAL_S)
         self._timers.set(Due.DIAL, now)
@@ -571,6 +574,7 @@ class MeshCore:
         self._timers.cancel(ident)
         if closure.reason is CloseReason.PASSWORD_MISMATCH:
             self.password_mismatches += 1
+            self.recent_mismatches.append((connection.addr, now))
             # status shows the reason with a dialled target, but has no place for inbound attempts
             if not connection.outbound:
                 self._events.append(events.PasswordMismatch(connection.addr))

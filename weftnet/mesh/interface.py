@@ -214,6 +214,15 @@ class Mesh:
         """The number of connections, of either direction, whose other end had another password."""
         return self._core.password_mismatches
 
+    def hosts_with_other_password(self, within_s: float) -> set[str]:
+        """Return the IP addresses of routers that have lately shown another password, or none."""
+        since = self.now() - within_s
+        return {host_of(addr) for addr, at in self._core.recent_mismatches if at > since}
+
+    def configured_addresses(self) -> dict[str, tuple[str, ...]]:
+        """Return the IP addresses of each configured peer, by its text as the user gave it."""
+        return {text: tuple(each.ips) for text, each in self._core.dialer.configured.items()}
+
     def connections(self) -> list[ConnectionStatus]:
         """List the connections to neighbours, ordered by address."""
         return connection_statuses(self._core, self.now())

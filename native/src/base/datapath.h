@@ -141,6 +141,7 @@ struct wn_datapath {
     uint64_t counters[WN_C__COUNT];
     wn_moves moves; /* under fdb_lock */
     wn_wanted wanted;
+    wn_budget ping_budgets[WN_PEERS_MAX]; /* under fdb_lock */
     wn_floods floods;
     wn_echoes echoes;
 };

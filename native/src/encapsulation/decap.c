@@ -10,6 +10,7 @@
 #include "echoes/echoes.h"
 #include "floods/floods.h"
 #include "packets/bytes.h"
+#include "ping.h"
 #include "stages.h"
 #include "tables/tables.h"
 
@@ -216,7 +217,8 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
             count_drop(d, WN_C_DROP_NO_ROUTE);
             return;
         }
-        wn_path_used(&d->dp->forwarders[d->forwarder], WN_PATH_RECEIVED);
+        if (!wn_is_ping(record->frame) || !wn_ping_is_passive(record->frame, record->frame_len))
+            wn_path_used(&d->dp->forwarders[d->forwarder], WN_PATH_RECEIVED);
     }
     wn_frame *frame = wn_batch_add_frame(d->batch);
     frame->data = (uint8_t *)(uintptr_t)record->frame;
@@ -224,6 +226,8 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
     frame->src_peer = src;
     frame->dst_peer = dst;
     frame->from = d->forwarder;
+    if (wn_is_ping(frame->data))
+        wn_ping_enters(d->dp, frame, dgram);
     if (dst != d->tables->ourself) {
         frame->relay = 1;
         return;
@@ -248,7 +252,10 @@ static void resolve_all(decoder *d)
             wn_fdb_prefetch_frame(d->dp->fdb, &batch->frames[i + WN_FDB_AHEAD]);
         if (!frame->deliver)
             continue;
-        resolve(d, frame);
+        if (wn_is_ping(frame->data))
+            wn_ping_arrived(d->dp, frame, d->now_s);
+        else
+            resolve(d, frame);
         if (frame->deliver && mtu && frame->len > mtu + WN_ETH_LEN)
             wn_oversize(d->dp, batch, frame, d->tables->ourself, mtu, d->now_s);
     }

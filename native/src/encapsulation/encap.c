@@ -23,6 +23,7 @@
 #include "inject.h"
 #include "packets/bytes.h"
 #include "packets/too_big.h"
+#include "ping.h"
 #include "stages.h"
 #include "tables/tables.h"
 
@@ -84,8 +85,13 @@ static void route_icmp(const unit *u, uint8_t *error, uint32_t len)
                       .next = -1};
     if (frame.dst_peer == u->tables->ourself) {
         pthread_mutex_lock(&u->dp->fdb_lock);
-        wn_fdb_learn_remote(u->dp->fdb, error + WN_MAC_LEN, frame.src_peer, u->now_s);
+        if (wn_is_ping(error))
+            wn_ping_arrived(u->dp, &frame, u->now_s); /* it may pass the error on to another peer */
+        else
+            wn_fdb_learn_remote(u->dp->fdb, error + WN_MAC_LEN, frame.src_peer, u->now_s);
         pthread_mutex_unlock(&u->dp->fdb_lock);
+    }
+    if (frame.dst_peer == u->tables->ourself) {
         if (!wn_inject_frame(batch, &frame))
             return;
     } else {
@@ -304,6 +310,16 @@ static int send_to_targets(unit *u)
     return UNIT_DROPPED;
 }
 
+static int send_ping(unit *u)
+{
+    const wn_peer *to = &u->tables->peers[u->frame->dst_peer];
+    u->dst = to->name;
+    u->forwarder = u->frame->src_peer == u->tables->ourself ? wn_ping_first_hop(u->dp, u->frame, u->now_s) : to->via;
+    if (u->forwarder != WN_FORWARDER_NONE)
+        wn_ping_leaves(u->dp, u->frame, u->forwarder);
+    return send_unit(u);
+}
+
 /* Send all units of one frame from batch->encap_hop on. Only UNIT_NO_ROOM has a meaning as the result. */
 static int send_frame(unit *u)
 {
@@ -318,6 +334,8 @@ static int send_frame(unit *u)
     }
     if (frame->n_targets)
         return send_to_targets(u);
+    if (frame->relay && wn_is_ping(frame->data))
+        return send_ping(u);
     if (frame->relay) {
         u->dst = u->tables->peers[frame->dst_peer].name;
         u->forwarder = frame->src_peer == u->tables->ourself

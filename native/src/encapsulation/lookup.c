@@ -5,6 +5,7 @@
  */
 #include "floods/floods.h"
 #include "packets/bytes.h"
+#include "ping.h"
 #include "tables/tables.h"
 
 /* 01:80:c2:00:00:00, spanning tree: never leaves the host. */
@@ -81,6 +82,8 @@ int wn_lookup(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
             frame->drop = WN_C_DROP_SHORT_FRAME;
         } else if (!tables) {
             frame->drop = WN_C_DROP_NO_ROUTE;
+        } else if (wn_is_ping(frame->data)) {
+            wn_ping_captured(tables, frame);
         } else if (last && memcmp(last->data, frame->data, 2 * WN_MAC_LEN) == 0) {
             frame->src_peer = last->src_peer;
             frame->dst_peer = last->dst_peer;

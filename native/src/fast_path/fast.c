@@ -196,3 +196,31 @@ uint32_t wn_fast_seen(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN])
     struct wn_fast_mac value = {0};
     return wn_bpf_get(fast->maps[WN_MAP_MACS], &key, &value) == WN_OK ? value.seen_s : 0;
 }
+
+/* Return true if `tables` has a peer at this index, and `other` has none there or another. */
+static bool only_in(const wn_tables *tables, const wn_tables *other, uint16_t peer)
+{
+    return tables->peers[peer].known && (!other || peer >= other->n_peers || !other->peers[peer].known ||
+                                         memcmp(other->peers[peer].name, tables->peers[peer].name, WN_NAME_LEN) != 0);
+}
+
+static struct wn_fast_key key_of_name(const wn_peer *peer)
+{
+    struct wn_fast_key key = key_of(peer->name);
+    key.mac[WN_NAME_LEN] = WN_FAST_NAME;
+    return key;
+}
+
+void wn_fast_set_names(const wn_fast *fast, const wn_tables *old, const wn_tables *tables)
+{
+    for (uint16_t i = 0; fast && old && i < old->n_peers; i++)
+        if (only_in(old, tables, i)) {
+            const struct wn_fast_key key = key_of_name(&old->peers[i]);
+            wn_bpf_delete(fast->maps[WN_MAP_MACS], &key);
+        }
+    for (uint16_t i = 0; fast && tables && i < tables->n_peers; i++)
+        if (only_in(tables, old, i)) {
+            const struct wn_fast_key key = key_of_name(&tables->peers[i]);
+            wn_bpf_put(fast->maps[WN_MAP_MACS], &key, &(struct wn_fast_mac){.peer = i});
+        }
+}

@@ -21,5 +21,7 @@ void wn_fast_learn(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN], uint16_t 
 void wn_fast_forget(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN]);
 /* Return the time at which the kernel last forwarded a frame from this address, s; 0: never. */
 uint32_t wn_fast_seen(const wn_fast *fast, const uint8_t mac[WN_MAC_LEN]);
+/* Update the kernel's index of peers by name, which pings need. Each argument may be NULL. */
+void wn_fast_set_names(const wn_fast *fast, const wn_tables *old, const wn_tables *tables);
 
 #endif

@@ -29,8 +29,9 @@ struct wn_ip {
 };
 
 struct wn_fast_key {
-    __u8 mac[8]; /* the address, and two zero bytes */
+    __u8 mac[8]; /* the address, and two zero bytes; or a peer's name, WN_FAST_NAME and a zero byte */
 };
+#define WN_FAST_NAME 1
 
 /* A MAC address that the router has learned. */
 struct wn_fast_mac {
@@ -65,6 +66,30 @@ struct wn_fast_settings {
     __u32 upcall;
     __u32 port_mtu;    /* longest IP packet that the bridge takes */
     struct wn_ip host; /* the only address at which datagrams are accepted; none: all */
+};
+
+/* The frames of `weft ping`: Ethernet, IPv4, this header, WN_PING_HOPS hops, padding (docs/protocol/ping.md). */
+#define WN_PING_MAC {0x02, 0x77, 0x65, 0x66, 0x74, 0x01}
+#define WN_PING_PROTOCOL 253
+#define WN_PING_AT 34u
+#define WN_PING_HOPS 20u
+#define WN_PING_LEN (WN_PING_AT + sizeof(struct wn_ping) + WN_PING_HOPS * sizeof(struct wn_ping_hop))
+#define WN_PINGS_PER_SECOND 1000u /* replies to each peer */
+enum { WN_PING_REQUEST = 1, WN_PING_REPLY = 2 };
+enum { WN_PING_PASSIVE = 1, WN_PING_BY_ROUTER = 2 };
+enum { WN_HOP_ENCRYPTED = 1, WN_HOP_VXLAN = 2, WN_HOP_TCP = 4 };
+struct wn_ping {
+    __u8 kind;
+    __u8 flags;
+    __u8 id[5];
+    __u8 n_hops;
+    __u8 from[6];
+    __u8 to[6];
+};
+struct wn_ping_hop {
+    __u8 from[6];
+    __u8 to[6];
+    __u8 flags;
 };
 
 /* The header before each upcall. The TAP device writes a frame's VLAN tag after the first

@@ -1,5 +1,5 @@
 /* flows_bpf.h - made from native/bpf/flows.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: b764901c467d22b5a13e0802086e4b77bbd787bcadefa8886f332f55b29f28b4 */
+/* SHA-256 of the source: 07f61e549ca7dfb6e0d3ec48130e0b86976e791c797de68ae21546c11747f945 */
 #ifndef WN_FLOWS_BPF_H
 #define WN_FLOWS_BPF_H
 

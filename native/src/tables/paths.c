@@ -28,6 +28,12 @@ static bool takes_frames(const wn_forwarder *f)
     return f->path.up && !__atomic_load_n(&f->liveness.links[WN_BY_SLEEVE].given_up, __ATOMIC_RELAXED);
 }
 
+uint16_t wn_present_hop(const wn_datapath *dp, uint16_t peer)
+{
+    const uint16_t own = wn_forwarder_of(dp, peer);
+    return wn_is_path(own) && takes_frames(&dp->forwarders[own]) ? own : dp->tables->peers[peer].via;
+}
+
 uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32_t now_s)
 {
     const uint16_t own = wn_forwarder_of(dp, peer);

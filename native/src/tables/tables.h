@@ -40,8 +40,10 @@ static inline uint16_t wn_forwarder_of(const wn_datapath *dp, uint16_t peer)
     return connection == WN_FORWARDER_NONE && dp->forwarders[wn_path_of(peer)].in_use ? wn_path_of(peer) : connection;
 }
 
-/* These three are called with the read lock. Return the forwarder for a frame of ours to a peer. */
+/* These four are called with the read lock. Return the forwarder for a frame of ours to a peer. */
 uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32_t now_s);
+/* Return the same, but neither request a direct path nor count one as used. */
+uint16_t wn_present_hop(const wn_datapath *dp, uint16_t peer);
 /* Report that a peer without a forwarder needs a path. */
 void wn_path_want(wn_datapath *dp, uint16_t peer, uint32_t now_s);
 /* Return the forwarder of the path whose VXLAN has this source and VNI; NULL if there is none. */

@@ -1,0 +1,28 @@
+/* ping.h - the hooks by which the stages handle the frames of `weft ping`; all need the read lock. */
+#ifndef WN_PING_H
+#define WN_PING_H
+
+#include "base/datapath.h"
+#include "fast_path/fast_maps.h"
+
+/* Return true for the Ethernet header of a ping, or of an ICMP error about one, which has the MACs swapped. */
+static inline bool wn_is_ping(const uint8_t *frame)
+{
+    static const uint8_t macs[3][WN_MAC_LEN] = {WN_PING_MAC, {0}, WN_PING_MAC};
+    const uint8_t *both = (const uint8_t *)macs;
+    return memcmp(frame, both, 2 * WN_MAC_LEN) == 0 || memcmp(frame, both + WN_MAC_LEN, 2 * WN_MAC_LEN) == 0;
+}
+
+/* Return true if a ping must neither open a direct path nor keep one open. */
+bool wn_ping_is_passive(const uint8_t *frame, uint32_t len);
+/* Address a captured ping to the peer that it names. */
+void wn_ping_captured(const wn_tables *tables, wn_frame *frame);
+/* Return the forwarder for a ping of ours. */
+uint16_t wn_ping_first_hop(wn_datapath *dp, const wn_frame *frame, uint32_t now_s);
+/* Record in a ping the hop by which it leaves, or by which it has come. */
+void wn_ping_leaves(const wn_datapath *dp, wn_frame *frame, uint16_t forwarder);
+void wn_ping_enters(const wn_datapath *dp, wn_frame *frame, const wn_dgram *dgram);
+/* Deliver, return or drop a ping that is addressed to us; with the FDB's lock too. */
+void wn_ping_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s);
+
+#endif

@@ -1,0 +1,1 @@
+"""``weft ping``: probes of peers and containers, and the likely cause of a failure."""

@@ -1,0 +1,119 @@
+"""The channel ``WeftPing``, by which a node asks a peer that does not reply what it sees.
+
+Gossip goes by TCP. So it tells a dead host from a dead router and from blocked UDP.
+
+    query     1 | ID (8)
+    response  2 | ID (8) | 1 if the router responds | datagrams received from the querier (8)
+
+Source of truth: docs/protocol/ping.md#queries.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections import deque
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import anyio
+
+from weftnet.base.names import PeerName
+from weftnet.base.trigger import Trigger
+from weftnet.contract.ipc import RouterReport
+from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
+from weftnet.mesh.interface import Mesh
+
+#: The channel, and the feature of a peer whose router answers pings.
+CHANNEL: Final = "WeftPing"
+#: Longer than a peer waits for its router's report.
+TIMEOUT_S: Final = 3.0
+#: The pause between two reports that queries make the router produce.
+_PAUSE_S: Final = 0.2
+_WAITING_MAX: Final = 8
+_QUERY, _RESPONSE = b"\1", b"\2"
+_ID_LEN: Final = 8
+_STATE: Final = struct.Struct("!?Q")
+
+
+class PeerState(NamedTuple):
+    """A peer's response: whether its router runs, and how many datagrams it has had from us."""
+
+    has_router: bool
+    datagrams: int
+
+
+def datagrams_from(report: RouterReport | None, peer: PeerName) -> int:
+    """Count the datagrams that a router, and not the kernel, has received from a peer itself."""
+    links = () if report is None else (*report.forwarders, *report.paths)
+    return sum(one.rx_datagrams - one.kernel_rx_frames for one in links if one.peer == peer.octets)
+
+
+class PeerQueries:
+    """The owner of the channel."""
+
+    def __init__(self, mesh: Mesh, link: LinkServer) -> None:
+        self._mesh, self._link = mesh, link
+        self._channel = mesh.channel(CHANNEL, self)
+        self._received: dict[PeerName, deque[bytes]] = {}
+        self._due = Trigger()
+        self._sent: dict[tuple[PeerName, bytes], tuple[anyio.Event, list[PeerState]]] = {}
+        self.announce()
+
+    def announce(self) -> None:
+        """Publish the feature, unless a router of an older release has become ready."""
+        own, ready = self._mesh.own_info(), self._link.core.ready
+        features = () if own is None else own.features
+        answers = ready is None or ready.pings
+        if (CHANNEL in features) != answers:
+            others = tuple(each for each in features if each != CHANNEL)
+            self._mesh.describe(features=(*others, CHANNEL) if answers else others)
+
+    async def ask(self, peer: PeerName) -> PeerState | None:
+        """Return a peer's state; None if its control does not respond."""
+        ident, done = os.urandom(_ID_LEN), anyio.Event()
+        states: list[PeerState] = []
+        self._sent[peer, ident] = done, states
+        try:
+            if self._channel.send(peer, _QUERY + ident):
+                with anyio.move_on_after(TIMEOUT_S):
+                    await done.wait()
+        finally:
+            del self._sent[peer, ident]
+        return states[0] if states else None
+
+    async def run(self) -> None:
+        """Respond to queries until cancelled."""
+        while True:
+            await self._due.wait()
+            if not self._received:
+                continue
+            report = None
+            with suppress(RouterUnavailableError):
+                report = await self._link.request_report(0)
+            received, self._received = self._received, {}
+            for peer, idents in received.items():
+                state = _STATE.pack(report is not None, datagrams_from(report, peer))
+                for ident in idents:
+                    self._channel.send(peer, _RESPONSE + ident + state)
+            await anyio.sleep(_PAUSE_S)
+
+    def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
+        """Take a query or a response, and ignore anything else."""
+        kind, ident, rest = data[:1], data[1 : 1 + _ID_LEN], data[1 + _ID_LEN :]
+        if kind == _QUERY and self._mesh.peers.get(source) is not None:
+            self._received.setdefault(source, deque(maxlen=_WAITING_MAX)).append(ident)
+            self._due.set()
+        elif kind == _RESPONSE and len(rest) >= _STATE.size and (source, ident) in self._sent:
+            done, states = self._sent[source, ident]
+            states[:] = [PeerState(*_STATE.unpack_from(rest))]
+            done.set()
+
+    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> None:
+        """Ignore broadcasts."""
+
+    def on_gossip(self, _data: bytes, _now: float) -> None:
+        """Ignore gossip."""
+
+    def complete(self) -> None:
+        """Return None, since the channel has no state."""

@@ -1,0 +1,74 @@
+"""The service behind ``POST /ping``. It has no socket and no timer between requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from weftnet.api.node_view import Observe
+from weftnet.api.ping import Emit, PingRequest
+from weftnet.base.errors import PlatformError
+from weftnet.containers.records import Attachment
+from weftnet.control.ping.causes import SEE_LOG
+from weftnet.control.ping.network import Network
+from weftnet.control.ping.queries import PeerQueries
+from weftnet.control.ping.results import Cause, Code, PingError, Result
+from weftnet.control.ping.session import Session
+from weftnet.control.ping.sockets import open_prober
+from weftnet.control.ping.targets import Container, resolve
+from weftnet.linux.routes import is_local
+from weftnet.mesh.interface import Mesh
+
+#: How long a refused password explains that a host is not connected.
+_MISMATCH_S: Final = 120.0
+
+
+class PingService:
+    """Runs the requests. A node with a peers file has only ``observe``."""
+
+    def __init__(
+        self,
+        observe: Observe,
+        mesh: Mesh | None = None,
+        queries: PeerQueries | None = None,
+        attachments: Callable[[], Sequence[Attachment]] = tuple,
+    ) -> None:
+        self._observe, self._mesh, self._attachments = observe, mesh, attachments
+        self._ask = None if queries is None else queries.ask
+
+    async def ping(self, request: PingRequest, emit: Emit) -> None:
+        """Emit the probes as they end, and a result for each target."""
+        failure = Result(request.target or "all")
+        try:
+            await self._run(request, emit)
+        except PingError as err:
+            failure.fail(err.cause)
+            await emit(failure)
+        except PlatformError as err:
+            failure.fail(Cause(Code.ROUTER_DOWN, str(err), "run 'weft doctor'"))
+            await emit(failure)
+
+    async def _run(self, request: PingRequest, emit: Emit) -> None:
+        network = await self._look(0)
+        ready = network.view.ready
+        if ready is None or network.view.report is None:
+            raise PingError(Code.ROUTER_DOWN, "this node's router is down or hangs", SEE_LOG)
+        if not ready.pings:
+            text = "this node's router is of an older release, which sends no pings"
+            raise PingError(Code.ROUTER_DOWN, text, "finish the upgrade: restart the router")
+        target = resolve(network, request.target, request.version) if request.target else None
+        if isinstance(target, Container) and is_local(str(target.address)):
+            target = network.ourself
+        async with open_prober(network.ourself, ready.interface, ready.bridge) as prober:
+            session = Session(request, network, self._look, prober, self._ask, emit)
+            await (session.ping_all() if target is None else session.ping(target))
+
+    async def _look(self, macs_max: int) -> Network:
+        view = await self._observe(macs_max)
+        if (mesh := self._mesh) is None:
+            return Network(view)
+        infos = mesh.peer_infos()
+        if (own := mesh.own_info()) is not None:
+            infos[mesh.options.name] = own
+        refused = mesh.hosts_with_other_password(_MISMATCH_S)
+        return Network(view, infos, self._attachments(), mesh.configured_addresses(), refused)

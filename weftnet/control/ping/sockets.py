@@ -1,0 +1,187 @@
+"""Packet sockets that send the frames of ``weft ping`` and match the responses.
+
+The kernel stamps the times of sending and of arrival, so a round trip includes no Python.
+
+Ref: Linux Documentation/networking/timestamping.rst.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from typing import Final, Protocol
+
+import anyio
+import anyio.to_thread
+
+from weftnet.base.errors import PlatformError
+from weftnet.base.ip import Address
+from weftnet.base.names import PeerName
+from weftnet.control.ping import frames
+from weftnet.control.ping.frames import Reply
+from weftnet.linux import socket_filter
+from weftnet.linux.socket_filter import ACCEPT, DROP, Instruction, load_byte, load_half, skip
+
+FRAMES_PER_S: Final = 500
+_KIND: Final = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+_ETH_P_ALL: Final = 3
+_SOL_PACKET: Final = 263
+_IGNORE_OUTGOING: Final = 23
+_SO_TIMESTAMPING: Final = 37
+#: SOF_TIMESTAMPING_: SOFTWARE and RX_SOFTWARE; SOFTWARE, TX_SCHED and OPT_TSONLY.
+_STAMP_RECEIVED: Final = 1 << 4 | 1 << 3
+_STAMP_SENT: Final = 1 << 4 | 1 << 8 | 1 << 11
+_TIMESPEC: Final = struct.Struct("@ll")
+_READ_LEN: Final = 512
+_READS_MAX: Final = 64
+#: Frames from the MAC address 0.
+_PINGS: Final = (
+    *(step for at in (6, 8, 10) for step in (load_half(at), skip(0, equal=1), DROP)),
+    ACCEPT,
+)
+#: ARP, and neighbour advertisements.
+_NEIGHBOURS: Final = (
+    *(load_half(12), skip(0x0806, other=1), ACCEPT, skip(0x86DD, equal=1), DROP),
+    *(load_byte(20), skip(socket.IPPROTO_ICMPV6, equal=1), DROP),
+    *(load_byte(54), skip(frames.ADVERTISEMENT, equal=1), DROP, ACCEPT),
+)
+
+
+class Prober(Protocol):
+    """The sender of probes. Each call returns the response, or None after ``timeout_s``."""
+
+    async def ping(
+        self, peer: PeerName, flags: int, timeout_s: float, size: int = frames.SIZE_MIN
+    ) -> Reply | None:
+        """Send a ping to a peer's router."""
+
+    async def solicit(self, address: Address, mac: bytes, timeout_s: float) -> Reply | None:
+        """Ask for the owner of an address, or with ``mac`` ask only that interface."""
+
+
+class _Waiter:
+    def __init__(self, mac: bytes) -> None:
+        self.mac = mac
+        self.sent_ns = time.time_ns()
+        self.done = anyio.Event()
+        self.reply: Reply | None = None
+
+
+class SocketProber:
+    """Sends pings on the router's ``port``, and neighbour requests on the ``bridge``."""
+
+    def __init__(self, ourself: PeerName, port: str, bridge: str, held: ExitStack) -> None:
+        self._ourself, self._port, self._bridge = ourself, port, bridge
+        # a socket of its own, since the event loop takes a waiting timestamp for an error
+        self._sender = held.enter_context(socket.socket(socket.AF_PACKET, _KIND))
+        self._sender.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPING, _STAMP_SENT)
+        self.receivers = (_receiver(port, _PINGS, held), _receiver(bridge, _NEIGHBOURS, held))
+        self._own_mac: bytes = self.receivers[1].getsockname()[4]
+        self._waiters: dict[bytes, list[_Waiter]] = {}
+        self._pacing = anyio.Lock()
+
+    async def ping(
+        self, peer: PeerName, flags: int, timeout_s: float, size: int = frames.SIZE_MIN
+    ) -> Reply | None:
+        """Send a ping to a peer's router."""
+        ident = os.urandom(frames.ID_LEN)
+        frame = frames.ping(ident, self._ourself, peer, flags, size)
+        return await self._exchange(self._port, frame, ident, b"", timeout_s)
+
+    async def solicit(self, address: Address, mac: bytes, timeout_s: float) -> Reply | None:
+        """Ask for the owner of an address, or with ``mac`` ask only that interface."""
+        frame = frames.solicitation(self._own_mac, address, mac)
+        return await self._exchange(self._bridge, frame, address.packed, mac, timeout_s)
+
+    async def _exchange(
+        self, device: str, frame: bytes, key: bytes, mac: bytes, timeout_s: float
+    ) -> Reply | None:
+        async with self._pacing:
+            await anyio.sleep(1 / FRAMES_PER_S)
+        self._take_send_times()  # later devices have stamped the previous frame, too
+        waiter = _Waiter(mac)
+        with suppress(OSError):  # a frame that the kernel refuses is a lost one
+            self._sender.sendto(frame, (device, int.from_bytes(frame[12:14])))
+        stamps = (each for each in self._take_send_times() if each >= waiter.sent_ns)
+        waiter.sent_ns = next(stamps, waiter.sent_ns)
+        waiters = self._waiters.setdefault(key, [])
+        waiters.append(waiter)
+        try:
+            with anyio.move_on_after(timeout_s):
+                await waiter.done.wait()
+        finally:
+            waiters.remove(waiter)
+            if not waiters:
+                del self._waiters[key]
+        return waiter.reply
+
+    def _take_send_times(self) -> list[int]:
+        stamps = []
+        with suppress(OSError):
+            while True:
+                stamps.append(_read(self._sender, socket.MSG_ERRQUEUE)[1])
+        return stamps
+
+    async def receive(self, sock: socket.socket) -> None:
+        """Give the responses on one of :attr:`receivers` to their requests, until cancelled."""
+        while True:
+            await anyio.wait_readable(sock)
+            with suppress(OSError):  # nothing is left, or the device went down
+                for _ in range(_READS_MAX):
+                    self._match(*_read(sock))
+
+    def _match(self, frame: bytes, at_ns: int) -> None:
+        if (reply := frames.decode(frame)) is None:
+            return
+        for waiter in self._waiters.get(reply.key, ()):
+            if waiter.reply is None and waiter.mac in (b"", reply.mac) and at_ns >= waiter.sent_ns:
+                waiter.reply = reply._replace(rtt_s=(at_ns - waiter.sent_ns) / 1e9)
+                waiter.done.set()
+
+
+@asynccontextmanager
+async def open_prober(ourself: PeerName, port: str, bridge: str) -> AsyncIterator[Prober]:
+    """Open the sockets for the block.
+
+    Raises:
+        PlatformError: a device is missing, or the process lacks CAP_NET_RAW.
+    """
+    held = ExitStack()
+    try:
+        try:
+            prober = SocketProber(ourself, port, bridge, held)
+        except OSError as err:
+            raise PlatformError(
+                "send probes on", bridge, err.strerror or "", err.errno or 0
+            ) from err
+        async with anyio.create_task_group() as tasks:
+            for sock in prober.receivers:
+                tasks.start_soon(prober.receive, sock)
+            yield prober
+            tasks.cancel_scope.cancel()
+    finally:
+        with anyio.CancelScope(shield=True):  # closing a packet socket blocks for an RCU period
+            await anyio.to_thread.run_sync(held.close)
+
+
+def _receiver(device: str, program: Sequence[Instruction], held: ExitStack) -> socket.socket:
+    sock = held.enter_context(socket.socket(socket.AF_PACKET, _KIND))
+    socket_filter.attach(sock, program)
+    sock.setsockopt(_SOL_PACKET, _IGNORE_OUTGOING, 1)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPING, _STAMP_RECEIVED)
+    sock.bind((device, _ETH_P_ALL))  # for a single type, the bridge would take the frames first
+    return sock
+
+
+def _read(sock: socket.socket, flags: int = 0) -> tuple[bytes, int]:
+    """Return the beginning of a frame, and its time in ns."""
+    frame, extras, _, _ = sock.recvmsg(_READ_LEN, _READ_LEN, flags)
+    for level, kind, data in extras:
+        if (level, kind) == (socket.SOL_SOCKET, _SO_TIMESTAMPING):
+            seconds, ns = _TIMESPEC.unpack_from(data)
+            return frame, seconds * 10**9 + ns
+    return frame, time.time_ns()
