@@ -262,7 +262,7 @@ async def test_a_route_that_moves_into_a_vpn_ends_the_fast_path() -> None:
         one.ip(f"route add {other.address} dev vpn0")
 
         async def is_noticed() -> bool:
-            return any("TUN device" in each["NotFast"] for each in await one.connections())
+            return any("TUN device" in str(each["NotFast"]) for each in await one.connections())
 
         await until(is_noticed, "the new route is noticed")
 

@@ -74,6 +74,7 @@ def test_the_record_of_an_old_router_is_forwarded_at_once() -> None:
 def test_a_pending_connection_is_announced_late(gets_established: bool) -> None:
     net = StallingNet()
     net.without_datagrams.add(Family.IPV4)
+    net.undialable.add(SIZE + 1)
     newcomer = thin.start(net, SIZE + 1, 1, discovery=False)
     net.run(1.4)
     assert newcomer.name not in net.hosts[2].core.peers.get(net.hosts[1].name).neighbours
