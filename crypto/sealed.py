@@ -40,12 +40,21 @@ class SealedBox:
 
 
 def set_key(
-    datapath: Datapath, forwarder: int, cipher: Cipher, key: bytes, *, outbound: bool
+    datapath: Datapath,
+    forwarder: int,
+    cipher: Cipher,
+    key: bytes,
+    *,
+    outbound: bool,
+    former: int | None = None,
 ) -> None:
     """Protect a neighbour's datagrams with this key from now on.
 
     ``outbound`` is true if this node dialled the neighbour. Setting the same key again changes
     nothing. ``Cipher.NONE`` with an empty key leaves the datagrams unencrypted from now on.
+
+    ``former`` is this forwarder, or that of the neighbour's direct path, which then ends. Its key
+    stays valid until :meth:`Datapath.forget_former`: the two ends never change at the same instant.
 
     Raises:
         CryptoError: the forwarder is not set, or some forwarder has used the key before. Nonces
@@ -53,7 +62,10 @@ def set_key(
     """
     if cipher is not Cipher.NONE and len(key) != lib.WN_KEY_LEN:
         raise ValueError(f"a key cannot have {len(key)} bytes")
-    code = lib.wn_forwarder_set_key(datapath.c, forwarder, cipher, key or ffi.NULL, outbound)
+    before = lib.WN_FORWARDER_NONE if former is None else former
+    code = lib.wn_forwarder_succeed(
+        datapath.c, forwarder, before, cipher, key or ffi.NULL, outbound
+    )
     if code == lib.WN_ERR_NOMEM:
         raise MemoryError("no memory for a session")
     if code != lib.WN_OK:

@@ -172,9 +172,15 @@ class Tables:
         """Set the name of the peer with this index."""
         _check(lib.wn_tables_set_peer(self.c, peer, name), "peer")
 
-    def set_neighbour(self, peer: int, forwarder: int) -> None:
+    def set_neighbour(self, peer: int, forwarder: int, *, overlaps: bool = False) -> None:
         """Accept datagrams that name this peer as their sender, and assign its forwarder."""
         _check(lib.wn_tables_set_neighbour(self.c, peer, forwarder), "neighbour")
+        if overlaps:
+            lib.wn_tables_set_overlaps(self.c, peer)
+
+    def set_u_turn(self, peer: int, forwarder: int) -> None:
+        """Set the next hop for frames to the peer that come from their usual next hop."""
+        _check(lib.wn_tables_set_u_turn(self.c, peer, forwarder), "U-turn")
 
     def set_unicast(self, peer: int, forwarder: int) -> None:
         """Set the next hop for frames to the peer."""
@@ -250,6 +256,10 @@ class Datapath:
     def set_port_mtu(self, mtu: int) -> None:
         """Set the length of the longest IP packet that the bridge takes; 0 for no limit."""
         lib.wn_datapath_set_port_mtu(self.c, mtu)
+
+    def forget_former(self, forwarder: int) -> None:
+        """Stop accepting what a neighbour sends by its previous connection or path."""
+        _check(lib.wn_forwarder_forget_former(self.c, forwarder), "forwarder")
 
     def clear_forwarder(self, forwarder: int) -> None:
         """Free a forwarder's slot; the current tables must not refer to it."""

@@ -19,9 +19,9 @@ from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_link import ControlLink
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.held_routes import RoutingState
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
-from weftnet.router.retention import RoutingState
 
 #: A little longer than connections are retained (:mod:`weftnet.router.retention`).
 _CONVERGE_S: Final = 15.0
@@ -73,7 +73,7 @@ class ControlState:
 
         1. Withdraw from the kernel each neighbour whose connection ends or gets a key, and end the
            direct paths that the new state does not allow.
-        2. Swap in the keys and tables.
+        2. Swap in the keys and tables. Then end the paths whose place a connection has taken.
         3. Offer neighbours to the kernel, once their sleeve side matches the new state.
         """
         changed: set[bytes] = set()
@@ -81,8 +81,10 @@ class ControlState:
         for state in states:
             self.fast.withdraw(state.connections)
             if self._paths is not None:
-                self._paths.withdraw(state.connections)
+                self._paths.withdraw(())
             changed |= self._table.swap(state, used)
+            if self._paths is not None:
+                self._paths.withdraw(state.connections)
         if self._table.peers != peers:
             NICKNAMES.update({name: peer.nick for name, peer in self._table.peers.items()})
         self._static_links.update(self._table.neighbours, changed)
@@ -98,7 +100,7 @@ class ControlState:
             await self._changed.wait()
 
     async def expire(self) -> None:
-        """Drop each retained connection whose neighbour's control did not come back in time."""
+        """Drop retained connections, held routes and former keys when their time is over."""
         while True:
             deadline = self._table.deadline
             wait_s = math.inf if deadline is None else max(0.0, deadline - time.monotonic())
@@ -117,8 +119,6 @@ class ControlState:
         """Wait, with a timeout, until control is connected and has all its connections again."""
         with anyio.move_on_after(_CONVERGE_S):
             while (
-                not link.connected
-                or self._table.deadline is not None
-                or self._connections.beginning
+                not link.connected or self._table.retains_connections or self._connections.beginning
             ):
                 await self._changed.wait()

@@ -32,6 +32,7 @@ from weftnet.capture.device import FramePort
 from weftnet.capture.renamed import restore_names
 from weftnet.capture.tap import HandedTap, TapPort
 from weftnet.contract.ipc import (
+    Drain,
     FloodUpdate,
     NeedSnapshot,
     OpenPath,
@@ -60,6 +61,7 @@ from weftnet.router.control_link import ControlLink
 from weftnet.router.control_state import ControlState
 from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.direct_paths.paths import DirectPaths
+from weftnet.router.drain import Drainer
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath
@@ -116,6 +118,7 @@ class Router:
             self._handle,
             None if handover is None else handover.data.instance,
         )
+        self._drainer = Drainer(self._link)
         self._floods = Floods(self._datapath, self._link.emit)
         self._link.lost.connect(self._floods.control_lost)
         self._static_links = StaticLinks(self._datapath, settings.host, self._path_changed)
@@ -193,6 +196,10 @@ class Router:
                 self._udp.close()
                 if self._successor is not None:
                     await self._successor.close()
+
+    async def drain(self) -> None:
+        """Forward until other peers no longer need this router, before it is stopped."""
+        await self._drainer.drain(self._table.applied)
 
     def _prepare_host(self) -> None:
         """Take over from Weave Net if asked to, and refuse a host with conflicting devices."""
@@ -310,7 +317,10 @@ class Router:
             self._paths.judge(message)
         elif isinstance(message, FloodUpdate):
             self._floods.update(message)
+        elif isinstance(message, Drain):
+            self._drainer.handle(message)
         elif isinstance(message, Snapshot):
+            self._drainer.is_supported = message.drains
             self._state.apply(message)
             self._paths.repeat_addresses()
             if self._running is not None:
@@ -376,6 +386,7 @@ async def _serve(settings: RouterOptions, *, succeeds: bool) -> None:
             async def wait_for_signal() -> None:
                 async for number in signals:
                     log.info("stopping", extra=kv(reason=signal.Signals(number).name))
+                    await router.drain()
                     tasks.cancel_scope.cancel()
                     return
 

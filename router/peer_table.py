@@ -10,7 +10,9 @@ neighbour's, are added to it for a while (:mod:`weftnet.router.retention`).
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from ipaddress import ip_network
 from typing import Final
 
@@ -26,7 +28,8 @@ from weftnet.crypto.sealed import Progress, resume, set_key
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, Tables, addr_to_c
 from weftnet.native.paths import forwarder_of
-from weftnet.router.retention import Retention, RoutingState
+from weftnet.router.held_routes import HOLD_S, RoutingState
+from weftnet.router.retention import Retention
 
 _PORT_MAX: Final = 65535
 #: IPv4's own minimum (RFC 791).
@@ -83,6 +86,9 @@ class PeerTable:
         self._forwarders = _Indices()
         self._retention = retention or Retention()
         self._desired = self._applied = RoutingState(b"", {}, {})
+        self._planned_at = 0.0
+        #: The time until which a neighbour may still send by its previous connection or path.
+        self._former_until: dict[bytes, float] = {}
         self.nick = ""
         #: Reason why the fast path is disabled; "" if it is not.
         self.not_fast = ""
@@ -113,7 +119,13 @@ class PeerTable:
     @property
     def deadline(self) -> float | None:
         """Time at which :meth:`plan_expiry` is due; None if nothing is retained."""
-        return self._retention.deadline
+        deadline = min((self._retention.deadline, *self._former_until.values()))
+        return None if deadline == math.inf else deadline
+
+    @property
+    def retains_connections(self) -> bool:
+        """True while connections that control has lost may still come back."""
+        return self._retention.has_connections
 
     @property
     def applied(self) -> RoutingState:
@@ -184,12 +196,14 @@ class PeerTable:
 
     def plan_expiry(self, now: float) -> RoutingState:
         """Return the state without the connections and routes that were retained long enough."""
+        self._planned_at = now
         return self._retention.apply(self._desired, now)
 
     def _plan(
         self, desired: RoutingState, retain: Iterable[bytes], now: float
     ) -> list[RoutingState]:
         """Return the states that lead to ``desired``, with lost connections to ``retain`` added."""
+        self._planned_at = now
         _check(desired, self._desired)
         purge = bool(_overflow(self._applied, desired)) and self.deadline is not None
         before = self._desired if purge else self._applied
@@ -236,9 +250,16 @@ class PeerTable:
         for name in state.known:
             self._peers.assign(name)
         for name in changed:
-            with self._datapath.held():
+            self._forwarders.assign(name)
+        tables = self._build(state)
+        with self._datapath.held() if changed else nullcontext():
+            for name in changed:
                 self._set_forwarder(name, state.connections[name], used)
-        self._datapath.swap(self._build(state))
+            self._datapath.swap(tables)
+        for name, until in list(self._former_until.items()):
+            if self._planned_at >= until or name not in state.connections:
+                del self._former_until[name]
+                self._datapath.forget_former(self._forwarders.of[name])
         # release indices only after the swap, when no table uses them
         for name in gone_peers:
             self._peers.release(name)
@@ -255,11 +276,13 @@ class PeerTable:
         before = self._applied.connections.get(name)
         if before is not None and before.conn == connection.conn != 0:
             return  # the same connection, whose address heartbeats keep up to date
-        index, peer = self._forwarders.assign(name), self._peers.of[name]
+        index, peer = self._forwarders.of[name], self._peers.of[name]
         addr, port = connection.addr, connection.port
-        if before is not None and connection.conn and not addr:
+        path = forwarder_of(peer) if name in self.pinned else None
+        former = path if before is None else index
+        if former is not None and connection.conn and not addr:
             # most likely the old address is still right; a heartbeat will correct it
-            stats = self._datapath.forwarder_stats(index)
+            stats = self._datapath.forwarder_stats(former)
             usable = stats.addr and Family.of(stats.addr) is connection.family
             if usable and connection.trusts(stats.addr):
                 addr, port = stats.addr, stats.port
@@ -269,8 +292,13 @@ class PeerTable:
         self._datapath.set_vxlan(index, "")
         self.keys_refused.discard(name)
         cipher = Cipher.of_label(connection.cipher)
+        if former is not None and connection.overlaps:
+            self._former_until[name] = math.ceil(self._planned_at + HOLD_S)
+        else:
+            former = None
         try:
-            set_key(self._datapath, index, cipher, connection.key, outbound=connection.outbound)
+            key, outbound = connection.key, connection.outbound
+            set_key(self._datapath, index, cipher, key, outbound=outbound, former=former)
             if used is not None and connection.key:
                 if connection.conn not in used:
                     raise CryptoError("the sequence numbers of this session key are unknown")
@@ -305,24 +333,29 @@ class PeerTable:
         )
         for name in state.known:
             tables.set_peer(peers[name], name)
-        for name in state.connections:
-            tables.set_neighbour(peers[name], forwarders[name])
+        for name, connection in state.connections.items():
+            tables.set_neighbour(peers[name], forwarders[name], overlaps=connection.overlaps)
+        for name, hop in state.u_turns.items():
+            tables.set_u_turn(peers[name], forwarders[hop] if hop else lib.WN_FORWARDER_NONE)
         for uni in state.unicast:
             if uni.dst != state.name:
                 tables.set_unicast(peers[uni.dst], forwarders[uni.via])
         for route in state.broadcast:
-            # without a connection to the parent, nothing is passed on until there are new routes
-            if route.via and (not route.parent or route.parent in state.connections):
+            # without a connection to the parent, no neighbour passes for it
+            if route.parent:
+                has_parent = route.parent in state.connections
+                parent = forwarders[route.parent] if has_parent else forwarder_of(peers[state.name])
+                tables.set_parent(peers[route.src], parent)
+            if route.via:
                 tables.set_broadcast(peers[route.src], [forwarders[via] for via in route.via])
-                if route.parent:
-                    tables.set_parent(peers[route.src], forwarders[route.parent])
         if self.pinned:
             self._route_by_paths(tables, state)
         return tables
 
     def _route_by_paths(self, tables: Tables, state: RoutingState) -> None:
         """Send our floods and requests by direct path to the peers that no route leads to."""
-        unrouted = self.pinned.keys() - {route.dst for route in state.unicast}
+        unrouted = self.pinned.keys() - state.connections.keys()
+        unrouted -= {route.dst for route in state.unicast}
         if not unrouted:
             return
         own = next((route.via for route in state.broadcast if route.src == state.name), ())

@@ -1,22 +1,13 @@
-"""Connections and routes that outlive the control process of a neighbour for a while. Sans-IO.
+"""Connections whose datagram side outlives their TCP side for a while. Sans-IO.
 
-When control is killed, its TCP connections end, but its router and ours can still exchange
-datagrams. Only the routes would be missing until control is back some seconds later. So when a
-connection was aborted rather than closed, its datagram side is retained, and the routes over it as
-well:
+When control ends, its TCP connections end, but its router and ours can still exchange datagrams.
+Frames also need a connection that the mesh has closed as a surplus or a duplicate, until routes
+have moved. Such a connection is retained for RETENTION_S, or until a new one takes its place, and
+:mod:`weftnet.router.held_routes` keeps routes over it. One that is closed for a fault ends at once.
 
-- The datagram side is retained for up to RETENTION_S, until a new connection to the same neighbour
-  exists.
-- The routes are retained for RETENTION_S even then. They come with the new connection, but
-  disappear again for a second, since the neighbour's own record of the connection arrives late.
-- The direct route to the neighbour takes precedence over a detour that control knows for the first
-  PREFERRED_S, and again once the new connection exists. In these times neighbours take each other
-  for the next hop to the lost peer, and frames would loop.
-- Otherwise retained routes are used only where control has no route.
-- Floods on a retained route are passed on from the parent of that time. If control names another
-  parent, either may be the right one, and they are passed on from any neighbour.
-
-A new connection that is closed for a reason is not retained.
+A direct route to the neighbour takes precedence over control's detour for PREFERRED_S after the
+loss, and after a new connection. In these times neighbours take each other for the next hop to the
+peer. A link that control had given up before the loss is never preferred.
 
 A restart of this node's own control is handled alike: the new process names no connections at
 first, and those of the old process are retained.
@@ -36,54 +27,51 @@ from typing import Final
 import msgspec
 
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, UnicastRoute
+from weftnet.router.held_routes import RETENTION_S, HeldRoutes, RoutingState
 
-#: Enough for a new connection after a kill: control starts, loads its state, and is dialled again.
-RETENTION_S: Final = 10.0
-#: A neighbour reports a lost connection within a second; then the other peers compute new routes.
+#: A neighbour reports a change within a second; then the other peers compute new routes.
 PREFERRED_S: Final = 2.0
 
 
-class RoutingState(msgspec.Struct, frozen=True):
-    """Peers and connections by name, and routes. ``name`` is this peer's own."""
-
-    name: bytes
-    known: dict[bytes, Peer]
-    connections: dict[bytes, Connection]
-    unicast: tuple[UnicastRoute, ...] = ()
-    broadcast: tuple[BroadcastRoute, ...] = ()
-
-
-class _Retained(msgspec.Struct, frozen=True):
-    """One neighbour's connection and the routes over it when it was lost.
-
-    ``reached`` are the neighbour and the peers behind it. ``forwarded`` are the broadcast routes
-    that led to the neighbour, ``flooded`` those of the peers in ``reached``.
-    """
+class _Retained(msgspec.Struct):
+    """One neighbour's connection. ``was_direct``: frames for the neighbour itself took it."""
 
     since: float
+    peer: Peer
     connection: Connection
-    reached: tuple[Peer, ...]
-    forwarded: tuple[BroadcastRoute, ...]
-    flooded: tuple[BroadcastRoute, ...]
+    was_direct: bool
+    replaced_at: float | None = None
+
+    @property
+    def preferred_until(self) -> float:
+        changed_at = self.since if self.replaced_at is None else self.replaced_at
+        return changed_at + PREFERRED_S if self.was_direct else -math.inf
 
 
 class Retention:
-    """The retained connections. :meth:`apply` adds them to the state that control sends."""
+    """The retained connections. :meth:`apply` adds them, and held routes, to control's state."""
 
     def __init__(self, restarted_at: float = -math.inf) -> None:
         self._restarted_at = restarted_at
         self._retained: dict[bytes, _Retained] = {}
+        self._routes = HeldRoutes()
         self._applied_at = 0.0
 
     @property
-    def deadline(self) -> float | None:
+    def has_connections(self) -> bool:
+        """True for RETENTION_S after a connection was retained."""
+        return bool(self._retained)
+
+    @property
+    def deadline(self) -> float:
         """Time at which the result of :meth:`apply` changes without an update from control."""
         ends = (
-            retained.since + after
+            end
             for retained in self._retained.values()
-            for after in (PREFERRED_S, RETENTION_S)
+            for end in (retained.preferred_until, retained.since + RETENTION_S)
+            if end > self._applied_at
         )
-        return min((end for end in ends if end > self._applied_at), default=None)
+        return min((self._routes.deadline, *ends))
 
     def retain(self, names: Iterable[bytes], applied: RoutingState, now: float) -> None:
         """Retain the applied connections to these neighbours, which were aborted, not closed.
@@ -94,7 +82,8 @@ class Retention:
         for name in names:
             connection = applied.connections[name]
             if not self.is_retained(name, connection):
-                self._retained[name] = _retained(connection, applied, now)
+                was_direct = UnicastRoute(name, name) in applied.unicast
+                self._retained[name] = _Retained(now, applied.known[name], connection, was_direct)
 
     def drop(self, name: bytes) -> None:
         """Stop retaining a neighbour's connection, because its new connection was closed."""
@@ -106,69 +95,32 @@ class Retention:
         return retained is not None and retained.connection is connection
 
     def clear(self) -> None:
-        """Drop all retained connections."""
+        """Drop all retained connections and held routes."""
         self._retained.clear()
+        self._routes = HeldRoutes()
 
     def apply(self, desired: RoutingState, now: float) -> RoutingState:
-        """Return control's desired state, with the retained connections and routes added."""
-        state = self._with_retained(desired, now)
+        """Return control's desired state, with the retained connections and held routes added."""
+        self._applied_at = now
+        self._retained = retained = {
+            name: each for name, each in self._retained.items() if now < each.since + RETENTION_S
+        }
+        state = self._with_connections(desired, now) if retained else desired
+        preferred = {name for name, each in retained.items() if now < each.preferred_until}
+        state = self._routes.apply(state, retained.keys(), preferred, now)
         return _with_direct_routes(state) if now < self._restarted_at + RETENTION_S else state
 
-    def _with_retained(self, desired: RoutingState, now: float) -> RoutingState:
-        self._applied_at = now
-        for name, retained in list(self._retained.items()):
-            if now >= retained.since + RETENTION_S:
-                del self._retained[name]
-        if not self._retained:
-            return desired
+    def _with_connections(self, desired: RoutingState, now: float) -> RoutingState:
         known, connections = dict(desired.known), dict(desired.connections)
-        via = {route.dst: route.via for route in desired.unicast}
-        routed = set(via)
-        for name, retained in sorted(self._retained.items()):
-            again = connections.setdefault(name, retained.connection) is not retained.connection
-            if again or now < retained.since + PREFERRED_S:
-                via[name] = name
-            for peer in retained.reached:
-                known.setdefault(peer.name, peer)
-                via.setdefault(peer.name, name)
-        return RoutingState(
-            desired.name,
-            known,
-            connections,
-            tuple(UnicastRoute(dst, hop) for dst, hop in via.items()),
-            self._broadcast(desired, routed, known, connections),
-        )
-
-    def _broadcast(
-        self,
-        desired: RoutingState,
-        routed: set[bytes],
-        known: dict[bytes, Peer],
-        connections: dict[bytes, Connection],
-    ) -> tuple[BroadcastRoute, ...]:
-        """Return broadcast routes plus retained ones, except to peers that control routes to.
-
-        Those peers would get each frame twice.
-        """
-        routes = {route.src: route for route in desired.broadcast}
-        parents: dict[bytes, set[bytes]] = {}
-
-        def extend(old: BroadcastRoute, hops: Iterable[bytes]) -> None:
-            route = routes.get(old.src, BroadcastRoute(old.src, ()))
-            named = parents.setdefault(old.src, {route.parent} - {b""})
-            named.add(old.parent)
-            via = tuple(dict.fromkeys((*route.via, *hops)))
-            routes[old.src] = BroadcastRoute(old.src, via, old.parent if len(named) == 1 else b"")
-
-        for name, retained in sorted(self._retained.items()):
-            if name in routed:
-                continue
-            for old in retained.flooded:
-                if old.src not in routes:
-                    extend(old, (hop for hop in old.via if hop in connections))
-            for old in retained.forwarded:
-                extend(old, (name,))
-        return tuple(route for route in routes.values() if route.src in known)
+        for name, retained in self._retained.items():
+            known.setdefault(name, retained.peer)
+            connection = connections.setdefault(name, retained.connection)
+            if connection is not retained.connection and retained.replaced_at is None:
+                retained.replaced_at = now
+            if connection.overlaps and not retained.connection.overlaps:
+                # in an upgrade, the neighbour's new control drives its old router for a while
+                connections[name] = msgspec.structs.replace(connection, overlaps=False)
+        return msgspec.structs.replace(desired, known=known, connections=connections)
 
 
 def _with_direct_routes(state: RoutingState) -> RoutingState:
@@ -186,18 +138,4 @@ def _with_direct_routes(state: RoutingState) -> RoutingState:
         state,
         unicast=(*state.unicast, *(UnicastRoute(name, name) for name in new)),
         broadcast=tuple(routes.values()),
-    )
-
-
-def _retained(connection: Connection, applied: RoutingState, now: float) -> _Retained:
-    name = connection.peer
-    reached = {
-        route.dst for route in applied.unicast if route.via == name and route.dst != applied.name
-    } | {name}
-    return _Retained(
-        now,
-        connection,
-        tuple(applied.known[each] for each in sorted(reached)),
-        tuple(route for route in applied.broadcast if name in route.via),
-        tuple(route for route in applied.broadcast if route.src in reached),
     )

@@ -19,6 +19,7 @@
     X(FLOODED_REQUESTS, flooded_requests)               \
     X(DIRECTED_FRAMES, directed_frames)                 \
     X(CONTAINED_FRAMES, contained_frames)               \
+    X(DUPLICATE_FRAMES, duplicate_frames)               \
     X(MAC_ANSWERS, mac_answers)                         \
     X(FRAGMENTED_FRAMES, fragmented_frames)             \
     X(COALESCED_FRAMES, coalesced_frames)               \

@@ -77,6 +77,12 @@ typedef struct wn_session_info {
  * used before is refused with WN_ERR_RANGE, since its nonces would repeat. WN_CIPHER_NONE: no encryption from
  * now on, the key is ignored. */
 int wn_forwarder_set_key(wn_datapath *dp, uint16_t forwarder, int cipher, const uint8_t key[32], int outbound);
+/* Do the same for a connection that takes the place of `former`: this forwarder, or that of the peer's direct path,
+ * which is cleared. The former key, or the path's VNI, stays valid until wn_forwarder_forget_former. Frames are sent
+ * under the former key until a datagram shows that the neighbour has the new one. */
+int wn_forwarder_succeed(wn_datapath *dp, uint16_t forwarder, uint16_t former, int cipher, const uint8_t key[32],
+                         int outbound);
+int wn_forwarder_forget_former(wn_datapath *dp, uint16_t forwarder);
 /* Also accept datagrams under this key, which must never have been used; NULL: under the current one alone. The
  * previous spare key is wiped. WN_ERR_RANGE: the forwarder has no key. */
 int wn_forwarder_set_spare_key(wn_datapath *dp, uint16_t forwarder, const uint8_t key[32]);

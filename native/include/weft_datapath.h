@@ -44,6 +44,10 @@ int wn_tables_set_peer(wn_tables *tables, uint16_t peer, const uint8_t name[6]);
 /* The peer is a confirmed neighbour: datagrams that have its name as sender are accepted. */
 int wn_tables_set_neighbour(wn_tables *tables, uint16_t peer, uint16_t forwarder);
 int wn_tables_set_unicast(wn_tables *tables, uint16_t peer, uint16_t forwarder);
+/* This neighbour floods on old and new trees at once, and suppresses duplicates; see floods/duplicates.c. */
+int wn_tables_set_overlaps(wn_tables *tables, uint16_t peer);
+/* Set the next hop for frames to `peer` that come from their usual one; WN_FORWARDER_NONE: they are dropped. */
+int wn_tables_set_u_turn(wn_tables *tables, uint16_t peer, uint16_t forwarder);
 /* Pass the floods of `source` on only if they come from this neighbour, our parent in its tree. */
 int wn_tables_set_parent(wn_tables *tables, uint16_t source, uint16_t forwarder);
 /* Set the next hops for frames that `source` floods; WN_ERR_FULL beyond broadcast_hops in total. */

@@ -86,6 +86,12 @@ wn_datapath *wn_datapath_new(void)
     return dp;
 }
 
+static void free_keys(wn_forwarder *f)
+{
+    wn_session_free(f->session);
+    wn_session_free(f->former);
+}
+
 void wn_datapath_free(wn_datapath *dp)
 {
     if (!dp)
@@ -93,7 +99,7 @@ void wn_datapath_free(wn_datapath *dp)
     wn_tables_free(dp->tables);
     wn_fdb_free(dp->fdb);
     for (uint32_t i = 0; i < WN_FORWARDERS_MAX; i++)
-        wn_session_free(dp->forwarders[i].session);
+        free_keys(&dp->forwarders[i]);
     free(dp->forwarders);
     free(dp->floods.receivers);
     wn_peer_sockets_close(&dp->peer_sockets);
@@ -111,12 +117,14 @@ void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
     dp->tables = tables;
     wn_receivers_check(dp);
     if (old) {
+        wn_trees_compare(old, tables);
         pthread_mutex_lock(&dp->fdb_lock);
         for (uint16_t i = 0; i < old->n_peers; i++)
             if (old->peers[i].known && (i >= tables->n_peers || !tables->peers[i].known)) {
                 wn_fdb_forget_peer(dp->fdb, i);
                 wn_path_postpone(dp, i, 0);
                 dp->floods.epochs[i]++;
+                dp->floods.took_directed[i] = false;
             }
         if (old->ourself != tables->ourself)
             wn_fdb_forget_peer(dp->fdb, old->ourself);
@@ -166,7 +174,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
     pthread_rwlock_wrlock(&dp->lock);
     wn_forwarder *f = &dp->forwarders[forwarder];
     if (!f->in_use || f->peer != peer) {
-        wn_session_free(f->session);
+        free_keys(f);
         memset(f, 0, sizeof *f);
         wn_forwarder_size(f, WN_MTU_INITIAL, WN_OVERHEAD_PLAIN);
     }
@@ -239,7 +247,7 @@ int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder)
     pthread_rwlock_wrlock(&dp->lock);
     if (dp->forwarders[forwarder].session)
         wn_scratch_wipe_all(dp);
-    wn_session_free(dp->forwarders[forwarder].session);
+    free_keys(&dp->forwarders[forwarder]);
     memset(&dp->forwarders[forwarder], 0, sizeof dp->forwarders[forwarder]);
     pthread_rwlock_unlock(&dp->lock);
     return WN_OK;

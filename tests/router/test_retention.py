@@ -20,7 +20,8 @@ from tests.router.tables import (
 )
 from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
 from weftnet.native import lib
-from weftnet.router.retention import PREFERRED_S, RETENTION_S, Retention, RoutingState
+from weftnet.router.held_routes import HOLD_S, RETENTION_S, RoutingState
+from weftnet.router.retention import PREFERRED_S, Retention
 
 P4 = name(4)
 #: P1 is lost, and with it P3, which was behind it.
@@ -232,7 +233,10 @@ def states(draw: st.DrawFn) -> RoutingState:
     return RoutingState(
         US,
         {one: Peer(one, "") for one in sorted(near | far | {US})},
-        {one: connection(one, conn=draw(st.integers(1, 3))) for one in sorted(near)},
+        {
+            one: connection(one, conn=draw(st.integers(1, 3)), overlaps=one > P2)
+            for one in sorted(near)
+        },
         tuple(unicast),
         tuple(broadcast),
     )
@@ -267,8 +271,11 @@ def test_the_applied_state_stays_consistent_whatever_is_lost(
                 broadcast=applied.broadcast,
             )
         )
+        assert set(applied.u_turns) <= applied.known.keys()
+        assert set(applied.u_turns.values()) <= {b"", *applied.connections}
         assert wanted.connections.items() <= applied.connections.items()
         assert {route.dst for route in wanted.unicast} <= {route.dst for route in applied.unicast}
+    retention.apply(wanted, now + PREFERRED_S)
     assert retention.apply(wanted, now + RETENTION_S) == wanted
 
 
@@ -304,7 +311,8 @@ def test_retained_routes_keep_their_parents() -> None:
     unicast = (UnicastRoute(P1, P1), UnicastRoute(P3, P1), UnicastRoute(P2, P2))
     broadcast = (BroadcastRoute(P3, (P2,), P1), BroadcastRoute(P2, (P1,), P2))
     retention = Retention()
-    retention.retain([P2], RoutingState(US, known, connections, unicast, broadcast), 0.0)
+    before = retention.apply(RoutingState(US, known, connections, unicast, broadcast), 0.0)
+    retention.retain([P2], before, 0.0)
     del connections[P2]
 
     def applied(*routes: BroadcastRoute) -> set[BroadcastRoute]:
@@ -313,9 +321,59 @@ def test_retained_routes_keep_their_parents() -> None:
 
     assert applied() == applied(BroadcastRoute(P3, ())) == set(broadcast)
     assert applied(BroadcastRoute(P3, (), P1)) == set(broadcast)
-    assert applied(BroadcastRoute(P3, (), P4)) == {BroadcastRoute(P3, (P2,)), broadcast[1]}
+    assert applied(BroadcastRoute(P3, (), P4)) == {BroadcastRoute(P3, (P2,), P4), broadcast[1]}
     untouched = BroadcastRoute(P4, (P1,), P4)
     assert applied(untouched) == {*broadcast, untouched}
+
+
+#: Control has no use for its link to P1 any more.
+AROUND_P1 = {
+    "unicast": tuple(UnicastRoute(dst, P2) for dst in (P1, P2, P3)),
+    "broadcast": (BroadcastRoute(US, (P2,)),),
+}
+
+
+def overlapping() -> Router:
+    router = running()
+    router.delta(connections=tuple(connection(one, conn=1, overlaps=True) for one in (P1, P2)))
+    router.now = 100.0
+    return router
+
+
+def test_floods_stay_on_the_previous_tree_for_a_while() -> None:
+    router = overlapping()
+    router.delta(**AROUND_P1)
+    assert flooded(router) == BOTH
+    assert deadline(router) == router.now + HOLD_S
+    router.table.swap(router.table.plan_expiry(router.now + HOLD_S))
+    assert flooded(router) == [(P2, P2)]
+    assert deadline(router) is None
+
+
+def test_an_old_router_gets_no_second_copy_even_from_its_new_control() -> None:
+    router = running()
+    router.delta(**AROUND_P1)
+    assert flooded(router) == [(P2, P2)]
+    router.snapshot()
+    router.delta(cut=(P1,), connections=(connection(P1, conn=9, overlaps=True),), **AROUND_P1)
+    assert flooded(router) == [(P2, P2)]
+    router.table.swap(router.table.plan_expiry(RETENTION_S))
+    assert router.table.neighbours[P1].connection.overlaps
+
+
+def test_a_silent_link_is_never_preferred() -> None:
+    router = overlapping()
+    router.delta(**AROUND_P1)
+    assert router.send(11) + router.send(33) == [(P2, P1), (P2, P3)]
+    router.delta(cut=(P1,), connections_gone=(P1,))
+    assert router.send(11) + router.send(33) == [(P2, P1), (P2, P3)]
+
+
+def test_nothing_is_held_over_a_connection_that_was_closed() -> None:
+    router = overlapping()
+    router.delta(peers_gone=(P1, P3), **WITHOUT_P1)
+    assert router.table.peers.keys() == {US, P2}
+    assert flooded(router) == [(P2, P2)]
 
 
 def test_a_restarted_router_keeps_the_parents() -> None:

@@ -48,6 +48,7 @@ class Counter(StrEnum):
         "contained_frames",
         "frames for a group that were not passed on, since nobody there needs them",
     )
+    DUPLICATE_FRAMES = "duplicate_frames", "second copies of floods, suppressed while routes change"
     MAC_ANSWERS = "mac_answers", "reverse ARP frames that told a sender where its destination is"
     FRAGMENTED_FRAMES = "fragmented_frames", "IPv4 frames fragmented by this router"
     COALESCED_FRAMES = "coalesced_frames", "received frames coalesced into super-frames"

@@ -81,6 +81,8 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     arrives. ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that
     are too long and sends no error; ``bridge_mtu`` is that bridge's likely MTU, 0 for no limit.
 
+    ``overlaps``: the neighbour uses old and new routes at once, and suppresses duplicates.
+
     ``trusted`` are the subnets because of which a network with a password sends these datagrams
     unencrypted. No address outside these subnets may be used.
 
@@ -109,6 +111,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     fast_offer: bytes = b""
     bridge_loses: bool = False
     bridge_mtu: int = 0
+    overlaps: bool = False
     echoes: bool = False
     trusted: tuple[str, ...] = ()
     cipher: str = "none"
@@ -159,6 +162,8 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
 
     ``paths``: control negotiates direct paths. In a network with a password, these may be
     unencrypted only between addresses of the subnets ``trusted``.
+
+    ``drains``: control knows :class:`Leaving`.
     """
 
     seq: int
@@ -171,6 +176,7 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     sealed: bool = False
     cut: tuple[NameBytes, ...] = ()
     young: bool = False
+    drains: bool = False
     clear: bool = True
     not_fast: str = ""
     paths: bool = False
@@ -402,6 +408,16 @@ class AddressesClaimed(msgspec.Struct, frozen=True, tag="claimed"):
     numbers: tuple[_Uint32, ...]
 
 
+class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
+    """An event: the router relays for other peers, and is about to stop."""
+
+
+class Drain(msgspec.Struct, frozen=True, tag="drain"):
+    """The response to :class:`Leaving`: the time that other peers need to route around this one."""
+
+    wait_s: Annotated[float, msgspec.Meta(ge=0)]
+
+
 class BridgeRepaired(msgspec.Struct, frozen=True, tag="bridge"):
     """An event: a damaged bridge or bridge port was set up again; ``what`` names the repair."""
 
@@ -537,6 +553,7 @@ ToRouter = (
     | PathRefused
     | PathVerdicts
     | FloodUpdate
+    | Drain
 )
 ToControl = (
     RouterHello
@@ -550,6 +567,7 @@ ToControl = (
     | PathAddress
     | Listeners
     | AddressesClaimed
+    | Leaving
     | BridgeRepaired
     | RouterReady
     | RouterReport

@@ -98,6 +98,7 @@ class MeshControl(Control):
     def _connect(self, signals: MeshSignals) -> None:
         """Connect router link and mesh to each other, and to services that know neither."""
         self.router_changed.connect(self._on_router)
+        self.link.router_leaving.connect(lambda: self.link.send_drain(self.mesh.node.drain()))
         signals.snapshot_changed.connect(self._on_snapshot)
         signals.overlay_message.connect(self.link.send_overlay)
         if self.mesh.paths is not None:
@@ -255,6 +256,7 @@ class MeshControl(Control):
     def _on_router(self, ready: bool) -> None:
         if ready:
             self.mesh.node.describe(mtu=self.bridge_mtu())
+            self.mesh.node.end_drain()
             self._ping_queries.announce()
             self.containers.router_started()
             self._floods.joined.router_started()

@@ -277,6 +277,12 @@ class MeshCore:
             if self.thin.is_thin:
                 self._outgoing.evaluate_soon(now)
 
+    def set_draining(self, now: float, *, draining: bool) -> None:
+        """Begin or cease to report all connections as not established."""
+        if self.peers.set_draining(draining=draining):
+            self._changes.recalculate_soon(now)
+            self._changes.update_soon(now)
+
     def _dialable(self, connection: Connection) -> str:
         """Return the address to dial the peer; if it dialled us, with the port of this router."""
         if connection.outbound:

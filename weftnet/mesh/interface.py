@@ -26,6 +26,7 @@ from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.gossip.gossip import GossipData, Gossiper
 from weftnet.mesh.gossip.peer_info import PeerInfo
 from weftnet.mesh.targets import TargetState
+from weftnet.mesh.topology.transit import DRAIN_S, can_be_bypassed
 
 
 class GossipChannel:
@@ -180,6 +181,19 @@ class Mesh:
     def overlay_established(self, conn: int) -> None:
         """Mark a connection as established: the neighbour has acknowledged our datagrams."""
         self._core.overlay_established(conn, self.now())
+        self._flush()
+
+    def drain(self) -> float:
+        """Make other peers route their frames around this one; return the seconds that it takes."""
+        if not can_be_bypassed(self._core.peers):
+            return 0.0
+        self._core.set_draining(self.now(), draining=True)
+        self._flush()
+        return DRAIN_S
+
+    def end_drain(self) -> None:
+        """Relay frames again, with a new router."""
+        self._core.set_draining(self.now(), draining=False)
         self._flush()
 
     def overlay_silent(self, conn: int, *, silent: bool, held: bool = False) -> None:

@@ -103,6 +103,7 @@ typedef struct wn_msg {
     uint16_t forwarder;
     uint8_t df;
     uint8_t sealed;
+    bool special;   /* the router's own, such as a heartbeat */
     uint8_t ttl;    /* 0: the socket's */
     bool from_only; /* no other source may take the place of `from` */
     uint32_t key;   /* generation of the session that it was packed for, 0: to be sent unencrypted */

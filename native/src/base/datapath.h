@@ -21,11 +21,16 @@ typedef struct wn_peer {
     uint16_t parent;    /* forwarder from which its floods are passed on; WN_FORWARDER_NONE: any */
     uint16_t n_hops;
     uint32_t hops; /* into wn_tables.hops */
+    bool overlaps; /* see wn_tables_set_overlaps */
+    bool has_u_turn;
+    uint16_t u_turn;           /* see wn_tables_set_u_turn */
+    uint64_t overlap_until_ms; /* its tree has changed lately */
 } wn_peer;
 
 struct wn_tables {
     uint16_t n_peers;
     uint16_t ourself;
+    bool overlaps; /* some neighbour does */
     wn_peer *peers;
     uint16_t *hops;
     size_t n_hops;
@@ -113,6 +118,8 @@ typedef struct wn_forwarder {
     uint32_t max_payload;
     int stack_frag;
     wn_session *session; /* NULL: not encrypted */
+    wn_session *former;  /* see wn_forwarder_succeed; only with a session, whose rx_lock protects it */
+    bool sends_former;   /* atomic */
     uint16_t own_pair;   /* atomic; index in wn_peer_sockets plus 1, 0: the shared sockets */
     wn_refusal segments; /* UDP GSO, refused by the kernel */
     uint64_t tx_frames, tx_datagrams, tx_bytes;

@@ -34,13 +34,44 @@ typedef struct wn_member {
     bool in_use;
 } wn_member;
 
+/* The flooded frames of the last moment; floods/duplicates.c. */
+#define WN_DUPLICATE_BUCKETS 4096u
+#define WN_DUPLICATE_WAYS 8u
+#define WN_DUPLICATE_SENDERS 4u
+
+typedef struct wn_frame_key {
+    uint32_t tag;      /* of the hash; 0: never used */
+    uint32_t burst_ms; /* when the latest burst of equal frames began */
+} wn_frame_key;
+
+typedef struct wn_copy_count {
+    uint16_t ingress; /* the forwarder plus 1; 0: none */
+    uint16_t count;
+    uint16_t seen_ms;
+} wn_copy_count;
+
+typedef struct wn_copies {
+    uint16_t delivered;
+    uint16_t before_burst; /* delivered before the latest burst */
+    uint16_t unforwarded;  /* delivered in that burst, and not passed on */
+    wn_copy_count from[WN_DUPLICATE_SENDERS];
+} wn_copies;
+
+typedef struct wn_duplicates {
+    wn_frame_key keys[WN_DUPLICATE_BUCKETS][WN_DUPLICATE_WAYS];
+    wn_copies copies[WN_DUPLICATE_WAYS][WN_DUPLICATE_BUCKETS]; /* by way, so that low rates touch few pages */
+} wn_duplicates;
+
 typedef struct wn_floods {
     /* under the datapath's lock */
     wn_flood_settings settings;
     wn_receiver *receivers;
     size_t n_receivers;
-    bool all_known;               /* every other peer takes directed frames */
-    uint8_t epochs[WN_PEERS_MAX]; /* changes with a peer's connection or path */
+    bool all_known;                      /* every other peer takes directed frames */
+    uint8_t epochs[WN_PEERS_MAX];        /* changes with a peer's connection or path */
+    bool took_directed[WN_PEERS_MAX];    /* the peer has had an entry that says so */
+    uint16_t unlisted[WN_RECEIVERS_MAX]; /* such peers that have none now, as while their control restarts */
+    uint32_t n_unlisted;
 
     /* under fdb_lock */
     int fd;
@@ -55,6 +86,7 @@ typedef struct wn_floods {
     uint32_t router_until_s, remote_router_until_s;
     uint32_t rarp_minute;
     uint8_t rarp_sent[WN_RARP_BITS / 8];
+    wn_duplicates duplicates;
 } wn_floods;
 
 #endif

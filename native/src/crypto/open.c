@@ -5,6 +5,7 @@
  * state of each datagram for decap. Only an authentic datagram changes the session.
  *
  * A datagram does not name its key. During a renewal, those that fail under the current key are tried with the spare.
+ * After a new connection they are tried with the key of the former one.
  */
 #include <stdlib.h>
 
@@ -16,6 +17,7 @@ typedef struct opener {
     wn_datapath *dp;
     wn_batch *batch;
     wn_session *session; /* of the collected datagrams; its rx_lock is held */
+    wn_forwarder *from;  /* the session's */
     wn_boxes boxes;
     uint8_t *state[WN_BATCH_BOXES];
     int opened;
@@ -135,8 +137,15 @@ static void try_key(opener *o, wn_session *session)
 
 static void flush(opener *o)
 {
+    const uint32_t collected = o->boxes.n;
     for (wn_session *session = o->session; session && o->boxes.n; session = session->spare)
         try_key(o, session);
+    if (collected && o->from->former) {
+        if (o->boxes.n < collected)
+            __atomic_store_n(&o->from->sends_former, false, __ATOMIC_RELAXED);
+        for (wn_session *session = o->from->former; session && o->boxes.n; session = session->spare)
+            try_key(o, session);
+    }
     for (uint32_t i = 0; i < o->boxes.n; i++)
         reject(o, o->state[i], o->boxes.data[i], o->boxes.len[i]);
     o->boxes.n = 0;
@@ -169,6 +178,7 @@ static void open_datagram(opener *o, uint8_t *data, uint32_t len, uint8_t *state
         return;
     }
     use_session(o, session);
+    o->from = &o->dp->forwarders[forwarder];
     o->boxes.data[o->boxes.n] = data;
     o->boxes.len[o->boxes.n] = len;
     o->state[o->boxes.n++] = state;

@@ -124,13 +124,16 @@ static bool seal_datagrams(const sealer *s, wn_session *session, const wn_msg *m
 /* Seal a message. Return WN_DROP_NONE, or the drop counter if it must not be sent. */
 static int seal_message(const sealer *s, wn_msg *msg)
 {
-    wn_session *session = s->dp->forwarders[msg->forwarder].session;
+    const wn_forwarder *to = &s->dp->forwarders[msg->forwarder];
+    wn_session *session = to->session;
     uint32_t sealed = msg->len + msg->datagrams * WN_SEAL_LEN;
     uint64_t sequence = 0;
-    if ((session ? session->generation : 0) != msg->key)
+    if (wn_session_generation(session) != msg->key && !(to->former && to->former->generation == msg->key))
         return WN_C_DROP_KEY_CHANGED;
     if (!session || msg->sealed)
         return WN_DROP_NONE;
+    if (to->former && !msg->special && __atomic_load_n(&to->sends_former, __ATOMIC_RELAXED))
+        session = to->former;
     if (sealed > WN_PAYLOAD_MAX)
         return WN_C_DROP_FRAME_TOO_LONG;
     if (!s->batch->seal || !s->scratch || s->batch->seal_used + sealed > WN_SEAL_BYTES - SEAL_AT)
@@ -208,6 +211,7 @@ int wn_batch_put_message(wn_datapath *dp, wn_batch *batch, uint16_t forwarder, i
                                                 .frames = 1,
                                                 .forwarder = forwarder,
                                                 .df = df != 0,
+                                                .special = true,
                                                 .key = to->session ? to->session->generation : 0};
         wn_address_msg(&batch->msgs[batch->n_msgs - 1], to);
         result = WN_OK;

@@ -74,7 +74,52 @@ static bool used_before(const wn_datapath *dp, uint64_t print)
     return false;
 }
 
+static void set_former(wn_datapath *dp, wn_forwarder *f, wn_session *former)
+{
+    if (f->former)
+        wn_scratch_wipe_all(dp);
+    wn_session_free(f->former);
+    f->former = former;
+    f->sends_former = former != NULL;
+}
+
+/* Keep what the neighbour may still use of `former`. `old` is the session that was replaced; return it unless kept. */
+static wn_session *keep_former(wn_datapath *dp, wn_forwarder *f, wn_forwarder *former, wn_session *old)
+{
+    if (former && former != f) {
+        if (f->session && former->session) {
+            set_former(dp, f, former->session);
+            memset(former, 0, sizeof *former);
+        } else if (!f->session) {
+            f->path.vni = former->path.vni;
+        }
+    } else if (old && (!former || !f->session)) {
+        set_former(dp, f, NULL);
+    } else if (old && !f->sends_former) { /* else the neighbour has never used the replaced key */
+        set_former(dp, f, old);
+        return NULL;
+    }
+    return old;
+}
+
+int wn_forwarder_forget_former(wn_datapath *dp, uint16_t forwarder)
+{
+    if (forwarder >= WN_NEIGHBOURS_MAX)
+        return WN_ERR_RANGE;
+    pthread_rwlock_wrlock(&dp->lock);
+    set_former(dp, &dp->forwarders[forwarder], NULL);
+    dp->forwarders[forwarder].path.vni = 0;
+    pthread_rwlock_unlock(&dp->lock);
+    return WN_OK;
+}
+
 int wn_forwarder_set_key(wn_datapath *dp, uint16_t forwarder, int cipher, const uint8_t key[32], int outbound)
+{
+    return wn_forwarder_succeed(dp, forwarder, WN_FORWARDER_NONE, cipher, key, outbound);
+}
+
+int wn_forwarder_succeed(wn_datapath *dp, uint16_t forwarder, uint16_t former, int cipher, const uint8_t key[32],
+                         int outbound)
 {
     if (forwarder >= WN_FORWARDERS_MAX || cipher < WN_CIPHER_NONE || cipher > WN_CIPHER_GCM ||
         (cipher != WN_CIPHER_NONE && !key) || !wn_crypto_init())
@@ -100,8 +145,10 @@ int wn_forwarder_set_key(wn_datapath *dp, uint16_t forwarder, int cipher, const 
             result = used_before(dp, print) ? WN_ERR_RANGE : WN_ERR_NOMEM;
         }
     }
-    if (result == WN_OK)
+    if (result == WN_OK) {
         wn_forwarder_size(f, f->mtu, f->session ? WN_OVERHEAD_ENCRYPTED : WN_OVERHEAD_PLAIN);
+        old = keep_former(dp, f, former < WN_FORWARDERS_MAX ? &dp->forwarders[former] : NULL, old);
+    }
     if (old)
         wn_scratch_wipe_all(dp);
     pthread_rwlock_unlock(&dp->lock);

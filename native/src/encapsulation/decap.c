@@ -49,7 +49,8 @@ typedef struct decoder {
     const wn_tables *tables;
     names senders, sources, destinations;
     const wn_frame *last; /* last frame whose MAC addresses were looked up */
-    uint16_t forwarder;   /* the present datagram's */
+    uint64_t now_ms;
+    uint16_t forwarder; /* the present datagram's */
     uint16_t sender;
     bool proven; /* it is authentic, or from the sender's address */
     uint32_t now_s;
@@ -138,26 +139,16 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
     wn_batch_add_event(d->batch, &event);
 }
 
-/* Frames have no hop count. So while peers disagree about the tree, only the check of the parent prevents a loop. */
+/* Frames have no hop count. So while peers disagree about the tree, the check of the parent prevents a loop. */
 static bool floods_on(const wn_peer *source, uint16_t from)
 {
     return source->n_hops > 0 && !wn_is_path(from) && (source->parent == WN_FORWARDER_NONE || source->parent == from);
 }
 
-/* Look up the MAC addresses of a frame that is addressed to us: learn the source, and pass a flooded frame on
- * unless it is directed, or the destination is known to be here. */
-static void resolve(decoder *d, wn_frame *frame)
+/* Learn the source of a frame that is addressed to us, and find out whether its destination is here. */
+static void look_up(decoder *d, wn_frame *frame)
 {
-    const bool directed = wn_is_directed(frame->data);
-    if (directed)
-        wn_restore(d->dp, frame);
-    if (frame->data[0] & 1) {
-        wn_moves_received(&d->dp->moves, frame, d->now_s);
-        wn_group_arrived(d->dp, frame, d->now_s);
-    }
-    if (!directed && d->last && d->last->src_peer == frame->src_peer && d->last->from == frame->from &&
-        memcmp(d->last->data, frame->data, 2 * WN_MAC_LEN) == 0) {
-        frame->flood = d->last->flood;
+    if (d->last && d->last->src_peer == frame->src_peer && memcmp(d->last->data, frame->data, 2 * WN_MAC_LEN) == 0) {
         frame->here = d->last->here;
         return;
     }
@@ -170,10 +161,27 @@ static void resolve(decoder *d, wn_frame *frame)
         wn_count(d->dp, WN_C_FDB_FULL, 1);
     uint16_t at = wn_fdb_lookup(d->dp->fdb, frame->data, d->now_s);
     frame->here = at == d->tables->ourself;
-    frame->flood = !frame->here && !directed && floods_on(&d->tables->peers[frame->src_peer], frame->from);
-    d->last = directed ? NULL : frame;
+    d->last = frame;
     if (frame->here)
         wn_notify_sender(d->dp, d->batch, frame, d->now_s);
+}
+
+/* Pass a frame that is addressed to us on, unless it is directed, a duplicate, or its destination is here. */
+static void resolve(decoder *d, wn_frame *frame)
+{
+    const wn_peer *source = &d->tables->peers[frame->src_peer];
+    const bool directed = wn_is_directed(frame->data);
+    if (directed)
+        wn_restore(d->dp, frame);
+    look_up(d, frame);
+    frame->flood = !frame->here && !directed && floods_on(source, frame->from);
+    /* unicast for our bridge does not show whether it was flooded, so it is checked only after a change */
+    if (d->tables->overlaps && !directed && (!frame->here || d->now_ms < source->overlap_until_ms))
+        wn_suppress_duplicate(d->dp, frame, d->now_ms);
+    if (frame->data[0] & 1) {
+        wn_moves_received(&d->dp->moves, frame, d->now_s);
+        wn_group_arrived(d->dp, frame, d->now_s);
+    }
 }
 
 static bool is_heartbeat(const decoder *d, const wn_record *record)
@@ -204,7 +212,7 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
         take_special(d, dgram, record, src, dst);
         return;
     }
-    if (src == d->tables->ourself) {
+    if (src == d->tables->ourself && (dst == src || !d->tables->peers[dst].has_u_turn)) {
         count_drop(d, WN_C_DROP_OWN_SOURCE);
         return;
     }
@@ -387,6 +395,7 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     }
     pthread_mutex_lock(&dp->fdb_lock);
     wn_datapath_sweep(dp, now_s);
+    d.now_ms = wn_coarse_ms();
     resolve_all(&d);
     pthread_mutex_unlock(&dp->fdb_lock);
     add_responses(&d);

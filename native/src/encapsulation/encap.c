@@ -179,6 +179,8 @@ static int send_fragments(const unit *u, const uint8_t *frame, const wn_view *vi
     wn_fragments plan;
     uint32_t longest = fitting(u->to);
     uint32_t number = (uint32_t)__atomic_load_n(&u->dp->counters[WN_C_FRAGMENTED_FRAMES], __ATOMIC_RELAXED);
+    if (u->frame->flood && u->tables->overlaps) /* the fragments of two copies must be duplicates too */
+        number = (uint32_t)wn_frame_hash(frame, view->l3_off + view->ip_len, longest);
     if (wn_fragments_plan(&plan, frame, view, longest - view->l3_off, number) != WN_OK)
         return drop(u, u->flooded ? WN_C_DROP_TOO_BIG_FLOODED : WN_C_DROP_BAD_FRAGMENT);
     if (!wn_pack_room(u->batch, plan.pieces, plan.pieces * (longest + 112u)))
@@ -310,11 +312,20 @@ static int send_to_targets(unit *u)
     return UNIT_DROPPED;
 }
 
+/* Return the next hop of a relayed frame. One that comes from there, or is our own, has met routes that differ from
+ * ours, and takes the other of our two. */
+static uint16_t next_hop(const wn_tables *tables, const wn_frame *frame)
+{
+    const wn_peer *to = &tables->peers[frame->dst_peer];
+    const bool returned = frame->from == to->via || (frame->src_peer == tables->ourself && frame->from != to->u_turn);
+    return returned && to->has_u_turn ? to->u_turn : to->via;
+}
+
 static int send_ping(unit *u)
 {
-    const wn_peer *to = &u->tables->peers[u->frame->dst_peer];
-    u->dst = to->name;
-    u->forwarder = u->frame->src_peer == u->tables->ourself ? wn_ping_first_hop(u->dp, u->frame, u->now_s) : to->via;
+    u->dst = u->tables->peers[u->frame->dst_peer].name;
+    u->forwarder = u->frame->src_peer == u->tables->ourself ? wn_ping_first_hop(u->dp, u->frame, u->now_s)
+                                                            : next_hop(u->tables, u->frame);
     if (u->forwarder != WN_FORWARDER_NONE)
         wn_ping_leaves(u->dp, u->frame, u->forwarder);
     return send_unit(u);
@@ -338,9 +349,9 @@ static int send_frame(unit *u)
         return send_ping(u);
     if (frame->relay) {
         u->dst = u->tables->peers[frame->dst_peer].name;
-        u->forwarder = frame->src_peer == u->tables->ourself
+        u->forwarder = frame->src_peer == u->tables->ourself && frame->from == WN_FORWARDER_NONE
                            ? wn_first_hop(u->dp, frame->dst_peer, frame->len, u->now_s)
-                           : u->tables->peers[frame->dst_peer].via;
+                           : next_hop(u->tables, frame);
         return send_unit(u);
     }
     for (; u->batch->encap_hop < source->n_hops; u->batch->encap_hop++) {

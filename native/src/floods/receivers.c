@@ -61,6 +61,7 @@ void wn_floods_set(wn_datapath *dp, const wn_flood_settings *settings)
 {
     pthread_rwlock_wrlock(&dp->lock);
     dp->floods.settings = *settings;
+    wn_receivers_check(dp);
     pthread_rwlock_unlock(&dp->lock);
 }
 
@@ -82,14 +83,23 @@ void wn_receivers_check(wn_datapath *dp)
 {
     wn_floods *floods = &dp->floods;
     const wn_tables *tables = dp->tables;
-    uint32_t others = 0, known = 0;
-    for (uint16_t peer = 0; tables && peer < tables->n_peers; peer++)
-        others += tables->peers[peer].known && peer != tables->ourself;
+    bool listed[WN_PEERS_MAX] = {false};
     for (size_t i = 0; tables && i < floods->n_receivers && floods->receivers[i].kind <= WN_RECEIVER_PEER; i++) {
         const uint16_t peer = wn_tables_find(tables, floods->receivers[i].name);
-        known += peer != WN_PEER_NONE && peer != tables->ourself;
+        if (peer != WN_PEER_NONE)
+            listed[peer] = floods->took_directed[peer] = true;
     }
-    floods->all_known = known == others;
+    floods->all_known = true;
+    floods->n_unlisted = 0;
+    for (uint16_t peer = 0; tables && peer < tables->n_peers; peer++) {
+        if (listed[peer] || !tables->peers[peer].known || peer == tables->ourself)
+            continue;
+        /* snooping ends when control finds that the peer has come back as an old router */
+        if (floods->took_directed[peer] && floods->settings.snoops && floods->n_unlisted < WN_RECEIVERS_MAX)
+            floods->unlisted[floods->n_unlisted++] = peer;
+        else
+            floods->all_known = false;
+    }
 }
 
 void wn_targets_add(const wn_datapath *dp, wn_targets *targets, uint16_t peer)
@@ -110,6 +120,8 @@ bool wn_receivers_add(const wn_datapath *dp, wn_targets *targets, uint8_t kind, 
     const wn_floods *floods = &dp->floods;
     const wn_receiver probe = {.kind = kind, .key = key ? *key : (wn_addr){{0}}};
     bool found = false;
+    for (uint32_t i = 0; kind == WN_RECEIVER_ALL && i < floods->n_unlisted; i++)
+        wn_targets_add(dp, targets, floods->unlisted[i]);
     for (size_t i = lower_bound(floods, &probe); i < floods->n_receivers && !targets->too_many; i++) {
         const wn_receiver *entry = &floods->receivers[i];
         if (entry->kind != kind || !wn_addr_equal(&entry->key, &probe.key))

@@ -48,7 +48,8 @@ uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32
 const wn_forwarder *wn_path_by_vni(const wn_datapath *dp, const wn_addr *addr, uint32_t vni)
 {
     for (uint16_t peer = 0; vni && dp->tables && peer < dp->tables->n_peers; peer++) {
-        const wn_forwarder *f = &dp->forwarders[wn_path_of(peer)];
+        const uint16_t successor = dp->tables->peers[peer].forwarder; /* see wn_forwarder_succeed */
+        const wn_forwarder *f = &dp->forwarders[successor == WN_FORWARDER_NONE ? wn_path_of(peer) : successor];
         if (f->path.vni == vni && wn_is_address_of(f, addr))
             return f;
     }

@@ -94,6 +94,23 @@ int wn_tables_set_unicast(wn_tables *tables, uint16_t peer, uint16_t forwarder)
     return WN_OK;
 }
 
+int wn_tables_set_overlaps(wn_tables *tables, uint16_t peer)
+{
+    if (peer >= tables->n_peers)
+        return WN_ERR_RANGE;
+    tables->overlaps = tables->peers[peer].overlaps = true;
+    return WN_OK;
+}
+
+int wn_tables_set_u_turn(wn_tables *tables, uint16_t peer, uint16_t forwarder)
+{
+    if (peer >= tables->n_peers || (forwarder >= WN_FORWARDERS_MAX && forwarder != WN_FORWARDER_NONE))
+        return WN_ERR_RANGE;
+    tables->peers[peer].has_u_turn = true;
+    tables->peers[peer].u_turn = forwarder;
+    return WN_OK;
+}
+
 int wn_tables_set_parent(wn_tables *tables, uint16_t source, uint16_t forwarder)
 {
     if (source >= tables->n_peers || forwarder >= WN_FORWARDERS_MAX)

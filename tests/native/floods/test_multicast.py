@@ -180,6 +180,9 @@ def test_reports_go_where_a_querier_may_be(group: str) -> None:
     world.add(entry(Receives.ALL, 3))
     assert world.receivers(frame) == [3]
     world.remove(entry(Receives.PEER, 2))
+    assert world.receivers(frame) == [2, 3], "a peer that has lost its record listens to all"
+    world.peers += 1
+    world.swap()
     assert world.receivers(frame) == []
     assert world.receivers(old_report(group + "1")) == FLOODED
     world.arrive(2, igmp_query())

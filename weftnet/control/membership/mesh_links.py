@@ -51,6 +51,7 @@ from weftnet.contract.overlays import (
 from weftnet.crypto.ciphers import FEATURE, Cipher, choose, datagram_key
 from weftnet.crypto.renewal import filler_key
 from weftnet.mesh import events
+from weftnet.mesh.connection.features import OVERLAP
 from weftnet.mesh.endpoints import split_addr
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.topology.peer import Peer as MeshPeer
@@ -80,6 +81,7 @@ class Link:
     fast_offer: bytes = b""
     bridge_loses: bool = False
     bridge_mtu: int = 0
+    overlaps: bool = False
     trusted: tuple[str, ...] = ()
     renews_keys: bool = False
     is_key_renewed: bool = False
@@ -109,6 +111,7 @@ class Link:
             fast_offer=self.fast_offer,
             bridge_loses=self.bridge_loses,
             bridge_mtu=self.bridge_mtu,
+            overlaps=self.overlaps,
             trusted=self.trusted,
             cipher=self.cipher.label,
             key=self.key,
@@ -226,6 +229,7 @@ class MeshLinks:
         link.echoes = ECHO in dict(event.features)
         link.source = event.source
         link.bridge_loses = FEATURE not in dict(event.features)
+        link.overlaps = OVERLAP in dict(event.features)
         if link.bridge_loses and FAST in event.offered:
             link.bridge_mtu = WEAVE_NET_MTU  # until a VXLAN heartbeat shows the real one
         if event.key is None and self._mesh.options.password is not None:
@@ -312,6 +316,7 @@ class MeshLinks:
             broadcast=topology.broadcast,
             cut=_octets(self._aborted),
             young=self.young,
+            drains=True,
             clear=self._clear,
             not_fast=self._not_fast,
             paths=self._paths,

@@ -74,7 +74,7 @@ from weftnet.linux import open_files
 from weftnet.linux.underlay import is_recursive
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
-from weftnet.mesh.connection.features import IPV6, UPDATES
+from weftnet.mesh.connection.features import IPV6, OVERLAP, UPDATES
 from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, same_spelling
@@ -175,7 +175,7 @@ class MeshService:
         self.signals = MeshSignals()
         self._peers_known = False
         offered = {FEATURE: ciphers, KEY_RENEWAL: "true" if password.value else ""}
-        offered[UPDATES] = offered[ECHO] = "true"
+        offered[OVERLAP] = offered[UPDATES] = offered[ECHO] = "true"
         chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
         chosen["conn_limit"] = conn_limit
         if settings.no_direct_paths:  # a thin mesh would relay most frames

@@ -22,7 +22,9 @@ from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import (
     AddressesClaimed,
     BridgeRepaired,
+    Drain,
     FloodUpdate,
+    Leaving,
     Listeners,
     OpenPath,
     OverlayMessage,
@@ -85,6 +87,8 @@ class LinkServer:
         self._waiters: dict[int, _Waiter] = {}
         #: A router has connected, with whether it can limit floods; None: the link is lost.
         self.router_linked = Signal[[bool | None]]()
+        #: The router is about to stop, and waits for :meth:`send_drain`.
+        self.router_leaving = Signal[[]]()
         #: The router has seen listeners or claims on the bridge.
         self.snooped = Signal[[Listeners | AddressesClaimed]]()
 
@@ -133,6 +137,10 @@ class LinkServer:
     def send_floods(self, message: FloodUpdate) -> None:
         """Pass an update of the flood limits on to the router."""
         self._run_actions(self._core.send_floods(message))
+
+    def send_drain(self, wait_s: float) -> None:
+        """Let a router that is leaving stop after this time."""
+        self._run_actions(self._core.send_drain(Drain(wait_s)))
 
     async def request_report(self, macs_max: int = 10_000, timeout_s: float = 2.0) -> RouterReport:
         """Request the router's report, with at most ``macs_max`` MAC addresses.
@@ -206,7 +214,7 @@ class LinkServer:
                         ),
                     )
                     self._on_readiness(True)
-                case RouterJoined() | OverlayEvent():
+                case RouterJoined() | OverlayEvent() | Leaving():
                     self._notify(action)
                 case Listeners() | AddressesClaimed():
                     self.snooped.emit(action)
@@ -220,8 +228,10 @@ class LinkServer:
                 case RouterEvent(event):
                     _log_event(event)
 
-    def _notify(self, event: RouterJoined | OverlayEvent) -> None:
-        if self._on_event is not None:
+    def _notify(self, event: RouterJoined | OverlayEvent | Leaving) -> None:
+        if isinstance(event, Leaving):
+            self.router_leaving.emit()
+        elif self._on_event is not None:
             self._on_event(event)
         if isinstance(event, RouterJoined):
             self.router_linked.emit(self._core.limits_floods)

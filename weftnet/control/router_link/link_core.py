@@ -23,7 +23,9 @@ from weftnet.contract.ipc import (
     BridgeRepaired,
     BroadcastRoute,
     Delta,
+    Drain,
     FloodUpdate,
+    Leaving,
     Listeners,
     MessageReader,
     NeedSnapshot,
@@ -123,6 +125,7 @@ Action = (
     | ReportArrived
     | Listeners
     | AddressesClaimed
+    | Leaving
 )
 
 
@@ -235,7 +238,7 @@ class LinkCore:
             return [BecameReady(state.hello.pid, message)]
         if isinstance(message, RouterReport):
             return [ReportArrived(message)]
-        if isinstance(message, Listeners | AddressesClaimed):
+        if isinstance(message, Listeners | AddressesClaimed | Leaving):
             return [message]
         if isinstance(message, PathMtuChanged):
             return state.note_path_mtu(message)
@@ -339,6 +342,10 @@ class LinkCore:
         if self._router is None or not self.limits_floods:
             return []
         return [Send(self._router, encode(message))]
+
+    def send_drain(self, message: Drain) -> list[Action]:
+        """Respond to a router that is leaving."""
+        return self._to_router(encode(message))
 
     def _to_router(self, data: bytes) -> list[Action]:
         return [] if self._router is None else [Send(self._router, data, may_drop=True)]

@@ -139,6 +139,7 @@ class CloseNotice(msgspec.Struct, frozen=True):
     ``duplicate_addr`` is the address of another router that has the same name as the receiver.
     ``full``: the connection limit is reached, so a later attempt may succeed. ``silent``: datagrams
     do not pass, so the other family is to be tried. ``surplus``: the thin mesh does not need it.
+    ``replaced``: another connection between the same two routers stays.
     """
 
     reason: str
@@ -146,6 +147,7 @@ class CloseNotice(msgspec.Struct, frozen=True):
     full: bool = False
     silent: bool = False
     surplus: bool = False
+    replaced: bool = False
 
     @classmethod
     def of(cls, closure: Closure) -> CloseNotice:
@@ -153,13 +155,15 @@ class CloseNotice(msgspec.Struct, frozen=True):
         full = closure.reason is CloseReason.CONNECTION_LIMIT
         silent = closure.reason is CloseReason.SILENT
         surplus = closure.reason is CloseReason.SURPLUS
-        return cls(closure.text, closure.duplicate_addr, full, silent, surplus)
+        replaced = closure.reason is CloseReason.DUPLICATE and not closure.duplicate_addr
+        return cls(closure.text, closure.duplicate_addr, full, silent, surplus, replaced)
 
     def encode(self, ourself: PeerName, peer: PeerName) -> bytes:
         """Encode a unicast message to ``peer``, with its tag."""
         fields = {"reason": self.reason, "namesake": self.duplicate_addr, "full": self.full}
         fields |= {"silent": True} if self.silent else {}
         fields |= {"surplus": True} if self.surplus else {}
+        fields |= {"replaced": True} if self.replaced else {}
         envelope = Envelope(CHANNEL, ourself, json.dumps(fields).encode(), peer)
         return bytes((Tag.GOSSIP_UNICAST,)) + encode_envelope(envelope)
 
@@ -169,7 +173,7 @@ class CloseNotice(msgspec.Struct, frozen=True):
         try:
             found = json.loads(data)
             reason, duplicate = found["reason"], found.get("namesake", "")
-            flags = [found.get(key) is True for key in ("full", "silent", "surplus")]
+            flags = [found.get(key) is True for key in ("full", "silent", "surplus", "replaced")]
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
             return None
         if not isinstance(reason, str) or not isinstance(duplicate, str):

@@ -291,9 +291,9 @@ class Connection:
                 return Closure(CloseReason.PASSWORD_MISMATCH, str(error))
             return Closure(CloseReason.END_OF_STREAM, str(error))
         if self.close_notice is not None:
-            return Closure(
-                CloseReason.CLOSED_BY_PEER, f"closed by the peer: {self.close_notice.reason}"
-            )
+            notice = self.close_notice
+            reason = CloseReason.REPLACED if notice.replaced else CloseReason.CLOSED_BY_PEER
+            return Closure(reason, f"closed by the peer: {notice.reason}")
         return Closure(CloseReason.END_OF_STREAM, REFUSED if self.received_at is None else "")
 
     # --- writing ---------------------------------------------------------------------------------

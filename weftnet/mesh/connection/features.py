@@ -21,6 +21,8 @@ FLAVOUR: Final = "mac"
 SHORT_ID_BITS: Final = 12
 #: The key by which a router says that it sends datagrams over IPv6.
 IPV6: Final = "WeftIPv6"
+#: The key by which a router says that it suppresses second copies of floods.
+OVERLAP: Final = "WeftOverlap"
 #: The key by which a router says that it sends each change of its record to all its neighbours.
 UPDATES: Final = "WeftUpdates"
 REQUIRED: Final = ("PeerNameFlavour", "Name", "NickName", "UID", "ConnID")

@@ -73,6 +73,7 @@ class TopologyChanges:
         self._paused_until = -math.inf
         self._established = peers.ourself.neighbours_established
         self._losses = peers.losses
+        self._peer_count = len(peers)
         self._urgent_update = _BackOff(LOSS_INTERVAL_S)
         self._urgent_routes = _BackOff(DEFERRAL_S)
 
@@ -123,6 +124,11 @@ class TopologyChanges:
 
         During a pause only the gossip is sent, and the result is False.
         """
+        before, self._peer_count = self._peer_count, len(self._peers)
+        if self._changed and self._peer_count > before + 1:
+            # A new connection has joined two parts of the mesh. Without our record, neighbours
+            # would collect the peers of the other part as unreachable.
+            self._gossip.topology.add_updates((*self._changed, self._peers.ourself.name))
         is_due = now >= self._paused_until
         if is_due:
             self._routes.recalculate()

@@ -118,6 +118,8 @@ class Peers:
         self.generation = 0
         #: Number of merged records that have withdrawn an established connection.
         self.losses = 0
+        #: During a drain, our connections in their real state.
+        self._drained: Connections | None = None
         #: The peers that merged records have newly reported as silent, until they are taken.
         self.suspects: set[PeerName] = set()
         self._reached: tuple[int, frozenset[PeerName]] = (-1, frozenset())
@@ -178,14 +180,34 @@ class Peers:
 
     def set_own_connection(self, record: ConnectionRecord) -> None:
         """Add or replace one of our connections; this raises the version of our record."""
-        self.ourself.set_connections({**self.ourself.connections, record.remote: record})
-        self.generation += 1
-        self.bump_version()
+        self._set_own({**self._own_connections(), record.remote: record})
 
     def drop_own_connection(self, remote: PeerName) -> None:
         """Remove one of our connections; this raises the version of our record."""
-        kept = {name: rec for name, rec in self.ourself.connections.items() if name != remote}
-        self.ourself.set_connections(kept)
+        self._set_own(
+            {name: rec for name, rec in self._own_connections().items() if name != remote}
+        )
+
+    def set_draining(self, *, draining: bool) -> bool:
+        """Report none of our connections as established, or end that; return True for a change."""
+        if draining == (self._drained is not None):
+            return False
+        connections = self._own_connections()
+        self._drained = connections if draining else None
+        self._set_own(connections)
+        return True
+
+    def _own_connections(self) -> Connections:
+        return self.ourself.connections if self._drained is None else self._drained
+
+    def _set_own(self, connections: Connections) -> None:
+        if self._drained is not None:
+            self._drained = connections
+            connections = {
+                name: msgspec.structs.replace(each, established=False)
+                for name, each in connections.items()
+            }
+        self.ourself.set_connections(connections)
         self.generation += 1
         self.bump_version()
 

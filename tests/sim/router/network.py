@@ -1,0 +1,171 @@
+"""Frames through real data paths, whose routes come from simulated controls.
+
+Each router applies its control's updates late, and each link has a delay, so no two routers change
+their routes at the same time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from typing import Any
+
+from msgspec.structs import replace
+
+from tests.native.world import BROADCAST, frame_of
+from tests.router.fakes import apply
+from tests.sim.mesh.net import PORT, Net, ip_of
+from tests.sim.mesh.thin import start
+from weftnet.contract.ipc import Snapshot
+from weftnet.control.membership.mesh_links import MeshLinks
+from weftnet.mesh import events
+from weftnet.mesh.connection.features import OVERLAP
+from weftnet.native import lib
+from weftnet.native.datapath import Batch, Datapath
+from weftnet.router.peer_table import PeerTable
+
+_LAG_MAX_S = 0.15
+_INTERVAL_S = 0.05
+_NOW_S = 5000
+
+
+class Router:
+    """The router of one host, which outlives its controls."""
+
+    def __init__(self, net: Net) -> None:
+        self.datapath = Datapath()
+        self.table = PeerTable(self.datapath)
+        self.lag_s = net.rng.uniform(0, _LAG_MAX_S)
+        self.delay_s = net.rng.uniform(0.001, 0.01)
+        self._net = net
+
+    def update(self, snapshot: Snapshot) -> None:
+        # in place of the heartbeats from which a router learns addresses
+        connections = tuple(
+            replace(each, addr=ip_of(each.peer[-1]), port=PORT) for each in snapshot.connections
+        )
+        apply(self.table, replace(snapshot, connections=connections), self._net.now)
+
+    def expire(self) -> None:
+        if self.table.deadline is not None and self.table.deadline <= self._net.now:
+            self.table.swap(self.table.plan_expiry(self._net.now))
+
+
+class Network:
+    """Hosts with a control and a router each. Host ``n`` has the container ``n``."""
+
+    def __init__(self, seed: int, **options: Any) -> None:
+        self.net = Net(seed)
+        self.routers: dict[int, Router] = {}
+        self._options = options
+        self._batch = Batch()
+        self._numbers = count(1)
+        self._delivered: Counter[tuple[int, bytes]] = Counter()
+
+    def start(self, number: int, *peers: int) -> None:
+        """Start a control, and a router unless the host has one."""
+        net = self.net
+        router = self.routers[number] = self.routers.get(number) or Router(net)
+        options = {"features": ((OVERLAP, "true"),), "first_conn": next(self._numbers) << 16}
+        host = start(net, number, *peers, **options, **self._options)
+        links = MeshLinks(host.mesh, "")
+        router.update(links.take_snapshot())
+        links.young = False
+        host.on_event = partial(self._handle, links, router)
+
+    def stop_control(self, number: int) -> None:
+        self.net.stop(self.net.hosts[number])
+
+    def stop(self, number: int) -> None:
+        """Stop a node in good order."""
+        self.net.run(self.net.hosts[number].mesh.drain())
+        del self.routers[number]
+        self.net.run(0.1)
+        self.stop_control(number)
+
+    def busiest_relay(self) -> int:
+        routes = (route for each in self.routers.values() for route in each.table.applied.unicast)
+        return Counter(each.via[-1] for each in routes if each.via != each.dst).most_common(1)[0][0]
+
+    @contextmanager
+    def hitless(self, numbers: set[int]) -> Iterator[None]:
+        """Check that broadcast and unicast between these hosts arrive once during the block."""
+        for number in numbers:
+            self._send(number, frame_of(number, BROADCAST))
+        self.net.run(0.2)
+        expected: list[tuple[int, bytes, float]] = []
+        began, is_running = self.net.now, True
+
+        def send_all() -> None:
+            if not is_running:
+                return
+            payload, at = next(self._numbers).to_bytes(4), round(self.net.now - began, 2)
+            for src in numbers:
+                others = numbers - {src}
+                frames = {dst: frame_of(src, dst, payload) for dst in others}
+                flood = frame_of(src, BROADCAST, payload)
+                self._send(src, flood, *frames.values())
+                expected.extend((dst, each, at) for dst in others for each in (flood, frames[dst]))
+            self.net.later(_INTERVAL_S, send_all)
+
+        send_all()
+        yield
+        is_running = False
+        self.net.run(1)
+        wrong = [
+            f"{at} s: {frame[11]} to {dst}{' flooded' * (frame[0] & 1)}: {copies} copies"
+            for dst, frame, at in expected
+            if (copies := self._delivered[dst, frame]) != 1
+        ]
+        assert not wrong, (len(wrong), wrong[:4], wrong[-1])
+
+    def _handle(self, links: MeshLinks, router: Router, event: events.Event) -> None:
+        match event:
+            case events.ConnectionAdded():
+                links.added(event)
+            case events.ConnectionGone():
+                links.gone(event)
+            case events.RoutesChanged():
+                links.routes_changed()
+            case events.PeersGone():
+                pass
+            case _:
+                return
+        self.net.later(0, self._publish, links, router)
+
+    def _publish(self, links: MeshLinks, router: Router) -> None:
+        self.net.later(router.lag_s, router.update, links.take_snapshot())
+
+    def _send(self, number: int, *frames: bytes) -> None:
+        router, batch = self.routers[number], self._batch
+        router.expire()
+        batch.reset()
+        for frame in frames:
+            batch.put_captured(frame)
+        lib.wn_lookup(router.datapath.c, batch.c, _NOW_S)
+        self._forward(number)
+
+    def _receive(self, number: int, sender: int, data: bytes) -> None:
+        if (router := self.routers.get(number)) is None:
+            return
+        router.expire()
+        batch = self._batch
+        batch.reset()
+        batch.put_datagram(data, ip_of(sender))
+        lib.wn_decap(router.datapath.c, batch.c, _NOW_S)
+        lib.wn_coalesce(router.datapath.c, batch.c, 0)
+        self._delivered.update((number, frame) for _, frame in batch.injects())
+        self._forward(number)
+
+    def _forward(self, number: int) -> None:
+        router = self.routers[number]
+        if not lib.wn_encap(router.datapath.c, self._batch.c, _NOW_S):
+            return
+        for message in self._batch.messages():
+            name = router.table.neighbour_of_forwarder(message.forwarder)
+            assert name is not None
+            for data in message.datagrams:
+                self.net.later(router.delay_s, self._receive, name[-1], number, data)

@@ -1,0 +1,94 @@
+"""Planned changes of the topology lose and double no frame."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.router.network import Network
+
+pytestmark = pytest.mark.parametrize("seed", [1])
+
+
+def mesh_of(count: int, seed: int, limit: int = 4) -> Network:
+    network = Network(seed, full_mesh_limit=limit)
+    for number in range(1, count + 1):
+        network.start(number, *{1} - {number})
+        network.net.run(0.3)
+    network.net.run(30)
+    return network
+
+
+def chain_of(count: int, seed: int, *, closed: bool) -> Network:
+    network = Network(seed, discovery=False)
+    for number in range(1, count + 1):
+        network.start(number, *[number % count + 1] * (closed or number < count))
+    network.net.run(30)
+    return network
+
+
+@pytest.mark.parametrize("down_s", [0.5, 4])
+def test_a_relay_stops_and_starts(seed: int, down_s: float) -> None:
+    network = mesh_of(10, seed)
+    relay = network.busiest_relay()
+    others = network.routers.keys() - {relay}
+    with network.hitless(others):
+        network.stop(relay)
+        network.net.run(down_s)
+        network.start(relay, min(others))
+        network.net.run(12)
+
+
+@pytest.mark.parametrize("limit", [4, 64], ids=["thin", "full"])
+@pytest.mark.parametrize("down_s", [0.3, 5])
+def test_control_restarts(seed: int, down_s: float, limit: int) -> None:
+    network = mesh_of(9, seed, limit)
+    with network.hitless(set(network.routers)):
+        network.stop_control(1)
+        network.net.run(down_s)
+        network.start(1, 2)
+        network.net.run(12)
+
+
+def test_control_restarts_where_no_detour_exists(seed: int) -> None:
+    network = chain_of(7, seed, closed=False)
+    with network.hitless(set(network.routers)):
+        network.stop_control(4)
+        network.net.run(4)
+        network.start(4, 3, 5)
+        network.net.run(12)
+
+
+def test_unicast_turns_round_in_a_ring(seed: int) -> None:
+    network = chain_of(9, seed, closed=True)
+    with network.hitless(network.routers.keys() - {4}):
+        network.stop(4)
+        network.net.run(5)
+        network.start(4, 3, 5)
+        network.net.run(8)
+
+
+def test_the_mesh_becomes_thin_and_full_again(seed: int) -> None:
+    network = mesh_of(9, seed, limit=9)
+    core = network.net.hosts[4].core
+    with network.hitless(set(range(4, 10))):
+        network.start(10, 1)
+        network.net.run(16)
+        assert len(network.net.pairs()) < 36
+        for number in (1, 2, 3, 10):
+            network.stop(number)
+        network.net.run(12)
+    assert not core.thin.is_thin
+    assert len(network.net.pairs()) == 15
+
+
+def test_only_a_relay_with_a_detour_drains(seed: int) -> None:
+    assert not mesh_of(4, seed).net.hosts[2].mesh.drain()
+    assert not chain_of(4, seed, closed=False).net.hosts[2].mesh.drain()
+    net = chain_of(4, seed, closed=True).net
+    relay, routes, far = net.hosts[2], net.hosts[1].core.routes, net.hosts[3].name
+    assert relay.mesh.drain()
+    net.run(0.05)
+    assert routes.frame_hop(far) == net.hosts[4].name, "a loss is announced at once"
+    relay.mesh.end_drain()
+    net.run(2)
+    assert routes.frame_hop(far) == relay.name
