@@ -135,3 +135,8 @@ def test_containers() -> None:
         (("operation", "detach"),): 0,
     }
     assert _of(node(), "weft_attachments") == {}
+
+
+def test_the_acknowledgement_of_an_old_router_is_no_round_trip() -> None:
+    view = node(forwarders=(forwarder(rtt_us=7400, echoes=False),))
+    assert not _of(view, "weft_peer_rtt_seconds")

@@ -105,7 +105,7 @@ def test_peers_in_both_states() -> None:
 
 _PEER = "ce:02:00:00:00:02(host2)"
 _HOSTILE = r"ce:02:00:00:00:02(\x1b[2Jhost2\u202e)"
-_DEGRADED = r"""rtt=0.04ms degraded="PMTU below '1438'\x0a" """.strip()
+_DEGRADED = r"""rtt=0.038ms degraded="PMTU below '1438'\x0a" """.strip()
 _LATER = "2023-11-14 22:14:02 +0000 UTC"
 _HEAD = "-> 10.95.0.2:6783        established "
 
@@ -113,13 +113,18 @@ _HEAD = "-> 10.95.0.2:6783        established "
 @pytest.mark.parametrize(
     ("connection", "changes", "line"),
     [
+        (
+            live(),
+            {"rtt_us": 7400, "echoes": False},
+            f"{_HEAD}sleeve {_PEER} mtu=1438 ack-time=7.4ms",
+        ),
         (live(), {}, f"{_HEAD}sleeve ce:02:00:00:00:02(host2) mtu=1438"),
         (
             live(sealed=True),
             {"cipher": "aes-256-gcm", "rtt_us": 421, "mtu": 1414},
             (
                 f"{_HEAD}encrypted   sleeve {_PEER} encrypted=true mtu=1414"
-                " cipher=aes-256-gcm rtt=0.4ms"
+                " cipher=aes-256-gcm rtt=0.42ms"
             ),
         ),
         (

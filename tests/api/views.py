@@ -62,6 +62,7 @@ def forwarder(**changes: Any) -> ForwarderReport:
         "rx_datagrams": 6,
         "rx_bytes": 5000,
         "conn": 1,
+        "echoes": True,
         "state": "established",
     }
     return ForwarderReport(**(fields | changes))

@@ -211,7 +211,7 @@ def test_report_on_a_terminal(served: Served) -> None:
     for words in (
         "Warning: there is no password",
         "aes-256-gcm",
-        "0.4 ms",
+        "0.40 ms",
         "fragments are lost",
         "no route to host, retry: ",
         "[bold]x[/bold]\\x1b[2J",

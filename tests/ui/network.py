@@ -101,6 +101,7 @@ class Network:
             rx_datagrams=1,
             rx_bytes=carried // 3,
             state="established",
+            echoes=True,
             rtt_us=SLOW_US if index in self.slow else 300 + index % 50,
             overlay="fastdp",
         )

@@ -23,7 +23,7 @@ def test_rates(bits: float, text: str) -> None:
 
 def test_latencies() -> None:
     assert [latency(each) for each in (0.035, 0.35, 1.24, 122.4)] == [
-        *("0.04 ms", "0.35 ms", "1.2 ms", "122 ms"),
+        *("0.035 ms", "0.35 ms", "1.2 ms", "122 ms"),
     ]
 
 

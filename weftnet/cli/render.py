@@ -10,6 +10,7 @@ from rich.table import Table
 
 from weftnet.api.views.printable import printable
 from weftnet.base.console import literal_console
+from weftnet.base.text import milliseconds
 from weftnet.contract import flow_cache
 from weftnet.contract.counters import Counter
 
@@ -60,7 +61,7 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
                 _peer(each),
                 each["Cipher"],
                 each["MTU"],
-                f"{each['RTTMilliseconds']:.1f} ms" if each["RTTMilliseconds"] else "",
+                f"{milliseconds(each['RTTMilliseconds'])} ms" if each["RTTMilliseconds"] else "",
                 each["TxBytes"],
                 each["RxBytes"],
             )

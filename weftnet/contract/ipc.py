@@ -491,6 +491,11 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     key_age_s: float | None = None
     renews_keys: bool = False
 
+    @property
+    def latency_us(self) -> int:
+        """The round-trip time of frames; 0 if it is not known, as with an old router."""
+        return self.rtt_us if self.echoes else 0
+
 
 class FlowCacheReport(msgspec.Struct, frozen=True, tag=False):
     """The flow cache. ``reason`` says why it is off, "" if it is on.

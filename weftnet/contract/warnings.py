@@ -114,7 +114,10 @@ class WarningCode(StrEnum):
         "link-silent",
         _WARNING,
         "A neighbour no longer answers echo requests. Frames take another route if there is one.",
-        "Check that the host runs, and that UDP port 6783 is open in both directions.",
+        (
+            "Check that the host runs, and that UDP port 6783 is open in both directions. "
+            "`weft ping PEER` shows the route that frames take now, or names the likely cause."
+        ),
     )
     LINK_FLAPPING = (
         "link-flapping",

@@ -85,7 +85,7 @@ def _slow(view: Overview) -> Iterator[Finding]:
         yield Finding(
             Level.WARN,
             f"{host.name} has a round-trip time of {latency(host.rtt_ms or 0.0)}{usual}. "
-            f"Check for load or loss on the path to {host.address or host.name}.",
+            f"Check the path to {host.address or host.name} for load or loss with 'weft ping'.",
         )
     yield from _more(slow, Level.WARN, "are slow")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from weftnet.base.text import milliseconds
 from weftnet.ui.overview import Host, State
 
 _STEPS: Final = ("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s")
@@ -28,9 +29,9 @@ def rate(bits_per_second: float) -> str:
     return f"{_short(value)} {_STEPS[step]}"
 
 
-def latency(milliseconds: float) -> str:
+def latency(rtt_ms: float) -> str:
     """Return a latency, such as ``0.35 ms`` or ``120 ms``."""
-    return f"{_short(milliseconds) if milliseconds >= 1 else f'{milliseconds:.2f}'} ms"
+    return f"{milliseconds(rtt_ms)} ms"
 
 
 def _short(value: float) -> str:

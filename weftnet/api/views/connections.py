@@ -50,6 +50,8 @@ class OwnConnection(msgspec.Struct, frozen=True):
     degraded: str = ""
     not_fast: str = ""
     not_cached: str | None = None
+    #: In place of ``rtt_us`` with an old router: the time until it acknowledges a probe.
+    ack_us: int = 0
 
     @property
     def is_target(self) -> bool:
@@ -117,7 +119,8 @@ def _measured(view: ConnectionView, info: str, forwarder: ForwarderReport) -> Ow
         mtu=forwarder.mtu,
         pmtu_bytes=forwarder.pmtu_bytes,
         cipher=forwarder.cipher,
-        rtt_us=forwarder.rtt_us,
+        rtt_us=forwarder.latency_us,
+        ack_us=0 if forwarder.echoes else forwarder.rtt_us,
         degraded=degradation(forwarder),
         not_fast=forwarder.not_fast,
         not_cached=forwarder.not_cached,
@@ -307,7 +310,7 @@ def _path_record(each: PeerPath) -> dict[str, Any]:
             "Overlay": path.overlay,
             "Cipher": path.cipher,
             "MTU": path.mtu,
-            "RTTMilliseconds": path.rtt_us / 1000 if path.rtt_us else None,
+            "RTTMilliseconds": path.latency_us / 1000 if path.latency_us else None,
             "NotFast": path.not_fast or None,
             **cache_keys(path.not_cached),
             **renewal_fields(path),

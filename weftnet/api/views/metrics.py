@@ -201,7 +201,9 @@ def _node(view: NodeView) -> Iterator[Metric]:
 def _connections(view: NodeView) -> Iterator[Metric]:
     mtu = _of_peer("weft_peer_mtu_bytes", "Overlay MTU: largest packet in a frame to this peer.")
     pmtu = _of_peer("weft_peer_path_mtu_bytes", "Path MTU of the underlay to this peer.")
-    rtt = _of_peer("weft_peer_rtt_seconds", "Round trip of a probe to this peer.")
+    rtt = _of_peer(
+        "weft_peer_rtt_seconds", "Round trip of frames to this peer; absent for old routers."
+    )
     degraded = _of_peer("weft_peer_degraded", "1 when the connection is worse than it could be.")
     key_age = _of_peer("weft_peer_key_age_seconds", "Age of the oldest key in use with this peer.")
     cipher = GaugeMetricFamily(

@@ -300,7 +300,7 @@ def _forwarders(view: NodeView) -> list[dict[str, Any]]:
             "Cipher": each.cipher,
             "MTU": each.mtu,
             "PathMTU": each.pmtu_bytes or None,
-            "RTTMilliseconds": each.rtt_us / 1000 if each.rtt_us else None,
+            "RTTMilliseconds": each.latency_us / 1000 if each.latency_us else None,
             "HeardSecondsAgo": each.heard_ago_s if each.heard_ago_s >= 0 else None,
             "StackFragmentation": each.stack_frag,
             "Degraded": degradation(each) or None,

@@ -26,6 +26,7 @@ from weftnet.api.views.report import ipv6_fields
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.names import PeerName, format_peer
+from weftnet.base.text import milliseconds
 from weftnet.contract import flow_cache, offloads
 from weftnet.ipam.status import IpamStatus, PeerShare
 from weftnet.nameserver.status import NamesView
@@ -172,8 +173,9 @@ def _attributes(each: OwnConnection) -> Iterator[str]:
     if each.view.key_age_s is not None and not each.view.renews_keys:
         yield f"key-renewal=false key-age={each.view.key_age_s:.0f}s"
     if each.rtt_us:
-        rtt_ms = each.rtt_us / 1000
-        yield f"rtt={rtt_ms:.1f}ms" if rtt_ms >= 0.1 else f"rtt={rtt_ms:.2f}ms"
+        yield f"rtt={milliseconds(each.rtt_us / 1000)}ms"
+    if each.ack_us:
+        yield f"ack-time={milliseconds(each.ack_us / 1000)}ms"
     if each.not_cached is not None:
         yield f"not-cached={_quoted(each.not_cached)}" if each.not_cached else "cached=true"
     if each.degraded:

@@ -74,13 +74,13 @@ def _silent_links(view: NodeView) -> Iterator[NodeWarning]:
         yield NodeWarning(
             WarningCode.LINK_SILENT,
             f"these neighbours have stopped answering by UDP: {list_some(silent)}",
-            "check those hosts, and firewalls on the way",
+            "check those hosts, and firewalls on the way; 'weft ping --all' shows the effect",
         )
     if flapping := sorted(name for name, each in faulty.items() if each.flaps >= _FLAPS):
         yield NodeWarning(
             WarningCode.LINK_FLAPPING,
             f"the links to these peers fall silent again and again: {list_some(flapping)}",
-            "look for packet loss, and for overload of those hosts",
+            "look for packet loss with 'weft ping -c 100 PEER', and for overload of those hosts",
         )
 
 

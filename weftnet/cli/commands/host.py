@@ -19,7 +19,7 @@ from weftnet.cli import client
 from weftnet.cli import options as opt
 from weftnet.cli.client import own_bridge
 from weftnet.cli.hints import ADDRESS
-from weftnet.cli.terminal import highlight
+from weftnet.cli.terminal import highlight, is_terminal
 from weftnet.cli.waiting import reporting_waits
 from weftnet.host.address_spec import parse_specs
 from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE
@@ -59,7 +59,8 @@ Examples:
 
 _DOCTOR = """
 Check this host for problems, and print a remedy for each. Works without a running node; with one,
-its warnings are included. Exits with 1 if a check fails.
+its warnings are included. Exits with 1 if a check fails. To test the paths to other hosts, run
+weft ping --all.
 
 Examples:
 
@@ -205,6 +206,8 @@ def doctor(
         raise typer.Exit(EXIT_FAILED)
     if not as_json and not any(check.state == WARN for check in checks):
         print("all is well")
+    if not as_json and is_terminal() and len((node or {}).get("Router", {}).get("Peers") or ()) > 1:
+        print("to test the paths to the other hosts, run 'weft ping --all'")
 
 
 def _report(http_addr: str) -> dict[str, Any] | None:

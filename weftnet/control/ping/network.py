@@ -64,10 +64,11 @@ class Network:
 
     @cached_property
     def nicks(self) -> dict[PeerName, str]:
-        """The nicknames of the peers in the topology, and of absent ones that own addresses."""
+        """The nicknames of the peers in the topology, with a direct path, or with addresses."""
         shares = () if self.view.ipam is None else self.view.ipam.status.shares
         owners = {each.peer: each.nick for each in shares if each.ip_count}
-        return owners | {each.name: each.nick for each in self.view.membership.peers}
+        linked = {name: each.nick for name, each in self.links.items()}
+        return owners | linked | {each.name: each.nick for each in self.view.membership.peers}
 
     @cached_property
     def links(self) -> dict[PeerName, ForwarderReport]:
@@ -142,7 +143,10 @@ class Network:
 
     def answers(self, peer: PeerName) -> bool:
         """Return whether a peer's router answers pings, or may do so."""
-        return self.is_static or (peer in self.infos and CHANNEL in self.infos[peer].features)
+        if peer in self.infos:
+            return CHANNEL in self.infos[peer].features
+        # a link may precede the peer's record, and outlast it; echoes are as old as pings
+        return self.is_static or (peer in self.links and self.links[peer].echoes)
 
     def owner(self, address: Address) -> PeerName | None:
         """Return the peer whose part of the ring has an address."""

@@ -208,6 +208,12 @@ class Session:
             await self._ping_responder(peer, result, *found)
             return
         network = await self._refresh()
+        if is_probed and peer in network.links and network.links[peer].heard_ago_s >= 0:
+            # only its next heartbeat tells a host that ignores ARP from one that has just died
+            await anyio.sleep(
+                max(0, _HEARTBEAT_LATE_S - network.links[peer].heard_ago_s) + _FRESH_S
+            )
+            network = await self._refresh()
         route, link = network.routes.get(peer), network.links.get(peer)
         is_late = link is not None and link.heard_ago_s > _HEARTBEAT_LATE_S
         if route is None or route.route is Route.UNREACHABLE or (is_late and route.via is None):

@@ -98,7 +98,7 @@ def _links_table(links: tuple[LinkResult, ...]) -> Table:
             link.overlay,
             link.cipher,
             str(link.mtu or "–"),
-            number(link.rtt_ms, 1),
+            number(link.rtt_ms, 3),
             link.degraded,
         )
     return table
