@@ -321,13 +321,19 @@ static uint16_t next_hop(const wn_tables *tables, const wn_frame *frame)
     return returned && to->has_u_turn ? to->u_turn : to->via;
 }
 
-static int send_ping(unit *u)
+static int send_unicast(unit *u)
 {
-    u->dst = u->tables->peers[u->frame->dst_peer].name;
-    u->forwarder = u->frame->src_peer == u->tables->ourself ? wn_ping_first_hop(u->dp, u->frame, u->now_s)
-                                                            : next_hop(u->tables, u->frame);
-    if (u->forwarder != WN_FORWARDER_NONE)
-        wn_ping_leaves(u->dp, u->frame, u->forwarder);
+    wn_frame *frame = u->frame;
+    const bool is_ping = wn_is_ping(frame->data);
+    u->dst = u->tables->peers[frame->dst_peer].name;
+    if (frame->src_peer != u->tables->ourself || frame->from != WN_FORWARDER_NONE)
+        u->forwarder = next_hop(u->tables, frame);
+    else if (is_ping && wn_ping_is_passive(frame->data, frame->len))
+        u->forwarder = wn_present_hop(u->dp, frame->dst_peer);
+    else
+        u->forwarder = wn_first_hop(u->dp, frame->dst_peer, frame->len, u->now_s);
+    if (is_ping && u->forwarder != WN_FORWARDER_NONE)
+        wn_ping_leaves(u->dp, frame, u->forwarder);
     return send_unit(u);
 }
 
@@ -345,15 +351,8 @@ static int send_frame(unit *u)
     }
     if (frame->n_targets)
         return send_to_targets(u);
-    if (frame->relay && wn_is_ping(frame->data))
-        return send_ping(u);
-    if (frame->relay) {
-        u->dst = u->tables->peers[frame->dst_peer].name;
-        u->forwarder = frame->src_peer == u->tables->ourself && frame->from == WN_FORWARDER_NONE
-                           ? wn_first_hop(u->dp, frame->dst_peer, frame->len, u->now_s)
-                           : next_hop(u->tables, frame);
-        return send_unit(u);
-    }
+    if (frame->relay)
+        return send_unicast(u);
     for (; u->batch->encap_hop < source->n_hops; u->batch->encap_hop++) {
         u->forwarder = u->tables->hops[source->hops + u->batch->encap_hop];
         if (u->forwarder == frame->from)

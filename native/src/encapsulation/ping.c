@@ -44,13 +44,6 @@ void wn_ping_captured(const wn_tables *tables, wn_frame *frame)
         frame->relay = 1;
 }
 
-uint16_t wn_ping_first_hop(wn_datapath *dp, const wn_frame *frame, uint32_t now_s)
-{
-    if (!wn_ping_is_passive(frame->data, frame->len))
-        return wn_first_hop(dp, frame->dst_peer, frame->len, now_s);
-    return wn_present_hop(dp, frame->dst_peer);
-}
-
 /* Both ends of a hop record it, since either may be an old router. The receiver's entry replaces the sender's. */
 static void record_hop(wn_frame *frame, const uint8_t *from, const uint8_t *to, int flags)
 {

@@ -17,8 +17,6 @@ static inline bool wn_is_ping(const uint8_t *frame)
 bool wn_ping_is_passive(const uint8_t *frame, uint32_t len);
 /* Address a captured ping to the peer that it names. */
 void wn_ping_captured(const wn_tables *tables, wn_frame *frame);
-/* Return the forwarder for a ping of ours. */
-uint16_t wn_ping_first_hop(wn_datapath *dp, const wn_frame *frame, uint32_t now_s);
 /* Record in a ping the hop by which it leaves, or by which it has come. */
 void wn_ping_leaves(const wn_datapath *dp, wn_frame *frame, uint16_t forwarder);
 void wn_ping_enters(const wn_datapath *dp, wn_frame *frame, const wn_dgram *dgram);
