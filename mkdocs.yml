@@ -120,6 +120,7 @@ nav:
           - protocol/paths.md
           - protocol/echoes.md
           - protocol/key-renewal.md
+          - protocol/streams.md
           - protocol/addresses.md
           - protocol/dns.md
           - protocol/cni.md

@@ -37,6 +37,7 @@ class Event(msgspec.Struct, frozen=True):
     by_esp: bool = False
     body: int = 0
     renewal: bytes = b""
+    by_stream: bool = False
 
 
 class Message(msgspec.Struct, frozen=True):
@@ -127,6 +128,7 @@ class Batch:
                     uid=event.uid,
                     by_esp=bool(event.by_esp),
                     body=event.body,
+                    by_stream=bool(event.by_stream),
                     renewal=bytes(event.renewal) if event.renewal[0] else b"",
                 )
             )

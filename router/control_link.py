@@ -15,12 +15,13 @@ from __future__ import annotations
 import logging
 import os
 import random
+import socket
 from collections import deque
 from collections.abc import Callable, Hashable
 from typing import Final
 
 import anyio
-from anyio.abc import SocketStream
+from anyio.abc import UNIXSocketStream
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import RemoteProtocolError
@@ -30,6 +31,7 @@ from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import (
     SCHEMA_VERSION,
     MessageReader,
+    OpenStream,
     OverlayMessage,
     RouterHello,
     RouterReport,
@@ -38,7 +40,7 @@ from weftnet.contract.ipc import (
     decode_for_router,
     encode,
 )
-from weftnet.contract.overlays import ECHO, HEARTBEAT_ACK
+from weftnet.contract.overlays import ECHO, HEARTBEAT_ACK, TCP
 
 #: Length from which events are merged and replies dropped.
 BACKLOG_MAX: Final = 256
@@ -52,6 +54,7 @@ RETRY_MAX_S: Final = 1.0
 _QUIET_ATTEMPTS: Final = 5
 #: Longest pause while nothing listens: neighbours change to new keys as soon as control is back.
 ABSENT_S: Final = 0.05
+_READ_LEN: Final = 65536
 
 
 class EventQueue:
@@ -97,8 +100,8 @@ def _subject(message: ToControl) -> Hashable:
     """Return the subject whose state an event gives; None for a reply."""
     if isinstance(message, RouterReport):
         return None
-    if isinstance(message, OverlayMessage) and message.overlay == ECHO:
-        return ECHO, message.peer, message.conn
+    if isinstance(message, OverlayMessage) and message.overlay in (ECHO, TCP):
+        return message.overlay, message.peer, message.conn
     if isinstance(message, OverlayMessage) and message.kind != HEARTBEAT_ACK:
         return None
     peer, conn = getattr(message, "peer", b""), getattr(message, "conn", 0)
@@ -119,6 +122,8 @@ class ControlLink:
         self.instance = random.getrandbits(63) if instance is None else instance
         #: A connection to control has ended.
         self.lost = Signal[[]]()
+        #: The sockets that have arrived ahead of the end of their messages, by inode.
+        self._sockets: dict[int, socket.socket] = {}
         self._events = EventQueue()
         self._pending = Trigger()
         self._connected = False
@@ -136,6 +141,10 @@ class ControlLink:
         if not self._events.put(message):
             log.debug("message for control dropped", extra=kv(reason="backlog full"))
         self._pending.set()
+
+    def take_socket(self, message: OpenStream) -> socket.socket | None:
+        """Return the socket that came with a message; None if the kernel has withheld it."""
+        return self._sockets.pop(message.inode, None)
 
     async def run(self) -> None:
         """Stay connected until cancelled, with longer pauses while control sends nothing valid."""
@@ -160,23 +169,31 @@ class ControlLink:
         finally:
             self._connected = False
 
-    async def _connection(self, stream: SocketStream) -> bool:
+    async def _connection(self, stream: UNIXSocketStream) -> bool:
         """Serve one connection until it ends; return True if control sent a valid message."""
         self._received = False
         async with stream:
             await self._serve(stream)
         self._connected = False
+        while self._sockets:
+            self._sockets.popitem()[1].close()
         self.lost.emit()
         log.warning("control link lost; forwarding continues", extra=kv(addr=self._path))
         return self._received
 
-    async def _serve(self, stream: SocketStream) -> None:
+    async def _serve(self, stream: UNIXSocketStream) -> None:
         """Exchange messages until the connection breaks or an invalid message arrives."""
         self._events.clear()  # its events were meant for the previous connection
         self._connected = True
         try:
             hello = RouterHello(
-                SCHEMA_VERSION, os.getpid(), self.instance, paths=True, floods=True, verdicts=True
+                SCHEMA_VERSION,
+                os.getpid(),
+                self.instance,
+                paths=True,
+                floods=True,
+                verdicts=True,
+                streams=True,
             )
             await stream.send(encode(hello))
             async with anyio.create_task_group() as tasks:
@@ -188,18 +205,21 @@ class ControlLink:
         except* RemoteProtocolError as group:
             log.error("control link closed", extra=kv(err=str(group.exceptions[0])))
 
-    async def _read(self, stream: SocketStream) -> None:
+    async def _read(self, stream: UNIXSocketStream) -> None:
         reader = MessageReader()
         while True:
             try:
-                data = await stream.receive()
+                data, descriptors = await stream.receive_fds(_READ_LEN, 1)
             except anyio.EndOfStream:
                 return
+            for fd in descriptors:
+                os.set_inheritable(fd, False)
+                self._sockets[os.fstat(fd).st_ino] = socket.socket(fileno=fd)
             for body in reader.feed(data):
                 self._handle(decode_for_router(body))
                 self._received = True
 
-    async def _write(self, stream: SocketStream) -> None:
+    async def _write(self, stream: UNIXSocketStream) -> None:
         while True:
             while data := b"".join(map(encode, iter(self._events.take, None))):
                 await stream.send(data)

@@ -36,6 +36,7 @@ from weftnet.contract.ipc import (
     FloodUpdate,
     NeedSnapshot,
     OpenPath,
+    OpenStream,
     OverlayMessage,
     PathMtuChanged,
     PathRefused,
@@ -292,6 +293,7 @@ class Router:
         running, successor = self._running, self._successor
         if running is not None and successor is not None and self._hands_over(running):
             self._connections.liveness.announce_pause()
+            self._connections.streams.close()
             data = handover_data(
                 self._link.instance,
                 self._datapath,
@@ -311,6 +313,9 @@ class Router:
             self._connections.control(message)
         elif isinstance(message, OpenPath):
             self._paths.open(message)
+        elif isinstance(message, OpenStream):
+            if (sock := self._link.take_socket(message)) is not None:
+                self._connections.streams.open(message.peer, message.conn, sock, time.monotonic())
         elif isinstance(message, PathRefused):
             self._paths.refuse(message)
         elif isinstance(message, PathVerdicts):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import time
+from typing import Final
 
 from weftnet.base.log import kv
 from weftnet.native import lib
@@ -13,6 +15,9 @@ from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath
 from weftnet.router.peer_table import PeerTable
+
+#: A send error is logged again after this long without it. A firewall may refuse UDP for good.
+_ERROR_OVER_S: Final = 300.0
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +36,8 @@ class DatapathEvents:
         self._static_links = static_links
         self._connections = connections
         self._paths = paths
+        #: The time of the last send error, by forwarder and errno.
+        self._failed_at: dict[tuple[int, int], float] = {}
 
     def handle(self, batch: Batch) -> None:
         """Handle the events of a batch."""
@@ -48,7 +55,7 @@ class DatapathEvents:
             if event.kind == lib.WN_EVENT_SPECIAL:
                 self._special(event)
             elif event.kind == lib.WN_EVENT_SEND_ERROR:
-                log.warning("send failed", extra=kv(addr=event.addr, err=event.err))
+                self._send_failed(event)
             elif event.kind == lib.WN_EVENT_SEGMENTS:
                 log.info(
                     "kernel refuses UDP segments; datagrams are sent one by one",
@@ -63,6 +70,12 @@ class DatapathEvents:
             self._paths.handle(event)
         else:
             fast.handle_heartbeat(event)
+
+    def _send_failed(self, event: Event) -> None:
+        key, now = (event.forwarder, event.err), time.monotonic()
+        if key not in self._failed_at or now > self._failed_at[key] + _ERROR_OVER_S:
+            log.warning("send failed", extra=kv(addr=event.addr, err=event.err))
+        self._failed_at[key] = now
 
     def _special(self, event: Event) -> None:
         name = self._table.neighbour_of_forwarder(event.forwarder)

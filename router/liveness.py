@@ -73,6 +73,11 @@ class Liveness:
             lib.wn_link_watch(self._datapath.c, forwarder, _OVERLAYS[overlay], uid)
             lib.wn_link_set_transit(self._datapath.c, forwarder, forwarder in self._transit)
 
+    def hold(self, forwarder: int, hold_s: float) -> None:
+        """Give a connection up until its first response after ``hold_s``, whatever its history."""
+        lib.wn_link_hold(self._datapath.c, forwarder, round(hold_s * 1000))
+        self.changed.emit(forwarder)
+
     def set_transit(self, forwarders: Set[int]) -> None:
         """Name the forwarders that are probed also while they have no frames."""
         for each in forwarders ^ self._transit:

@@ -11,7 +11,7 @@ import msgspec
 from weftnet.base.ip import join_host_port
 from weftnet.contract.counters import Counter
 from weftnet.contract.ipc import ForwarderReport, MacReport, Peer
-from weftnet.contract.overlays import FAST, LinkState
+from weftnet.contract.overlays import FAST, TCP, LinkState
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, ForwarderStats
 from weftnet.native.fast import FastCounts
@@ -164,6 +164,7 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
     return msgspec.structs.replace(
         report,
         conn=sleeve.conn,
+        overlay=TCP if forwarder.on_stream else report.overlay,
         state=forwarder.state.value,
         pmtu_bytes=forwarder.path.kernel_bytes,
         rtt_us=round(forwarder.rtt_s * 1e6),

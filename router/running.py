@@ -20,6 +20,7 @@ from weftnet.capture.bridge import BridgeLayout
 from weftnet.capture.device import FramePort
 from weftnet.contract.ipc import BridgeRepaired, RouterReady, ToControl
 from weftnet.native.datapath import Datapath
+from weftnet.native.streams import StreamTable
 from weftnet.options.node import NO_THREADS, RouterOptions
 from weftnet.router.bridge_repair import BridgeRepair
 from weftnet.router.datapath_events import DatapathEvents
@@ -75,7 +76,10 @@ class Running:
             for family, receiver in udp.receivers.items()
         }
         self._sources: list[CaptureSource | DatagramSource | UpcallSource] = [capture]
-        self._sources += datagrams.values()
+        streams = DatagramSource(
+            datapath, StreamTable(datapath), build_ingress(*parts), self._sockets.failed
+        )
+        self._sources += (*datagrams.values(), streams)
         if isinstance(fast, FastPath):
             maps, fd = fast.kernel.maps, fast.kernel.upcall_fd
             heartbeat = partial(events.handle_vxlan_heartbeat, fast)
@@ -84,7 +88,9 @@ class Running:
         self._workers = (
             None  # only the pipeline can log each frame
             if settings.loops == NO_THREADS or packets is not None
-            else Workers(datapath, port_ref, udp, capture, datagrams, self._reader, settings.loops)
+            else Workers(
+                datapath, port_ref, udp, capture, datagrams, self._reader, settings.loops, streams
+            )
         )
 
     @property

@@ -125,10 +125,11 @@ enum {
     WN_EVENT_VXLAN_HEARTBEAT = 5
 };
 typedef struct wn_event {
-    uint8_t kind;     /* WN_EVENT_ */
-    uint8_t special;  /* WN_SPECIAL_ of a special frame */
-    uint8_t all_zero; /* fragmentation test: all its bytes are zero */
-    uint8_t by_esp;   /* heartbeat over VXLAN: it came by ESP, so it is authentic */
+    uint8_t kind;      /* WN_EVENT_ */
+    uint8_t special;   /* WN_SPECIAL_ of a special frame */
+    uint8_t all_zero;  /* fragmentation test: all its bytes are zero */
+    uint8_t by_esp;    /* heartbeat over VXLAN: it came by ESP, so it is authentic */
+    uint8_t by_stream; /* special frame: it came over TCP, and has no address */
     uint16_t forwarder;
     uint16_t port;       /* source port of the datagram, host order */
     wn_addr addr;        /* its source address */
@@ -253,10 +254,28 @@ int wn_workers_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, c
 int wn_workers_ingress(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, const wn_sockets *sockets,
                        int family, uint32_t now_s, uint32_t most);
 
+/* ---- streams: a neighbour's datagrams over TCP; see io/stream.c ------------------------------------------------ */
+/* Return a descriptor that is readable when wn_streams_recv has work; -1 and errno. The datapath closes it. */
+int wn_streams_fd(wn_datapath *dp);
+/* Write to this eventfd when a stream ends. -1: to none. */
+void wn_streams_watch(wn_datapath *dp, int fd);
+/* Receive the datagrams of some streams, and continue their partly written messages. Returns the datagrams' number. */
+int wn_streams_recv(wn_datapath *dp, wn_batch *batch);
+/* Make a connected socket the stream of a neighbour, in place of any other. The datapath closes it, also on failure. */
+int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd);
+/* A new stream RECEIVES; one that SENDS also takes the place of UDP. wn_forwarder_set without an address makes it
+ * UNUSED, since nothing may pass while a key changes. */
+enum { WN_STREAM_UNUSED = 0, WN_STREAM_RECEIVES = 1, WN_STREAM_SENDS = 2 };
+void wn_stream_use(wn_datapath *dp, uint16_t forwarder, uint8_t use);
+/* Return the errno with which a stream has ended; 0: it is open; ENOTCONN: the neighbour has none. */
+int wn_stream_error(wn_datapath *dp, uint16_t forwarder);
+void wn_stream_close(wn_datapath *dp, uint16_t forwarder);
+
 /* ---- the workers, which make these two calls whenever there is something to read ------------------------------- */
 typedef struct wn_workers wn_workers;
-/* The sources: the socket of a family has that family's number, and the bridge port follows. */
-enum { WN_WORKERS_PORT = 2, WN_WORKERS_SOURCES = 3 };
+/* The sources: the socket of a family has that family's number, and bridge port and streams follow.
+ * wn_workers_ingress takes WN_WORKERS_STREAMS in place of a family. */
+enum { WN_WORKERS_PORT = 2, WN_WORKERS_STREAMS = 3, WN_WORKERS_SOURCES = 4 };
 /* One thread for both directions, one for each, or one until it is busy. */
 enum { WN_THREADS_AUTO = 0, WN_THREADS_ONE = 1, WN_THREADS_TWO = 2 };
 typedef struct wn_workers_settings {

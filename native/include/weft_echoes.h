@@ -27,6 +27,8 @@ int wn_link_unwatch(wn_datapath *dp, uint16_t forwarder, int overlay);
 int wn_link_set_transit(wn_datapath *dp, uint16_t forwarder, int is_transit);
 /* Probe both links of a forwarder at the next tick, with the shorter time-out. Any thread may call this. */
 int wn_link_suspect(wn_datapath *dp, uint16_t forwarder);
+/* Hold a forwarder's sleeve down for this long, in place of any other hold-down, and then until a response. */
+int wn_link_hold(wn_datapath *dp, uint16_t forwarder, uint32_t hold_ms);
 typedef struct wn_link_status {
     uint32_t state;    /* WN_LINK_ */
     uint32_t silences; /* how often the link was given up */

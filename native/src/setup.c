@@ -5,6 +5,7 @@
  */
 #include <stdlib.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #include "crypto/session.h"
 #include "fast_path/fast.h"
@@ -79,6 +80,7 @@ wn_datapath *wn_datapath_new(void)
         return NULL;
     }
     dp->moves.fd = dp->wanted.fd = dp->floods.fd = -1;
+    dp->streams.epoll = dp->streams.ended_fd = -1;
     pthread_rwlock_init(&dp->lock, NULL);
     wn_gate_init(&dp->gate);
     pthread_mutex_init(&dp->fdb_lock, NULL);
@@ -100,6 +102,10 @@ void wn_datapath_free(wn_datapath *dp)
     wn_fdb_free(dp->fdb);
     for (uint32_t i = 0; i < WN_FORWARDERS_MAX; i++)
         free_keys(&dp->forwarders[i]);
+    for (uint32_t i = 0; i < WN_NEIGHBOURS_MAX; i++)
+        wn_stream_free(&dp->forwarders[i]);
+    if (dp->streams.epoll >= 0)
+        close(dp->streams.epoll);
     free(dp->forwarders);
     free(dp->floods.receivers);
     wn_peer_sockets_close(&dp->peer_sockets);
@@ -175,6 +181,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
     wn_forwarder *f = &dp->forwarders[forwarder];
     if (!f->in_use || f->peer != peer) {
         free_keys(f);
+        wn_stream_free(f);
         memset(f, 0, sizeof *f);
         wn_forwarder_size(f, WN_MTU_INITIAL, WN_OVERHEAD_PLAIN);
     }
@@ -183,6 +190,8 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
         __atomic_store_n(&f->own_pair, 0, __ATOMIC_RELAXED);
     }
     dp->floods.epochs[peer % WN_PEERS_MAX]++;
+    if (!wn_addr_is_set(addr))
+        f->stream_use = WN_STREAM_UNUSED;
     f->in_use = 1;
     f->peer = peer;
     memcpy(f->name, name, WN_NAME_LEN);
@@ -248,6 +257,7 @@ int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder)
     if (dp->forwarders[forwarder].session)
         wn_scratch_wipe_all(dp);
     free_keys(&dp->forwarders[forwarder]);
+    wn_stream_free(&dp->forwarders[forwarder]);
     memset(&dp->forwarders[forwarder], 0, sizeof dp->forwarders[forwarder]);
     pthread_rwlock_unlock(&dp->lock);
     return WN_OK;

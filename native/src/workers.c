@@ -96,7 +96,8 @@ int wn_workers_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, c
 int wn_workers_ingress(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, const wn_sockets *sockets,
                        int family, uint32_t now_s, uint32_t most)
 {
-    int got = wn_udp_recv(dp, batch, sockets->frag[family], most);
+    int got =
+        family == WN_WORKERS_STREAMS ? wn_streams_recv(dp, batch) : wn_udp_recv(dp, batch, sockets->frag[family], most);
     if (got <= 0)
         return got;
     wn_open(dp, batch);
@@ -265,6 +266,8 @@ wn_workers *wn_workers_start(wn_datapath *dp, const wn_workers_settings *setting
     for (int family = 0; family < WN_FAMILIES; family++)
         workers->sources[family] = (source){.fd = settings->sockets.frag[family],
                                             .worker = settings->threads == WN_THREADS_TWO ? first + 1 : first};
+    workers->sources[WN_WORKERS_STREAMS] =
+        (source){.fd = wn_streams_fd(dp), .worker = workers->sources[WN_IPV4].worker};
     first[0].epoll = first[1].epoll = -1;
     workers->stop_fd = eventfd(0, EFD_CLOEXEC);
     workers->results_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);

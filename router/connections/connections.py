@@ -59,6 +59,7 @@ from weftnet.router.connections.forwarder import (
 )
 from weftnet.router.connections.keys import ForwarderKeys, HandedKeys
 from weftnet.router.connections.path_mtu import overhead
+from weftnet.router.connections.streams import LINGER_S, Streams
 from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import Neighbour, PeerTable
 from weftnet.router.pipeline.stages import Box, DatagramSocket
@@ -133,6 +134,7 @@ class SleeveConnections:
         self.liveness = Liveness(datapath, udp, box)
         self.liveness.changed.connect(self._liveness_changed)
         self._routes: object = None
+        self.streams = Streams(datapath, table, self, emit)
 
     def subscribe(self, on_change: Callable[[bytes], None]) -> None:
         """Call ``on_change`` with a neighbour whose state, address, MTU or keys change."""
@@ -149,7 +151,8 @@ class SleeveConnections:
     @property
     def beginning(self) -> bool:
         """True while a neighbour has not acknowledged a heartbeat yet."""
-        states = {sleeve.forwarder.state for sleeve in self._connections.values()}
+        forwarders = (sleeve.forwarder for sleeve in self._connections.values())
+        states = {each.state for each in forwarders if not each.standby}
         return bool(states & {State.WAITING, State.PENDING})
 
     # --- from control ----------------------------------------------------------------------------
@@ -182,6 +185,7 @@ class SleeveConnections:
                 sleeve = self._begin(name, neighbour, now)
             elif whole:
                 self._repeat_state(name, sleeve, neighbour.connection)
+            sleeve.forwarder.standby = neighbour.connection.standby
             renewal = None if sleeve.keys is None else sleeve.keys.renewal
             # not only at the beginning: an older router hands a connection over without this field
             if renewal is not None and neighbour.connection.renews_keys and not renewal.agreed:
@@ -193,6 +197,7 @@ class SleeveConnections:
             if neighbour.connection.heard_us and sleeve.forwarder.state is State.PENDING:
                 sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
                 self._run_actions(name, sleeve, now)
+        self.streams.update(now, whole=whole)
         self._choose_transit()
 
     def take_over(self, keys: Mapping[bytes, HandedKeys]) -> None:
@@ -223,6 +228,7 @@ class SleeveConnections:
             self.liveness.reset(sleeve.index, FAST)
             self._liveness_changed(sleeve.index)
         now = time.monotonic()
+        self.streams.control(message.peer, message.kind, now)
         sleeve.forwarder.control(message.kind, message.data, now)
         self._run_actions(message.peer, sleeve, now)
 
@@ -241,7 +247,7 @@ class SleeveConnections:
 
     def _set_mtu(self, name: bytes, sleeve: SleeveConnection) -> None:
         path = sleeve.forwarder.path
-        mtu = min(path.mtu, sleeve.bridge_mtu or path.mtu)
+        mtu = min(sleeve.forwarder.mtu, sleeve.bridge_mtu or sleeve.forwarder.mtu)
         # the neighbour would reassemble the underlay's fragments, and its bridge drop the packet
         stack_frag = sleeve.forwarder.stack_frag and not sleeve.bridge_mtu
         self._datapath.set_mtu(sleeve.index, mtu, sleeve.cipher.overhead, stack_frag=stack_frag)
@@ -316,7 +322,7 @@ class SleeveConnections:
 
     def _heartbeat(self, name: bytes, sleeve: SleeveConnection, event: Event, now: float) -> None:
         neighbour = self._table.neighbour(name)
-        if event.uid == sleeve.forwarder.uid and neighbour is not None:
+        if event.uid == sleeve.forwarder.uid and neighbour is not None and not event.by_stream:
             sleeve.untrusted = "" if neighbour.connection.trusts(event.addr) else event.addr
             has_moved = event.addr != sleeve.forwarder.addr
             if has_moved and self._table.is_recursive(event.addr, sleeve.source):
@@ -328,6 +334,8 @@ class SleeveConnections:
                 return
         if not sleeve.forwarder.heartbeat(event.uid, event.addr, event.port, now):
             self._datapath.count(_STRAY, 1)
+        elif not event.by_stream:
+            self.streams.udp_heartbeat(name, now)
 
     def check_own_addresses(self) -> None:
         """Send from another address while the host lacks a connection's own, and announce that."""
@@ -365,6 +373,34 @@ class SleeveConnections:
             sleeve.forwarder.reprobe(now, test=test)
             self._run_actions(name, sleeve, now)
 
+    # --- for streams -----------------------------------------------------------------------------
+
+    def use_stream(self, name: bytes, now: float, *, on: bool) -> None:
+        """Follow a change between a neighbour's stream and UDP."""
+        sleeve = self._connections[name]
+        sleeve.forwarder.use_stream(now, on=on)
+        if on and self._table.applied.connections[name].heard_us:
+            sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
+        self._run_actions(name, sleeve, now)
+        if on and sleeve.reported.is_given_up:
+            self.liveness.hold(sleeve.index, 0)  # the hold-down was UDP's
+        elif not on:
+            self.liveness.suspect(sleeve.index)
+
+    def withdraw(self, name: bytes) -> None:
+        """Have routes avoid a connection, whose stream is about to close."""
+        self.liveness.hold(self._connections[name].index, 2 * LINGER_S)
+
+    def probe_udp(self, name: bytes, now: float) -> None:
+        """Send a heartbeat over UDP, if the neighbour's address is known."""
+        sleeve = self._connections[name]
+        heartbeat = _ETH_ZEROS + sleeve.forwarder.uid.to_bytes(8, "big")
+        self._send(name, sleeve, heartbeat, now, df=True, by_udp=True)
+
+    def responds(self, name: bytes) -> bool:
+        """Return whether datagrams pass to a neighbour and back."""
+        return self._connections[name].reported in (LinkState.ALIVE, LinkState.HELD)
+
     # --- liveness --------------------------------------------------------------------------------
 
     def _watch(self, sleeve: SleeveConnection) -> None:
@@ -390,7 +426,7 @@ class SleeveConnections:
         if state is not before:
             sleeve.reported = state
             self._emit(OverlayMessage(name, sleeve.conn, state, overlay=ECHO))
-        if state.is_given_up and not before.is_given_up:
+        if state is LinkState.SILENT and not before.is_given_up:
             log.warning("neighbour is silent", extra=kv(peer=PeerName(name)))
             sleeve.forwarder.announce()  # a NAT may have given us another port
             self._run_actions(name, sleeve, time.monotonic())
@@ -405,6 +441,7 @@ class SleeveConnections:
         async with anyio.create_task_group() as tasks:
             follow = self.check_own_addresses
             tasks.start_soon(watch_route_events, ADDRESS_GROUP, follow, SLOW_HEARTBEAT_S)
+            tasks.start_soon(self.streams.run)
             await self._timers.run()
 
     def _timeout(self, name: bytes, now: float) -> None:
@@ -481,13 +518,25 @@ class SleeveConnections:
                 self._emit(OverlayFailed(name, sleeve.conn, reason))
 
     def _send(
-        self, name: bytes, sleeve: SleeveConnection, frame: bytes, now: float, *, df: bool
+        self,
+        name: bytes,
+        sleeve: SleeveConnection,
+        frame: bytes,
+        now: float,
+        *,
+        df: bool,
+        by_udp: bool = False,
     ) -> None:
         """Send one special frame. If the socket is full the frame is lost, and repeated in time."""
+        if not sleeve.forwarder.addr and (by_udp or not sleeve.forwarder.on_stream):
+            return
         header = self._table.name + name + len(frame).to_bytes(2, "big")
         batch = self._batch
         batch.reset()
         put_records(self._datapath, batch, sleeve.index, header + frame, df=df)
+        forwarder = sleeve.forwarder
+        if name in self.streams and (by_udp or not forwarder.on_stream):
+            batch.redirect(forwarder.addr, forwarder.port)
         self._box.seal(batch)
         self._udp.send(self._datapath, batch)
         if any(event.kind == lib.WN_EVENT_PATH_MTU for event in batch.events()):

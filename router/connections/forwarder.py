@@ -16,6 +16,9 @@ the neighbour has missed the acknowledgement, and it is repeated.
 Heartbeats decide whether the connection stays. Whether frames take it is decided much sooner by
 echoes (:mod:`weftnet.router.liveness`), unless the neighbour is an old router.
 
+While a TCP stream takes the place of UDP (:mod:`weftnet.router.connections.streams`), no address
+is needed, and nothing is tested.
+
 Callers pass in events with the time, run the actions (:meth:`Forwarder.take_actions`), and
 call :meth:`Forwarder.timeout` at the deadline.
 Source of truth: docs/protocol/sleeve.md#special-frames,
@@ -37,7 +40,7 @@ from weftnet.base.timers import last_tick
 from weftnet.contract.overlays import FRAGMENTS_ACK, HEARTBEAT_ACK, MTU_ACK
 from weftnet.native import lib
 from weftnet.options.common import DEFAULT_PORT
-from weftnet.router.connections.path_mtu import PathMtu, too_small
+from weftnet.router.connections.path_mtu import PACKET_MAX, PathMtu, too_small
 
 FAST_HEARTBEAT_S: Final = 0.5
 SLOW_HEARTBEAT_S: Final = scaled(10.0)
@@ -145,6 +148,9 @@ class Forwarder:
         self._fast_heartbeats = 0
         self.stack_frag = False
         self.path = PathMtu(overhead)
+        self.on_stream = False
+        #: UDP is known to be blocked: heartbeats are slow, and their absence is no failure.
+        self.standby = False
         self.heard_at: float | None = None
         self.state = State.PENDING if addr else State.WAITING
         self._own_port = own_port
@@ -175,8 +181,17 @@ class Forwarder:
         """Time at which :meth:`timeout` has something to do; None after a failure."""
         if self.state is State.FAILED:
             return None
-        others = (self._heartbeat_at, self._frag_test_at, self.path.deadline)
+        others = (
+            self._heartbeat_at,
+            self._frag_test_at,
+            None if self.on_stream else self.path.deadline,
+        )
         return min((at for at in others if at is not None), default=self._expires_at)
+
+    @property
+    def mtu(self) -> int:
+        """The overlay MTU in use; a stream takes the longest datagram."""
+        return PACKET_MAX - self.path.overhead if self.on_stream else self.path.mtu
 
     @property
     def rtt_s(self) -> float:
@@ -188,6 +203,8 @@ class Forwarder:
         heard_ago_s = None if self.heard_at is None else now - self.heard_at
         if self.state is State.FAILED:
             return "datagrams do not get through"
+        if self.on_stream:
+            return f"frames go over TCP: is UDP port {self.port or self._own_port} blocked?"
         if self.state is not State.ESTABLISHED:
             if now - self._began_at < ACK_WAIT_S:
                 return ""
@@ -213,14 +230,14 @@ class Forwarder:
     # --- from the neighbour's datagrams ----------------------------------------------------------
 
     def heartbeat(self, uid: int, addr: str, port: int, now: float) -> bool:
-        """Handle a heartbeat from ``addr``; return False if it belongs to another connection."""
+        """Handle a heartbeat from ``addr``, "" for the stream; return False if it is not ours."""
         if uid != self.uid or self.state is State.FAILED:
             return False
         fast = self.heard_at is not None and now - self.heard_at < 2 * FAST_HEARTBEAT_S
         self._fast_heartbeats = self._fast_heartbeats + 1 if fast else 0
         self.heard_at = now
         self._expires_at = now + TIMEOUT_S
-        if (addr, port) != (self.addr, self.port):
+        if addr and (addr, port) != (self.addr, self.port):
             self.addr, self.port = addr, port
             self._actions.append(SetAddress(addr, port))
             if self.state is State.WAITING:
@@ -253,7 +270,7 @@ class Forwarder:
         if self.state is State.FAILED:
             return
         if kind == HEARTBEAT_ACK:
-            if self.addr:  # without an address no heartbeat of ours was sent
+            if self.state is not State.WAITING:  # else no heartbeat of ours was sent
                 self._establish(now)
         elif kind == FRAGMENTS_ACK:
             if not self.stack_frag and self._frag_silent_since is not None:
@@ -270,7 +287,7 @@ class Forwarder:
 
     def handle_kernel_mtu(self, kernel_bytes: int, now: float) -> None:
         """Handle the kernel's path MTU, read on request or after a datagram was too long."""
-        if self.addr:
+        if self.addr and not self.on_stream:
             self._sync_path(self.path.handle_kernel_mtu(kernel_bytes, now), now)
 
     def announce(self) -> None:
@@ -280,12 +297,25 @@ class Forwarder:
 
     def reprobe(self, now: float, *, test: bool) -> None:
         """Read the kernel's path MTU now. With ``test``, also probe the MTU in use."""
-        if self.state is not State.ESTABLISHED:
+        if self.state is not State.ESTABLISHED or self.on_stream:
             return
         self._actions.append(ReadKernelMtu())
         if test:
             self.path.probe(now)
             self._sync_path(False, now)
+
+    def use_stream(self, now: float, *, on: bool) -> None:
+        """Note that datagrams take a stream from now on, or UDP again."""
+        self.on_stream, self.stack_frag = on, False
+        self._frag_test_at = self._frag_silent_since = None
+        self._set_mtu()
+        if on and self.state is State.WAITING:
+            self.state = State.PENDING
+        if on and self.state is not State.FAILED:
+            self._send_heartbeat(now)
+        elif self.state is State.ESTABLISHED and self.addr:
+            self._actions.append(ReadKernelMtu())
+            self._test_fragments(now)
 
     # --- time ------------------------------------------------------------------------------------
 
@@ -299,6 +329,8 @@ class Forwarder:
         """Send due heartbeats and tests, or fail after a minute of silence."""
         if self.state is State.FAILED:
             return
+        if self.standby:
+            self._expires_at = now + TIMEOUT_S
         if now >= self._expires_at:
             self.fail(f"no heartbeat for {TIMEOUT_S:.0f} s")
             return
@@ -306,7 +338,8 @@ class Forwarder:
             self._send_heartbeat(now)
         if self._frag_test_at is not None and now >= self._frag_test_at:
             self._test_fragments(now)
-        self._sync_path(self.path.timeout(now), now)
+        if not self.on_stream:
+            self._sync_path(self.path.timeout(now), now)
 
     # --- inside ----------------------------------------------------------------------------------
 
@@ -315,18 +348,22 @@ class Forwarder:
             self.state = State.ESTABLISHED
             self._actions.append(Established())
         self._heartbeat_at = self._next_slow_heartbeat(now)
+        if self.on_stream:
+            return
         self._test_fragments(now)
         # longer than most path MTUs, so that the kernel reports its path MTU
         self._actions.append(SendSpecial(lib.WN_PMTU_PROBE_LEN, df=True))
 
     def _send_heartbeat(self, now: float) -> None:
         self._send_heartbeat_frame()
-        if self.state is State.ESTABLISHED:
+        is_established = self.state is State.ESTABLISHED
+        if is_established or (self.standby and not self.on_stream):
             self._heartbeat_at = self._next_slow_heartbeat(now)
-            self._actions.append(ReadKernelMtu())
-            self.path.probe(now)
         else:
             self._heartbeat_at = now + FAST_HEARTBEAT_S
+        if is_established and self.addr and not self.on_stream:
+            self._actions.append(ReadKernelMtu())
+            self.path.probe(now)
 
     def _next_slow_heartbeat(self, now: float) -> float:
         return last_tick(now + SLOW_HEARTBEAT_S, TICK_S, self._tick_origin)
@@ -366,7 +403,7 @@ class Forwarder:
             self._probed = None
 
     def _set_mtu(self) -> None:
-        self._actions.append(SetMtu(self.path.mtu, self.stack_frag))
+        self._actions.append(SetMtu(self.mtu, self.stack_frag))
 
     def _may_ack(self, now: float) -> bool:
         second, count = self._acks

@@ -320,6 +320,8 @@ class FastPath:
             return why
         if not neighbour.connection.fast:
             return "one end does not offer the fast path"
+        if sleeve.forwarder.on_stream:
+            return "frames go over TCP"
         if sleeve.forwarder.state is not State.ESTABLISHED:
             return "the sleeve is not established"
         if sleeve.forwarder.port != self._port:

@@ -99,7 +99,7 @@ class CaptureSource:
 
 
 class DatagramSource:
-    """The source of one family's datagrams. ``on_error`` gets the errno pending on the socket."""
+    """The datagrams of one family, or of all streams. ``on_error`` gets the socket's errno."""
 
     def __init__(
         self,

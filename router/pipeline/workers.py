@@ -56,6 +56,7 @@ class Workers:
         datagrams: Mapping[Family, DatagramSource],
         reader: Reader,
         loops: str,
+        streams: DatagramSource | None = None,
     ) -> None:
         self._datapath = datapath
         self._port_ref = port_ref
@@ -68,6 +69,7 @@ class Workers:
         self._directions = (
             _Direction(lib.WN_WORKERS_PORT, capture),
             *(_Direction(FAMILIES[family], source) for family, source in datagrams.items()),
+            *([] if streams is None else [_Direction(lib.WN_WORKERS_STREAMS, streams)]),
         )
 
     def start(self) -> None:

@@ -192,6 +192,7 @@ def own() -> None:
     write("datagram", "short", FEATURES.name.octets + bytes(24))
     write("datagram", "records", FEATURES.name.octets + bytes(200))
     write("tcp", "box", TcpSealer(KEY, outbound=True).seal(b"message"))
+    write("stream_ticket", "two_pieces", b"\0\4Weft\0\x17Stream\1" + bytes(16))
     write("key_renewal", "request", b"\0\0\x41\6" + KEY + bytes(32))
     write("tcp", "short", b"123")
     write("floods", "ranges", bytes.fromhex("0a2000000a2000ff ef010203ffffffff"))

@@ -26,6 +26,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "ipam_peer": wire.ipam_peer,
     "ipam_state": wire.ipam_state,
     "iptables_table": packet_filters.iptables_table,
+    "stream_ticket": wire.stream_ticket,
     "key_renewal": wire.key_renewal,
     "listings": packet_filters.listings,
     "names": text.names,

@@ -46,6 +46,8 @@ from weftnet.mesh.endpoints import split_addr
 from weftnet.mesh.gossip.digests import HashedRecords
 from weftnet.mesh.gossip.peer_info import Message as InfoMessage
 from weftnet.mesh.gossip.peer_info import Record as InfoRecord
+from weftnet.mesh.stream_handshake import HEADER as STREAM_HEADER
+from weftnet.mesh.stream_handshake import TICKET_LEN, TicketReader
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import decode_update
@@ -408,3 +410,17 @@ def ping(data: bytes) -> None:
     if (reply := ping_frames.decode(data)) is not None and reply.hops:
         hops = Network(views.node()).path_of(views.THEM, reply.hops).hops
         assert hops[0].source == hops[-1].target == "host1"
+
+
+def stream_ticket(data: bytes) -> None:
+    """Check that a connection's first bytes are a ticket, or reach the mesh unchanged."""
+    source, reader, fed, passed = Source(data), TicketReader(), b"", b""
+    while source.left > 0 and not reader.ticket:
+        piece = source.block()
+        fed, passed = fed + piece, passed + reader.feed(piece)
+    if reader.ticket:
+        assert (fed, passed) == (STREAM_HEADER + reader.ticket, b"")
+    elif passed != fed:
+        assert not passed
+        assert len(fed) < len(STREAM_HEADER) + TICKET_LEN
+        assert STREAM_HEADER.startswith(fed[: len(STREAM_HEADER)])

@@ -365,6 +365,7 @@ def test_troubleshooting_connections_and_containers(hosts: list[Machine]) -> Non
     second.run("weft", "connect", first.address)
     shows(second, "weft status connections", "pending")
     connections.section("A connection stays pending").replay(run)
+    shows(second, "weft status connections", "established tcp")
     drop(first)
 
     first.run("weft", "expose", "-h", "gate")

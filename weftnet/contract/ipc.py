@@ -92,6 +92,8 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     connection begins, and control replaces it by random bytes after the first renewal.
 
     ``echoes``: the neighbour answers echo requests.
+    ``streams``: both ends offer frames over TCP. ``standby``: UDP is blocked, and frames reach the
+    neighbour by another connection's stream, so this one waits for UDP without a time-out.
     """
 
     peer: NameBytes
@@ -117,6 +119,8 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     cipher: str = "none"
     key: bytes = b""
     renews_keys: bool = False
+    streams: bool = False
+    standby: bool = False
 
     @property
     def family(self) -> Family:
@@ -262,6 +266,14 @@ class PathRefused(msgspec.Struct, frozen=True, tag="no path"):
     reason: str
 
 
+class OpenStream(msgspec.Struct, frozen=True, tag="stream"):
+    """A stream for a connection. Its socket comes along by SCM_RIGHTS, and has this ``inode``."""
+
+    peer: NameBytes
+    conn: int
+    inode: int
+
+
 class FloodSettings(msgspec.Struct, frozen=True, tag=False):
     """How a router limits floods; the fields are those of ``wn_flood_settings``."""
 
@@ -298,6 +310,7 @@ class RouterHello(msgspec.Struct, frozen=True, tag="hello"):
     """The router's first message. ``instance`` is a random number for each start of the process.
 
     ``paths``, ``floods``: the router's release knows direct paths, and :class:`FloodUpdate`.
+    ``streams``: it knows :class:`OpenStream`.
     """
 
     schema: int
@@ -307,6 +320,7 @@ class RouterHello(msgspec.Struct, frozen=True, tag="hello"):
     floods: bool = False
     #: The router knows :class:`PathVerdicts`.
     verdicts: bool = False
+    streams: bool = False
 
 
 class NeedSnapshot(msgspec.Struct, frozen=True, tag="snapshot?"):
@@ -448,7 +462,7 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     path MTU below the one that the kernel assumes. ``segments_refused`` is the error with which the
     kernel refuses UDP GSO (UDP_SEGMENT) on this path, "" if it accepts it. ``overlay`` is "fastdp"
     while the kernel forwards frames, whose counts are included; else ``not_fast`` says why the
-    kernel does not.
+    kernel does not. It is "tcp" while frames take a stream.
     """
 
     peer: NameBytes
@@ -557,6 +571,7 @@ ToRouter = (
     | OpenPath
     | PathRefused
     | PathVerdicts
+    | OpenStream
     | FloodUpdate
     | Drain
 )

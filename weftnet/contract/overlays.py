@@ -15,6 +15,20 @@ HEARTBEAT_ACK: Final = 1
 FRAGMENTS_ACK: Final = 2
 MTU_ACK: Final = 3
 
+#: The feature of routers that send the sleeve's datagrams over TCP as the last resort, and the
+#: sleeve's sub-tags for that (docs/protocol/streams.md#messages).
+STREAMS: Final = "WeftStream"
+STREAM_REQUEST: Final = 32
+STREAM_TICKET: Final = 33
+STREAM_LEAVE: Final = 34
+STREAM_RETIRE: Final = 35
+#: The overlay that reports name for a stream. Its messages are not sent to the neighbour: they give
+#: control the state of a connection's stream. A lost stream is replaced, a closed one is not.
+TCP: Final = "tcp"
+STREAM_OPEN: Final = 0
+STREAM_CLOSED: Final = 1
+STREAM_LOST: Final = 2
+
 #: Weave Net's fast datapath: frames in VXLAN datagrams, sent by the kernel.
 FAST: Final = "fastdp"
 #: Heartbeats arrive.

@@ -107,7 +107,7 @@ class WarningCode(StrEnum):
     UDP_BLOCKED = (
         "udp-blocked",
         _ERROR,
-        "The TCP connection to a peer works, but no UDP heartbeat gets through, and so no frame.",
+        "TCP to a peer works, but UDP does not. Frames take a relay or TCP, or else are lost.",
         "Open UDP ports 6783 and 6784 between the hosts, in both directions.",
     )
     LINK_SILENT = (

@@ -105,6 +105,8 @@ class MeshControl(Control):
             self.mesh.paths.other_ports_changed.connect(self._list_routers)
             self.mesh.paths.reported.connect(self._path_keeper.note)
             self.link.router_linked.connect(lambda _: self._path_keeper.router_linked())
+        if self.mesh.streams is not None:
+            self.mesh.streams.opened.connect(self.link.send_stream)
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
@@ -254,6 +256,8 @@ class MeshControl(Control):
         await cni.run(task_status=task_status)
 
     def _on_router(self, ready: bool) -> None:
+        if self.mesh.streams is not None:
+            self.mesh.streams.set_router(takes_streams=self.link.core.stream_session is not None)
         if ready:
             self.mesh.node.describe(mtu=self.bridge_mtu())
             self.mesh.node.end_drain()

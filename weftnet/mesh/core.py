@@ -294,6 +294,12 @@ class MeshCore:
         if (connection := self._connections.get(ident)) is not None:
             self._silent.set(connection, now, silent=silent, held=held)
 
+    def try_other_family(self, ident: int, now: float) -> None:
+        """Have a connection that has lost its datagrams give way to the other family, if any."""
+        if (connection := self._connections.get(ident)) is not None:
+            connection.silent_at = now
+            self._timers.set_by(ident, now)
+
     def overlay_failed(self, ident: int, reason: str, now: float) -> None:
         """Close a connection on which no overlay works."""
         if (connection := self._connections.get(ident)) is not None:
@@ -364,6 +370,12 @@ class MeshCore:
             self._close(connection, Closure(CloseReason.SOCKET_ERROR, reason), now)
         else:
             self._close(connection, connection.end_of_stream(), now)
+
+    def release(self, ident: int) -> None:
+        """Forget an inbound connection that has turned out to be a stream, before its handshake."""
+        self._connections.pop(ident, None)
+        self._unadmitted.pop(ident, None)
+        self._timers.cancel(ident)
 
     def _open(
         self, ident: int, addr: str, attempt: Attempt | None, now: float, source: str

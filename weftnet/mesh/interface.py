@@ -201,6 +201,11 @@ class Mesh:
         self._core.overlay_silent(conn, self.now(), silent=silent, held=held)
         self._flush()
 
+    def try_other_family(self, conn: int) -> None:
+        """Have a connection that has lost its datagrams give way to the other family, if any."""
+        self._core.try_other_family(conn, self.now())
+        self._flush()
+
     def overlay_failed(self, conn: int, reason: str) -> None:
         """Close a connection on which no overlay works."""
         self._core.overlay_failed(conn, reason, self.now())

@@ -19,7 +19,7 @@ import random
 import socket
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final
 
@@ -30,6 +30,7 @@ from anyio.abc import TaskGroup, TaskStatus
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
+from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
@@ -40,8 +41,9 @@ from weftnet.mesh.interface import Mesh
 from weftnet.mesh.listener import Gate, Listener, listen, new_socket
 from weftnet.mesh.lookup import resolve, resolve_all
 from weftnet.mesh.options import MeshOptions
+from weftnet.mesh.stream_handshake import TicketReader, present_ticket
 from weftnet.mesh.timers import RateLimits
-from weftnet.mesh.transport import READ_LEN, MeshSocket, error_text
+from weftnet.mesh.transport import READ_LEN, MeshSocket, error_text, set_options
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +84,8 @@ class MeshNode(Mesh):
         self._host = "" if host == "::" else host
         #: The families on which the node listens, once it runs.
         self.families: frozenset[Family] = frozenset()
+        #: An inbound connection has presented a ticket. The socket is closed after the call.
+        self.stream_arrived = Signal[[bytes, socket.socket]]()
         self._handler = handler
         self._gate: Gate | None = None
         #: Number of connections closed at once because their address had opened too many.
@@ -208,8 +212,28 @@ class MeshNode(Mesh):
             if self._gate is not None and not await self._gate.accept(host_of(addr)):
                 return
             refusal.pop_all()
-        link = MeshSocket(raw, self._read_buffer)
-        await self._serve(self._core.accepted(addr, self.now(), link.source), link)
+        await self._serve_accepted(raw, addr)
+
+    async def _serve_accepted(self, raw: socket.socket, addr: str) -> None:
+        """Serve a mesh connection, or pass on a stream. Until its ticket, the same limits apply."""
+        link, reader = MeshSocket(raw, self._read_buffer), TicketReader()
+        ident = self._core.accepted(addr, self.now(), link.source)
+        stream: socket.socket | None = None
+
+        def receive(data: bytes) -> None:
+            nonlocal stream
+            if data := reader.feed(data):
+                self._receive(ident, data)
+            elif reader.ticket:
+                with suppress(OSError):
+                    stream = held.enter_context(raw.dup())  # the event loop closes the original
+                self._core.release(ident)
+                link.close(b"")
+
+        with ExitStack() as held:
+            await self._serve(ident, link, receive)
+            if stream is not None:
+                self.stream_arrived.emit(reader.ticket, stream)
 
     async def _await_ack(self, ident: int, link: MeshSocket, before: int) -> None:
         """Notify the core once the other end's kernel acknowledges more than ``before`` bytes."""
@@ -259,13 +283,13 @@ class MeshNode(Mesh):
             return
         link = MeshSocket(raw, self._read_buffer)
         self._core.dialled(event.conn, event.addr, self.now(), link.source)
-        await self._serve(event.conn, link)
+        await self._serve(event.conn, link, partial(self._receive, event.conn))
 
-    async def _serve(self, ident: int, link: MeshSocket) -> None:
+    async def _serve(self, ident: int, link: MeshSocket, receive: Callable[[bytes], None]) -> None:
         """Read and write one connection until either end closes it."""
         self._links[ident] = link
         self._flush()
-        reason = await link.serve(partial(self._receive, ident), self._to_write.set)
+        reason = await link.serve(receive, self._to_write.set)
         self._links.pop(ident, None)
         self._core.closed(ident, self.now(), reason)
         self._flush()
@@ -296,6 +320,22 @@ class MeshNode(Mesh):
             self._core.timeout(self.now())
             self._flush()
             self._core.timeout_took(time.thread_time() - began, self.now())
+
+
+async def dial_stream(addr: str, source: str, ticket: bytes) -> socket.socket:
+    """Open a stream from ``source`` to the mesh port at ``addr`` (``IP:port``).
+
+    Raises:
+        OSError: the port cannot be reached in time, or the ticket is refused.
+    """
+    ip, port = split_addr(addr) or ("", 0)
+    with anyio.move_on_after(DIAL_TIMEOUT_S), ExitStack() as on_failure:
+        raw = on_failure.enter_context(await _connect(ip, port, source))
+        set_options(raw)
+        await present_ticket(raw, ticket)
+        on_failure.pop_all()
+        return raw
+    raise OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
 
 async def _connect(ip: str, port: int, local_host: str) -> socket.socket:

@@ -60,7 +60,7 @@ class MeshSocket(asyncio.BufferedProtocol):
         """
         self._on_data, self._on_writable = on_data, on_writable
         try:
-            _set_options(self._raw)
+            set_options(self._raw)
             with anyio.CancelScope(shield=True):  # the socket must have exactly one owner
                 await self._loop.connect_accepted_socket(lambda: self, self._raw)
         except OSError as err:
@@ -196,7 +196,8 @@ def _reason(err: OSError) -> str:
     return "" if err.errno in (errno.ECONNRESET, errno.EPIPE, errno.ENOTCONN) else error_text(err)
 
 
-def _set_options(raw: socket.socket) -> None:
+def set_options(raw: socket.socket) -> None:
+    """Have a socket send without delay, and end when the other host is dead."""
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_S[0])

@@ -227,6 +227,12 @@ class PeerOptions:
         "Always relay frames for peers that this node has no connection to. This also turns the "
         "thin mesh off.",
     )
+    no_tcp_fallback: bool = _identity(
+        "--no-tcp-fallback",
+        False,
+        "Never send or accept frames over TCP. A peer to which no UDP route exists is then "
+        "unreachable.",
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -192,5 +192,6 @@ void wn_batch_redirect(wn_batch *batch, const wn_addr *addr, uint16_t port, uint
             msg->from = (wn_addr){{0}};
         msg->to = wn_endpoint_of(wn_addr_family(addr), addr, port);
         msg->ttl = ttl;
+        msg->stream = 0;
     }
 }

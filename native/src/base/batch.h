@@ -103,11 +103,12 @@ typedef struct wn_msg {
     uint16_t forwarder;
     uint8_t df;
     uint8_t sealed;
-    bool special;   /* the router's own, such as a heartbeat */
-    uint8_t ttl;    /* 0: the socket's */
-    bool from_only; /* no other source may take the place of `from` */
-    uint32_t key;   /* generation of the session that it was packed for, 0: to be sent unencrypted */
-    wn_addr from;   /* none: the kernel chooses */
+    bool special;    /* the router's own, such as a heartbeat */
+    uint8_t ttl;     /* 0: the socket's */
+    bool from_only;  /* no other source may take the place of `from` */
+    uint32_t stream; /* number of the stream that it was packed for, 0: for UDP */
+    uint32_t key;    /* generation of the session that it was packed for, 0: to be sent unencrypted */
+    wn_addr from;    /* none: the kernel chooses */
     wn_endpoint to;
 } wn_msg;
 
@@ -126,7 +127,8 @@ typedef struct wn_dgram {
     uint32_t gso_size;
     wn_addr addr;
     uint16_t port;
-    bool by_esp; /* it has the mark that ESP sets: WN_FAST_BY_ESP */
+    bool by_esp;    /* it has the mark that ESP sets: WN_FAST_BY_ESP */
+    bool by_stream; /* it came on the stream of the neighbour that it names */
 } wn_dgram;
 
 typedef struct wn_session wn_session; /* crypto/crypto.h */

@@ -102,6 +102,14 @@ typedef struct wn_wanted {
     uint32_t after_s[WN_PEERS_MAX];    /* atomic; no report before this time */
 } wn_wanted;
 
+/* Datagrams over TCP; io/stream.c. */
+typedef struct wn_stream wn_stream;
+typedef struct wn_streams {
+    int epoll;    /* of all streams; -1: not made yet */
+    int ended_fd; /* under lock; see wn_streams_watch */
+    uint32_t last_number;
+} wn_streams;
+
 typedef struct wn_forwarder {
     uint16_t in_use;
     uint16_t peer;
@@ -126,6 +134,9 @@ typedef struct wn_forwarder {
     uint64_t rx_frames, rx_datagrams, rx_bytes;
     wn_path path;
     wn_liveness liveness;
+    wn_stream *stream; /* NULL: none */
+    uint32_t stream_number;
+    uint8_t stream_use; /* WN_STREAM_ */
 } wn_forwarder;
 
 struct wn_datapath {
@@ -143,6 +154,7 @@ struct wn_datapath {
     uint32_t port_mtu;                       /* atomic; the bridge's MTU, 0: no limit */
     wn_refusal joins_refused[WN_JOIN_KINDS]; /* kinds of super-frames, refused by the bridge port */
     wn_peer_sockets peer_sockets;
+    wn_streams streams;
     uint32_t special_epoch_s[2]; /* atomics: budgets of special frames per second, from strangers and neighbours */
     int32_t special_budget[2];
     uint64_t counters[WN_C__COUNT];
@@ -171,6 +183,7 @@ static inline void wn_address_msg(wn_msg *msg, const wn_forwarder *to)
     msg->to = wn_endpoint_of(wn_addr_is_set(&to->addr) ? wn_addr_family(&to->addr) : WN_IPV4, &to->addr, to->port);
     msg->from = to->from;
     msg->from_only = to->from_only;
+    msg->stream = to->stream_use == WN_STREAM_SENDS ? to->stream_number : 0;
 }
 
 static inline void wn_add64(uint64_t *to, uint64_t n) { __atomic_fetch_add(to, n, __ATOMIC_RELAXED); }

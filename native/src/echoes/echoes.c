@@ -310,6 +310,19 @@ int wn_link_watch(wn_datapath *dp, uint16_t forwarder, int overlay, uint64_t uid
     return WN_OK;
 }
 
+int wn_link_hold(wn_datapath *dp, uint16_t forwarder, uint32_t hold_ms)
+{
+    if (forwarder >= WN_NEIGHBOURS_MAX || !dp->forwarders[forwarder].liveness.links[WN_BY_SLEEVE].watched)
+        return WN_ERR_RANGE;
+    wn_link *link = &dp->forwarders[forwarder].liveness.links[WN_BY_SLEEVE];
+    link->detector = (wn_detector){.state = WN_LINK_HELD,
+                                   .silences = link->detector.silences,
+                                   .flaps = 1,
+                                   .held_until_ms = clock_us(dp) / 1000 + hold_ms};
+    __atomic_store_n(&link->given_up, true, __ATOMIC_RELAXED);
+    return WN_OK;
+}
+
 int wn_link_set_transit(wn_datapath *dp, uint16_t forwarder, int is_transit)
 {
     if (forwarder >= WN_FORWARDERS_MAX)

@@ -52,7 +52,7 @@ typedef struct decoder {
     uint64_t now_ms;
     uint16_t forwarder; /* the present datagram's */
     uint16_t sender;
-    bool proven; /* it is authentic, or from the sender's address */
+    bool proven; /* it is authentic, or from the sender's address or stream */
     uint32_t now_s;
     uint64_t frames, bytes, datagrams;
     response *responses;
@@ -116,6 +116,7 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
     }
     int all_zero = 0;
     wn_event event = {.kind = WN_EVENT_SPECIAL,
+                      .by_stream = dgram->by_stream,
                       .forwarder = d->forwarder,
                       .addr = dgram->addr,
                       .port = dgram->port,
@@ -291,7 +292,8 @@ static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, 
         count_drop(d, WN_C_DROP_PLAIN_ON_ENCRYPTED);
         return false;
     }
-    d->proven = from->session || wn_is_address_of(from, &dgram->addr);
+    d->proven = from->session || wn_is_address_of(from, &dgram->addr) ||
+                (dgram->by_stream && from->stream_use != WN_STREAM_UNUSED);
     return true;
 }
 

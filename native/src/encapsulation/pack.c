@@ -10,6 +10,9 @@
 #include "crypto/session.h"
 #include "stages.h"
 
+/* A stream takes datagrams of any length, but the first frame of one is delivered only when the last has arrived. */
+#define STREAM_AGGREGATE_BYTES 8192u
+
 bool wn_pack_room(const wn_batch *batch, uint32_t recs, uint32_t hdr_bytes)
 {
     return batch->n_recs + recs <= WN_RECS && batch->hdr_used + hdr_bytes <= WN_HDR_BYTES &&
@@ -96,10 +99,11 @@ static void finish_slot(wn_batch *batch, const wn_slot *slot, const wn_forwarder
     int32_t at = slot->first;
     uint32_t growth = to->session ? WN_SEAL_LEN : 0;
     uint32_t max_payload = to->max_payload - growth;
+    uint32_t aggregate = to->stream_use == WN_STREAM_SENDS ? STREAM_AGGREGATE_BYTES : max_payload;
     while (at >= 0) {
         uint32_t first_iov = batch->n_iovs;
         uint32_t frames = 0;
-        uint32_t len = put_datagram(batch, &at, max_payload, sender, &frames);
+        uint32_t len = put_datagram(batch, &at, aggregate, sender, &frames);
         uint32_t n_iov = batch->n_iovs - first_iov;
         if (!msg || !joins(msg, len, n_iov, max_payload, growth)) {
             msg = &batch->msgs[batch->n_msgs++];

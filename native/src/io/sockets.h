@@ -29,4 +29,9 @@ void wn_peer_sockets_close(wn_peer_sockets *sockets);
 /* Let the guard (wn_udp_guard) watch a socket. */
 void wn_peer_sockets_guard(const wn_peer_sockets *sockets, int fd);
 
+/* stream.c. Send a message that was packed for a stream; return WN_DROP_NONE, or the counter of its drop. */
+int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg);
+/* Close a forwarder's stream, if it has one; with the write lock. */
+void wn_stream_free(wn_forwarder *of);
+
 #endif

@@ -229,7 +229,7 @@ static uint32_t run_length(wn_datapath *dp, const wn_batch *batch, int fd, const
     const wn_msg *first = &batch->msgs[batch->next_msg];
     uint32_t n = 1;
     while (n < BURST && batch->next_msg + n < batch->n_msgs && !unsealed(&first[n]) && !goes_singly(dp, &first[n]) &&
-           wn_send_fd(dp, &first[n], sockets) == fd)
+           !first[n].stream && wn_send_fd(dp, &first[n], sockets) == fd)
         n++;
     return n;
 }
@@ -311,6 +311,15 @@ int wn_udp_send(wn_datapath *dp, wn_batch *batch, const wn_sockets *sockets)
         int err = 0;
         if (unsealed(first)) {
             wn_count(dp, WN_C_DROP_KEY_CHANGED, first->frames);
+            batch->next_msg++;
+            continue;
+        }
+        if (first->stream) {
+            const int drop = wn_stream_send(dp, batch, first);
+            if (drop == WN_DROP_NONE)
+                account(dp, first, 1);
+            else
+                wn_count(dp, drop, first->frames);
             batch->next_msg++;
             continue;
         }

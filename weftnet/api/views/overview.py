@@ -47,7 +47,11 @@ from weftnet.ui.overview import (
 )
 from weftnet.ui.page import Query
 
-_OVERLAYS: Final = {"fastdp": "the kernel (fastdp)", "sleeve": "the router (sleeve)"}
+_OVERLAYS: Final = {
+    "fastdp": "the kernel (fastdp)",
+    "sleeve": "the router (sleeve)",
+    "tcp": "the router, over TCP (tcp)",
+}
 _STATES: Final = {Route.RELAYED: State.RELAYED, Route.IDLE: State.IDLE}
 #: Most peers among which missing connections are sought, and most DNS names that a search lists.
 _GAPS_PEERS_MAX: Final = 64

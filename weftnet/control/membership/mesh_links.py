@@ -19,7 +19,7 @@ docs/protocol/sleeve.md#life-of-a-connection, docs/protocol/sleeve.md#choice-of-
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -44,6 +44,7 @@ from weftnet.contract.overlays import (
     FAST_SILENCE,
     HEARTBEAT_ACK,
     SLEEVE,
+    STREAMS,
     SUSPECT,
     WEAVE_NET_MTU,
     LinkState,
@@ -87,6 +88,8 @@ class Link:
     is_key_renewed: bool = False
     echoes: bool = False
     state: LinkState = LinkState.UNKNOWN
+    streams: bool = False
+    standby: bool = False
 
     @property
     def survives_router(self) -> bool:
@@ -117,6 +120,8 @@ class Link:
             key=self.key,
             renews_keys=self.renews_keys,
             echoes=self.echoes,
+            streams=self.streams,
+            standby=self.standby,
         )
 
 
@@ -201,6 +206,11 @@ class MeshLinks:
             if (hop := self._mesh.routes.gossip_hop(name)) is not None and hop in silent:
                 routed[name] = hop
 
+    def set_standby(self, conns: Container[int]) -> None:
+        """Name the connections that wait for UDP without a time-out."""
+        for link in self._links.values():
+            link.standby = link.conn in conns
+
     def handle_neighbour_message(
         self, event: events.OverlayControl | events.NeighbourSuspected
     ) -> OverlayMessage | None:
@@ -228,6 +238,7 @@ class MeshLinks:
         link = Link(event.conn, event.peer, event.nick, event.outbound, event.uid)
         link.echoes = ECHO in dict(event.features)
         link.source = event.source
+        link.streams = all(STREAMS in dict(end.features) for end in (event, self._mesh.options))
         link.bridge_loses = FEATURE not in dict(event.features)
         link.overlaps = OVERLAP in dict(event.features)
         if link.bridge_loses and FAST in event.offered:

@@ -44,7 +44,7 @@ from weftnet.contract.ipc import (
     PathWanted,
     Snapshot,
 )
-from weftnet.contract.overlays import ECHO, FAST
+from weftnet.contract.overlays import ECHO, FAST, STREAMS, TCP
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control import identity
 from weftnet.control.direct_paths import CHANNEL as PATHS
@@ -59,12 +59,14 @@ from weftnet.control.membership.mesh_warnings import (
     old_password,
     old_routers,
     other_prefixes,
+    over_tcp,
     unreached,
 )
 from weftnet.control.membership.own_addresses import OwnAddresses
 from weftnet.control.password import Password, check_password, take_password
 from weftnet.control.router_link.fast_path import FastPathCheck
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
+from weftnet.control.streams.service import StreamService
 from weftnet.crypto.ciphers import FEATURE, offer
 from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
 from weftnet.host.files import HostFiles
@@ -176,6 +178,7 @@ class MeshService:
         self._peers_known = False
         offered = {FEATURE: ciphers, KEY_RENEWAL: "true" if password.value else ""}
         offered[OVERLAP] = offered[UPDATES] = offered[ECHO] = "true"
+        offered[STREAMS] = "" if settings.no_tcp_fallback else "true"
         chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
         chosen["conn_limit"] = conn_limit
         if settings.no_direct_paths:  # a thin mesh would relay most frames
@@ -217,6 +220,11 @@ class MeshService:
         self._links = MeshLinks(
             self.node, ciphers, self._not_fast, clear=clear, paths=bool(self.paths)
         )
+        #: None if the node sends no frames over TCP.
+        self.streams = None if settings.no_tcp_fallback else StreamService(self.node)
+        if self.streams is not None:
+            self.streams.planner.to_router.connect(self.signals.overlay_message.emit)
+            self.streams.standby_changed.connect(self._set_standby)
         features: tuple[str, ...] = (IPV6, PATHS) if self.paths else (IPV6,)
         features += (DETOURS,)
         features += (THIN,) if options.may_be_thin else ()
@@ -243,6 +251,7 @@ class MeshService:
             found.append(NodeWarning(WarningCode.STATE_NOT_WRITABLE, trouble, "check the disk"))
         return [
             *found,
+            *(() if self.streams is None else over_tcp(self.node, self.streams.planner.streaming)),
             *self._silent.warnings(now),
             *unreached(self.node),
             *old_routers(self.node),
@@ -269,6 +278,8 @@ class MeshService:
             await self._own_addresses.update()
             tasks.start_soon(self._own_addresses.run)
             tasks.start_soon(self._publish_changes)
+            if self.streams is not None:
+                tasks.start_soon(self.streams.run)
             tasks.start_soon(self._forget_previous_control)
             self.node.restore_addresses(neighbours)
             self.node.add(peers)
@@ -380,9 +391,7 @@ class MeshService:
     # --- between mesh and router -----------------------------------------------------------------
 
     def _handle(self, event: events.Event) -> None:
-        self._silent.handle(event, self.node.now())
-        if self.paths is not None:
-            self.paths.handle_mesh_event(event)
+        self._notify_services(event)
         match event:
             case events.ConnectionAdded():
                 self._own_addresses.connected(event.source)
@@ -420,6 +429,12 @@ class MeshService:
                 self._duplicate_name_seen(event)
             case _:
                 self._handle_refusal(event)
+
+    def _notify_services(self, event: events.Event) -> None:
+        self._silent.handle(event, self.node.now())
+        for service in (self.paths, self.streams):
+            if service is not None:
+                service.handle_mesh_event(event)
 
     def _handle_refusal(self, event: events.Event) -> None:
         match event:
@@ -495,12 +510,20 @@ class MeshService:
             self._router_seen = True
             return
         event = message.event
+        if isinstance(event, OverlayMessage) and event.overlay == TCP:
+            if self.streams is not None:
+                self.streams.handle_stream_state(event)
+            return
         if self.paths is not None:
             self.paths.handle_router_event(event)
         if isinstance(event, PathWanted | PathAddress):
             return
         if self._links.handle_router_message(event):
             self._dirty.set()
+
+    def _set_standby(self, conns: frozenset[int]) -> None:
+        self._links.set_standby(conns)
+        self._dirty.set()
 
     async def _forget_previous_control(self) -> None:
         await anyio.sleep(PREVIOUS_CONTROL_S)

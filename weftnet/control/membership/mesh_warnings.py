@@ -7,7 +7,7 @@ one, so that many of them cannot hide the others.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, TypeVar
 
 import msgspec
@@ -16,6 +16,7 @@ from weftnet.base.ip import Family, split_host_port
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control.streams.planner import Link
 from weftnet.mesh import events
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
@@ -160,6 +161,26 @@ class SilentNeighbours:
                 f"datagrams do not get through to {len(silent) - _EACH_MAX} more neighbours",
                 "see 'weft status connections'",
             )
+
+
+def over_tcp(mesh: Mesh, links: Sequence[Link]) -> Iterator[NodeWarning]:
+    """Yield warnings about the neighbours whose frames take a stream, with the ports to open."""
+    links = [link for link in links if link.peer in mesh.peers.ourself.neighbours_established]
+    for link in links[:_EACH_MAX]:
+        host, port = split_host_port(link.addr)
+        yield NodeWarning(
+            WarningCode.UDP_BLOCKED,
+            f"datagrams do not get through to {mesh.peers.get(link.peer)} at {host}, "
+            "so frames go over TCP, which is slower",
+            f"open UDP port {port if link.outbound else mesh.options.port} between the hosts",
+            host,
+        )
+    if len(links) > _EACH_MAX:
+        yield NodeWarning(
+            WarningCode.UDP_BLOCKED,
+            f"frames go over TCP to {len(links) - _EACH_MAX} more neighbours",
+            "see 'weft status connections'",
+        )
 
 
 def unreached(mesh: Mesh) -> Iterator[NodeWarning]:

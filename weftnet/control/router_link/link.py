@@ -9,12 +9,14 @@ the responses (WRITE_QUEUE_LEN of them).
 from __future__ import annotations
 
 import logging
+import os
+import socket
 from collections.abc import Callable, Iterable
 from typing import Final
 
 import anyio
 import msgspec
-from anyio.abc import ByteStream, SocketListener, TaskStatus
+from anyio.abc import ByteStream, SocketListener, TaskStatus, UNIXSocketStream
 
 from weftnet.base.log import NICKNAMES, kv
 from weftnet.base.signals import Signal
@@ -27,12 +29,14 @@ from weftnet.contract.ipc import (
     Leaving,
     Listeners,
     OpenPath,
+    OpenStream,
     OverlayMessage,
     PathMtuChanged,
     PathRefused,
     PathVerdicts,
     RouterReport,
     Snapshot,
+    encode,
 )
 from weftnet.control.router_link.link_core import (
     Action,
@@ -62,6 +66,8 @@ class RouterUnavailableError(Exception):
 class _Connection(msgspec.Struct):
     scope: anyio.CancelScope
     outgoing: list[bytes] = msgspec.field(default_factory=list)
+    #: Sockets to pass on, by peer, each with the number of its connection.
+    streams: dict[bytes, tuple[int, socket.socket]] = {}
     wake: Trigger = msgspec.field(default_factory=Trigger)
 
 
@@ -142,6 +148,18 @@ class LinkServer:
         """Let a router that is leaving stop after this time."""
         self._run_actions(self._core.send_drain(Drain(wait_s)))
 
+    def send_stream(self, peer: bytes, conn: int, raw: socket.socket) -> None:
+        """Pass a copy of a stream's socket on, if a router takes it.
+
+        Raises:
+            OSError: the process has no free descriptor.
+        """
+        if (connection := self._connections.get(self._core.stream_session or 0)) is not None:
+            if peer in connection.streams:
+                connection.streams.pop(peer)[1].close()
+            connection.streams[peer] = conn, raw.dup()
+            connection.wake.set()
+
     async def request_report(self, macs_max: int = 10_000, timeout_s: float = 2.0) -> RouterReport:
         """Request the router's report, with at most ``macs_max`` MAC addresses.
 
@@ -172,7 +190,9 @@ class LinkServer:
                 await self._read_all(session, stream)
                 tasks.cancel_scope.cancel()
         finally:
-            self._connections.pop(session, None)
+            if (ended := self._connections.pop(session, None)) is not None:
+                for _, raw in ended.streams.values():
+                    raw.close()
             self._run_actions(self._core.closed(session))
 
     async def _write_all(self, session: int, stream: ByteStream, connection: _Connection) -> None:
@@ -182,6 +202,12 @@ class LinkServer:
                 data = b"".join(connection.outgoing)
                 connection.outgoing.clear()
                 await stream.send(data)
+                while connection.streams:
+                    assert isinstance(stream, UNIXSocketStream)
+                    peer, (conn, raw) = connection.streams.popitem()
+                    with raw:
+                        message = OpenStream(peer, conn, os.fstat(raw.fileno()).st_ino)
+                        await stream.send_fds(encode(message), [raw.fileno()])
                 if not connection.outgoing:
                     self._run_actions(self._core.resume(session))
         except anyio.BrokenResourceError:

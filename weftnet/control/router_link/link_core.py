@@ -186,6 +186,13 @@ class LinkCore:
         session = self._current()
         return session is not None and session.hello is not None and session.hello.floods
 
+    @property
+    def stream_session(self) -> int | None:
+        """The session of the router, if it forwards and takes streams."""
+        session = self._current()
+        takes = session and session.ready and session.hello and session.hello.streams
+        return self._router if takes else None
+
     def _current(self) -> _Session | None:
         return None if self._router is None else self._sessions[self._router]
 

@@ -20,6 +20,7 @@ from weftnet.base.names import NAME_LEN, PeerName
 CHANNEL: Final = "WeftPeers"
 RECORD_LEN_MAX: Final = 2048
 ADDRESSES_MAX: Final = 8
+STREAMS_MAX: Final = 16
 #: Most records in one message.
 RECORDS_MAX: Final = 256
 MESSAGE_LEN_MAX: Final = (RECORDS_MAX + 1) * RECORD_LEN_MAX
@@ -49,6 +50,8 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     lan: bool = False
     #: The peer repairs records by comparing digests.
     digests: bool = False
+    #: The neighbours with which it exchanges frames over TCP.
+    streams: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
 
     @property
     def ips(self) -> tuple[str, ...]:

@@ -273,6 +273,10 @@ class RouteTable:
         """Return the first hop for frames to ``destination``; None if no route leads there."""
         return self._frame_table().unicast.get(destination)
 
+    def frame_graph(self) -> Graph:
+        """Return the connections that frames may use."""
+        return self._frame_table().graph
+
     def frame_routes(self) -> dict[PeerName, PeerName]:
         """Return the first hop for frames by destination; our own entry is UNKNOWN_PEER."""
         return dict(self._frame_table().unicast)

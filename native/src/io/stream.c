@@ -1,0 +1,306 @@
+/* stream.c - sends and receives a neighbour's datagrams over TCP, each after a two-byte length.
+ *
+ * No call blocks, and little is queued: TCP inside the frames needs to see loss, and a stalled stream must delay no
+ * other neighbour. So a stream keeps one partly written message, and drops further frames meanwhile.
+ *
+ * All streams are in one epoll set, which is a source like a UDP socket. Its one reader also writes the rest of a
+ * message. A stream exists while the datapath's read lock is held.
+ *
+ * Ref: docs/protocol/streams.md.
+ */
+#define _GNU_SOURCE 1
+#include <errno.h>
+#include <netinet/tcp.h>
+#include <stdlib.h>
+#include <sys/epoll.h>
+#include <sys/eventfd.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "packets/bytes.h"
+#include "sockets.h"
+
+#define PREFIX_LEN 2u
+#define FRAMED_MAX (PREFIX_LEN + WN_FRAME_MAX)
+/* Special frames may queue behind a message, or a full stream would lose its probes and count as dead. So may a few
+ * short messages, since echo responses are packed like frames. */
+#define SPECIAL_BYTES 8192u
+#define SHORT_LEN 128u
+#define SHORTS_MAX 32u
+#define QUEUE_BYTES (WN_FRAME_MAX + WN_GSO_SEGMENTS * PREFIX_LEN + SPECIAL_BYTES)
+/* The kernel keeps as many unsent bytes as the stream has lately sent in DELAY_MS, within these limits. */
+#define DELAY_MS 20u
+#define RATE_MS 50u
+#define UNSENT_MIN (16u * 1024u)
+#define UNSENT_MAX (2048u * 1024u)
+#define STREAMS_PER_BATCH 8
+#define READ_BYTES (256u * 1024u)
+#define SHARE_BYTES (WN_ICMP_AT / STREAMS_PER_BATCH)
+
+_Static_assert(FRAMED_MAX + READ_BYTES <= SHARE_BYTES, "a read fits in a stream's share of the arena");
+
+struct wn_stream {
+    int fd;
+    int epoll;
+    uint16_t forwarder;
+    int err;              /* atomic; why the stream has ended, 0: it has not */
+    pthread_mutex_t lock; /* the fields for sending, down to `queue` */
+    bool awaits_room;
+    uint64_t rate_since_ms;
+    uint64_t rate_bytes;
+    uint32_t behind; /* messages that were added to a queue that was not empty */
+    uint32_t queued;
+    uint8_t queue[QUEUE_BYTES];
+    uint32_t partial_len; /* the beginning of the next datagram, with its prefix */
+    uint8_t partial[FRAMED_MAX];
+};
+
+static int error_of(const wn_stream *stream) { return __atomic_load_n(&stream->err, __ATOMIC_RELAXED); }
+
+static bool would_block(void) { return errno == EAGAIN || errno == EINTR; }
+
+static void end_stream(const wn_datapath *dp, wn_stream *stream, int err)
+{
+    int none = 0;
+    if (!__atomic_compare_exchange_n(&stream->err, &none, err, false, __ATOMIC_RELAXED, __ATOMIC_RELAXED))
+        return;
+    epoll_ctl(stream->epoll, EPOLL_CTL_DEL, stream->fd, NULL);
+    eventfd_write(dp->streams.ended_fd, 1);
+}
+
+/* ---- sending ---------------------------------------------------------------------------------- */
+
+/* No fixed limit suits all links: what a fast one needs for a burst is seconds of delay on a slow one. */
+static void limit_unsent(wn_stream *stream)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    const uint64_t now_ms = (uint64_t)now.tv_sec * 1000u + (uint64_t)now.tv_nsec / 1000000u;
+    if (now_ms - stream->rate_since_ms < RATE_MS)
+        return;
+    const uint64_t bytes = stream->rate_bytes * DELAY_MS / (now_ms - stream->rate_since_ms);
+    const int limit = (int)(bytes < UNSENT_MIN ? UNSENT_MIN : bytes > UNSENT_MAX ? UNSENT_MAX : bytes);
+    (void)setsockopt(stream->fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &limit, sizeof limit);
+    stream->rate_since_ms = now_ms;
+    stream->rate_bytes = 0;
+}
+
+/* Write as much of the queue as the kernel takes; with the stream's lock. */
+static void flush(const wn_datapath *dp, wn_stream *stream)
+{
+    if (stream->queued == 0)
+        return;
+    limit_unsent(stream);
+    const ssize_t sent = send(stream->fd, stream->queue, stream->queued, MSG_DONTWAIT | MSG_NOSIGNAL);
+    if (sent < 0 && !would_block()) {
+        end_stream(dp, stream, errno);
+        return;
+    }
+    if (sent > 0) {
+        stream->rate_bytes += (uint64_t)sent;
+        stream->queued -= (uint32_t)sent;
+        memmove(stream->queue, stream->queue + sent, stream->queued);
+    }
+    if (stream->awaits_room != (stream->queued > 0)) {
+        stream->awaits_room = stream->queued > 0;
+        struct epoll_event event = {.events = stream->awaits_room ? EPOLLIN | EPOLLOUT : EPOLLIN,
+                                    .data.u32 = stream->forwarder};
+        epoll_ctl(stream->epoll, EPOLL_CTL_MOD, stream->fd, &event);
+    }
+}
+
+/* Append the datagrams of a message to the queue, which has room for them. */
+static void enqueue(wn_stream *stream, const wn_batch *batch, const wn_msg *msg)
+{
+    const struct iovec *iov = batch->iovs + msg->iov;
+    uint8_t *to = stream->queue + stream->queued;
+    size_t off = 0;
+    for (size_t left = msg->len; left > 0;) {
+        size_t len = msg->datagrams > 1 && msg->gso_size < left ? msg->gso_size : left;
+        left -= len;
+        wn_put16(to, (uint16_t)len);
+        to += PREFIX_LEN;
+        while (len > 0) {
+            const size_t here = iov->iov_len - off < len ? iov->iov_len - off : len;
+            memcpy(to, (const uint8_t *)iov->iov_base + off, here);
+            to += here;
+            len -= here;
+            off += here;
+            if (off == iov->iov_len) {
+                iov++;
+                off = 0;
+            }
+        }
+    }
+    stream->queued = (uint32_t)(to - stream->queue);
+}
+
+int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
+{
+    int drop = WN_C_DROP_SEND_ERROR;
+    pthread_rwlock_rdlock(&dp->lock);
+    const wn_forwarder *to = &dp->forwarders[msg->forwarder];
+    wn_stream *stream = to->stream;
+    /* the forwarder may have become another neighbour's while the batch waited */
+    if (stream && to->stream_number == msg->stream && !error_of(stream)) {
+        pthread_mutex_lock(&stream->lock);
+        flush(dp, stream);
+        const bool fits = stream->queued + msg->len + msg->datagrams * PREFIX_LEN <= QUEUE_BYTES;
+        drop = WN_C_DROP_PEER_BUSY;
+        if (fits && (stream->queued == 0 || msg->special || (msg->len <= SHORT_LEN && stream->behind < SHORTS_MAX))) {
+            stream->behind = stream->queued ? stream->behind + 1 : 0;
+            enqueue(stream, batch, msg);
+            flush(dp, stream);
+            drop = WN_DROP_NONE;
+        }
+        pthread_mutex_unlock(&stream->lock);
+    }
+    pthread_rwlock_unlock(&dp->lock);
+    return drop;
+}
+
+/* ---- receiving -------------------------------------------------------------------------------- */
+
+/* Add up to `most` datagrams from these bytes to the batch, and keep an incomplete one at their end. Return the number
+ * of bytes taken; WN_ERR_RANGE at a datagram that is not the neighbour's. */
+static int split(const wn_forwarder *from, wn_batch *batch, uint8_t *data, uint32_t len, uint32_t most)
+{
+    wn_stream *stream = from->stream;
+    uint32_t at = 0;
+    stream->partial_len = 0;
+    for (; most > 0; most--) {
+        const uint32_t left = len - at;
+        if (left < PREFIX_LEN || left - PREFIX_LEN < wn_get16(data + at)) {
+            memcpy(stream->partial, data + at, left);
+            stream->partial_len = left;
+            return (int)len;
+        }
+        const wn_dgram dgram = {.data = data + at + PREFIX_LEN, .len = wn_get16(data + at), .by_stream = true};
+        if (dgram.len < WN_NAME_LEN || memcmp(dgram.data, from->name, WN_NAME_LEN) != 0)
+            return WN_ERR_RANGE;
+        batch->dgrams[batch->n_dgrams++] = dgram;
+        at += PREFIX_LEN + dgram.len;
+    }
+    return (int)at;
+}
+
+/* The bytes may hold more datagrams than the batch takes. So they are peeked at, and those that are not taken stay in
+ * the socket, which epoll then reports again. With MSG_TRUNC, TCP discards bytes without a second copy. */
+static void receive(const wn_datapath *dp, const wn_forwarder *from, wn_batch *batch, uint8_t *into, uint32_t most)
+{
+    wn_stream *stream = from->stream;
+    const uint32_t had = stream->partial_len;
+    const ssize_t got = recv(stream->fd, into + had, READ_BYTES, MSG_DONTWAIT | MSG_PEEK);
+    if (got <= 0) {
+        if (got == 0 || !would_block())
+            end_stream(dp, stream, got == 0 ? ECONNRESET : errno);
+        return;
+    }
+    memcpy(into, stream->partial, had);
+    const int taken = split(from, batch, into, had + (uint32_t)got, most) - (int)had;
+    if (taken <= 0 || recv(stream->fd, into + had, (size_t)taken, MSG_DONTWAIT | MSG_TRUNC) != taken)
+        end_stream(dp, stream, EPROTO);
+}
+
+int wn_streams_recv(wn_datapath *dp, wn_batch *batch)
+{
+    struct epoll_event ready[STREAMS_PER_BATCH];
+    wn_batch_reset(batch);
+    pthread_rwlock_rdlock(&dp->lock);
+    const int n = epoll_wait(dp->streams.epoll, ready, STREAMS_PER_BATCH, 0);
+    for (int i = 0; i < n; i++) {
+        const wn_forwarder *from = &dp->forwarders[ready[i].data.u32];
+        if (ready[i].events & EPOLLOUT) {
+            pthread_mutex_lock(&from->stream->lock);
+            flush(dp, from->stream);
+            pthread_mutex_unlock(&from->stream->lock);
+        }
+        if (ready[i].events != EPOLLOUT)
+            receive(dp, from, batch, batch->arena + (size_t)i * SHARE_BYTES, WN_DGRAMS / (uint32_t)n);
+    }
+    pthread_rwlock_unlock(&dp->lock);
+    return (int)batch->n_dgrams;
+}
+
+/* ---- opening and closing ---------------------------------------------------------------------- */
+
+int wn_streams_fd(wn_datapath *dp)
+{
+    if (dp->streams.epoll < 0)
+        dp->streams.epoll = epoll_create1(EPOLL_CLOEXEC);
+    return dp->streams.epoll;
+}
+
+void wn_streams_watch(wn_datapath *dp, int fd)
+{
+    pthread_rwlock_wrlock(&dp->lock);
+    dp->streams.ended_fd = fd;
+    pthread_rwlock_unlock(&dp->lock);
+}
+
+void wn_stream_free(wn_forwarder *of)
+{
+    if (!of->stream)
+        return;
+    /* closing alone would leave the socket in the set while control still has its descriptor */
+    epoll_ctl(of->stream->epoll, EPOLL_CTL_DEL, of->stream->fd, NULL);
+    close(of->stream->fd);
+    pthread_mutex_destroy(&of->stream->lock);
+    free(of->stream);
+    of->stream = NULL;
+    of->stream_use = WN_STREAM_UNUSED;
+}
+
+int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
+{
+    struct epoll_event readable = {.events = EPOLLIN, .data.u32 = forwarder};
+    wn_stream *stream = calloc(1, sizeof *stream);
+    int result = WN_OK;
+    pthread_rwlock_wrlock(&dp->lock);
+    if (forwarder >= WN_NEIGHBOURS_MAX || !dp->forwarders[forwarder].in_use) {
+        result = WN_ERR_RANGE;
+    } else if (!stream || epoll_ctl(wn_streams_fd(dp), EPOLL_CTL_ADD, fd, &readable) != 0) {
+        result = WN_ERR_SYSCALL;
+    } else {
+        wn_forwarder *of = &dp->forwarders[forwarder];
+        stream->fd = fd;
+        stream->epoll = dp->streams.epoll;
+        stream->forwarder = forwarder;
+        pthread_mutex_init(&stream->lock, NULL);
+        wn_stream_free(of);
+        of->stream = stream;
+        of->stream_use = WN_STREAM_RECEIVES;
+        of->stream_number = dp->streams.last_number = dp->streams.last_number % UINT32_MAX + 1;
+    }
+    pthread_rwlock_unlock(&dp->lock);
+    if (result != WN_OK) {
+        free(stream);
+        close(fd);
+    }
+    return result;
+}
+
+void wn_stream_use(wn_datapath *dp, uint16_t forwarder, uint8_t use)
+{
+    pthread_rwlock_wrlock(&dp->lock);
+    if (forwarder < WN_NEIGHBOURS_MAX && dp->forwarders[forwarder].stream)
+        dp->forwarders[forwarder].stream_use = use;
+    pthread_rwlock_unlock(&dp->lock);
+}
+
+void wn_stream_close(wn_datapath *dp, uint16_t forwarder)
+{
+    pthread_rwlock_wrlock(&dp->lock);
+    if (forwarder < WN_NEIGHBOURS_MAX)
+        wn_stream_free(&dp->forwarders[forwarder]);
+    pthread_rwlock_unlock(&dp->lock);
+}
+
+int wn_stream_error(wn_datapath *dp, uint16_t forwarder)
+{
+    pthread_rwlock_rdlock(&dp->lock);
+    const wn_stream *stream = forwarder < WN_NEIGHBOURS_MAX ? dp->forwarders[forwarder].stream : NULL;
+    const int err = stream ? error_of(stream) : ENOTCONN;
+    pthread_rwlock_unlock(&dp->lock);
+    return err;
+}

@@ -1,0 +1,1 @@
+"""Frames over TCP: which connections get a stream, and the sockets for the router."""
