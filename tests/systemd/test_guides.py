@@ -208,6 +208,7 @@ def test_peers(hosts: list[Machine]) -> None:
             until_sync(
                 lambda: "established" in host.run("weft", "status"), "the connection", timeout_s=120
             )
+            assert "reply from" in host.run("weft", "ping", peer.address)
         host.run("weft", "stop")
     for each in hosts:
         each.shell("umask 077; echo a-long-password >/etc/weft/password")

@@ -66,12 +66,14 @@ static int flags_of(const wn_datapath *dp, uint16_t forwarder)
 
 void wn_ping_leaves(const wn_datapath *dp, wn_frame *frame, uint16_t forwarder)
 {
-    record_hop(frame, own_name(dp), dp->forwarders[forwarder].name, flags_of(dp, forwarder));
+    const wn_forwarder *to = &dp->forwarders[forwarder];
+    const int overlay = to->stream_use == WN_STREAM_SENDS ? WN_HOP_TCP : 0;
+    record_hop(frame, own_name(dp), to->name, flags_of(dp, forwarder) | overlay);
 }
 
 void wn_ping_enters(const wn_datapath *dp, wn_frame *frame, const wn_dgram *dgram)
 {
-    const int overlay = dgram->port ? 0 : WN_HOP_VXLAN; /* an upcall has no port */
+    const int overlay = dgram->by_stream ? WN_HOP_TCP : dgram->port ? 0 : WN_HOP_VXLAN; /* an upcall has no port */
     record_hop(frame, dp->forwarders[frame->from].name, own_name(dp), flags_of(dp, frame->from) | overlay);
 }
 

@@ -62,19 +62,27 @@ async def dropping(host: Host, rule: str) -> AsyncIterator[None]:
 
 @pytest.fixture(scope="module")
 async def shared(anyio_backend: object) -> AsyncIterator[Lab]:
+    async with Lab(2, containers=0) as lab:
+        await lab.start_weft("--ipalloc-range6=fd00:32::/56", mesh=True, connect_timeout_s=None)
+        await until_overlay(lab.hosts[1], "h1", "fastdp")
+        yield lab
+
+
+@pytest.fixture
+async def relayed() -> AsyncIterator[Lab]:
     """Start three hosts without containers, of which the last two cannot dial each other."""
     async with Lab(3, containers=0) as lab:
         _, h2, h3 = lab.hosts
         await drop(h3, f"ip saddr {h2.address} meta l4proto tcp")
-        await lab.start_weft("--ipalloc-range6=fd00:32::/56", mesh=True, connect_timeout_s=None)
+        await lab.start_weft(mesh=True, connect_timeout_s=None)
         await until_overlay(h2, "h1", "fastdp")
         await until_overlay(h2, "h3", "sleeve")
         yield lab
 
 
 @pytest.mark.smoke
-async def test_all_opens_no_direct_path_but_one_ping_does(shared):
-    _, h2, h3 = shared.hosts
+async def test_all_opens_no_direct_path_but_one_ping_does(relayed):
+    _, h2, h3 = relayed.hosts
     table = await h2.ask_weft("ping", "--all")
     assert re.search(r"h1 +ok +connection \S+ +fastdp +unencrypted .* ms +0/1 +1438\n", table)
     assert re.search(r"h3 +ok +relayed via h1 +sleeve +unencrypted .* ms +0/1 +1438\n", table)
@@ -87,9 +95,13 @@ async def test_all_opens_no_direct_path_but_one_ping_does(shared):
     assert summary.endswith("MTU 1438")
 
 
-async def test_containers(shared):
-    h1, h2, _ = shared.hosts
-    web = await new_container(shared, h1, "web")
+@pytest.fixture(scope="module")
+async def web(shared):
+    return await new_container(shared, shared.hosts[0], "web")
+
+
+async def test_containers(shared, web):
+    h1, h2 = shared.hosts
     await until(lambda: http_get(h2, "/status/dns"), "the name is known")
     result = await ping(h2, "web")
     assert (result["Target"], result["Received"]) == (f"web ({web.ipv4}) on h1", 3)
@@ -101,13 +113,14 @@ async def test_containers(shared):
         assert (result["Address"], result["Received"]) == (web.ipv6, 3)
     web.ip("link set ethwe arp off")
     assert (await cause_of(h2, "web"))["Text"].startswith("h1 replies, but no container there")
+    web.ip("link set ethwe arp on")
     failed = await h2.run(*weft_argv(), "ping", "wep", f"--http-addr={h2.http_socket}", check=False)
     assert failed.returncode == 1
     assert "did you mean web?" in failed.stderr
 
 
 async def test_the_sleeve_does_not_vouch_for_vxlan(shared):
-    h1, h2, _ = shared.hosts
+    h1, h2 = shared.hosts
     await until_overlay(h2, "h1", "fastdp")
     async with dropping(h1, PING_BY_VXLAN):
         assert "open UDP port 6784" in (await cause_of(h2, "h1"))["Remedy"]
@@ -117,7 +130,7 @@ async def test_the_sleeve_does_not_vouch_for_vxlan(shared):
 
 
 async def test_a_router_that_hangs(shared):
-    h1, h2, _ = shared.hosts
+    h1, h2 = shared.hosts
     h2.kill_router(signal.SIGSTOP)
     try:
         assert (await cause_of(h1, "h2"))["Code"] == "peer-router-down"

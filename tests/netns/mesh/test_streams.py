@@ -82,6 +82,8 @@ async def test_udp_is_lost_one_way_and_comes_back(stream_tool: Path) -> None:
         assert await until_ping(one, other) < FALLS_BACK_S
         assert (await source.ping(target, size=source.mtu("eth0") - 28, dont_fragment=True)).ok
 
+        assert ", tcp, unencrypted\n" in await one.ask_weft("ping", "-c1", other.name)
+
         controls = [host.pids("control")[0] for host in lab.hosts]
         before = sum(map(cpu_s, controls))
         await send(stream_tool, TcpFlow(source, target, target.ipv4, seconds=3.0))

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from weftnet.base.ip import Address
 from weftnet.base.names import PeerName
-from weftnet.contract.overlays import FAST, SLEEVE
+from weftnet.contract.overlays import FAST, SLEEVE, TCP
 
 #: Flags: the ping opens no direct path and keeps none open; it does not take the fast path.
 PASSIVE: Final = 1
@@ -125,7 +125,7 @@ def _decode_ping(frame: bytes) -> Reply | None:
 
 
 def _hop(source: bytes, target: bytes, flags: int) -> Hop:
-    overlay = "tcp" if flags & _TCP else FAST if flags & _VXLAN else SLEEVE
+    overlay = TCP if flags & _TCP else FAST if flags & _VXLAN else SLEEVE
     return Hop(PeerName(source), PeerName(target), overlay, bool(flags & _ENCRYPTED))
 
 

@@ -17,7 +17,7 @@ from weftnet.api.ping import Emit, PingRequest
 from weftnet.api.views.connections import Route
 from weftnet.base.ip import Address
 from weftnet.base.names import Mac, PeerName
-from weftnet.contract.overlays import FAST
+from weftnet.contract.overlays import FAST, TCP
 from weftnet.control.ping import causes, mtu
 from weftnet.control.ping.frames import BY_ROUTER, PASSIVE, Reply
 from weftnet.control.ping.network import Network
@@ -191,7 +191,7 @@ class Session:
             via = f"via {', '.join(large.via)}" if large.via else "without a relay"
             result.notes.append(f"the MTU is that of another route: by {large.overlay}, {via}")
         route = network.routes.get(peer)
-        if route is not None and route.is_neighbour and (path.via or path.overlay == "tcp"):
+        if route is not None and route.is_neighbour and (path.via or path.overlay == TCP):
             result.notes.append(causes.detour(network, peer))
         elif path.via and route is not None and route.route is Route.RELAYED:
             result.notes.append(f"why it is relayed: {route.reason}")
