@@ -102,6 +102,8 @@ class PeerTable:
         self.trusted: tuple[str, ...] = ()
         #: Peers that keep their index while control does not name them, since they have a path.
         self.pinned: dict[bytes, Peer] = {}
+        #: Those of them whose release suppresses duplicates of flooded frames.
+        self.deduplicating: set[bytes] = set()
         #: Number of the applied state; -1 before the first.
         self.seq = -1
         #: Neighbours whose session key was already used: nothing may be sent to them.
@@ -353,15 +355,23 @@ class PeerTable:
         return tables
 
     def _route_by_paths(self, tables: Tables, state: RoutingState) -> None:
-        """Send our floods and requests by direct path to the peers that no route leads to."""
+        """Send our floods and requests by direct path to the peers that control has no route to.
+
+        A held route, or a last resort, may lead through a dead relay. Floods then take both ways.
+        """
         unrouted = self.pinned.keys() - state.connections.keys()
-        unrouted -= {route.dst for route in state.unicast}
+        unrouted -= {route.dst for route in self._desired.unicast if not route.last_resort}
         if not unrouted:
             return
         own = next((route.via for route in state.broadcast if route.src == state.name), ())
         hops = [self._forwarders.of[via] for via in own]
-        for peer in map(self.index_of, sorted(unrouted)):
-            tables.set_unicast(peer, forwarder_of(peer))
+        held = {route.dst: route.via for route in state.unicast}
+        for name in sorted(unrouted):
+            peer = self.index_of(name)
+            if name not in held:
+                tables.set_unicast(peer, forwarder_of(peer))
+            elif name not in self.deduplicating or not state.connections[held[name]].overlaps:
+                continue
             hops.append(forwarder_of(peer))
         tables.set_broadcast(self.index_of(state.name), hops)
 

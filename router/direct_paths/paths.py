@@ -415,6 +415,8 @@ class DirectPaths:
     def _flush(self, entry: OpenedPath, now: float) -> None:
         """Apply a path's state, and then send its messages, which promise that state."""
         path, name = entry.path, entry.terms.peer
+        if path.has_echoes:  # both came with the same release
+            self._table.deduplicating.add(name)
         self._follow_echoes(entry, now)
         self._apply(entry)
         entry.vxlan.update(self.fast, entry.source, now)
@@ -477,6 +479,7 @@ class DirectPaths:
         self._datapath.clear_forwarder(entry.forwarder)
         self._native.postpone(entry.peer, 0)
         del self._table.pinned[name]
+        self._table.deduplicating.discard(name)
         if not self._table.is_in_topology(name):
             self.unpinned.set()
         if entry.path.remote[0] and self._table.paths:

@@ -14,6 +14,7 @@ from tests.native.world import (
 from tests.router.tables import P1, P2, P3, SNAPSHOT, US, Router, connection, name, peer
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot, UnicastRoute
+from weftnet.native.paths import forwarder_of
 
 
 @pytest.fixture
@@ -35,6 +36,25 @@ def test_a_snapshot_is_applied(router: Router) -> None:
     stats = router.datapath.forwarder_stats(router.table.neighbours[P2].forwarder)
     assert (stats.addr, stats.port) == ("10.0.0.2", 6783)
     assert router.table.neighbours[P1].connection == connection(P1)
+
+
+@pytest.mark.parametrize("deduplicates", [True, False])
+def test_floods_take_a_direct_path_when_control_has_no_route(deduplicates: bool) -> None:
+    router = Router()
+    router.snapshot(connections=(connection(P1, conn=1, overlaps=True), connection(P2)))
+    index, by_path = router.table.index_of(P3), (None, P3)
+    router.datapath.set_forwarder(forwarder_of(index), index, P3, "10.0.0.3", 6783)
+    router.table.pinned[P3] = peer(P3)
+    router.table.deduplicating = {P3} if deduplicates else set()
+    router.delta()
+    assert by_path not in router.send(BROADCAST)
+    router.delta(unicast=(*SNAPSHOT.unicast[:2], UnicastRoute(P3, P1, last_resort=True)))
+    assert (by_path in router.send(BROADCAST)) is deduplicates
+    router.delta(unicast=SNAPSHOT.unicast[:2])
+    assert (by_path in router.send(BROADCAST)) is deduplicates, "the old route is still held"
+    router.now += 60
+    router.delta()
+    assert router.send(BROADCAST) == [(P1, P1), (P2, P2), by_path]
 
 
 def test_only_neighbours_are_listened_to(router: Router) -> None:

@@ -135,11 +135,13 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
         return _without_key(self)
 
 
-class UnicastRoute(msgspec.Struct, frozen=True, tag=False, gc=False):
+class UnicastRoute(msgspec.Struct, frozen=True, tag=False, gc=False, omit_defaults=True):
     """The neighbour ``via`` through which frames for the peer ``dst`` leave."""
 
     dst: NameBytes
     via: NameBytes
+    #: The connection to ``via`` is silent, but there is no other route.
+    last_resort: bool = False
 
 
 class BroadcastRoute(msgspec.Struct, frozen=True, tag=False, gc=False):

@@ -155,6 +155,7 @@ class MeshLinks:
         self.young = True
         self._unicast: dict[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, frozenset[PeerName]] = {}
+        self._last_resorts: set[PeerName] = set()
         self._parents: dict[PeerName, PeerName] = {}
         self._kept: _Topology | None = None
         self.routes_changed()  # our own broadcasts have no receivers yet, which a report shows
@@ -191,6 +192,7 @@ class MeshLinks:
 
         The neighbour may only pause, or still receive us.
         """
+        self._last_resorts.clear()
         peers, routed = self._mesh.peers, self._unicast
         ourself = peers.ourself
         unrouted = ourself.neighbours.difference(routed)
@@ -205,6 +207,7 @@ class MeshLinks:
         for name in peers.names().difference(routed):
             if (hop := self._mesh.routes.gossip_hop(name)) is not None and hop in silent:
                 routed[name] = hop
+                self._last_resorts.add(name)
 
     def set_standby(self, conns: Container[int]) -> None:
         """Name the connections that wait for UDP without a time-out."""
@@ -348,7 +351,7 @@ class MeshLinks:
         for peer in known:
             name = peer.name
             if (hop := self._unicast.get(name)) is not None and hop in near and name != ourself:
-                unicast.append(UnicastRoute(name.octets, hop.octets))
+                unicast.append(UnicastRoute(name.octets, hop.octets, name in self._last_resorts))
             if (via := self._broadcast.get(name)) is not None:
                 parent = self._parents.get(name)
                 broadcast.append(
